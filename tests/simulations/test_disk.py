@@ -1,4 +1,4 @@
-"""The simulated disk: loses what wasn't synced, nothing else, and the same for the same seed."""
+"""The simulated disk loses only unsynced data, and behaves the same for the same seed."""
 
 from collections.abc import Callable, Iterator
 from pathlib import Path
@@ -32,7 +32,7 @@ def connect(disk: CrashDisk, name: str = "/d/x.db") -> apsw.Connection:
 
 
 def test_disk_is_the_seam(disk: CrashDisk) -> None:
-    """What production code gets handed down; mypy checks the rest."""
+    """It implements the interface that production code receives. mypy checks the rest."""
     seam: Disk = disk
     seam.make_folder(Path("/d/e"))
     seam.replace(FILE, b"whole")
@@ -67,11 +67,11 @@ def test_disk_keeps_what_was_replaced_or_renamed(disk: CrashDisk) -> None:
 def test_disk_after_a_crash_has_old_or_new_in_each_sector(
     synced: bytes, writes: list[tuple[int, bytes]], seed: int
 ) -> None:
-    """Each sector shows the synced bytes with some of the later writes over them, byte ranges exactly."""
+    """Each sector has its synced bytes, overlaid with the exact byte ranges of some later writes."""
     disk = CrashDisk(seed)
     disk.replace(FILE, synced)
     for offset, content in writes:
-        if offset:  # At 0 it would cut the file.
+        if offset:  # At offset 0 the write would truncate the file.
             disk.write_at(FILE, offset, content)
     disk.crash()
     found = disk.files()[FILE]
@@ -85,7 +85,7 @@ def test_disk_after_a_crash_has_old_or_new_in_each_sector(
 
 
 def test_disk_crashes_tear_and_lose_over_many_seeds() -> None:
-    """All kinds of remains occur: nothing, all, part of a write, a file that is missing, one that is back."""
+    """Every outcome occurs: none, all or part of a write, a missing file, and a deleted file that reappears."""
     seen: set[tuple[str, object]] = set()
     for seed in range(60):
         disk = CrashDisk(seed)
@@ -105,7 +105,7 @@ def test_disk_crashes_tear_and_lose_over_many_seeds() -> None:
 
 
 def test_disk_syncs_that_lie_lose_what_was_replaced() -> None:
-    """The switch that shows that a test of durability can fail."""
+    """This switch shows that a durability test can fail."""
     lost = 0
     for seed in range(20):
         disk = CrashDisk(seed)
@@ -137,13 +137,13 @@ def trace(seed: int) -> list[object]:
 
 
 def test_disk_same_seed_gives_the_same_bytes() -> None:
-    """SQLite's salts, random() and time included; another seed gives others."""
+    """That includes SQLite's salts, random() and time. Another seed gives other bytes."""
     assert trace(5) == trace(5)
     assert trace(5) != trace(6)
 
 
 def test_disk_sqlite_keeps_every_synced_commit(disk: CrashDisk) -> None:
-    """40 crashes in a row, WAL and recovery the real ones."""
+    """Crashes 40 times in a row, with the real WAL and recovery."""
     written = 0
     for _ in range(40):
         connection = connect(disk)
@@ -158,7 +158,7 @@ def test_disk_sqlite_keeps_every_synced_commit(disk: CrashDisk) -> None:
 
 
 def test_disk_two_connections_see_synced_commits_only(disk: CrashDisk) -> None:
-    """Shared memory works: the reader isn't blocked by, and doesn't see, what isn't committed."""
+    """Shared memory works: an uncommitted write neither blocks the reader nor is visible to it."""
     writer = connect(disk)
     writer.execute("CREATE TABLE t(a)")
     reader = connect(disk)
@@ -169,7 +169,7 @@ def test_disk_two_connections_see_synced_commits_only(disk: CrashDisk) -> None:
 
 
 def test_disk_connections_from_before_a_crash_touch_nothing(disk: CrashDisk) -> None:
-    """A dead node's leftovers may write, checkpoint and close as they like."""
+    """A dead node's connections can write, checkpoint and close without any effect."""
     dead = connect(disk)
     dead.execute("CREATE TABLE t(a)")
     disk.crash()
@@ -184,7 +184,7 @@ def test_disk_connections_from_before_a_crash_touch_nothing(disk: CrashDisk) -> 
 
 
 def test_disk_crash_in_the_midst_of_an_operation(disk: CrashDisk) -> None:
-    """After so many operations all fail until the machine is started again."""
+    """After a given number of operations, all fail until the machine restarts."""
     disk.replace(FILE, b"old")
     disk.crash_after(1)
     with pytest.raises(DiskGone):
@@ -197,7 +197,7 @@ def test_disk_crash_in_the_midst_of_an_operation(disk: CrashDisk) -> None:
 
 
 def test_disk_full_is_sqlites_full_error(disk: CrashDisk) -> None:
-    """A full disk fails writes that need room, as such, and others go on."""
+    """Writes that need space fail with SQLite's disk-full error, and others succeed."""
     connection = connect(disk)
     connection.execute("CREATE TABLE t(a)")
     disk.bytes_max = sum(len(content) for content in disk.files().values())
@@ -211,7 +211,7 @@ def test_disk_full_is_sqlites_full_error(disk: CrashDisk) -> None:
 
 
 def test_disk_flip_changes_what_is_read_and_what_survives(disk: CrashDisk) -> None:
-    """Bit rot is on the disk, not in a cache."""
+    """Bit rot affects the disk itself, not a cache."""
     disk.replace(FILE, b"abc")
     disk.flip(FILE, 1, 0x01)
     assert disk.read(FILE) == b"acc"
@@ -220,7 +220,7 @@ def test_disk_flip_changes_what_is_read_and_what_survives(disk: CrashDisk) -> No
 
 
 def test_disk_lock_ends_with_the_machine(disk: CrashDisk) -> None:
-    """One holder; given back by hand or by a crash; a dead holder's giving back later is nothing."""
+    """A lock has one holder, and is released explicitly or by a crash. A dead holder's release has no effect."""
     unlock = disk.lock(Path("/d/lock"))
     with pytest.raises(FolderInUse):
         disk.lock(Path("/d/lock"))
@@ -236,7 +236,7 @@ def test_disk_lock_ends_with_the_machine(disk: CrashDisk) -> None:
 async def test_disk_run_waits_out_its_delay_and_a_stall(
     disk: CrashDisk, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Work takes the time it is told, and a stalled disk does nothing until it resumes."""
+    """Work takes the configured time, and a stalled disk does nothing until it resumes."""
     disk.delay_s = 2.0
     assert await disk.run(lambda: 7) == 7
     assert trio.current_time() == pytest.approx(2.0)
@@ -252,7 +252,7 @@ async def test_disk_run_waits_out_its_delay_and_a_stall(
 
 
 def test_failing_disk_refuses_each_write_and_sync(disk: CrashDisk) -> None:
-    """With an error, until it is well again; what was there is there."""
+    """They fail until the disk recovers, and existing data is intact."""
     failed: list[Path | None] = []
     disk.replace(FILE, b"whole")
     disk.on_failure = failed.append
@@ -276,7 +276,7 @@ def test_failing_disk_refuses_each_write_and_sync(disk: CrashDisk) -> None:
 
 
 def test_failed_sync_leaves_what_nobody_knows() -> None:
-    """It reached the disk or not, readers see it or not; the next sync says yes, and writes none of it."""
+    """The data may or may not be on disk or visible. The next sync succeeds without writing any of it."""
     seen = set()
     for seed in range(40):
         disk = CrashDisk(seed)
@@ -295,7 +295,7 @@ def test_failed_sync_leaves_what_nobody_knows() -> None:
 
 
 def test_sqlite_is_told_of_a_failed_sync(disk: CrashDisk) -> None:
-    """Whoever commits gets an error."""
+    """The commit fails with an error."""
     connection = connect(disk)
     connection.execute("create table t (x)")
     disk.syncs_fail_next = 1

@@ -1,4 +1,4 @@
-"""Schedules of faults: drawn from a seed, alike each time, and different enough from seed to seed."""
+"""Fault schedules are reproducible from a seed, and vary enough between seeds."""
 
 import random
 from collections import Counter
@@ -32,13 +32,13 @@ FAULTS = st.builds(
 
 
 def test_every_kind_can_be_drawn() -> None:
-    """Each has a shape; a kind that was forgotten there would be a KeyError in some seed."""
+    """Each kind needs a shape, or some seed would raise a KeyError."""
     assert SHAPES.keys() == set(FaultKind)
 
 
 @given(st.integers(0, 2**48), st.sets(KINDS))
 def test_a_schedule_is_the_seeds_alone(seed: int, kinds: set[FaultKind]) -> None:
-    """The order in which kinds are named has no say; all faults are of these kinds, in order, within the time."""
+    """The order of the kinds doesn't matter. All faults are of these kinds, sorted, and within the run's time."""
     drawn = draw_schedule(seed, time_ns=20 * SECOND, kinds=sorted(kinds))
     assert drawn == draw_schedule(seed, time_ns=20 * SECOND, kinds=sorted(kinds, reverse=True))
     assert {fault.kind for fault in drawn} <= kinds
@@ -60,7 +60,7 @@ def test_seeds_leave_kinds_out() -> None:
 
 
 def test_in_some_seeds_members_are_gone_for_long() -> None:
-    """Far longer than a stream waits for an answer; in most seeds nobody is."""
+    """They are gone far longer than a stream's timeout. In most seeds no member is."""
     longest = [
         max((fault.for_ns for fault in draw_schedule(seed, time_ns=60 * SECOND, kinds=[FaultKind.CRASH])), default=0)
         for seed in range(200)
@@ -70,7 +70,7 @@ def test_in_some_seeds_members_are_gone_for_long() -> None:
 
 
 def test_most_seeds_are_no_storms() -> None:
-    """Where faults come all the time no work is done. Larger regions have more time between them, too."""
+    """Constant faults would allow no work. Larger regions also get more time between faults."""
     seeds = range(200)
     schedules = [draw_schedule(seed, time_ns=60 * SECOND, kinds=FaultKind) for seed in seeds]
     storms = sum(len(faults) > 60 * 5 for faults in schedules)
@@ -80,7 +80,7 @@ def test_most_seeds_are_no_storms() -> None:
 
 
 def test_some_seeds_have_calm_windows() -> None:
-    """So long that a region is well again, and works for a while; in other seeds of as many faults nothing stops."""
+    """A window is long enough for the region to recover and work. Other seeds with as many faults have none."""
     calms = [
         sum(after.at_ns - before.at_ns > 2 * SECOND for before, after in pairwise(faults))
         for seed in range(200)
@@ -91,7 +91,7 @@ def test_some_seeds_have_calm_windows() -> None:
 
 
 def test_leaps_are_of_every_size_and_mostly_forwards() -> None:
-    """Some short of the ten minutes for which request ids are remembered, most beyond, some beyond an hour."""
+    """Some are below the ten minutes for which request ids are remembered, most above, and some above an hour."""
     leaps = [leap for seed in range(400) if (leap := draw_leap(random.Random(seed), leapt_ns=0)) is not None]
     assert len(leaps) == 400
     assert 60 < sum(abs(leap.by_ns) < 10 * MINUTE for leap in leaps) < 140
@@ -102,14 +102,14 @@ def test_leaps_are_of_every_size_and_mostly_forwards() -> None:
 
 @given(st.integers(0, 2**32), st.integers(-LEAPT_NS_MAX, LEAPT_NS_MAX))
 def test_leaps_stay_near_true_time(seed: int, leapt_ns: int) -> None:
-    """Nothing comes due by them that waits for days."""
+    """They never make something due that takes days."""
     leap = draw_leap(random.Random(seed), leapt_ns=leapt_ns)
     assert leap is None or abs(leapt_ns + leap.by_ns) <= LEAPT_NS_MAX
 
 
 @given(FAULTS)
 def test_a_fault_crosses_as_json(fault: Fault) -> None:
-    """And has the same numbers of its own on the other side."""
+    """It keeps its own random numbers after the round trip."""
     again = Fault.from_json(fault.to_json())
     assert again == fault
     assert again.rng().random() == fault.rng().random()

@@ -1,4 +1,4 @@
-"""Which faults there are: what the manual says and what each of the simulators, and torture, can do are the same."""
+"""The manual's table of faults matches the faults that each simulator and torture can inject."""
 
 import re
 from pathlib import Path
@@ -14,7 +14,7 @@ ROW = re.compile(r"^\| `(?P<kind>[a-z-]+)` \|(?P<marks>[ ✓]*\|[ ✓]*\|[ ✓]*
 
 
 def in_manual() -> dict[str, set[str]]:
-    """Who does it, by kind."""
+    """Returns the simulators that the manual lists for each kind."""
     return {
         row["kind"]: {name for name, mark in zip(COLUMNS, row["marks"].split("|"), strict=True) if mark.strip()}
         for row in ROW.finditer(MANUAL.read_text())

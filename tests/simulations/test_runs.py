@@ -1,4 +1,4 @@
-"""What a run is asked for and what came of it, as JSON between processes and machines."""
+"""Run specs and reports cross between processes and machines as JSON."""
 
 import json
 from collections import Counter
@@ -39,21 +39,21 @@ FAILURES = st.builds(
 
 @given(SPECS)
 def test_a_spec_crosses_as_one_line(spec: RunSpec) -> None:
-    """Nothing is lost, and a line's end is its end."""
+    """Nothing is lost, and the encoding has no inner line breaks."""
     assert "\n" not in spec.to_json()
     assert RunSpec.from_json(spec.to_json()) == spec
 
 
 @given(SPECS, COUNTS, st.lists(FAILURES, max_size=3))
 def test_a_report_crosses_as_json(spec: RunSpec, counts: Counter[str], failures: list[Failure]) -> None:
-    """To the millisecond that its line shows."""
+    """Times are kept to the millisecond."""
     report = SeedReport(spec, "ab", 61_234 * MILLISECOND, 0.125, 7, counts, None, counts, counts, failures)
     assert SeedReport.from_json(json.loads(json.dumps(report.to_json())), spec) == report
 
 
 @given(SPECS, st.data())
 def test_a_spec_with_something_wrong_is_refused(spec: RunSpec, data: st.DataObject) -> None:
-    """By one kind of error, whatever it is that is wrong."""
+    """Every problem raises the same type of error."""
     value = json.loads(spec.to_json())
     name = data.draw(st.sampled_from(sorted(value)))
     damage = data.draw(st.sampled_from(["missing", "text", "extra"]))
@@ -83,7 +83,7 @@ def test_a_spec_with_something_wrong_is_refused(spec: RunSpec, data: st.DataObje
     ],
 )
 def test_a_spec_out_of_range_is_refused(name: str, value: float, bounds: str) -> None:
-    """With its bounds; a simulator would end by any exception, which isn't a finding."""
+    """The error gives the bounds. Otherwise a simulator would crash with an exception that isn't a real finding."""
     text = json.dumps(json.loads(RunSpec(Simulator.CORE, 1, SECOND).to_json()) | {name: value})
     with pytest.raises(SpecMalformed, match=f"{name} is .*, not {bounds}"):
         RunSpec.from_json(text)
@@ -94,7 +94,7 @@ def test_a_spec_out_of_range_is_refused(name: str, value: float, bounds: str) ->
     [("number", -1), ("at_ns", -1), ("for_ns", -1), ("strength", 1.1), ("strength", -0.1), ("seed", -1)],
 )
 def test_a_fault_out_of_range_is_refused(name: str, value: float) -> None:
-    """By its place, as JSON paths have it."""
+    """The error gives its position as a JSON path."""
     fault = Fault(0, 0, FaultKind.CRASH, 0, 0.5, 1)
     value_of_spec = json.loads(RunSpec(Simulator.CORE, 1, SECOND, faults=(fault, fault)).to_json())
     value_of_spec["faults"][1][name] = value
@@ -103,7 +103,7 @@ def test_a_fault_out_of_range_is_refused(name: str, value: float) -> None:
 
 
 def test_a_fault_that_a_simulator_cannot_do_is_refused() -> None:
-    """Asked for by kind, or in a schedule."""
+    """That holds whether it is requested by kind or in a schedule."""
     spec = RunSpec(Simulator.CORE, 1, SECOND, kinds=(FaultKind.CRASH,))
     spec.require_supported([FaultKind.CRASH])
     with pytest.raises(SpecMalformed, match="core has no faults of kind crash"):
@@ -116,6 +116,6 @@ def test_a_fault_that_a_simulator_cannot_do_is_refused() -> None:
     "text", ["", "[" * 100_000, "[]", "null", "{}", '{"format": 99}', "\x00", '{"format": 1, "faults": 3}']
 )
 def test_what_is_no_spec_is_refused(text: str) -> None:
-    """Not by a KeyError from inside."""
+    """The error isn't an internal KeyError."""
     with pytest.raises(SpecMalformed):
         RunSpec.from_json(text)

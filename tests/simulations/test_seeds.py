@@ -1,7 +1,7 @@
-"""Seeds of both simulators: some that are always the same, and some that nobody has tried yet.
+"""Runs both simulators with some fixed seeds and some new ones.
 
-The fixed ones keep simulators and checkers working; the fresh ones look for bugs, each time elsewhere. Where one of
-these fails, the message names the seed and the command that runs it again.
+The fixed seeds keep the simulators and checkers working, and the new ones search for bugs. A failure's message gives
+the seed and the command that reproduces it.
 """
 
 import os
@@ -32,7 +32,7 @@ SETS = [Set(Simulator.CORE, 20, fixed=8, fresh=8), Set(Simulator.REGION, 3, fixe
 
 
 def runs(simulator: Simulator, *, first: int, count: int, time_s: int) -> list[JobResult]:
-    """On all cores."""
+    """Runs the seeds on all cores."""
     spec = RunSpec(simulator, first, time_s * SECOND)
     jobs = [Job(replace(spec, seed=first + number)) for number in range(count)]
     with Pool(MODULES[simulator], workers=len(os.sched_getaffinity(0)), limit_s=LIMIT_S) as pool:
@@ -44,7 +44,7 @@ def succeeded(report: SeedReport, operations: Iterable[str]) -> int:
 
 
 def demand_nothing_found(done: list[JobResult]) -> None:
-    """In runs that have shown something: writes come of what is asked for when all are well again, at the latest."""
+    """Asserts that the runs have no findings and did some work. The final checks, at least, produce writes."""
     for one in done:
         spec, failures = one.report.spec, one.report.failures
         again = f"keycluster simulate --{spec.simulator.value} --seed {spec.seed} --time {spec.time_ns // SECOND}"
@@ -56,7 +56,7 @@ def demand_nothing_found(done: list[JobResult]) -> None:
 
 @pytest.mark.parametrize("these", SETS, ids=lambda these: these.simulator.value)
 def test_fixed_seeds_find_nothing(these: Set) -> None:
-    """As they did the last time. Fresh ones may have no fault at all: they are short and few."""
+    """These runs must also have faults. New seeds may have none, because their runs are short and few."""
     done = runs(these.simulator, first=1, count=these.fixed, time_s=these.time_s)
     demand_nothing_found(done)
     assert sum(one.report.faults.total() for one in done) > 0
@@ -64,6 +64,5 @@ def test_fixed_seeds_find_nothing(these: Set) -> None:
 
 @pytest.mark.parametrize("these", SETS, ids=lambda these: these.simulator.value)
 def test_fresh_seeds_find_nothing(these: Set) -> None:
-    """Which nobody has tried yet."""
     first = secrets.randbits(48)
     demand_nothing_found(runs(these.simulator, first=first, count=these.fresh, time_s=these.time_s))

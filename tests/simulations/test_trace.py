@@ -1,4 +1,4 @@
-"""The hash of a run is that of its records alone."""
+"""A run's hash depends only on its records."""
 
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,7 +8,7 @@ from keycluster.simulations.trace import BATCH, Trace
 
 @given(count=st.integers(0, 40), asked_after=st.sets(st.integers(0, 40)))
 def test_hash_is_the_same_however_often_it_is_asked_for(count: int, asked_after: set[int]) -> None:
-    """Looking at a trace, midway or twice, changes nothing of it."""
+    """Reading the hash midway or twice doesn't change it."""
     one, looked_at = Trace(), Trace(keep=True)
     for number in range(count):
         for trace in (one, looked_at):
@@ -21,7 +21,7 @@ def test_hash_is_the_same_however_often_it_is_asked_for(count: int, asked_after:
 
 
 def test_hash_of_a_long_trace_does_not_hang_on_batches() -> None:
-    """Batches of any length, full ones too."""
+    """Covers batches of any length, including full ones."""
     one, looked_at = Trace(), Trace()
     for number in range(2 * BATCH + 20):
         one.note(number, "n1", "does")

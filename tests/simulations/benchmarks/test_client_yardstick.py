@@ -1,11 +1,11 @@
-"""The client's yardstick measures what it says."""
+"""Tests the benchmark that compares client throughput."""
 
 from keycluster.simulations.benchmarks.client_yardstick import measure
 
 
 async def test_both_clients_are_measured_on_one_server() -> None:
-    """A run gives a rate for each client and their ratio. It lasts longer than a client takes to ask the region who its
-    nodes are, which the server doesn't know."""
+    """A run gives a rate for each client and their ratio. It lasts long enough for a client to attempt node discovery,
+    which the server doesn't support."""
     result = await measure(tasks=4, seconds=1.1, rounds=1)
     [plain], [ours] = result.plain_client, result.key_client
     assert plain > 0

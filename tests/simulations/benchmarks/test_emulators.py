@@ -1,4 +1,4 @@
-"""`keycluster bench --emulators` measures what is installed, and says what isn't."""
+"""`keycluster bench --emulators` measures the installed emulators, and names the missing ones."""
 
 import json
 import sys

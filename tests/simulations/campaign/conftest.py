@@ -1,4 +1,4 @@
-"""The toy simulator, for this process and those it starts."""
+"""Makes the toy simulator available to this process and its children."""
 
 from pathlib import Path
 
@@ -11,20 +11,20 @@ from tests.support.paths import SUPPORT
 
 @pytest.fixture
 def toy(monkeypatch: pytest.MonkeyPatch) -> str:
-    """The name of its module, which workers find by the path they get from here."""
+    """The toy's module name. Workers inherit the path on which to find it."""
     monkeypatch.syspath_prepend(str(SUPPORT / "simulations/campaign"))
     return "toy_simulator"
 
 
 @pytest.fixture
 def spec() -> RunSpec:
-    """Of seed 1, which finds nothing."""
+    """A run spec with seed 1, which finds no failure."""
     return RunSpec(Simulator.CORE, 1, 10 * SECOND)
 
 
 @pytest.fixture
 def told(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where slow toy runs say which seed was done, and by a child of which process."""
+    """The file in which slow toy runs log their seed and their parent process."""
     path = tmp_path / "told"
     path.touch()
     monkeypatch.setenv("TOY_DONE", str(path))

@@ -1,4 +1,4 @@
-"""Compiled code: made once, from the sources that are there, and only then used."""
+"""The simulator's compiled code is built once, and used only if it matches the current sources."""
 
 import os
 import subprocess
@@ -28,14 +28,14 @@ from tests.support.full import FULL
 
 @pytest.fixture
 def cache(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """Where nothing is compiled yet."""
+    """An empty cache directory."""
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
     return tmp_path / "cache" / "keycluster" / "compiled"
 
 
 @pytest.fixture
 def package(tmp_path: Path) -> Path:
-    """A small one, built like Keycluster."""
+    """A small package with Keycluster's layout."""
     root = tmp_path / "checkout" / "small"
     for layer in LAYERS:
         (root / layer).mkdir(parents=True)
@@ -50,14 +50,14 @@ def not_told(text: str) -> None:
 
 
 def test_every_pattern_names_modules() -> None:
-    """What was moved must not silently be interpreted from then on."""
+    """A module that was moved must not silently fall back to being interpreted."""
     root = Path(keycluster.__file__).parent
     assert [pattern for pattern in HOT if not list(compiled._modules(root, [pattern]))] == []
 
 
 @pytest.mark.skipif(not FULL, reason="compiles twice: KEYCLUSTER_TESTS=full")
 def test_hot_modules_are_compiled_once_for_each_state_of_the_code(package: Path, cache: Path) -> None:
-    """What is told is told once; a change is another folder, with its own; what isn't hot stays as it is."""
+    """Compilation is reported once, changed code gets its own directory, and other modules stay interpreted."""
     cache.mkdir(mode=0o700, parents=True)
     told: list[str] = []
     code = tree_sha256(package)
@@ -82,14 +82,14 @@ def test_hot_modules_are_compiled_once_for_each_state_of_the_code(package: Path,
 
 
 def test_code_that_changes_while_it_is_copied_is_not_used(package: Path, cache: Path) -> None:
-    """Its folder would have the name of other code."""
+    """Its directory would be named after different code."""
     cache.mkdir(mode=0o700, parents=True)
     with pytest.raises(CannotCompile, match="changed while it was copied"):
         build(package, ["cluster/*.py"], "of what was there before", cache=cache, tell=lambda _: None)
 
 
 def test_cache_that_others_may_write_is_refused(cache: Path) -> None:
-    """Who may write there would decide what runs."""
+    """Anyone who can write there could choose the code that runs."""
     cache.mkdir(parents=True)
     cache.chmod(0o770)
     with pytest.raises(CannotCompile, match="mode 0700"):
@@ -97,7 +97,7 @@ def test_cache_that_others_may_write_is_refused(cache: Path) -> None:
 
 
 def test_cache_is_made_for_its_owner_alone(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whatever the umask says; and without a compiler there is one line about it."""
+    """That holds for any umask. A missing compiler gives a one-line error."""
     monkeypatch.setenv("CC", "there-is-no-such-compiler -O2")
     with pytest.raises(CannotCompile, match=r"a C compiler, and there is no there-is-no-such-compiler$"):
         compiled_code(not_told)
@@ -105,7 +105,7 @@ def test_cache_is_made_for_its_owner_alone(cache: Path, monkeypatch: pytest.Monk
 
 
 def test_missing_mypyc_is_one_line(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With what to install."""
+    """The error names the package to install."""
     monkeypatch.setattr(compiled, "find_spec", lambda name: None)
     with pytest.raises(CannotCompile, match=r"pip install 'keycluster\[compiled\]'"):
         compiled_code(not_told)
@@ -122,7 +122,7 @@ def test_few_runs_use_what_is_there_and_compile_nothing(cache: Path) -> None:
 
 
 def test_many_runs_without_a_compiler_are_interpreted(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody asked for compiled code, so its lack is no failure, but it is told."""
+    """Compiled code wasn't requested, so its absence is reported but isn't an error."""
     told: list[str] = []
     monkeypatch.setenv("CC", "there-is-no-such-compiler -O2")
     assert compiled_if_it_pays(told.append, simulated_s=PAYS_FROM_S) is None
@@ -132,7 +132,7 @@ def test_many_runs_without_a_compiler_are_interpreted(cache: Path, monkeypatch: 
 
 
 def test_worker_that_does_not_run_what_was_compiled_is_refused(tmp_path: Path) -> None:
-    """Figures of the interpreter must not pass for the compiler's: here the folder has nothing to import."""
+    """Interpreted figures must not be reported as compiled ones. Here the directory has nothing to import."""
     spec = RunSpec(Simulator.CORE, 1, SECOND)
     with (
         Pool(MODULES[Simulator.CORE], workers=1, limit_s=20, compiled=tmp_path) as pool,
@@ -144,7 +144,7 @@ def test_worker_that_does_not_run_what_was_compiled_is_refused(tmp_path: Path) -
 @pytest.mark.skipif(not FULL, reason="a minute to compile: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(900)
 def test_compiled_runs_are_the_interpreter_s() -> None:
-    """Byte for byte, as hashes of traces say, with every kind of fault; and if something is found, by both."""
+    """Their trace hashes are identical with every kind of fault, and both find the same failures."""
     jobs = [Job(replace(RunSpec(Simulator.CORE, 1, 20 * SECOND), seed=seed)) for seed in range(40)]
     traces = []
     for folder in (None, compiled_code(print)):

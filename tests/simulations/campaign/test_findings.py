@@ -1,4 +1,4 @@
-"""What failures leave: files by which they are there again, smaller and drawn."""
+"""A failure leaves files that reproduce it, a shrunk version, and a timeline."""
 
 from dataclasses import replace
 from pathlib import Path
@@ -12,7 +12,7 @@ from keycluster.simulations.campaign.replay_file import ReplayFile
 from keycluster.simulations.faults import FaultKind
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport
 
-FAILS, HANGS, STRAYS = 2, 1_017, 1_023  # Seeds of the toy.
+FAILS, HANGS, STRAYS = 2, 1_017, 1_023  # Special seeds of the toy simulator.
 
 
 @pytest.fixture
@@ -27,7 +27,7 @@ def run_toy(toy: str, spec: RunSpec) -> SeedReport:
 
 
 def test_a_failure_is_shrunk_drawn_and_there_again(toy: str, findings: Findings, spec: RunSpec, tmp_path: Path) -> None:
-    """Two faults are left, of these kinds; the file's run gives the file's trace."""
+    """Shrinking leaves two faults of the expected kinds, and replaying the file gives its recorded trace."""
     report = run_toy(toy, replace(spec, seed=FAILS, time_ns=60 * SECOND))
     whole = ReplayFile.read(findings.keep(report))
     assert whole.spec.faults is not None
@@ -45,7 +45,7 @@ def test_a_failure_is_shrunk_drawn_and_there_again(toy: str, findings: Findings,
 
 
 def test_an_earlier_campaigns_files_go(toy: str, findings: Findings, spec: RunSpec, tmp_path: Path) -> None:
-    """A time line of another run under this one's name would send somebody the wrong way."""
+    """Another run's timeline under this run's name would mislead."""
     for ending in (
         "shrunk.json",
         "txt",
@@ -61,7 +61,7 @@ def test_an_earlier_campaigns_files_go(toy: str, findings: Findings, spec: RunSp
 
 
 def test_a_run_that_goes_another_way_is_told(toy: str, findings: Findings, spec: RunSpec) -> None:
-    """Nothing that is found can be relied on then."""
+    """If a run isn't deterministic, none of its findings can be trusted."""
     report = run_toy(toy, replace(spec, seed=STRAYS))
     report.failures.append(Failure("toy", "found"))
     findings.keep(report)
@@ -73,7 +73,7 @@ def test_a_run_that_goes_another_way_is_told(toy: str, findings: Findings, spec:
 
 
 def test_a_run_without_an_end_when_repeated_is_no_other_run(toy: str, spec: RunSpec, tmp_path: Path) -> None:
-    """The machine was busy, or the limit short: that says nothing of determinism."""
+    """A timeout means a busy machine or a short limit, and says nothing about determinism."""
     findings = Findings(tmp_path, module=toy, workers=1, limit_s=1)
     hangs = replace(spec, seed=HANGS)
     findings.keep(SeedReport(hangs, drawn=hangs, failures=[Failure("toy", "found")]))
@@ -85,7 +85,7 @@ def test_a_run_without_an_end_when_repeated_is_no_other_run(toy: str, spec: RunS
 
 
 def test_one_failure_of_each_checker_is_shrunk(findings: Findings, spec: RunSpec) -> None:
-    """The one with the fewest events; a run without an end has none to be shrunk by."""
+    """The failure with the fewest events is chosen. A run that timed out has no events to shrink."""
     for seed, (checker, events) in enumerate([("long", 90), ("short", 10), ("short", 5), (NO_END, 1)]):
         report = SeedReport(replace(spec, seed=seed), events=events, failures=[Failure(checker, "found")])
         findings.keep(report)
@@ -96,7 +96,7 @@ def test_one_failure_of_each_checker_is_shrunk(findings: Findings, spec: RunSpec
 
 
 def test_the_folder_is_tried_before_it_is_needed(toy: str, findings: Findings, spec: RunSpec, tmp_path: Path) -> None:
-    """A campaign of hours mustn't end by its first failure; where there was none, no folder stays."""
+    """A long campaign must not crash at its first failure. If there is no failure, no directory is left."""
     with pytest.raises(OSError, match="Not a directory"):
         Findings(Path("/dev/null/x"), module=toy, workers=1, limit_s=1).make_folder()
     findings.make_folder()
@@ -112,7 +112,7 @@ def test_the_folder_is_tried_before_it_is_needed(toy: str, findings: Findings, s
 
 
 def test_a_drawing_goes_where_it_is_told(toy: str, spec: RunSpec, tmp_path: Path) -> None:
-    """Whatever dots are in its name: `core-2.shrunk.replay` isn't drawn over `core-2.shrunk`."""
+    """Dots in the name don't matter: the timeline of `core-2.shrunk.replay` doesn't overwrite `core-2.shrunk`."""
     (tmp_path / "core-2.txt").write_text("mine")
     drawing = draw_run(toy, spec, tmp_path / "core-2.replay", limit_s=20)
     assert drawing.text == tmp_path / "core-2.replay.txt"
@@ -123,7 +123,7 @@ def test_a_drawing_goes_where_it_is_told(toy: str, spec: RunSpec, tmp_path: Path
 
 
 def test_a_run_without_an_end_leaves_no_time_line(toy: str, spec: RunSpec, tmp_path: Path) -> None:
-    """And none of an earlier one."""
+    """An earlier run's timeline is removed too."""
     (tmp_path / "run.txt").write_text("old")
     drawing = draw_run(toy, replace(spec, seed=1_013), tmp_path / "run", limit_s=20)
     assert isinstance(drawing, Finding)

@@ -1,4 +1,4 @@
-"""Of which code a run is: a commit where there is one, else a version."""
+"""A run records the code that produced it: a commit if there is one, otherwise a version."""
 
 import shutil
 import subprocess
@@ -18,7 +18,7 @@ needs_git = pytest.mark.skipif(shutil.which("git") is None, reason="needs git")
 
 @pytest.fixture
 def package(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Path:
-    """A package in a folder of its own, in place of ours."""
+    """A package in its own directory, substituted for ours."""
     folder = tmp_path / "checkout" / "keycluster"
     folder.mkdir(parents=True)
     (folder / "__init__.py").touch()
@@ -33,7 +33,7 @@ def git(folder: Path, *words: str) -> None:
 
 @needs_git
 def test_a_checkout_is_named_by_its_commit(package: Path) -> None:
-    """With a word for changes that are in no commit."""
+    """Uncommitted changes are flagged."""
     git(package, "init")
     git(package, "add", "__init__.py")
     git(package, "commit", "-m", "first")
@@ -45,7 +45,7 @@ def test_a_checkout_is_named_by_its_commit(package: Path) -> None:
 
 @needs_git
 def test_without_git_it_is_a_version(package: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As it is where the package lies in another project's checkout, whose commits say nothing about it."""
+    """The same holds inside another project's checkout, whose commits say nothing about this package."""
     assert commit() == VERSION
     git(package, "init")
     git(package, "commit", "--allow-empty", "-m", "another project's")
@@ -57,7 +57,7 @@ def test_without_git_it_is_a_version(package: Path, monkeypatch: pytest.MonkeyPa
 
 
 def test_it_is_asked_once(monkeypatch: pytest.MonkeyPatch) -> None:
-    """By each process: a campaign may write a thousand files."""
+    """It is cached per process, because a campaign may write a thousand files."""
     answers = iter(["first", "second"])
     monkeypatch.setattr(module, "commit", lambda: next(answers))
     origin.cache_clear()
@@ -66,7 +66,7 @@ def test_it_is_asked_once(monkeypatch: pytest.MonkeyPatch) -> None:
 
 
 def test_what_has_changed_is_said() -> None:
-    """Both ways round; what a file doesn't name is no change, nor is another commit of the same code."""
+    """Works in both directions. A field that the file omits, or another commit of the same code, is no difference."""
     now = Origin("b", "c2", {"Python": "3.12.1", "SQLite": "3.50"})
     assert Origin().changes_to(now) == []
     assert Origin("b", "c1").changes_to(now) == []
@@ -78,7 +78,7 @@ def test_what_has_changed_is_said() -> None:
 
 
 def test_versions_are_of_what_runs() -> None:
-    """Those that may change a trace."""
+    """Only versions that can affect a trace are recorded."""
     versions = module.versions()
     assert versions["Python"] == ".".join(map(str, sys.version_info[:3]))
     assert set(module.PACKAGES) < versions.keys()

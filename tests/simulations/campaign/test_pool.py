@@ -1,4 +1,4 @@
-"""Worker processes: whatever a run does to its own, every job comes out once."""
+"""The worker pool returns every job exactly once, whatever a run does to its process."""
 
 import json
 import os
@@ -16,7 +16,7 @@ from keycluster.simulations.campaign.pool import DIED, NO_END, Job, Pool, Worker
 from keycluster.simulations.runs import RunSpec
 from tests.support.paths import SUPPORT
 
-DIES, HANGS, RAISES, SLOW = 1_013, 1_017, 1_019, 2_000  # The toy's.
+DIES, HANGS, RAISES, SLOW = 1_013, 1_017, 1_019, 2_000  # Special seeds of the toy simulator.
 
 
 def jobs(spec: RunSpec, *seeds: int) -> list[Job]:
@@ -24,7 +24,7 @@ def jobs(spec: RunSpec, *seeds: int) -> list[Job]:
 
 
 def test_every_seed_comes_out_once_whatever_its_run_does(toy: str, spec: RunSpec) -> None:
-    """Runs that die, hang and raise among those that don't; each is that seed's failure and costs no other."""
+    """A run that dies, hangs or raises is a failure of its own seed, and affects no other."""
     seeds = [*range(1_010, 1_022), 3, 4]
     with Pool(toy, workers=2, limit_s=1.0) as pool:
         done = list(pool.completed(jobs(spec, *seeds)))
@@ -42,7 +42,7 @@ def test_every_seed_comes_out_once_whatever_its_run_does(toy: str, spec: RunSpec
 
 
 def test_a_run_is_the_same_in_any_worker(toy: str, spec: RunSpec) -> None:
-    """And with whatever was run in it before."""
+    """Earlier runs in the same worker have no effect either."""
     with Pool(toy, workers=1, limit_s=20) as pool:
         alone = [one.report.trace_sha256 for one in pool.completed(jobs(spec, 9))]
         after_others = [one.report.trace_sha256 for one in pool.completed(jobs(spec, 7, 8, 9))]
@@ -50,13 +50,13 @@ def test_a_run_is_the_same_in_any_worker(toy: str, spec: RunSpec) -> None:
 
 
 def test_a_simulator_that_cannot_be_loaded_is_an_error(spec: RunSpec) -> None:
-    """Not a failure of each seed."""
+    """It is one error, not a failure of each seed."""
     with Pool("no.such.simulator", workers=2, limit_s=20) as pool, pytest.raises(WorkerWontStart, match="No module"):
         list(pool.completed(jobs(spec, 1, 2)))
 
 
 def test_jobs_are_taken_only_as_workers_are_free(toy: str, spec: RunSpec, told: Path) -> None:
-    """A campaign that goes by time must not have handed out what it will have no time for."""
+    """A time-limited campaign must not hand out jobs that it won't have time for."""
     taken = []
 
     def endless() -> Iterator[Job]:
@@ -72,7 +72,7 @@ def test_jobs_are_taken_only_as_workers_are_free(toy: str, spec: RunSpec, told: 
 
 
 def test_leaving_a_pool_ends_its_processes(toy: str, spec: RunSpec) -> None:
-    """Also one in the middle of a run, which would never end."""
+    """That includes a worker in the middle of a run that would never finish."""
     with Pool(toy, workers=1, limit_s=1_000) as pool:
         pool._hand_out(iter(jobs(spec, HANGS)))
         [worker] = pool._workers
@@ -81,7 +81,7 @@ def test_leaving_a_pool_ends_its_processes(toy: str, spec: RunSpec) -> None:
 
 
 def test_a_worker_ends_with_its_input(toy: str, spec: RunSpec) -> None:
-    """Even within a run: a parent that was killed leaves nothing behind."""
+    """It exits even in the middle of a run, so a killed parent leaves nothing behind."""
     process = subprocess.Popen(
         [sys.executable, "-m", "keycluster.simulations.campaign.worker", toy],
         stdin=subprocess.PIPE,

@@ -22,16 +22,16 @@ from keycluster.simulations.campaign.remote import RemoteFailed
 from keycluster.simulations.campaign.totals import Totals
 from keycluster.simulations.runs import RunSpec, SeedReport, Simulator
 
-DIES, SLOW = 1_013, 2_000  # The toy's.
+DIES, SLOW = 1_013, 2_000  # Special seeds of the toy simulator.
 SEEDS = 24
 
 
 @pytest.fixture(params=[3], ids=["patient"])
 def cluster(toy: str, told: Path, request: pytest.FixtureRequest) -> Iterator[distributed.LocalCluster]:
-    """Workers are processes of their own; they inherit the toy's path and where it tells of its runs. The parameter is
-    how many workers may die of a batch before the scheduler gives it back."""
+    """Workers are separate processes, and inherit the toy's path and log file. The parameter is the number of workers
+    that a batch may kill before the scheduler gives up on it."""
     origin.cache_clear()
-    code_sha256.cache_clear()  # Somebody may have worked on the code since another test asked for it.
+    code_sha256.cache_clear()  # The code may have been edited since another test cached its hash.
     allowed = dask.config.set({"distributed.scheduler.allowed-failures": request.param})
     with (
         allowed,
@@ -53,7 +53,7 @@ def cluster(toy: str, told: Path, request: pytest.FixtureRequest) -> Iterator[di
 def test_no_seed_is_lost_with_a_killed_worker(
     cluster: distributed.LocalCluster, toy: str, spec: RunSpec, told: Path, tmp_path: Path
 ) -> None:
-    """Each seed is counted once, with the trace that it has here; those of the killed worker were run again."""
+    """Each seed is counted once, with the same trace as locally. The killed worker's seeds are run again."""
     workers = [nanny.pid for nanny in cluster.workers.values()]
     killed = threading.Event()
 
@@ -100,7 +100,7 @@ def local_trace(toy: str, spec: RunSpec) -> str:
 def test_a_run_that_kills_its_process_is_that_seeds_failure(
     cluster: distributed.LocalCluster, toy: str, spec: RunSpec, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The Dask worker lives on. Another code's worker is refused, as is one without this simulator."""
+    """The Dask worker survives. A worker with different code, or without this simulator, is rejected."""
     jobs = [Job(replace(spec, seed=seed)) for seed in (DIES - 1, DIES, DIES + 1)]
     done = list(remote.completed(cluster.scheduler_address, toy, jobs, limit_s=20))
     assert {one.job.spec.seed: [f.checker for f in one.report.failures] for one in done} == {
@@ -126,7 +126,7 @@ def test_a_run_that_kills_its_process_is_that_seeds_failure(
 
 @pytest.mark.parametrize("error", [distributed.client.FuturesCancelledError([]), OSError("closed")])
 def test_a_lost_scheduler_ends_the_campaign(error: Exception, spec: RunSpec) -> None:
-    """In a sentence: who'd know what became of the runs is gone."""
+    """It ends with a one-sentence error, because only the scheduler knew the runs' results."""
 
     class Client:
         def wait_for_workers(self, n_workers: int, timeout: float) -> None: ...
@@ -145,7 +145,7 @@ def test_a_lost_scheduler_ends_the_campaign(error: Exception, spec: RunSpec) -> 
 
 
 def test_without_a_scheduler_or_dask_it_says_so(spec: RunSpec, monkeypatch: pytest.MonkeyPatch) -> None:
-    """In a sentence that says what to do."""
+    """The error is one sentence with the remedy."""
     monkeypatch.setattr(remote, "CONNECT_S", 0.5)
     told: list[str] = []
     with pytest.raises(RemoteFailed, match=r"no scheduler answers at tcp://127\.0\.0\.1:1"):

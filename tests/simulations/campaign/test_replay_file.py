@@ -1,4 +1,4 @@
-"""The file by which a run is run again."""
+"""Replay files, which reproduce a run."""
 
 import json
 from pathlib import Path
@@ -12,7 +12,7 @@ from keycluster.simulations.runs import Failure, RunSpec, SeedReport, SpecMalfor
 
 
 def test_a_file_has_all_that_decides_the_run(spec: RunSpec, tmp_path: Path) -> None:
-    """The run as it was drawn, its trace, and of which code and versions both are."""
+    """It has the drawn run spec, the trace, and the code and versions that produced them."""
     drawn = spec.with_faults(draw_schedule(1, time_ns=spec.time_ns, kinds=[FaultKind.PAUSE, FaultKind.CRASH]))
     report = SeedReport(spec, trace_sha256="ab", drawn=drawn, failures=[Failure("toy", "found", 7)])
     ReplayFile.of(report).write(tmp_path / "deep" / "run.json")
@@ -22,7 +22,7 @@ def test_a_file_has_all_that_decides_the_run(spec: RunSpec, tmp_path: Path) -> N
 
 
 def test_a_bare_spec_will_do(spec: RunSpec, tmp_path: Path) -> None:
-    """One that was written by hand, or came from a line of a log."""
+    """Such a spec may be written by hand, or copied from a log line."""
     path = tmp_path / "spec.json"
     path.write_text(spec.to_json())
     assert ReplayFile.read(path) == ReplayFile(spec)
@@ -34,7 +34,7 @@ def test_a_file_in_utf_16_will_do(spec: RunSpec, tmp_path: Path) -> None:
 
 
 def test_a_file_of_before_it_named_a_commit_will_do(spec: RunSpec, tmp_path: Path) -> None:
-    """What isn't known is no difference."""
+    """An unknown origin doesn't count as a difference."""
     path = tmp_path / "run.json"
     value = {"run": json.loads(spec.to_json()), "trace_sha256": "ab", "code_sha256": "cd", "failures": []}
     path.write_text(json.dumps(value))
@@ -43,7 +43,7 @@ def test_a_file_of_before_it_named_a_commit_will_do(spec: RunSpec, tmp_path: Pat
 
 @pytest.mark.parametrize("damage", [{"versions": 3}, {"failures": [3]}, {"failures": 3}])
 def test_a_file_with_a_wrong_part_is_refused(damage: dict[str, object], spec: RunSpec, tmp_path: Path) -> None:
-    """As one error too."""
+    """This is also reported as one error."""
     path = tmp_path / "run.json"
     ReplayFile(spec, "ab").write(path)
     path.write_text(json.dumps(json.loads(path.read_text()) | damage))
@@ -52,7 +52,7 @@ def test_a_file_with_a_wrong_part_is_refused(damage: dict[str, object], spec: Ru
 
 
 def test_what_is_missing_is_named(tmp_path: Path) -> None:
-    """In words, not by a Python exception."""
+    """The error is a message, not a Python exception."""
     path = tmp_path / "run.json"
     for text, complaint in (("{}", "it has no format"), ("x", "it isn't JSON"), ("3", "it isn't a JSON object")):
         path.write_text(text)
@@ -62,7 +62,7 @@ def test_what_is_missing_is_named(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("text", ["", "3", "[]", '{"run": 3}', '{"run": {}}', '{"run": {"format": 1}}', "{}", "\udcff"])
 def test_what_is_no_replay_file_is_refused(text: str, tmp_path: Path) -> None:
-    """By one kind of error, which the command line shows in one line."""
+    """It always raises the same type of error, which the CLI prints as one line."""
     path = tmp_path / "run.json"
     path.write_bytes(text.encode(errors="surrogateescape"))
     with pytest.raises(SpecMalformed):

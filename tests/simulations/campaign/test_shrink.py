@@ -1,4 +1,4 @@
-"""Shrinking: what is left fails by the same checker, and nothing in it can go."""
+"""A shrunk run fails the same checker, and nothing more can be removed from it."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import replace
@@ -42,7 +42,7 @@ def spec_of(faults: tuple[Fault, ...]) -> RunSpec:
 @given(st.integers(1, 60), st.data(), st.integers(1, 4))
 @settings(max_examples=60)
 def test_only_the_faults_that_it_takes_are_left(count: int, data: st.DataObject, at_once: int) -> None:
-    """However many they are and wherever they stand; several tried at once find the same."""
+    """Their number and positions don't matter, and parallel shrinking gives the same result."""
     needed = data.draw(st.sets(st.integers(0, count - 1), max_size=4))
 
     def fails(spec: RunSpec) -> list[Failure]:
@@ -57,7 +57,7 @@ def test_only_the_faults_that_it_takes_are_left(count: int, data: st.DataObject,
 
 
 def test_time_clients_rate_and_nodes_shrink_too() -> None:
-    """To the least with which it fails: here 2 s, 3 clients, 40 operations a second, 3 nodes."""
+    """They shrink to the minimum that still fails: here 2 s, 3 clients, 40 operations a second and 3 nodes."""
 
     def fails(spec: RunSpec) -> list[Failure]:
         enough = spec.time_ns >= 2 * SECOND and (spec.clients or 0) >= 3 and (spec.operations_per_s or 0) >= 40
@@ -70,7 +70,7 @@ def test_time_clients_rate_and_nodes_shrink_too() -> None:
 
 
 def test_a_run_ends_soon_after_what_it_found() -> None:
-    """The time of the finding is the first thing tried, and faults behind it are gone."""
+    """The shrinker first cuts the run at the time of the failure, which drops all later faults."""
     tried: list[RunSpec] = []
 
     def fails(spec: RunSpec) -> list[Failure]:
@@ -82,7 +82,7 @@ def test_a_run_ends_soon_after_what_it_found() -> None:
 
 
 def test_faults_last_no_longer_than_it_takes() -> None:
-    """Of 64 ms, 8 are enough."""
+    """A fault of 64 ms shrinks to the 8 ms that are needed."""
 
     def fails(spec: RunSpec) -> list[Failure]:
         enough = any(fault.number == 3 and fault.for_ns >= 5 * MILLISECOND for fault in spec.faults or ())
@@ -93,7 +93,7 @@ def test_faults_last_no_longer_than_it_takes() -> None:
 
 
 def test_kinds_that_have_no_part_in_it_go_together() -> None:
-    """In a chaotic run hardly any half of all faults will do; all faults of a kind often can go."""
+    """Dropping half of a chaotic run's faults rarely keeps the failure, but dropping a whole kind often does."""
     faults = tuple(
         replace(fault, kind=FaultKind.LOSS if fault.number % 3 else FaultKind.PAUSE) for fault in schedule(300)
     )
@@ -120,7 +120,7 @@ def test_another_checkers_finding_is_not_taken() -> None:
 
 
 def test_it_ends_in_time() -> None:
-    """With what it has, and says that there may be less."""
+    """It returns its best result, and says that a smaller one may exist."""
     spec = spec_of(schedule(40))
     outcome = shrink(report_of(spec, lambda _: [Failure("checker", "found")]), trier(lambda _: []), seconds=0)
     assert outcome.spec == spec
@@ -129,11 +129,12 @@ def test_it_ends_in_time() -> None:
 
 @pytest.mark.parametrize("grown", [{"clients": 40}, {"operations_per_s": 320.0}, {"time_ns": 60 * SECOND}])
 def test_a_simulator_that_ignores_a_limit_does_not_keep_it_going(grown: dict[str, int]) -> None:
-    """What comes back as large as before is no progress, though it fails."""
+    """A run that comes back as large as before isn't progress, even though it fails."""
 
     def try_all(specs: Sequence[RunSpec]) -> list[SeedReport]:
         return [
-            SeedReport(spec, drawn=replace(spec, **grown), failures=[Failure("checker", "found")])  # type: ignore[arg-type]  # By name.
+            # Fields are passed by name.
+            SeedReport(spec, drawn=replace(spec, **grown), failures=[Failure("checker", "found")])  # type: ignore[arg-type]
             for spec in specs
         ]
 

@@ -1,4 +1,4 @@
-"""What runs come to, and when they have shown too little."""
+"""A campaign's totals, and the checks that its runs exercised enough."""
 
 from collections import Counter
 from collections.abc import Mapping
@@ -47,7 +47,7 @@ def report(
 
 
 def test_sums(totals: Totals, spec: RunSpec) -> None:
-    """Speed is that of one core, however many ran."""
+    """Speed is per core, however many cores ran."""
     totals.add(report(spec, pause=2, failures=1), MARKS)
     totals.add(report(spec, pause=1, loss=1), MARKS)
     assert (totals.seeds, totals.speed, totals.events_per_s) == (2, 120, 2_000)
@@ -58,7 +58,7 @@ def test_sums(totals: Totals, spec: RunSpec) -> None:
 def test_what_comes_twice_is_counted_once(
     spec: RunSpec, tmp_path: Path, monkeypatch: pytest.MonkeyPatch, totals: Totals
 ) -> None:
-    """A worker that was thought to be lost may answer after all."""
+    """A worker that was presumed lost may still respond."""
     options = CampaignOptions(template=spec, module="toy", count=2, scheduler="tcp://somewhere")
     twice = [JobResult(job, report(job.spec), MARKS) for job in options.jobs() for _ in range(2)]
     monkeypatch.setattr(remote, "completed", lambda *_, **__: (done for done in twice))
@@ -70,7 +70,7 @@ def test_what_comes_twice_is_counted_once(
 
 
 def test_coverage_names_what_was_never_seen(totals: Totals, spec: RunSpec) -> None:
-    """Marks of this simulator and kinds that could be drawn; another simulator's marks are not asked for."""
+    """It lists this simulator's marks and the fault kinds that could be drawn, but no other simulator's marks."""
     totals.add(report(spec, marks=("snapshot",), pause=1), MARKS)
     assert totals.marks_never_hit() == ["transfer"]
     assert totals.kinds_without_effect() == ["loss"]
@@ -82,7 +82,7 @@ def test_coverage_names_what_was_never_seen(totals: Totals, spec: RunSpec) -> No
 
 
 def test_rates_that_make_nothing_happen_are_a_failure(totals: Totals, spec: RunSpec) -> None:
-    """Also without coverage; but not where no faults were asked for."""
+    """That holds without the coverage check too, unless no faults were requested."""
     totals.add(report(spec), MARKS)
     assert totals.gaps(coverage=False) == ["no fault had an effect in any run"]
     calm = Totals(Simulator.CORE, ())
@@ -91,7 +91,7 @@ def test_rates_that_make_nothing_happen_are_a_failure(totals: Totals, spec: RunS
 
 
 def test_coverage_fails_runs_in_which_little_was_done(totals: Totals, spec: RunSpec) -> None:
-    """Storms without a leader all the time look like runs in which nothing is wrong. What failed is no work."""
+    """A run that never has a leader would look like a correct one. Failed calls don't count as work."""
     totals.add(report(spec, marks=("snapshot", "transfer"), pause=1, loss=1), MARKS)
     assert totals.load == (2.0, 2.0)
     assert totals.gaps(coverage=True) == []
@@ -102,7 +102,7 @@ def test_coverage_fails_runs_in_which_little_was_done(totals: Totals, spec: RunS
 
 
 def test_what_a_region_does_counts_as_load(spec: RunSpec) -> None:
-    """Changes of keys and the data plane, by the names that they have there."""
+    """Key writes and data-plane calls count, under the region simulator's names for them."""
     region = Totals(Simulator.REGION, ())
     region.add(report(spec, operations={"CreateKey ok": 60, "TagResource ok": 60, "Decrypt ok": 180}), {})
     assert region.load == (2.0, 3.0)

@@ -1,4 +1,4 @@
-"""All checkers together: each is asked, none floods the report, and nothing is passed in silence."""
+"""All checkers together: each one runs, none floods the report, and nothing passes silently."""
 
 from keycluster.simulations.checkers.check import FAILURES_SHOWN, UNDECIDED, check_all
 from keycluster.simulations.checkers.history import ok, refused
@@ -18,7 +18,7 @@ def _checkers(script: Script) -> list[str]:
 
 
 def test_each_checker_is_asked() -> None:
-    """One mistake for each of them."""
+    """The history has one violation for each checker."""
     script = _script()
     assert check_all(script.history) == []
     script.do("DescribeKey", {"KeyId": KEY}, refused("NotFoundException"))
@@ -30,7 +30,7 @@ def test_each_checker_is_asked() -> None:
 
 
 def test_register_is_checked_too() -> None:
-    """The core simulator's."""
+    """The register is the core simulator's workload."""
     script = Script()
     script.write(1)
     script.read(2)
@@ -38,7 +38,7 @@ def test_register_is_checked_too() -> None:
 
 
 def test_one_bug_doesn_t_flood_the_report() -> None:
-    """So many are shown, and how many more there are."""
+    """A limited number of failures is shown, with a count of the rest."""
     script = _script()
     for _ in range(100):
         script.do("Encrypt", {"KeyId": KEY, "Plaintext": b"x"}, refused("DisabledException"))
@@ -48,7 +48,7 @@ def test_one_bug_doesn_t_flood_the_report() -> None:
 
 
 def test_what_is_not_decided_is_a_failure() -> None:
-    """A bound on the search is no verdict."""
+    """A search that reaches its limit has not shown that the history is correct."""
     script = _script()
     script.do("DescribeKey", {"KeyId": KEY}, ok({"KeyMetadata": described(KEY)}))
     assert {failure.checker for failure in check_all(script.history, steps_max=1)} == {UNDECIDED}

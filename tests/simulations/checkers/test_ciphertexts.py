@@ -1,4 +1,4 @@
-"""A ciphertext that doesn't open, or opens as or for something else, is found."""
+"""The checker detects a ciphertext that doesn't decrypt, or decrypts to the wrong plaintext or in the wrong context."""
 
 from typing import Any
 
@@ -39,7 +39,7 @@ def _opened(plaintext: bytes = b"x", key: str = KEY) -> Outcome:
 
 
 def test_ciphertext_opens_as_what_it_was_made_from() -> None:
-    """With its context, as often as anybody asks."""
+    """It decrypts with its context, any number of times."""
     script = BlobScript()
     script.encrypt(1)
     script.decrypt(1, _opened())
@@ -60,7 +60,7 @@ def test_ciphertext_opens_as_what_it_was_made_from() -> None:
     ],
 )
 def test_wrong_opening_is_found(number: int, outcome: Outcome, context: dict[str, str] | None, complaint: str) -> None:
-    """One mistake, one complaint, about the call that made it."""
+    """Each violation gives one failure, which names the offending call."""
     script = BlobScript()
     script.encrypt(1)
     script.decrypt(number, outcome, context)
@@ -70,7 +70,7 @@ def test_wrong_opening_is_found(number: int, outcome: Outcome, context: dict[str
 
 
 def test_empty_context_is_no_context() -> None:
-    """AWS takes them for the same."""
+    """AWS treats them as the same."""
     script = BlobScript()
     script.do("Encrypt", {"KeyId": KEY, "Plaintext": b"x"}, ok({"KeyId": KEY, "CiphertextBlob": _blob(1)}))
     script.do("Decrypt", {"CiphertextBlob": _blob(1), "EncryptionContext": {}}, _opened())
@@ -78,7 +78,7 @@ def test_empty_context_is_no_context() -> None:
 
 
 def test_re_encrypted_ciphertext_is_still_the_first_one_s() -> None:
-    """Through a chain, to the very plaintext."""
+    """After a chain of re-encryptions it decrypts to the original plaintext."""
     script = BlobScript()
     script.encrypt(1)
     script.re_encrypt(1, to=2)
@@ -89,7 +89,7 @@ def test_re_encrypted_ciphertext_is_still_the_first_one_s() -> None:
 
 
 def test_data_key_that_nobody_saw_is_the_same_each_time() -> None:
-    """Also through a re-encryption: what it is shows at its first opening."""
+    """Its first decryption fixes its value, even across a re-encryption."""
     script = BlobScript()
     arguments = {"KeyId": KEY, "KeySpec": "AES_256", "EncryptionContext": CONTEXT}
     answer = {"KeyId": KEY, "CiphertextBlob": _blob(1)}
@@ -103,7 +103,7 @@ def test_data_key_that_nobody_saw_is_the_same_each_time() -> None:
 
 
 def test_data_key_of_the_wrong_size_and_repeated_one_are_found() -> None:
-    """Sizes are as asked for, and no two data keys are the same."""
+    """Data keys must have the requested size, and no two may be equal."""
     for first, second, count in ((bytes(32), b"1" * 32, 0), (bytes(32), bytes(32), 1), (bytes(32), bytes(16), 1)):
         script = BlobScript()
         for number, data_key in ((1, first), (2, second)):
@@ -113,7 +113,7 @@ def test_data_key_of_the_wrong_size_and_repeated_one_are_found() -> None:
 
 
 def test_randomness_that_comes_twice_is_found() -> None:
-    """A salt or nonce of a blob, and random bytes."""
+    """Covers a blob's salt or nonce, and generated random bytes."""
     script = BlobScript()
     script.encrypt(1)
     blob = bytearray(_blob(2))

@@ -1,4 +1,4 @@
-"""Contract 2 is checked in both directions, and only where it binds."""
+"""The checker enforces contract 2 in both directions, and only where it applies."""
 
 from typing import Any
 
@@ -14,7 +14,7 @@ CHANGES_TO_UNUSABLE = {"DisableKey": "DisabledException", "ScheduleKeyDeletion":
 
 
 class DataScript(Script):
-    """A script on two keys that are made first."""
+    """A script that starts by creating two keys."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -42,7 +42,7 @@ class DataScript(Script):
 
 @pytest.mark.parametrize(("change", "refusal"), CHANGES_TO_UNUSABLE.items())
 def test_no_success_after_an_answered_change(change: str, refusal: str) -> None:
-    """A key that was disabled or is to be deleted encrypts nothing any more."""
+    """A key that is disabled or pending deletion must not encrypt."""
     script = DataScript()
     script.encrypt()
     script.change(change)
@@ -54,7 +54,7 @@ def test_no_success_after_an_answered_change(change: str, refusal: str) -> None:
 
 
 def test_no_refusal_after_an_answered_change() -> None:
-    """A key that was enabled again, or made, is refused nowhere."""
+    """A key that was re-enabled or created must not be rejected by any node."""
     script = DataScript()
     script.change("DisableKey")
     script.change("EnableKey")
@@ -66,7 +66,7 @@ def test_no_refusal_after_an_answered_change() -> None:
 
 
 def test_both_states_may_be_seen_while_a_change_is_under_way() -> None:
-    """Until it is answered, nodes may differ, in any order."""
+    """Until the write is acknowledged, nodes may show either state, in any order."""
     script = DataScript()
     disabling = script.begin("DisableKey", {"KeyId": KEY})
     script.encrypt(refused("DisabledException"))
@@ -78,7 +78,7 @@ def test_both_states_may_be_seen_while_a_change_is_under_way() -> None:
 
 
 def test_call_under_way_when_a_change_begins_may_see_it() -> None:
-    """What began before the change and ended after it saw either."""
+    """A call that began before the write and ended after it may see either state."""
     script = DataScript()
     early = script.begin_encrypt()
     script.change("DisableKey")
@@ -87,7 +87,7 @@ def test_call_under_way_when_a_change_begins_may_see_it() -> None:
 
 
 def test_unanswered_change_may_hold_for_ever() -> None:
-    """Its effect may come late: neither answer is wrong, until an answered change comes."""
+    """It may take effect late, so both responses are valid until an acknowledged write follows."""
     script = DataScript()
     script.change("DisableKey", unknown())
     script.encrypt()
@@ -97,7 +97,7 @@ def test_unanswered_change_may_hold_for_ever() -> None:
 
 
 def test_unanswered_change_binds_once_it_was_read() -> None:
-    """Who read that the key is disabled may rely on it everywhere (rule L10)."""
+    """A client that has read that the key is disabled can rely on that at every node (rule L10)."""
     script = DataScript()
     script.change("DisableKey", unknown())
     script.do("DescribeKey", {"KeyId": KEY}, ok({"KeyMetadata": described(KEY, KeyState="Disabled")}))
@@ -106,7 +106,7 @@ def test_unanswered_change_binds_once_it_was_read() -> None:
 
 
 def test_reading_of_the_old_state_excuses_nothing() -> None:
-    """A read that was under way with the change saw the old state: that doesn't make it hold longer."""
+    """A read that overlapped the write and saw the old state doesn't extend that state."""
     script = DataScript()
     reading = script.begin("DescribeKey", {"KeyId": KEY})
     script.change("DisableKey")
@@ -116,7 +116,7 @@ def test_reading_of_the_old_state_excuses_nothing() -> None:
 
 
 def test_overlapping_changes_may_have_come_in_either_order() -> None:
-    """Disable and enable at once: either may be the last."""
+    """If a disable and an enable overlap, either may be the last."""
     script = DataScript()
     changes = [script.begin(operation, {"KeyId": KEY}) for operation in ("DisableKey", "EnableKey")]
     for change in changes:
@@ -127,7 +127,7 @@ def test_overlapping_changes_may_have_come_in_either_order() -> None:
 
 
 def test_key_that_no_answer_tells_of_may_be_there_or_not() -> None:
-    """Its creation may have had no answer."""
+    """The response to its creation may have been lost."""
     script = DataScript()
     unheard = "00000000-0000-4000-8000-00000000000c"
     script.encrypt(script.encrypted(unheard), unheard)
@@ -136,7 +136,7 @@ def test_key_that_no_answer_tells_of_may_be_there_or_not() -> None:
 
 
 def test_moved_alias_names_the_new_key_only() -> None:
-    """No node uses the key that an alias named before."""
+    """No node may use the alias's previous key."""
     script = DataScript()
     script.do("CreateAlias", {"AliasName": ALIAS, "TargetKeyId": KEY})
     script.encrypt(reference=ALIAS)
@@ -148,7 +148,7 @@ def test_moved_alias_names_the_new_key_only() -> None:
 
 
 def test_alias_is_not_found_only_while_it_may_not_be_there() -> None:
-    """Before it is made and after it is deleted, and not between."""
+    """NotFound is valid before its creation and after its deletion, but not in between."""
     script = DataScript()
     script.encrypt(refused("NotFoundException"), ALIAS)
     script.do("CreateAlias", {"AliasName": ALIAS, "TargetKeyId": KEY})
@@ -163,7 +163,7 @@ def test_alias_is_not_found_only_while_it_may_not_be_there() -> None:
 
 
 def test_refusal_through_an_alias_is_its_key_s() -> None:
-    """Disabled is right where some key that the alias may name may be disabled."""
+    """Disabled is valid if any key that the alias may point to may be disabled."""
     script = DataScript()
     script.do("CreateAlias", {"AliasName": ALIAS, "TargetKeyId": KEY})
     script.encrypt(refused("DisabledException"), ALIAS)
@@ -174,7 +174,7 @@ def test_refusal_through_an_alias_is_its_key_s() -> None:
 
 
 def test_ciphertext_is_refused_for_its_own_key() -> None:
-    """Decrypt names no key: the blob does."""
+    """Decrypt names no key, so the checker uses the blob's."""
     script = DataScript()
     script.encrypt()
     decrypt = ("Decrypt", {"CiphertextBlob": b"blob"})
@@ -209,7 +209,7 @@ def test_both_keys_of_a_re_encryption_must_be_enabled() -> None:
 
 
 def test_rotated_key_encrypts_with_the_new_material() -> None:
-    """After an answered rotation, the old material encrypts nothing; while it is under way, both may."""
+    """After an acknowledged rotation the old material must not encrypt. While it is in flight, either may."""
     script = DataScript()
     rotating = script.begin("RotateKeyOnDemand", {"KeyId": KEY})
     script.encrypt()
@@ -222,7 +222,7 @@ def test_rotated_key_encrypts_with_the_new_material() -> None:
 
 
 def test_access_key_that_may_have_been_withdrawn_may_be_refused_or_not() -> None:
-    """Who withdrew it never heard of it: it can be so from then on, or never."""
+    """A revocation without a response may take effect at any later time, or never."""
     access_key_id = "AKIA0000000000000000"
     script = DataScript()
     script.do("CreateAccessKey", {}, ok({"AccessKeyId": access_key_id}))
@@ -233,7 +233,7 @@ def test_access_key_that_may_have_been_withdrawn_may_be_refused_or_not() -> None
 
 
 def test_withdrawn_access_key_does_nothing() -> None:
-    """On either plane; and one that is active is refused nowhere."""
+    """That holds on both planes. An active access key must not be rejected anywhere."""
     access_key_id = "AKIA0000000000000000"
     script = DataScript()
     script.do("CreateAccessKey", {}, ok({"AccessKeyId": access_key_id}))
@@ -250,7 +250,7 @@ def test_withdrawn_access_key_does_nothing() -> None:
 
 
 def test_destroyed_key_takes_its_aliases_with_it() -> None:
-    """From when a deletion may be completed, neither is found any more."""
+    """Once a deletion may have completed, NotFound is valid for both."""
     script = DataScript()
     script.do("CreateAlias", {"AliasName": ALIAS, "TargetKeyId": KEY})
     script.change("ScheduleKeyDeletion")

@@ -1,4 +1,4 @@
-"""The record of a run keeps order and outcomes, and comes back whole from its file."""
+"""A run's history preserves order and outcomes, and round-trips through its file."""
 
 import json
 
@@ -27,7 +27,7 @@ from keycluster.simulations.checkers.history import (
 
 
 def test_events_are_ordered_though_the_clock_stands_still() -> None:
-    """An answer and the next question at the same nanosecond are in the order in which they came."""
+    """A response and the next request in the same nanosecond keep their order."""
     history = History()
     first = history.begin(5, "c1", "Encrypt", "k", {})
     history.end(first, 5, ok())
@@ -45,7 +45,7 @@ def test_by_key_takes_the_key_that_the_answer_named() -> None:
 
 
 def test_call_without_an_answer_is_unknown() -> None:
-    """What hasn't returned may yet take effect."""
+    """A call that hasn't returned may still take effect."""
     history = History()
     call = history.begin(0, "c1", "DisableKey", "k", {})
     assert call.kind is OutcomeKind.UNKNOWN
@@ -54,7 +54,7 @@ def test_call_without_an_answer_is_unknown() -> None:
 
 
 def test_outcome_of_an_error_says_no_more_than_is_known() -> None:
-    """A refusal is one, a deadline isn't, and only what was never sent has certainly failed."""
+    """A rejection is definite and a timeout isn't. Only a request that was never sent counts as failed."""
     assert outcome_of(DisabledException()) == refused("DisabledException")
     assert outcome_of(KeyUnavailableException()) == failed("KeyUnavailableException")
     assert outcome_of(DependencyTimeoutException()) == unknown("DependencyTimeoutException")
@@ -64,7 +64,7 @@ def test_outcome_of_an_error_says_no_more_than_is_known() -> None:
 
 
 def test_plain_names_members_as_aws_does_and_keeps_bytes() -> None:
-    """Both APIs' requests are the same in a history."""
+    """Requests from both APIs look the same in a history."""
     assert plain(EncryptRequest(key_id="k", plaintext=b"\x00")) == {"KeyId": "k", "Plaintext": b"\x00"}
     tagged = plain(CreateKeyRequest(tags=(Tag(tag_key="a", tag_value="b"),)))
     assert list(tagged["Tags"]) == [{"TagKey": "a", "TagValue": "b"}]
@@ -81,7 +81,7 @@ _VALUES = st.recursive(
 def test_history_comes_back_whole_from_its_lines(
     calls: list[tuple[object, object, OutcomeKind, bool]],
 ) -> None:
-    """Each call is a line of JSON, and is the same read again, with its bytes."""
+    """Each call is one line of JSON, and round-trips with its bytes."""
     history = History()
     for argument, value, kind, has_returned in calls:
         call = history.begin(1, "c1", "Encrypt", "k", {"A": argument}, request_id="r")

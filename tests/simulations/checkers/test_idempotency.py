@@ -1,4 +1,4 @@
-"""What is done twice, or is missing in a list, is found."""
+"""The checker detects writes that are applied twice, and keys that are missing from a listing."""
 
 from keycluster.simulations.checkers.history import Outcome, ok, refused, unknown
 from keycluster.simulations.checkers.idempotency import check_idempotency
@@ -20,7 +20,7 @@ class ListScript(Script):
 
 
 def test_repeats_have_one_answer() -> None:
-    """The same key, whether earlier attempts were answered or not."""
+    """Retries return the same key, whether or not earlier attempts got a response."""
     script = ListScript()
     script.create(unknown(), "r")
     script.create(KEY, "r")
@@ -31,7 +31,7 @@ def test_repeats_have_one_answer() -> None:
 
 
 def test_repeat_with_another_answer_is_found() -> None:
-    """Two keys for one request id; a refusal after a success."""
+    """Covers two keys for one request id, and an error after a success."""
     for second in (OTHER, refused("ValidationException")):
         script = ListScript()
         script.create(KEY, "r")
@@ -40,7 +40,7 @@ def test_repeat_with_another_answer_is_found() -> None:
 
 
 def test_request_id_with_other_parameters_must_be_refused() -> None:
-    """Whoever uses an id for two requests isn't told that both were done."""
+    """If one id is used for two different requests, they must not both succeed."""
     for second, count in (
         (refused("IdempotentParameterMismatchException"), 0),
         (refused("NotFoundException"), 0),
@@ -61,7 +61,7 @@ def test_two_requests_never_make_one_key() -> None:
 
 
 def test_every_key_that_was_made_is_listed_once() -> None:
-    """A key that is missing, one that is there twice, and one that nobody made."""
+    """Detects a missing key, a duplicate, and a key that was never created."""
     for listed, count in (((KEY, OTHER), 0), ((KEY,), 1), ((KEY, OTHER, OTHER), 1), ((KEY, OTHER, THIRD), 1)):
         script = ListScript()
         script.create(KEY)
@@ -71,7 +71,7 @@ def test_every_key_that_was_made_is_listed_once() -> None:
 
 
 def test_unanswered_creations_may_be_listed_one_each() -> None:
-    """However often they were repeated under one id."""
+    """Each request id accounts for at most one key, however often it was retried."""
     script = ListScript()
     script.create(unknown(), "r")
     script.create(unknown(), "r")
@@ -83,7 +83,7 @@ def test_unanswered_creations_may_be_listed_one_each() -> None:
 
 
 def test_keys_known_from_before_may_be_listed() -> None:
-    """A region needn't be new."""
+    """The region may have had keys before the run."""
     script = ListScript()
     script.list_keys(KEY)
     assert check_idempotency(script.history, known_keys=[KEY]) == []
@@ -103,7 +103,7 @@ def test_pages_are_one_list() -> None:
 
 
 def test_key_that_may_be_destroyed_may_be_missing() -> None:
-    """From when its deletion may be completed."""
+    """That holds from the time when its deletion may have completed."""
     script = ListScript()
     script.create(KEY)
     script.begin("CompleteKeyDeletion", {"KeyId": KEY}, client="region")

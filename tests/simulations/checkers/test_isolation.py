@@ -1,4 +1,4 @@
-"""What passes between accounts is found, and refusals of what must never work are no findings."""
+"""The checker detects leaks between accounts, and accepts denials of cross-account calls."""
 
 import pytest
 
@@ -40,7 +40,7 @@ def script() -> Script:
     ],
 )
 def test_call_for_anothers_key_has_one_good_answer(operation: str, arguments: dict[str, object], due: Outcome) -> None:
-    """By how it names the key; or none at all. Success, or a refusal that says more, is a finding."""
+    """The valid error depends on how the key is named. Success, or a more revealing error, is a violation."""
 
     def found(outcome: Outcome) -> set[str]:
         asked = script()
@@ -52,7 +52,7 @@ def test_call_for_anothers_key_has_one_good_answer(operation: str, arguments: di
 
 
 def test_change_of_anothers_key_that_was_made_is_found_without_its_answer() -> None:
-    """The nodes know."""
+    """The nodes' own records reveal the write."""
     asked = script()
     lost = asked.do("DisableKey", {"KeyId": KEY}, unknown("DeadlineExceeded"))
     assert check_isolation(asked.history) == []
@@ -71,7 +71,7 @@ def _create(made: Script, outcome: Outcome, description: str = "") -> Call:
 
 
 def test_request_id_means_something_to_its_own_account_only() -> None:
-    """The same id and even the same request are another change, whatever became of the first one."""
+    """Another account's request is a separate write, even with the same id and parameters."""
     asked = script()
     _create(asked, ok({"KeyMetadata": described(OTHER, Arn=ARN.replace(A, B) + OTHER)}))
     assert check_all(asked.history) == []
@@ -86,7 +86,7 @@ def test_request_id_means_something_to_its_own_account_only() -> None:
 
 
 def test_same_alias_name_in_two_accounts_is_two_aliases() -> None:
-    """Each account's calls are judged by themselves."""
+    """Each account's calls are checked separately."""
     asked = script()
     asked.do("CreateKey", {}, ok({"KeyMetadata": described(OTHER)}))
     for key, account in ((KEY, A), (OTHER, B)):

@@ -1,4 +1,4 @@
-"""A key seen in part: long searches end, and what is wrong in a part is found."""
+"""Checking a key one aspect at a time keeps searches short, and still finds violations."""
 
 from collections.abc import Sequence
 from typing import Any
@@ -15,11 +15,11 @@ KEY = "00000000-0000-4000-8000-00000000000a"
 TAG = {"TagKey": "a", "TagValue": "0"}
 
 ROUNDS = 6
-"""Of unknown changes of four different things: as a whole, far more keys might be than are ever searched."""
+"""Rounds of unknown writes to four aspects. The whole key then has too many possible states to search."""
 
 
 def muddled() -> Script:
-    """A key of which nobody knows what has become of many changes, each of which is read later but one."""
+    """Returns a script with many writes of unknown outcome to one key, all but one of which are read later."""
     script = Script()
     script.do("CreateKey", {}, ok({"KeyMetadata": described(KEY)}), request_id="r")
     script.do("PutKeyPolicy", {"KeyId": KEY, "Policy": "p"}, key=KEY)
@@ -61,7 +61,7 @@ def finish(
 
 
 def test_what_is_too_much_as_a_whole_is_decided_in_parts() -> None:
-    """Each part has few keys that might be."""
+    """Each aspect has few possible states."""
     script = muddled()
     finish(script)
     assert check_all(script.history) == []
@@ -72,7 +72,7 @@ def test_what_is_too_much_as_a_whole_is_decided_in_parts() -> None:
     [{"tags": [*SOME, ("t9", "1")]}, {"tags": [("t3", "2")]}, {"policy": "p9"}, {"description": "d9"}, {"days": 365}],
 )
 def test_what_is_wrong_in_a_part_is_found(wrong: dict[str, Any]) -> None:
-    """An answer that nothing explains, among many changes that may or may not have been made."""
+    """Finds an inexplicable response among many writes that may or may not have been applied."""
     script = muddled()
     finish(script, **wrong)
     assert "linearizability" in {failure.checker for failure in check_all(script.history)}
@@ -80,7 +80,7 @@ def test_what_is_wrong_in_a_part_is_found(wrong: dict[str, Any]) -> None:
 
 @pytest.mark.parametrize(("value", "is_found"), [("1", False), ("2", True)])
 def test_part_is_seen_without_the_state_at_last(value: str, is_found: bool) -> None:
-    """Its changes one after another, whatever the state was; the state is a part of its own."""
+    """An aspect's writes are checked in sequence regardless of the key state, which is a separate aspect."""
     script = Script()
     script.do("CreateKey", {}, ok({"KeyMetadata": described(KEY)}), key=KEY)
     for operation in ("DisableKey", "ScheduleKeyDeletion"):
@@ -95,7 +95,7 @@ def test_part_is_seen_without_the_state_at_last(value: str, is_found: bool) -> N
 
 
 def test_refusal_that_the_state_explains_is_none_of_another_part() -> None:
-    """What a change of something else tells is in which state it was allowed."""
+    """A write to another aspect only shows the state in which it was allowed."""
     script = muddled()
     script.do("DisableKey", {"KeyId": KEY}, key=KEY)
     script.do("EnableKeyRotation", {"KeyId": KEY}, refused("DisabledException"), key=KEY)

@@ -1,4 +1,4 @@
-"""The model of keys and aliases agrees with the product where it is right, and with nothing else."""
+"""The model of keys and aliases accepts the product's correct responses, and no others."""
 
 import random
 from typing import Any
@@ -25,7 +25,7 @@ ALIAS = "alias/a"
 
 
 class KeyScript(Script):
-    """A script on keys that are made first."""
+    """A script that starts by creating its keys."""
 
     def __init__(self, *keys: str) -> None:
         super().__init__()
@@ -54,7 +54,7 @@ def _bad(script: KeyScript) -> None:
 
 
 def test_key_is_described_as_it_was_made_and_changed() -> None:
-    """Description, state, deletion: what the last change said."""
+    """The description, state and deletion date must match the last write."""
     script = KeyScript()
     script.describe()
     script.change("UpdateKeyDescription", Description="new")
@@ -67,7 +67,7 @@ def test_key_is_described_as_it_was_made_and_changed() -> None:
 
 
 def test_state_read_that_is_over_is_found() -> None:
-    """Enabled is not shown after an answered DisableKey."""
+    """A key must not be shown as enabled after an acknowledged DisableKey."""
     script = KeyScript()
     script.change("DisableKey")
     script.describe()
@@ -85,7 +85,7 @@ def test_state_read_that_is_over_is_found() -> None:
     ],
 )
 def test_refusal_is_the_state_s_own(before: str, operation: str, code: str) -> None:
-    """The refusal of that state is right; success, and another state's refusal, are not."""
+    """Only the error for the key's actual state is valid. Success and other states' errors are violations."""
     for outcome, check in ((refused(code), _good), (ok({}), _bad), (refused("NotFoundException"), _bad)):
         script = KeyScript()
         script.change(before)
@@ -94,25 +94,25 @@ def test_refusal_is_the_state_s_own(before: str, operation: str, code: str) -> N
 
 
 def test_refusal_where_all_is_allowed_is_found() -> None:
-    """An enabled key refuses nothing for its state."""
+    """An enabled key must not give a key state error."""
     script = KeyScript()
     script.change("EnableKeyRotation", refused("DisabledException"))
     _bad(script)
 
 
 def test_refusal_for_the_request_or_the_caller_says_nothing_of_the_state() -> None:
-    """Neither a wrong argument nor a withdrawn access key is blamed on the key."""
+    """Errors for an invalid argument or a revoked access key aren't attributed to the key."""
     script = KeyScript()
     script.change("UpdateKeyDescription", refused("ValidationException"), Description="x")
     script.describe()
     _good(script)
     script.change("UpdateKeyDescription", refused("UnrecognizedClientException"), Description="y")
-    script.describe(Description="y")  # Its first attempt may have got through.
+    script.describe(Description="y")  # Its first attempt may have succeeded.
     _good(script)
 
 
 def test_unknown_change_is_seen_or_not_but_not_both() -> None:
-    """Once a reader has seen it, it isn't undone by itself."""
+    """Once a read has seen the write, it must stay visible."""
     script = KeyScript()
     script.change("DisableKey", unknown())
     script.describe()
@@ -123,7 +123,7 @@ def test_unknown_change_is_seen_or_not_but_not_both() -> None:
 
 
 def test_key_is_not_found_before_it_was_made_only() -> None:
-    """NotFound is right for a key that nobody made, wrong for one that was made."""
+    """NotFound is valid only for a key that was never created."""
     script = KeyScript()
     script.do("DescribeKey", {"KeyId": OTHER}, refused("NotFoundException"))
     _good(script)
@@ -132,7 +132,7 @@ def test_key_is_not_found_before_it_was_made_only() -> None:
 
 
 def test_destroyed_key_is_not_found() -> None:
-    """A deletion that may be completed may be seen, unless it was cancelled."""
+    """A key may be missing once its deletion may have completed, unless that was cancelled."""
     for cancel, check in ((False, _good), (True, _bad)):
         script = KeyScript()
         script.change("ScheduleKeyDeletion")
@@ -144,7 +144,7 @@ def test_destroyed_key_is_not_found() -> None:
 
 
 def test_key_is_not_destroyed_before_its_date() -> None:
-    """Whoever was told of a date has until then to change their mind; others may have asked for an early one."""
+    """A caller who was given a deletion date can cancel until then. Other callers may have set an earlier date."""
     for date, check in ((1_000.0, _good), (1_001.0, _bad), (None, _good)):
         script = KeyScript()
         answer = unknown() if date is None else ok({"KeyId": KEY, "DeletionDate": date})
@@ -155,7 +155,7 @@ def test_key_is_not_destroyed_before_its_date() -> None:
 
 
 def test_key_of_an_unanswered_creation_may_be_there() -> None:
-    """It is described as that creation asked for; without one it comes from nowhere."""
+    """It must match that creation's parameters. Without such a creation, the key is a violation."""
     script = KeyScript()
     script.do("DescribeKey", {"KeyId": OTHER}, ok({"KeyMetadata": described(OTHER, Description="lost")}))
     _bad(script)
@@ -168,7 +168,7 @@ def test_key_of_an_unanswered_creation_may_be_there() -> None:
 
 
 def test_rotation_is_counted_once() -> None:
-    """Two rotations listed after one request are a violation, and so is a material that came back."""
+    """Two rotations listed after one request are a violation, and so is old material that reappears."""
     rotation = {"KeyId": KEY, "KeyMaterialId": "m2", "KeyMaterialState": "CURRENT"}
     script = KeyScript()
     script.describe(CurrentKeyMaterialId="m1")
@@ -185,7 +185,7 @@ def test_rotation_is_counted_once() -> None:
 
 
 def test_rotation_settings_policy_and_tags_are_what_was_set() -> None:
-    """Each is read as it was written, and not as it was before."""
+    """Each must be read with its new value, not its old one."""
     tags = [{"TagKey": "a", "TagValue": "1"}]
     for stale in (None, "rotation", "policy", "tags"):
         script = KeyScript()
@@ -202,7 +202,7 @@ def test_rotation_settings_policy_and_tags_are_what_was_set() -> None:
 
 
 def test_alias_moves_as_it_was_told() -> None:
-    """It names one key at a time, and exists once."""
+    """It points to one key at a time, and exists only once."""
     script = KeyScript(KEY, OTHER)
     script.name("CreateAlias")
     script.name("CreateAlias", refused("AlreadyExistsException"), OTHER)
@@ -228,7 +228,7 @@ def test_alias_moves_as_it_was_told() -> None:
     ],
 )
 def test_wrong_answer_about_an_alias_is_found(operation: str, outcome: Any) -> None:
-    """The alias is there, and so is its key, enabled."""
+    """The alias exists and its key is enabled, so each of these responses is a violation."""
     script = KeyScript()
     script.name("CreateAlias")
     script.name(operation, outcome, None if operation == "DeleteAlias" else KEY)
@@ -236,7 +236,7 @@ def test_wrong_answer_about_an_alias_is_found(operation: str, outcome: Any) -> N
 
 
 def test_wrong_list_is_found() -> None:
-    """A list without what is there, and an alias under the wrong key."""
+    """Covers a listing that omits an entry, and an alias listed under the wrong key."""
     script = KeyScript(KEY, OTHER)
     script.name("CreateAlias")
     entry = {"AliasName": ALIAS, "TargetKeyId": KEY}
@@ -255,7 +255,7 @@ def test_wrong_list_is_found() -> None:
 
 
 class _Region:
-    """The product's handlers on one state, asked at random and written down."""
+    """Sends random requests to the product's handlers, and records the history."""
 
     def __init__(self, rng: random.Random) -> None:
         self.rng = rng
@@ -330,9 +330,9 @@ class _Region:
 @settings(max_examples=15, deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_product_s_own_answers_are_all_right(rng: random.Random) -> None:
-    """Whatever is asked of the real handlers, one call after another, no checker finds anything.
+    """No checker finds a violation in sequential calls to the real handlers.
 
-    But for the one of refusals: much of this is refused whatever the state is.
+    The checker of unexplained errors is excluded, because many of these requests are invalid in any state.
     """
     region = _Region(rng)
     region.ask(wire.CreateKeyRequest())

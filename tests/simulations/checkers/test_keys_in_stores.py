@@ -1,4 +1,4 @@
-"""Keys in custom key stores: what the checkers know of a store that is connected and disconnected."""
+"""The checkers' model of keys in a custom key store that is connected and disconnected."""
 
 import pytest
 
@@ -32,7 +32,7 @@ class StoreScript(Script):
 
 
 def test_no_use_after_a_disconnect() -> None:
-    """One that had begun before may still be answered."""
+    """A call that began before the disconnect may still succeed."""
     script = StoreScript()
     early = script.begin_use()
     script.do("DisconnectCustomKeyStore", OF_STORE)
@@ -44,7 +44,7 @@ def test_no_use_after_a_disconnect() -> None:
 
 @pytest.mark.parametrize("is_answered", [True, False])
 def test_a_connect_allows_uses_again(is_answered: bool) -> None:
-    """Also one that nobody got an answer to."""
+    """That includes a connect whose response was lost."""
     script = StoreScript()
     script.do("DisconnectCustomKeyStore", OF_STORE)
     script.do("ConnectCustomKeyStore", OF_STORE, None if is_answered else unknown())
@@ -53,7 +53,7 @@ def test_a_connect_allows_uses_again(is_answered: bool) -> None:
 
 
 def test_an_unavailable_key_hides_its_own_state() -> None:
-    """The key stays what it is, and its uses are refused as if it were pending deletion."""
+    """The key keeps its state, and its uses are rejected as if it were pending deletion."""
     script = StoreScript()
     script.do("DisconnectCustomKeyStore", OF_STORE)
     shown = described(KEY, KeyState="Unavailable", **OF_STORE)
@@ -65,7 +65,7 @@ def test_an_unavailable_key_hides_its_own_state() -> None:
 
 
 def test_only_keys_in_a_store_are_unavailable() -> None:
-    """For any other key that state is a finding, and so is a refusal to rotate it."""
+    """That state is a violation for any other key, and so is a rejected rotation."""
     script = Script()
     script.do("CreateKey", {}, ok({"KeyMetadata": described(KEY)}), key=KEY)
     script.do("DescribeKey", {"KeyId": KEY}, ok({"KeyMetadata": described(KEY, KeyState="Unavailable")}), key=KEY)

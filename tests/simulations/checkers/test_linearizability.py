@@ -1,4 +1,4 @@
-"""The checker of linearizability tells good histories from bad ones, as brute force does, and fast."""
+"""The linearizability checker agrees with brute force, and is fast."""
 
 import random
 from collections.abc import Sequence
@@ -24,7 +24,7 @@ def _check(history: History, *, steps_max: int = 200_000) -> Result[tuple[object
 
 
 def test_calls_one_after_another_are_linearizable() -> None:
-    """A register read as it was written."""
+    """Each read of the register returns the last write."""
     script = Script()
     script.write(1)
     script.read(1)
@@ -34,7 +34,7 @@ def test_calls_one_after_another_are_linearizable() -> None:
 
 
 def test_stale_read_is_found() -> None:
-    """What was overwritten before a read began is not there any more."""
+    """A read must not return a value that was overwritten before the read began."""
     script = Script()
     script.write(1)
     script.write(2)
@@ -43,7 +43,6 @@ def test_stale_read_is_found() -> None:
 
 
 def test_read_of_what_nobody_wrote_is_found() -> None:
-    """A value out of nowhere."""
     script = Script()
     script.write(1)
     script.read(3)
@@ -51,7 +50,7 @@ def test_read_of_what_nobody_wrote_is_found() -> None:
 
 
 def test_write_that_changes_nothing_at_first_may_come_after_another() -> None:
-    """It happens when it must, not as soon as it can."""
+    """The search must be able to place such a write later than its earliest position."""
     script = Script()
     script.write(1)
     script.begin_write(2)
@@ -74,7 +73,7 @@ def test_lost_update_is_found() -> None:
 
 
 def test_update_applied_twice_is_found() -> None:
-    """A write seen, then overwritten, is not seen again."""
+    """A write that was read and then overwritten must not reappear."""
     script = Script()
     write = script.begin_write(1)
     script.read(1)
@@ -86,7 +85,7 @@ def test_update_applied_twice_is_found() -> None:
 
 
 def test_own_write_that_is_not_read_is_found() -> None:
-    """Who has written reads it, whatever else was there."""
+    """A client must read its own write."""
     script = Script()
     script.write(1)
     script.write(2)
@@ -120,7 +119,7 @@ def test_overlapping_calls_may_happen_in_any_order() -> None:
 
 
 def test_unknown_write_may_happen_late_or_never() -> None:
-    """A write whose client gave up may be seen after any time, or by nobody."""
+    """A write whose client timed out may become visible at any later time, or never."""
     for values in ((1, 1), (1, 2), (2, 2)):
         script = Script()
         script.write(1)
@@ -131,7 +130,7 @@ def test_unknown_write_may_happen_late_or_never() -> None:
 
 
 def test_unknown_write_happens_once() -> None:
-    """What was seen, overwritten and seen again was made twice."""
+    """A value that is read, overwritten and read again was applied twice."""
     script = Script()
     script.lose(script.begin_write(2))
     script.read(2)
@@ -141,7 +140,7 @@ def test_unknown_write_happens_once() -> None:
 
 
 def test_unknown_write_happens_not_before_it_began() -> None:
-    """No value is read before anybody asked for it."""
+    """A value can't be read before its write was sent."""
     script = Script()
     script.read(2)
     script.lose(script.begin_write(2))
@@ -149,7 +148,7 @@ def test_unknown_write_happens_not_before_it_began() -> None:
 
 
 def test_two_equal_unknown_writes_happen_once_each() -> None:
-    """Each of two lost writes of one value may be seen, a third time may not."""
+    """Two lost writes of one value explain two appearances of it, but not a third."""
     script = Script()
     script.lose(script.begin_write(2))
     script.lose(script.begin_write(2))
@@ -163,7 +162,7 @@ def test_two_equal_unknown_writes_happen_once_each() -> None:
 
 
 def test_failed_call_never_happens() -> None:
-    """What certainly failed isn't read."""
+    """A write that certainly failed must not be read."""
     script = Script()
     script.write(1)
     script.do("Write", {"Value": 2}, failed("ThrottlingException"))
@@ -172,7 +171,7 @@ def test_failed_call_never_happens() -> None:
 
 
 def test_refusal_is_judged_like_an_answer() -> None:
-    """A compare-and-set refused though it would have fitted all the time is a violation."""
+    """A rejected compare-and-set is a violation if its expected value was current throughout."""
     script = Script()
     script.write(1)
     script.do("CompareAndSet", {"Expected": 2, "Value": 3}, refused("Differs"))
@@ -182,7 +181,7 @@ def test_refusal_is_judged_like_an_answer() -> None:
 
 
 def test_violation_says_which_call_fits_nowhere() -> None:
-    """The report shows the longest order and what comes after it."""
+    """The report shows the longest valid order, and the calls that follow it."""
     script = Script()
     script.write(1)
     script.write(2)
@@ -194,7 +193,7 @@ def test_violation_says_which_call_fits_nowhere() -> None:
 
 
 def _concurrent(calls: int, *, width: int, seed: int, lost: float = 0.0, values: int | None = None) -> History:
-    """A good history: each call takes effect when it begins. Of so many values, or each write with its own."""
+    """Returns a valid history in which each call takes effect as it begins. `values` limits the distinct values."""
     rng = random.Random(seed)
     history, value, running = History(), None, list[tuple[Call, object]]()
     for number in range(calls):
@@ -211,7 +210,7 @@ def _concurrent(calls: int, *, width: int, seed: int, lost: float = 0.0, values:
 
 @pytest.mark.parametrize("lost", [0.0, 0.05])
 def test_thousands_of_calls_are_checked_in_well_under_a_second(lost: float) -> None:
-    """3,000 calls, eight at a time, a twentieth of them lost."""
+    """The history has 3,000 calls, eight at a time, and a twentieth of them are lost."""
     history = _concurrent(3_000, width=8, seed=1, lost=lost)
     with at_most(1.0):
         result = _check(history)
@@ -220,14 +219,14 @@ def test_thousands_of_calls_are_checked_in_well_under_a_second(lost: float) -> N
 
 @pytest.mark.parametrize("lost", [0.0, 0.2])
 def test_good_history_is_never_blamed(lost: float) -> None:
-    """Also where many writes are alike, so that most change nothing when they could first happen."""
+    """That holds even if many writes are equal, so that most are no-ops at their earliest position."""
     for seed in range(1_500):
         history = _concurrent(10, width=4, seed=seed, lost=lost, values=2)
         assert _check(history).verdict is Verdict.LINEARIZABLE, seed
 
 
 def test_many_different_lost_writes_are_decided() -> None:
-    """A hundred that may or may not have happened, of which each reading needs one at most."""
+    """A hundred writes have unknown outcomes, and each read needs at most one of them."""
     script = Script()
     for value in range(100):
         script.lose(script.begin_write(value))
@@ -239,13 +238,13 @@ def test_many_different_lost_writes_are_decided() -> None:
 
 
 def test_search_that_takes_too_long_is_undecided() -> None:
-    """The bound on steps is an outcome of its own, neither good nor bad."""
+    """Reaching the step limit is a separate outcome, neither valid nor invalid."""
     history = _concurrent(200, width=8, seed=1)
     assert _check(history, steps_max=100).verdict is Verdict.UNDECIDED
 
 
 def test_order_that_is_known_is_found_without_going_back() -> None:
-    """Forty writes at once, lost ones among them, read in an order that nobody would guess."""
+    """Forty concurrent writes, some of them lost, are read in an arbitrary order."""
     rng = random.Random(1)
     script = Script()
     writes = [script.begin_write(value) for value in range(40)]
@@ -263,7 +262,7 @@ def test_order_that_is_known_is_found_without_going_back() -> None:
 
 
 def _is_linearizable_by_force(calls: Sequence[Call]) -> bool:
-    """Every choice of unknown calls that happened, in every order that the times allow."""
+    """Tries every subset of the unknown calls, in every order that the timestamps allow."""
     must = [call for call in calls if call.kind in (OutcomeKind.OK, OutcomeKind.REFUSED)]
     may = [call for call in calls if call.kind is OutcomeKind.UNKNOWN]
     model = RegisterModel()
@@ -294,7 +293,7 @@ _CALL = st.tuples(
 @given(st.lists(_CALL, min_size=1, max_size=6), st.randoms(use_true_random=False))
 @example([("Write", OutcomeKind.UNKNOWN, 1, 0)] * 3, random.Random(0))
 def test_verdict_is_that_of_brute_force(calls: list[tuple[str, OutcomeKind, int, int]], rng: random.Random) -> None:
-    """On small histories the search finds exactly what trying every order finds, wherever calls are said to stand."""
+    """On small histories the search agrees with trying every order, whatever positions are hinted for the calls."""
     history, running = History(), list[tuple[Call, OutcomeKind, int]]()
     for operation, kind, value, expected in calls:
         arguments = {} if operation == "Read" else {"Value": value, "Expected": expected}

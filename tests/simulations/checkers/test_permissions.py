@@ -1,4 +1,4 @@
-"""Rights are checked in both directions: what had ended counts no more, what stood all the time is refused nowhere."""
+"""Permissions are checked in both directions: a revoked one must not work, and a continuously held one must."""
 
 import json
 from typing import Any
@@ -49,7 +49,7 @@ class Rights(Script):
         return self.do("Encrypt", {"KeyId": key}, outcome or used, access_key_id=by)
 
     def numbers(self) -> list[int]:
-        """Of the calls that are complained of."""
+        """Returns the numbers of the calls that the checker reports."""
         return [int(failure.message[1:].partition(" ")[0]) for failure in check_rights(self.history)]
 
 
@@ -67,7 +67,7 @@ def test_right_by_the_keys_policy(script: Rights) -> None:
     script.encrypt(DENIED)
     script.put_key_policy(ADA)
     script.encrypt()
-    script.encrypt(refused("DisabledException"))  # Who has no right isn't told that.
+    script.encrypt(refused("DisabledException"))  # A caller without permission must not learn the key's state.
     elsewhere = script.encrypt(key=OTHER)
     wrongly_refused = script.encrypt(DENIED)
     script.put_key_policy()
@@ -77,7 +77,7 @@ def test_right_by_the_keys_policy(script: Rights) -> None:
 
 
 def test_any_source_is_enough(script: Rights) -> None:
-    """The user's own policy counts for all keys, a grant for one."""
+    """The user's own policy applies to all keys, and a grant to one."""
     granted = {"KeyId": KEY, "GranteePrincipal": ADA}
     script.do("CreateGrant", granted, ok({"GrantId": "g1"}))
     script.put_user_policy()
@@ -111,7 +111,7 @@ def test_name_made_anew_has_nothing_until_it_is_named_anew(script: Rights) -> No
 
 
 def test_policy_for_later_sessions(script: Rights) -> None:
-    """AWS revokes a role's sessions so: by the date at which they began."""
+    """AWS revokes a role's sessions this way, by their issue time."""
     script.do("iam:CreateRole", {"RoleName": "backup"}, ok({"Role": named("Role", "backup", "AROA1", ROLE)}))
     for number in (0, 1):
         taken = {"AccessKeyId": f"ASIA{number}", "Expiration": NOON + number + 900}
@@ -128,7 +128,7 @@ def test_policy_for_later_sessions(script: Rights) -> None:
 
 
 def test_alias_lent_to_another_account(script: Rights) -> None:
-    """The right is to the key that the alias names now."""
+    """The permission applies to the alias's current key."""
     alias = f"arn:aws:kms:us-east-1:{ACCOUNT}:alias/lent"
     script.put_key_policy(f"arn:aws:iam::{BORROWER}:root")
     script.do("CreateAlias", {"AliasName": "alias/lent", "TargetKeyId": KEY})
@@ -141,7 +141,7 @@ def test_alias_lent_to_another_account(script: Rights) -> None:
 
 
 def test_root_is_refused_nothing(script: Rights) -> None:
-    """By an access key of its own."""
+    """The root user calls with its own access key."""
     script.do("CreateAccessKey", {"Account": ACCOUNT}, ok({"AccessKeyId": "AKIAR"}))
     script.encrypt(by="AKIAR")
     wrong = script.encrypt(DENIED, by="AKIAR")

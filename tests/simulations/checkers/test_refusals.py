@@ -1,4 +1,4 @@
-"""Refusals that no state explains: found whichever model they would have passed."""
+"""The checker detects errors that no state explains, even if the other models would accept them."""
 
 import pytest
 
@@ -31,12 +31,12 @@ def _failures(operation: str, arguments: Members, outcome: Outcome, access_key_i
     ],
 )
 def test_what_nothing_explains_is_found(operation: str, arguments: Members, outcome: Outcome) -> None:
-    """No workload asks for any of these."""
+    """No workload sends a request that should cause these errors."""
     assert _failures(operation, arguments, outcome) == 1
 
 
 def test_id_of_another_request_explains_a_mismatch() -> None:
-    """Not that of the very same request, nor one that began when the refusal was there already."""
+    """An identical request doesn't explain it, nor does one that began after the error was returned."""
     for other, is_found in (({**OF_KEY, "Description": "b"}, False), (OF_KEY, True)):
         script = Script()
         script.do("DisableKey", other, request_id="r")
@@ -57,12 +57,12 @@ def test_id_of_another_request_explains_a_mismatch() -> None:
     ],
 )
 def test_what_others_judge_is_left_to_them(operation: str, arguments: Members, outcome: Outcome) -> None:
-    """A state, a ciphertext or a bad link explains these."""
+    """A key state, a ciphertext or a bad network link explains these errors."""
     assert _failures(operation, arguments, outcome) == 0
 
 
 def test_access_key_may_be_unknown_only_where_somebody_can_withdraw_it() -> None:
-    """Nobody withdraws the operator's own."""
+    """The operator's own access key is never revoked."""
     unknown_client = refused("UnrecognizedClientException")
     assert _failures("DescribeKey", OF_KEY, unknown_client) == 1
     assert _failures("DescribeKey", OF_KEY, unknown_client, access_key_id="AKIA") == 0

@@ -1,4 +1,4 @@
-"""A secret is found in every form, wherever a stream is cut, and nothing else is."""
+"""The scanner finds a secret in every encoding and across chunk boundaries, without false positives."""
 
 import base64
 import random
@@ -14,7 +14,7 @@ SECRET = random.Random(1).randbytes(32)
 
 
 def _written(form: str, before: bytes) -> bytes:
-    """The secret in a text, in one of its forms."""
+    """Embeds the secret in other bytes, in the given encoding."""
     match form:
         case "raw":
             return before + SECRET + b"after"
@@ -36,7 +36,7 @@ def _written(form: str, before: bytes) -> bytes:
     st.lists(st.integers(0, 200), max_size=5),
 )
 def test_secret_is_found_in_every_form_wherever_the_stream_is_cut(form: str, before: bytes, cuts: list[int]) -> None:
-    """At any place, over any chunks, once."""
+    """It is reported once, for any position and any chunking."""
     search, written = SecretSearch({"a key": SECRET}), _written(form, before)
     found, start = list[Leak](), 0
     for end in [*sorted(cuts), len(written)]:
@@ -47,13 +47,13 @@ def test_secret_is_found_in_every_form_wherever_the_stream_is_cut(form: str, bef
 
 @pytest.mark.parametrize("half", [SECRET[:HALF_BYTES], SECRET[HALF_BYTES:]])
 def test_half_a_secret_is_a_secret(half: bytes) -> None:
-    """Either half alone."""
+    """Either half alone is reported."""
     assert SecretSearch({"a key": SECRET}).look_in("file", b"..." + half + b"...") == [Leak("a key", "file")]
 
 
 @given(st.binary(max_size=300))
 def test_nothing_else_is_found(content: bytes) -> None:
-    """Not in other bytes, and not across two streams."""
+    """Unrelated bytes don't match, and a match can't span two streams."""
     search = SecretSearch({"a key": SECRET})
     assert search.look_in("file", content) == []
     assert search.feed("one", SECRET[:10]) == []
@@ -61,7 +61,7 @@ def test_nothing_else_is_found(content: bytes) -> None:
 
 
 def test_ended_stream_is_forgotten() -> None:
-    """A new connection under an old name doesn't go on where that one was cut."""
+    """A new connection that reuses a name doesn't continue the old stream."""
     search = SecretSearch({"a key": SECRET})
     search.feed("wire", SECRET[:12])
     search.end("wire")
@@ -69,13 +69,13 @@ def test_ended_stream_is_forgotten() -> None:
 
 
 def test_secret_without_enough_bytes_is_refused() -> None:
-    """Chance would find it."""
+    """A short secret would match by chance."""
     with pytest.raises(ValueError, match="15 bytes"):
         SecretSearch({"a key": SECRET[:15]})
 
 
 def test_findings_name_the_secret_and_do_not_show_it() -> None:
-    """A report of a leak is no leak."""
+    """The report of a leak must not leak the secret itself."""
     [found] = SecretSearch({"a key": SECRET}).look_in("file", SECRET)
     shown = found.failure().message
     assert "a key" in shown
@@ -83,7 +83,7 @@ def test_findings_name_the_secret_and_do_not_show_it() -> None:
 
 
 def test_many_secrets_are_looked_for_at_megabytes_a_second() -> None:
-    """1,000 secrets in 4 MiB: well under a second, whatever chunks it comes in."""
+    """Scanning 4 MiB for 1,000 secrets takes well under a second, with any chunk size."""
     rng = random.Random(2)
     search = SecretSearch({f"key {number}": rng.randbytes(32) for number in range(1_000)})
     content = rng.randbytes(4 * 1024 * 1024)

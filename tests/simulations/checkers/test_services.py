@@ -1,4 +1,4 @@
-"""An AWS managed key is good for its service alone, and for that one only while the account lets it in."""
+"""An AWS managed key may be used only by its service, and only while the account gives that service access."""
 
 import pytest
 
@@ -20,7 +20,7 @@ class Services(Script):
     """A script on an account's AWS managed keys."""
 
     def let_in(self, service: str, unique_id: str) -> None:
-        """The service takes its role at once, and the account looks at the key."""
+        """Gives the service access. It assumes its role immediately, and the account describes the key."""
         role = {"RoleName": linked_role(service), "RoleId": unique_id}
         self.do("iam:CreateServiceLinkedRole", {"AWSServiceName": principal_of(service)}, ok({"Role": role}))
         answer = {
@@ -35,12 +35,12 @@ class Services(Script):
         self.do("iam:DeleteServiceLinkedRole", {"RoleName": linked_role(service)}, outcome)
 
     def use(self, service: str, by: str | None, outcome: Outcome | None = None, operation: str = "Encrypt") -> Call:
-        """`by`: the role's unique id; None for the account's root."""
+        """Uses the service's key. `by` is the role's unique id, or None for the account's root."""
         key = f"arn:aws:kms:us-east-1:123456789012:key/{KEYS[service]}"
         return self.do(operation, {"KeyId": key}, outcome, access_key_id=None if by is None else f"ASIA{by}")
 
     def numbers(self) -> list[int]:
-        """Of the calls that are complained of."""
+        """Returns the numbers of the calls that the checker reports."""
         return [int(failure.message[1:].partition(" ")[0]) for failure in check_services(self.history)]
 
 
@@ -67,7 +67,7 @@ def test_key_is_good_for_its_service_alone(script: Services) -> None:
 
 
 def test_service_that_was_thrown_out_uses_nothing(script: Services) -> None:
-    """Once it is let in again, it has to take its new role."""
+    """After regaining access, it must assume its new role."""
     script.throw_out("objects")
     script.use("objects", "AROA1", GONE)
     script.use("objects", "AROA1", DENIED)

@@ -1,4 +1,4 @@
-"""Each checker of the core simulator fails when it must: fed a bad state, or with the code broken under it."""
+"""Each of the core simulator's checkers fails when it is given a bad state, or when the code is broken."""
 
 from collections.abc import Callable
 from functools import partial
@@ -36,7 +36,7 @@ def entry(index: int, term: int, payload: bytes = b"") -> Entry:
 
 
 def begins(index: int, term: int, payload: bytes = b"") -> Entry:
-    """A leadership's own first entry."""
+    """Returns a leader's first entry of its term."""
     return Entry(Term(term), LogIndex(index), EntryKind.LEADER, payload)
 
 
@@ -50,7 +50,7 @@ def finds(checker: str, act: Callable[[], object]) -> None:
     assert found.value.checker == checker
 
 
-# Raft's five
+# Raft's five safety properties
 
 
 def test_two_leaders_of_a_term_are_found() -> None:
@@ -72,7 +72,7 @@ def test_leader_that_takes_back_is_found() -> None:
     ids=["entry", "before"],
 )
 def test_logs_that_differ_are_found(before: Term, other: Entry) -> None:
-    """Log Matching: another entry under one index and term, or the same one behind others."""
+    """Log Matching: a different entry at the same index and term, or the same entry after different ones."""
     raft = RaftSafety()
     raft.written(N1, Term(0), [begins(1, 1), begins(2, 2, b"same")])
     raft.written(N2, Term(1), [begins(2, 2, b"same")])
@@ -84,12 +84,12 @@ def test_leader_without_a_committed_entry_is_found() -> None:
     raft = RaftSafety()
     raft.handed_out(N1, Term(2), [entry(1, 1), entry(2, 2)], [])
     raft.led(N2, Term(3), log_of(entry(1, 1), entry(2, 2)))
-    raft.led(N2, Term(2), log_of(entry(1, 1)))  # Votes that came late: the entry wasn't committed before its term.
+    raft.led(N2, Term(2), log_of(entry(1, 1)))  # The votes came late, and the entry wasn't committed before this term.
     finds(safety.LEADER_COMPLETENESS, lambda: raft.led(N2, Term(4), log_of(entry(1, 1))))
 
 
 def test_leader_that_lacks_what_shows_to_be_committed_is_found() -> None:
-    """Leader Completeness, when an entry is committed in an earlier term than one that leads by now."""
+    """Leader Completeness, when an entry is committed in a term before the current leader's."""
     raft = RaftSafety()
     leading = [(N2, Term(3), log_of())]
     finds(safety.LEADER_COMPLETENESS, lambda: raft.handed_out(N1, Term(2), [entry(1, 2)], leading))
@@ -107,7 +107,7 @@ def test_another_entry_applied_is_found() -> None:
 
 
 def test_snapshot_of_another_history_is_found() -> None:
-    """State Machine Safety, by snapshot."""
+    """State Machine Safety, violated through a snapshot."""
     raft = RaftSafety()
     raft.handed_out(N1, Term(1), [entry(1, 1)], [])
     membership = Membership(voters=(N1,))
@@ -122,7 +122,7 @@ def test_snapshot_of_another_history_is_found() -> None:
 
 @pytest.fixture
 def world() -> World:
-    """Three members that serve; something is settled."""
+    """Three serving members, with a settled entry."""
     world = World(1)
     world.start_all()
     world.run_while(lambda: not all(world.may_serve(node) for node in world.machines), ns_max=5 * SECOND)
@@ -131,25 +131,25 @@ def world() -> World:
 
 
 def test_member_that_serves_without_what_is_settled_is_found(world: World) -> None:
-    """At its next step, and at once when the settled index rises."""
+    """It is detected at its next step, and immediately when the settled index rises."""
     world.contract.settled = LogIndex(world.settled + 1)
     finds(contract.CURRENCY, lambda: world.run_for(SECOND))
 
 
 def test_settled_index_that_rises_too_far_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By the member that says so, whoever lacks it."""
+    """It is detected at the member that reports it, whichever member lacks the entry."""
     monkeypatch.setattr(Replica, "settled_index", property(lambda replica: LogIndex(replica.applied_index + 1)))
     finds(contract.CURRENCY, lambda: world.run_for(SECOND))
 
 
 def test_settled_index_that_falls_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Within a life."""
+    """It must not fall while the process runs."""
     monkeypatch.setattr(Replica, "settled_index", property(lambda replica: LogIndex(0)))
     finds(contract.SETTLED_FALLS, lambda: world.run_for(SECOND))
 
 
 def test_two_leaders_that_serve_are_found(world: World) -> None:
-    """Whatever their terms are."""
+    """Their terms don't matter."""
     leader = world.leader()
     assert leader is not None
     other = next(machine for machine in world.machines.values() if machine is not leader)
@@ -158,7 +158,7 @@ def test_two_leaders_that_serve_are_found(world: World) -> None:
 
 
 def test_cluster_time_that_falls_is_found(world: World) -> None:
-    """As a replica shows it, and as it stamps commands."""
+    """Covers both the time that a replica reports and the time that it stamps on commands."""
     machine = world.machines[N1]
     checks = contract.Contract(world.machines)
     checks.shows_time(machine, ClusterTime(machine.time + 5))
@@ -169,7 +169,7 @@ def test_cluster_time_that_falls_is_found(world: World) -> None:
 
 
 def test_running_time_ahead_of_all_clocks_is_found(world: World) -> None:
-    """Whatever wall clocks say: it can't have gone on for longer than there was."""
+    """Whatever the wall clocks say, it can't exceed the real elapsed time."""
     machine = world.machines[N1]
     checks = contract.Contract(world.machines)
     checks.stamps(machine, machine.stamped, SECOND, ns_max=SECOND)
@@ -177,7 +177,7 @@ def test_running_time_ahead_of_all_clocks_is_found(world: World) -> None:
 
 
 def test_states_that_differ_are_found(world: World) -> None:
-    """At equal index."""
+    """States are compared at the same index."""
     checks = contract.Contract(world.machines)
     checks.reached(N1, LogIndex(7), b"a")
     checks.reached(N2, LogIndex(7), b"a")
@@ -201,7 +201,7 @@ def take(world: World, a_server: SimRequestServer, request: Request) -> None:
 
 
 def test_call_served_without_what_was_acknowledged_is_found(world: World) -> None:
-    """Contract 2, by what has returned."""
+    """Contract 2, checked against the calls that have returned."""
     leader = world.leader()
     assert leader is not None
     behind = SimRequestServer(leader, world.safety, AcknowledgedWrites(LogIndex(leader.disk.state.index + 1)))
@@ -211,7 +211,7 @@ def test_call_served_without_what_was_acknowledged_is_found(world: World) -> Non
 def test_read_index_that_is_too_low_is_found(
     world: World, a_server: SimRequestServer, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """What was committed before the question counts."""
+    """It must cover everything that was committed before the request."""
     monkeypatch.setattr(world, "_read_answers", lambda machine, answers: a_server.confirmed(answers))
     leader = world.leader()
     assert leader is not None
@@ -221,7 +221,7 @@ def test_read_index_that_is_too_low_is_found(
 
 
 def test_acknowledgement_of_what_is_not_committed_is_found(world: World, a_server: SimRequestServer) -> None:
-    """What was acknowledged must stand in the log for ever."""
+    """An acknowledged write must stay in the log permanently."""
     leader = world.leader()
     assert leader is not None
     assert leader.member is not None
@@ -246,7 +246,7 @@ def checkers_of(core: CoreRun) -> set[str]:
 
 
 def test_region_that_never_recovers_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Liveness: nobody campaigns once the faults are over."""
+    """Liveness: no node campaigns after the faults end."""
     core = a_run()
 
     def nobody_campaigns() -> None:
@@ -259,7 +259,7 @@ def test_region_that_never_recovers_is_found(monkeypatch: pytest.MonkeyPatch) ->
 
 
 def test_change_that_never_returns_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Liveness: all serve, and no change is acknowledged."""
+    """Liveness: all nodes serve, but no write is acknowledged."""
     core = a_run()
     core.at(3 * SECOND, lambda: monkeypatch.setattr(Replica, "acknowledges", lambda replica, index, now: False))
     assert checkers_of(core) == {run.LIVENESS}
@@ -275,7 +275,7 @@ def test_rolled_back_disk_that_nobody_notices_is_found(monkeypatch: pytest.Monke
 
 
 def test_history_that_no_order_explains_is_found() -> None:
-    """Linearizability: one read saw what nobody wrote."""
+    """Linearizability: a read returns a value that was never written."""
     core = a_run()
     assert core.run() == []
     read = next(call for call in core.callers.history.calls if call.operation == "Read" and call.is_ok)
@@ -284,7 +284,7 @@ def test_history_that_no_order_explains_is_found() -> None:
 
 
 def test_acknowledged_change_that_is_gone_is_found() -> None:
-    """At the end, whoever serves has it."""
+    """At the end of a run, every serving member must have it."""
     core = a_run()
     assert core.run() == []
     core.acknowledged.index = LogIndex(core.acknowledged.index + 10**6)
@@ -302,7 +302,7 @@ def test_acknowledged_change_that_is_gone_is_found() -> None:
     ],
 )
 def test_whatever_ends_a_run_is_a_finding(error: Exception, checker: str, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run never raises."""
+    """A run reports exceptions as findings, and never raises them."""
 
     def fail(machine: Machine, *rest: object) -> None:
         raise error

@@ -1,4 +1,4 @@
-"""Rules that chance hardly ever turns into harm, each broken: of members, windows, caps, hand-overs and snapshots."""
+"""Breaks rules whose violation rarely causes visible harm: on membership, windows, caps, transfers and snapshots."""
 
 import msgspec
 import pytest
@@ -38,7 +38,7 @@ THREE = Membership(voters=(N1, N2, N3))
 
 @pytest.fixture
 def world() -> World:
-    """Three members that serve."""
+    """Three serving members."""
     world = World(1)
     world.start_all()
     world.run_while(lambda: not all(world.may_serve(node) for node in world.machines), ns_max=5 * SECOND)
@@ -77,7 +77,7 @@ def membership_entry(index: int, membership: Membership) -> Entry:
     ],
 )
 def test_change_of_voters_without_a_joint_phase_is_found(steps: list[Membership], finds: bool, world: World) -> None:
-    """It begins with the old voters, ends with the new ones, and nothing else changes who they are."""
+    """A joint phase begins with the old voters and ends with the new ones. Nothing else may change the voters."""
     checks = MembershipChecks(THREE, world.machines)
     entries = [membership_entry(index, step) for index, step in enumerate(steps, 1)]
     if not finds:
@@ -89,7 +89,7 @@ def test_change_of_voters_without_a_joint_phase_is_found(steps: list[Membership]
 
 
 def test_member_taken_out_with_its_lease_is_found(world: World) -> None:
-    """L9; without a lease it may go."""
+    """Rule L9. A member without a lease may be removed."""
     machine, _ = follower_of(world)
     checks = MembershipChecks(Membership(voters=THREE.voters), world.machines)
     rest = tuple(node for node in THREE.voters if node != machine.node)
@@ -103,7 +103,7 @@ def test_member_taken_out_with_its_lease_is_found(world: World) -> None:
 
 
 def test_older_membership_taken_for_committed_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The newest one counts as soon as its entry is committed."""
+    """The newest membership applies as soon as its entry is committed."""
     monkeypatch.setattr(RaftCore, "committed_membership", THREE)
     with pytest.raises(Violation) as found:
         world.run_for(SECOND)
@@ -111,7 +111,7 @@ def test_older_membership_taken_for_committed_is_found(world: World, monkeypatch
 
 
 def test_candidate_that_is_no_voter_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As it asks for votes; not by what it asked before it followed the present leader, and its disk held up."""
+    """It is checked when it requests votes. Earlier requests that a slow disk delayed don't count."""
     machine, member = follower_of(world)
     request = VoteRequest(member.core.term, LogIndex(1), Term(1), pre=True, hand_over=False)
     monkeypatch.setattr(Membership, "is_voter", lambda membership, node: False)
@@ -123,7 +123,7 @@ def test_candidate_that_is_no_voter_is_found(world: World, monkeypatch: pytest.M
 
 
 def test_acknowledgement_of_what_is_not_on_disk_is_found(world: World) -> None:
-    """Of this term: what was said in an earlier one may be late news of an entry that has been replaced since."""
+    """Only the current term is checked: an older acknowledgement may be for an entry that was since replaced."""
     machine, member = follower_of(world)
     reply = AppendReply(member.core.term, 1, member.core.last_index)
     promises.require_kept(machine, [(N1, reply)])
@@ -138,7 +138,7 @@ def test_acknowledgement_of_what_is_not_on_disk_is_found(world: World) -> None:
 
 
 def test_leader_that_helps_another_one_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """While it has its quorum lease."""
+    """A leader must not support another candidate while it has its quorum lease."""
     machine, member = leader_of(world)
     request = VoteRequest(
         Term(member.core.term + 1), member.core.last_index, member.core.last_term, pre=True, hand_over=False
@@ -166,7 +166,7 @@ def test_leader_that_begins_without_its_entry_is_found() -> None:
 
 @pytest.mark.parametrize("to", [N2, N4])
 def test_hand_over_to_one_who_cannot_lead_is_found(to: NodeId, world: World) -> None:
-    """It lacks an entry, or is no voter."""
+    """The target lacks an entry, or isn't a voter."""
     machine, member = leader_of(world)
     for view in member.core._replication.progress.values():
         view.match = LogIndex(0)
@@ -184,7 +184,7 @@ def a_change(world: World, commands: int = 1) -> None:
 
 
 def test_change_taken_during_a_hand_over_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The target would never have all of the log."""
+    """The target would never catch up with the log."""
     monkeypatch.setattr(RaftCore, "is_handing_over", False)
     monkeypatch.setattr(HandOver, "step", lambda hand_over: None)
     machine, member = leader_of(world)
@@ -195,7 +195,7 @@ def test_change_taken_during_a_hand_over_is_found(world: World, monkeypatch: pyt
 
 
 def test_change_above_the_cap_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One alone may be larger than it, and nothing beside it."""
+    """A single write may exceed the cap, but only on its own."""
     monkeypatch.setattr(raft_core, "ENTRY_BYTES_OVERHEAD", -1_000)
     monkeypatch.setattr(RaftConfig, "uncommitted_bytes_max", 60)
     a_change(world)
@@ -208,7 +208,7 @@ def test_change_above_the_cap_is_found(world: World, monkeypatch: pytest.MonkeyP
 
 
 def test_entry_that_waits_although_there_is_room_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It would go along with the next one."""
+    """The entry would only be sent with the next one."""
     machine, member = leader_of(world)
     heartbeat = AppendEntries(member.core.term, 1, LogIndex(1), Term(1), LogIndex(1))
     other = follower_of(world)[0].node
@@ -222,7 +222,7 @@ def test_entry_that_waits_although_there_is_room_is_found(world: World, monkeypa
 
 
 def test_more_to_apply_than_is_allowed_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Of a member whose apply hangs."""
+    """The member's apply step hangs."""
     machine, _ = follower_of(world)
     monkeypatch.setattr(RaftConfig, "apply_bytes_max", 100)
     monkeypatch.setattr(raft_core, "entry_bytes", lambda entry: 0)
@@ -234,7 +234,7 @@ def test_more_to_apply_than_is_allowed_is_found(world: World, monkeypatch: pytes
 
 
 def test_half_a_snapshot_is_no_whole(world: World) -> None:
-    """Nor are halves of two, nor one with a gap."""
+    """Halves of two snapshots, or a snapshot with a gap, aren't complete either."""
     machine, member = follower_of(world)
     now = machine.now(world.t)
     one = SnapshotMeta(LogIndex(9), Term(1), THREE, N1)
@@ -253,7 +253,7 @@ def test_half_a_snapshot_is_no_whole(world: World) -> None:
 
 
 def test_read_without_an_answer_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When the next one comes to the same server, long after the other should have failed."""
+    """It is detected when the next read reaches the same server, long after the first should have failed."""
     machine, _ = leader_of(world)
     a_server = SimRequestServer(machine, world.safety, AcknowledgedWrites())
     monkeypatch.setattr(RaftCore, "read_index", lambda core, request, now: None)

@@ -1,4 +1,4 @@
-"""What a core run is made of: clocks, links, the stand-in state, and how its speed is measured."""
+"""The parts of a core run: clocks, links, the stand-in state machine, and speed measurement."""
 
 import random
 from functools import partial
@@ -34,7 +34,7 @@ def a_machine(ppm: int) -> Machine:
 
 @given(RATES, RATES, TIMES, TIMES)
 def test_clock_that_changes_its_rate_never_jumps(before: int, after: int, t: int, later: int) -> None:
-    """It shows the same at that moment, and goes on from there."""
+    """Its reading is continuous across the change."""
     machine = a_machine(before)
     shows = machine.now(t)
     machine.set_rate(after, t)
@@ -44,7 +44,7 @@ def test_clock_that_changes_its_rate_never_jumps(before: int, after: int, t: int
 
 @given(RATES, TIMES)
 def test_clock_shows_an_instant_first_when_it_says(ppm: int, ns: int) -> None:
-    """What is due by a machine's clock comes neither early nor late."""
+    """A timer on a machine's clock fires neither early nor late."""
     machine = a_machine(ppm)
     due = machine.now(ns)
     t = machine.real(due)
@@ -53,7 +53,7 @@ def test_clock_shows_an_instant_first_when_it_says(ppm: int, ns: int) -> None:
 
 
 def test_links_cut_twice_are_healed_twice() -> None:
-    """Of two cuts that overlap, one going leaves the other."""
+    """Healing one of two overlapping cuts leaves the other in force."""
     network = Network()
     network.begin_cut(1, [(N1, N2), (N1, N3)])
     network.begin_cut(2, [(N1, N2)])
@@ -65,7 +65,7 @@ def test_links_cut_twice_are_healed_twice() -> None:
 
 
 def test_links_clogged_twice_are_freed_twice() -> None:
-    """As with cuts, link by link."""
+    """Clogs are counted per link, like cuts."""
     network = Network()
     network.begin_clog(1, [(N1, N2)])
     network.begin_clog(1, [(N2, N3)])
@@ -77,7 +77,7 @@ def test_links_clogged_twice_are_freed_twice() -> None:
 
 
 def test_link_conditions_lose_repeat_and_delay_frames() -> None:
-    """Each effect has a chance of its own."""
+    """Each effect has its own probability."""
     rng = random.Random(1)
     assert Network(loss=1.0).delays(rng, LINK, 0) == []
     assert len(Network(duplicate=1.0).delays(rng, LINK, 0)) == 2
@@ -100,7 +100,7 @@ CONDITIONS = {
 
 @pytest.mark.parametrize("effect", CONDITIONS)
 def test_link_conditions_tell_of_the_first_frame_that_feels_them(effect: Effect) -> None:
-    """Once, and not before: most frames feel no effect."""
+    """They report it once, and not earlier. Most frames are unaffected."""
     network, rng, told = Network(), random.Random(1), list[int]()
     network.begin_conditions(1, CONDITIONS[effect], effect, lambda: told.append(1))
     felt_at, last = None, 0
@@ -122,7 +122,7 @@ def test_link_conditions_tell_of_the_first_frame_that_feels_them(effect: Effect)
 
 
 def test_link_conditions_that_are_hidden_or_over_tell_nothing() -> None:
-    """Of two losses only the worse one counts, and none that has ended."""
+    """Only the worse of two loss rates counts, and expired conditions never do."""
     network, rng, told = Network(), random.Random(1), list[int]()
     for number, loss in enumerate((0.1, 1.0)):
         network.begin_conditions(number, LinkConditions(loss=loss), Effect.LOST, partial(told.append, number))
@@ -136,7 +136,7 @@ def test_link_conditions_that_are_hidden_or_over_tell_nothing() -> None:
 
 
 def test_cut_and_clog_tell_of_the_first_frame_that_they_stop() -> None:
-    """All that have that link, and nobody else; and none that has ended."""
+    """Every active fault on that link is notified, and no other."""
     network, told = Network(), list[str]()
     for number, links in enumerate(([(N1, N2)], [(N1, N2), (N2, N1)], [(N2, N3)], [(N1, N2)])):
         network.begin_cut(number, links, partial(told.append, f"cut {number}"))
@@ -155,7 +155,7 @@ def change(index: int, *, number: int, value: int, expected: int = ANYTHING) -> 
 
 
 def test_repeated_change_is_made_once() -> None:
-    """By its caller's number; its outcome is remembered."""
+    """A retry is recognised by its caller's sequence number, and gets the remembered outcome."""
     state = empty_state().apply(change(1, number=1, value=10)).apply(change(2, number=2, value=11))
     again = state.apply(change(3, number=1, value=10)).apply(change(4, number=2, value=12))
     assert again.registers == {0: 11}
@@ -164,7 +164,7 @@ def test_repeated_change_is_made_once() -> None:
 
 
 def test_change_that_expects_another_value_is_not_made() -> None:
-    """And says so."""
+    """Its outcome reports the mismatch."""
     state = empty_state().apply(change(1, number=1, value=10))
     refused = state.apply(change(2, number=2, value=11, expected=9))
     assert (refused.registers, refused.sessions) == ({0: 10}, {1: (2, False)})
@@ -173,7 +173,7 @@ def test_change_that_expects_another_value_is_not_made() -> None:
 
 
 def test_members_that_apply_the_same_share_the_state() -> None:
-    """And those that don't have another one, from there on."""
+    """Members that apply different entries have separate states from then on."""
     state, entry = empty_state(), change(1, number=1, value=10)
     assert state.apply(entry) is state.apply(entry)
     other = state.apply(change(1, number=1, value=11))
@@ -182,7 +182,7 @@ def test_members_that_apply_the_same_share_the_state() -> None:
 
 
 def test_log_behind_a_snapshot_stays_only_if_it_fits() -> None:
-    """It must have the snapshot's own last entry."""
+    """The log must contain the snapshot's last entry."""
     entries = [change(index, number=index, value=index) for index in range(1, 6)]
     membership = Membership(voters=(N1,))
     log = DurableLog(LogIndex(0), Term(0), list(entries))
@@ -195,7 +195,7 @@ def test_log_behind_a_snapshot_stays_only_if_it_fits() -> None:
 
 
 def test_what_a_spec_says_changes_no_other_draw() -> None:
-    """So that fewer nodes or clients leave the rest of a shrunk run as it was."""
+    """This lets shrinking reduce nodes or clients without changing the rest of the run."""
     spec = RunSpec(Simulator.CORE, 5, 10 * SECOND)
     shape = draw_shape(spec, SUPPORTED)
     smaller = draw_shape(RunSpec(Simulator.CORE, 5, 10 * SECOND, nodes=2, clients=9), SUPPORTED)
@@ -205,7 +205,7 @@ def test_what_a_spec_says_changes_no_other_draw() -> None:
 
 
 def test_speed_is_measured() -> None:
-    """Figures that say something, and parts that make up the whole."""
+    """The figures are plausible, and the parts add up to the total."""
     speed = measure(seconds=1)
     assert speed.simulated_s_per_s > 1
     assert speed.events_per_simulated_s > 100

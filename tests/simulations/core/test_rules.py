@@ -1,4 +1,4 @@
-"""What members decide is looked at as they do: each check fails when the rule is broken, whatever comes of that."""
+"""Members' decisions are checked as they are made, so a broken rule is detected even if it causes no harm."""
 
 import pytest
 
@@ -24,7 +24,7 @@ N1, N2 = NodeId("n1"), NodeId("n2")
 
 @pytest.fixture
 def world() -> World:
-    """Three members that serve."""
+    """Three serving members."""
     world = World(1)
     world.start_all()
     world.run_while(lambda: not all(world.may_serve(node) for node in world.machines), ns_max=5 * SECOND)
@@ -42,14 +42,14 @@ def followers_of(world: World) -> list[Machine]:
 
 
 def found_within(world: World, ns: int) -> str:
-    """Which checker finds something."""
+    """Runs until a violation, and returns the name of its checker."""
     with pytest.raises(Violation) as found:
         world.run_for(ns)
     return found.value.checker
 
 
 def receive(world: World, voter: Machine, sender: NodeId, message: VoteRequest) -> None:
-    """As the world gives it to the voter. Raises `Violation`."""
+    """Delivers a message to the voter as the world does. Raises `Violation`."""
     now, before = voter.now(world.t), votes.stand_of(voter)
     assert voter.member is not None
     voter.member.core.receive(sender, message, now)
@@ -57,18 +57,18 @@ def receive(world: World, voter: Machine, sender: NodeId, message: VoteRequest) 
 
 
 def request_to(voter: Machine, *, ahead: int = 1, hand_over: bool = False) -> VoteRequest:
-    """For an equal log, a term or some after the voter's; a pre-vote, unless it is a hand-over."""
+    """Returns a vote request with an equal log, `ahead` terms later. It is a pre-vote unless it is a hand-over."""
     assert voter.member is not None
     core = voter.member.core
     term = Term(core.term + ahead)
     return VoteRequest(term, core.last_index, core.last_term, pre=not hand_over, hand_over=hand_over)
 
 
-# L7, L8: whom a voter may help
+# L7, L8: the candidates that a voter may support
 
 
 def test_voter_that_doesnt_stick_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """By the pre-vote that it gives to one whom the leader doesn't reach."""
+    """It is detected by its pre-vote for a node that the leader can't reach."""
     monkeypatch.setattr(RaftState, "is_sticky", False)
     deaf, _ = followers_of(world)
     world.network.begin_cut(1, [(leader_of(world).node, deaf.node)])
@@ -76,7 +76,7 @@ def test_voter_that_doesnt_stick_is_found(world: World, monkeypatch: pytest.Monk
 
 
 def test_voter_that_forgets_at_restart_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """It may have heard a leader a moment ago, in the life before."""
+    """It may have heard from a leader just before the restart."""
     candidate, voter = followers_of(world)
     for node in world.machines:
         world.crash(node)
@@ -92,7 +92,7 @@ def test_voter_that_forgets_at_restart_is_found(world: World, monkeypatch: pytes
 
 
 def test_hand_over_that_counts_in_any_term_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Stickiness gives way in the next term after that of the leader that was heard, and in no other."""
+    """A transfer overrides stickiness only in the term right after the known leader's."""
     monkeypatch.setattr(RaftState, "is_sticky", False)
     candidate, voter = followers_of(world)
     with pytest.raises(Violation) as found:
@@ -103,7 +103,7 @@ def test_hand_over_that_counts_in_any_term_is_found(world: World, monkeypatch: p
 
 
 def test_leader_that_serves_after_a_hand_over_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """For the rest of its term, also when nobody took over."""
+    """It must not serve for the rest of its term, even if no node took over."""
     monkeypatch.setattr(Replica, "may_serve", lambda replica, now: True)
     leader = leader_of(world)
     assert leader.leads_in is not None
@@ -115,7 +115,7 @@ def test_leader_that_serves_after_a_hand_over_is_found(world: World, monkeypatch
 
 
 def test_vote_for_a_shorter_log_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A pre-vote too."""
+    """This applies to pre-votes too."""
     leader, (behind, voter) = leader_of(world), followers_of(world)
     world.network.begin_cut(1, [(leader.node, behind.node), (voter.node, behind.node)])
     world.propose(leader, [b"one"])
@@ -125,7 +125,7 @@ def test_vote_for_a_shorter_log_is_found(world: World, monkeypatch: pytest.Monke
     assert found_within(world, 5 * SECOND) == votes.UP_TO_DATE
 
 
-# What a leader says before an entry of its own term is committed
+# A leader's responses before an entry of its own term is committed
 
 
 @pytest.mark.parametrize(
@@ -142,7 +142,7 @@ def test_vote_for_a_shorter_log_is_found(world: World, monkeypatch: pytest.Monke
 def test_leader_that_answers_too_soon_is_found(
     world: World, monkeypatch: pytest.MonkeyPatch, message: ReplicaMessage, checker: str
 ) -> None:
-    """To a member that asks it."""
+    """Here it responds to another member's request."""
     leader = leader_of(world)
     assert leader.leads_in == message.term
     promises.require_kept(leader, [(N2, message)])
@@ -153,7 +153,7 @@ def test_leader_that_answers_too_soon_is_found(
 
 
 def test_leader_that_reads_too_soon_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """At its own server."""
+    """Here it serves a read at its own server."""
     leader = leader_of(world)
     a_server = SimRequestServer(leader, world.safety, AcknowledgedWrites())
     monkeypatch.setattr(RaftCore, "read_index", lambda core, request, now: None)
@@ -168,7 +168,7 @@ def test_leader_that_reads_too_soon_is_found(world: World, monkeypatch: pytest.M
 
 
 def test_leader_that_counts_nobody_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """When it comes to lead, whether or not anybody holds a lease."""
+    """It is detected when it becomes leader, whether or not any member holds a lease."""
     monkeypatch.setattr(LeaseGrantor, "counted_until", lambda book, member, now: None)
     world.crash(leader_of(world).node)
     assert found_within(world, 5 * SECOND) == lease_checks.COUNTED
@@ -178,7 +178,7 @@ def test_leader_that_counts_nobody_is_found(world: World, monkeypatch: pytest.Mo
 
 
 def test_quorum_lease_that_lasts_too_long_is_found(world: World, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Longer than a majority sticks to the leader: nobody need be elected."""
+    """A lease that outlasts a majority's stickiness is detected even without an election."""
     for machine in world.machines.values():
         assert machine.member is not None
         monkeypatch.setattr(machine.member.core._member, "lease_ns", 310 * MILLISECOND)
@@ -187,7 +187,7 @@ def test_quorum_lease_that_lasts_too_long_is_found(world: World, monkeypatch: py
 
 @pytest.mark.parametrize("why", ["no quorum lease", "given up", "no member"])
 def test_lease_that_must_not_be_granted_is_found(world: World, monkeypatch: pytest.MonkeyPatch, why: str) -> None:
-    """As its answer leaves."""
+    """It is detected when the response is sent."""
     leader = leader_of(world)
     assert leader.leads_in is not None
     answer = LeaseAnswer(leader.leads_in, bytes(NONCE_BYTES), LogIndex(1), LogIndex(1), None, None, 0, LogIndex(1), b"")

@@ -1,4 +1,4 @@
-"""Whole runs: no findings, every fault happens, and a seed decides everything."""
+"""Complete core runs: they have no findings, every fault occurs, and the seed decides everything."""
 
 import gc
 import os
@@ -20,7 +20,8 @@ TIME_NS = 10 * SECOND
 
 
 def spec(seed: int, **more: object) -> RunSpec:
-    return RunSpec(Simulator.CORE, seed, **{"time_ns": TIME_NS, **more})  # type: ignore[arg-type]  # Fields by name.
+    # Fields are passed by name.
+    return RunSpec(Simulator.CORE, seed, **{"time_ns": TIME_NS, **more})  # type: ignore[arg-type]
 
 
 @pytest.fixture(scope="module")
@@ -29,7 +30,7 @@ def reports() -> list[SeedReport]:
 
 
 def test_fixed_seeds_find_nothing(reports: list[SeedReport]) -> None:
-    """No checker has anything to say, and there was enough to look at."""
+    """No checker reports anything, and the runs did enough work to be checked."""
     assert [(report.spec.seed, report.failures) for report in reports if report.failures] == []
     operations = sum((report.operations for report in reports), Counter[str]())
     assert operations["Write ok"] > 20 * len(reports)
@@ -38,7 +39,7 @@ def test_fixed_seeds_find_nothing(reports: list[SeedReport]) -> None:
 
 
 def test_fixed_seeds_reach_rare_ways(reports: list[SeedReport]) -> None:
-    """Elections that fail, logs that differ, snapshots, members that lag: without them nothing was tested."""
+    """Runs must include failed elections, diverging logs, snapshots and lagging members, or they test little."""
     seen = sum((report.marks for report in reports), Counter[str]())
     assert {
         "a leader that no quorum follows steps down",
@@ -50,7 +51,7 @@ def test_fixed_seeds_reach_rare_ways(reports: list[SeedReport]) -> None:
 
 
 def test_fresh_seeds_find_nothing() -> None:
-    """Each time others: a failure's message has the seed that repeats it."""
+    """The seeds differ each time. A failure's message gives the seed that reproduces it."""
     first = int.from_bytes(os.urandom(4), "big")
     for seed in range(first, first + FRESH_SEEDS):
         assert run(spec(seed)).failures == [], f"keycluster simulate --core --seed {seed} --time {TIME_NS // SECOND}"
@@ -58,7 +59,7 @@ def test_fresh_seeds_find_nothing() -> None:
 
 @pytest.mark.parametrize("kind", SUPPORTED)
 def test_kind_of_fault_happens(kind: FaultKind) -> None:
-    """Alone, on some seed: a fault that never has an effect tests nothing."""
+    """Each kind must take effect on its own for some seed, or it tests nothing."""
     total = Counter[str]()
     for seed in range(20):
         report = run(spec(seed, kinds=(kind,), time_ns=5 * SECOND))
@@ -71,12 +72,12 @@ def test_kind_of_fault_happens(kind: FaultKind) -> None:
 
 
 def test_run_with_kinds_of_another_simulator_has_no_faults() -> None:
-    """What cannot happen here isn't drawn."""
+    """Kinds that this simulator doesn't support aren't drawn."""
     assert not run(spec(1, kinds=(FaultKind.DISK_FULL,), time_ns=SECOND)).faults
 
 
 def test_spec_that_names_everything_is_the_same_run() -> None:
-    """Shrinking begins with what was drawn."""
+    """Shrinking starts from the drawn spec."""
     for seed in (3, 7):
         report = run(spec(seed))
         assert report.drawn is not None
@@ -85,7 +86,7 @@ def test_spec_that_names_everything_is_the_same_run() -> None:
 
 
 def test_dropped_fault_leaves_the_others_their_draws() -> None:
-    """A shrunk schedule still hits whom it hit, as long as nothing else has changed by then."""
+    """Each fault of a shrunk schedule hits the same victims, as long as nothing else has changed by then."""
     drawn = run(spec(4)).drawn
     assert drawn is not None
     assert drawn.faults is not None
@@ -99,7 +100,7 @@ def test_dropped_fault_leaves_the_others_their_draws() -> None:
 
 
 def test_trace_given_changes_nothing() -> None:
-    """A run that is repeated to be looked at is the same run."""
+    """A run that is repeated with tracing is the same run."""
     kept = Trace(keep=True)
     report = run(spec(9), trace=kept)
     assert report.trace_sha256 == run(spec(9)).trace_sha256 == kept.sha256()
@@ -116,12 +117,12 @@ def test_trace_given_changes_nothing() -> None:
 
 
 def test_run_leaves_nothing_behind() -> None:
-    """A worker does thousands: what one leaves would fill the memory."""
+    """A worker does thousands of runs, so any leak would exhaust its memory."""
 
     def core_runs() -> int:
         return sum(isinstance(each, CoreRun) for each in gc.get_objects())
 
-    gc.collect()  # Other tests' may still be there.
+    gc.collect()  # Other tests' garbage may still exist.
     before = core_runs()
     run(RunSpec(Simulator.CORE, 1, 1 * SECOND))
     assert core_runs() == before
@@ -134,7 +135,7 @@ def test_seed_gives_the_same_trace_after_other_runs_in_the_process(reports: list
 
 
 def test_seed_gives_the_same_trace_in_any_process() -> None:
-    """With any PYTHONHASHSEED: no order of a set or a hash reaches the trace."""
+    """No set or hash order reaches the trace, for any PYTHONHASHSEED."""
     program = (
         "from keycluster.simulations.core.run import run\n"
         "from keycluster.simulations.runs import RunSpec, Simulator\n"

@@ -1,4 +1,4 @@
-"""How a bug is looked for, on a stand-in for a simulator; and that real ones are found."""
+"""The hunt for planted bugs, tested on a stand-in simulator and on some real bugs."""
 
 import json
 import sys
@@ -56,14 +56,14 @@ def bug(tmp_path: Path) -> PlantedBug:
 
 @pytest.fixture
 def stand_in() -> Iterator[Controls]:
-    """A copy of the package whose core simulator only looks at the length of a second."""
+    """A copy of the package whose core simulator only checks the length of a second."""
     with package_copy() as folder:
         (folder / PACKAGE / "simulations" / "core" / "run.py").write_text(STAND_IN)
         yield Controls(folder)
 
 
 def test_hunt_counts_seeds_until_found(bug: PlantedBug, stand_in: Controls) -> None:
-    """The seed that fails with the patch alone is the finding; one that fails in any case, or says nothing, isn't."""
+    """Only a seed that fails with the patch and passes without it counts. One that gives no result doesn't."""
     found = hunt(bug, stand_in)
     assert (found.seed, found.seeds, found.also_without) == (4, 4, (2,))
     assert found.as_expected
@@ -71,12 +71,12 @@ def test_hunt_counts_seeds_until_found(bug: PlantedBug, stand_in: Controls) -> N
 
 
 def test_hunt_names_the_expected_checker_where_several_find(bug: PlantedBug, stand_in: Controls) -> None:
-    """What another one saw first is a consequence."""
+    """Another checker's earlier finding is only a consequence of the bug."""
     assert hunt(bug, stand_in).checker == "time"
 
 
 def test_bug_found_by_a_checker_that_is_not_expected_is_told_apart(bug: PlantedBug, stand_in: Controls) -> None:
-    """It is found, but nobody knows why: no success, and both counts say so."""
+    """A find by an unexpected checker isn't a success, and both counts show that."""
     found = hunt(replace(bug, checkers=("currency", "digests")), stand_in)
     assert (found.seed, found.checker, found.as_expected) == (4, "other", False)
     assert found.to_json()["as_expected"] is False
@@ -86,7 +86,7 @@ def test_bug_found_by_a_checker_that_is_not_expected_is_told_apart(bug: PlantedB
 def test_main_ends_with_1_unless_all_are_found_as_expected(
     bug: PlantedBug, stand_in: Controls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A table in which a bug is found otherwise doesn't pass for a good one."""
+    """A bug found by an unexpected checker fails the run too."""
     module = sys.modules[main.__module__]
     found = hunt(bug, stand_in)
     otherwise = replace(found, checker="other")
@@ -96,7 +96,7 @@ def test_main_ends_with_1_unless_all_are_found_as_expected(
 
 
 def test_a_seed_is_run_once_without_a_bug_for_all_hunts(bug: PlantedBug, stand_in: Controls) -> None:
-    """Also one that failed: a later hunt hears the same, and doesn't wait for ever."""
+    """A failed control run is cached too, so a later hunt gets the same result and doesn't hang."""
     first = hunt(bug, stand_in)
     (stand_in.original / PACKAGE / "simulations" / "core" / "run.py").write_text("import nothing_of_that_name\n")
     assert not stand_in.finds(bug.name, bug.spec(first.seeds, stand_in.original))
@@ -106,7 +106,7 @@ def test_a_seed_is_run_once_without_a_bug_for_all_hunts(bug: PlantedBug, stand_i
 
 
 def test_hunt_ends_at_its_bound(bug: PlantedBug, stand_in: Controls) -> None:
-    """Three seeds are too few, and that is said."""
+    """It reports that three seeds weren't enough."""
     found = hunt(bug, stand_in, seeds_max=3)
     assert (found.seed, found.seeds) == (None, 3)
     assert not found.as_expected
@@ -114,21 +114,21 @@ def test_hunt_ends_at_its_bound(bug: PlantedBug, stand_in: Controls) -> None:
 
 
 def test_hunt_in_a_copy_that_does_not_run_is_no_result(bug: PlantedBug, stand_in: Controls) -> None:
-    """Neither found nor not found."""
+    """The bug counts as neither found nor missed."""
     (stand_in.original / PACKAGE / "simulations" / "core" / "run.py").write_text("import nothing_of_that_name\n")
     with pytest.raises(HuntFails, match="nothing_of_that_name"):
         hunt(bug, stand_in)
 
 
 def test_unknown_name_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
-    """With the names that there are."""
+    """The error lists the valid names."""
     assert main(["--only", "no-such-bug"]) == 2
     assert "l2-not-noted" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("name", QUICK)
 def test_quick_bug_is_found(name: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Within its bound, by a checker that it names."""
+    """It is found within its seed limit, by a checker that the patch names."""
     assert main(["--only", name, "--json"]) == 0
     found = json.loads(capsys.readouterr().out)
     [bug] = [bug for bug in all_bugs() if bug.name == name]

@@ -1,4 +1,4 @@
-"""The patches as they stand: each applies to the present code, and changes what its head says."""
+"""Each planted patch applies to the current code, and changes exactly the definitions that its header lists."""
 
 import ast
 import shutil
@@ -15,7 +15,7 @@ BUGS = all_bugs()
 
 
 def definitions(text: str) -> dict[str, str]:
-    """Functions by their full names, and what stands around them in each class and in the module."""
+    """Returns the source of each function by qualified name, and the remaining source of each class and the module."""
     found: dict[str, str] = {}
 
     def visit(node: ast.AST, prefix: tuple[str, ...]) -> None:
@@ -33,7 +33,7 @@ def definitions(text: str) -> dict[str, str]:
 
 
 def changes(before: Path, after: Path, path: str) -> set[str]:
-    """`path definition` of all that differs."""
+    """Returns `path definition` for each definition that differs."""
     old, new = definitions((before / path).read_text()), definitions((after / path).read_text())
     return {f"{path} {name}" for name in old.keys() | new.keys() if old.get(name) != new.get(name)}
 
@@ -43,15 +43,15 @@ def original(tmp_path_factory: pytest.TempPathFactory) -> Path:
     with package_copy() as folder:
         kept = tmp_path_factory.mktemp("planted") / "original"
         folder.rename(kept)
-        folder.mkdir()  # What removes it finds it.
+        folder.mkdir()  # The cleanup expects the directory to exist.
     return kept
 
 
 @pytest.mark.parametrize("bug", BUGS, ids=lambda bug: bug.name)
 def test_patch_changes_what_its_head_says(bug: PlantedBug, original: Path, tmp_path: Path) -> None:
-    """It applies to the code as it is, and what changes are the definitions that its head names, no others."""
+    """It applies to the current code, and changes only the definitions that its header lists."""
     paths = sorted({place.path for place in bug.places})
-    for path in paths:  # No others are there: a patch of one more would fail.
+    for path in paths:  # Only the listed files are copied, so a patch that touches another would fail.
         (tmp_path / PACKAGE / path).parent.mkdir(parents=True, exist_ok=True)
         shutil.copy(original / PACKAGE / path, tmp_path / PACKAGE / path)
     apply_patch(bug.name, bug.patch, tmp_path)
@@ -60,19 +60,19 @@ def test_patch_changes_what_its_head_says(bug: PlantedBug, original: Path, tmp_p
 
 
 def test_there_are_enough_of_both_simulators() -> None:
-    """The issue asks for 30 at least; names are unique as file names are."""
+    """There are at least 30. Their names are unique because they are file names."""
     assert len(BUGS) >= 45
     assert {bug.simulator.value for bug in BUGS} == {"core", "region"}
 
 
 def test_every_lease_rule_is_left_out_somewhere() -> None:
-    """L1 to L10."""
+    """Covers rules L1 to L10."""
     rules = {bug.name.partition("-")[0] for bug in BUGS}
     assert {f"l{number}" for number in range(1, 11)} <= rules
 
 
 def test_copy_is_what_a_patched_process_imports(original: Path) -> None:
-    """And not the checkout that it was made from."""
+    """It must not import the checkout that was copied."""
     asked = "import keycluster, keycluster.node.run as r; print(keycluster.__file__); print(r.__file__)"
     with package_copy(original) as folder:
         command = [sys.executable, "-c", asked]
@@ -82,7 +82,7 @@ def test_copy_is_what_a_patched_process_imports(original: Path) -> None:
 
 
 def test_seeds_refuse_to_run_on_another_package(original: Path, tmp_path: Path) -> None:
-    """A hunt in the original would find nothing, and call that a result."""
+    """A hunt in the original would find nothing, and report that as a result."""
     command = [sys.executable, "-m", "keycluster.simulations.planted.seeds", str(tmp_path), "1"]
     environment = {"PYTHONPATH": str(original)}
     done = subprocess.run(command, cwd=original, env=environment, input="", capture_output=True, text=True, check=False)
@@ -91,7 +91,7 @@ def test_seeds_refuse_to_run_on_another_package(original: Path, tmp_path: Path) 
 
 
 def test_patch_that_does_not_apply_says_so(original: Path) -> None:
-    """With git's reason, and the patch's name."""
+    """The error has git's reason and the patch's name."""
     bug = BUGS[0]
     with package_copy(original) as folder:
         apply_patch(bug.name, bug.patch, folder)
@@ -100,7 +100,7 @@ def test_patch_that_does_not_apply_says_so(original: Path) -> None:
 
 
 def test_missing_git_is_told(original: Path, monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """In words, not as a traceback."""
+    """The error is a message, not a traceback."""
     monkeypatch.setenv("PATH", str(tmp_path))
     with pytest.raises(PatchFails, match="no git"):
         apply_patch(BUGS[0].name, BUGS[0].patch, original)
@@ -119,7 +119,7 @@ def test_missing_git_is_told(original: Path, monkeypatch: pytest.MonkeyPatch, tm
     ],
 )
 def test_malformed_head_is_refused(head: str, tmp_path: Path) -> None:
-    """A patch that doesn't say what it is can't be looked for."""
+    """A patch without a valid header can't be hunted."""
     path = tmp_path / "odd.patch"
     path.write_text(head + "diff --git a/cluster/types.py b/cluster/types.py\n")
     with pytest.raises(PatchMalformed):

@@ -1,5 +1,4 @@
-"""A client like an SDK of AWS on the simulated network: it signs by its own machine's clock and keeps connections
-open."""
+"""The simulated AWS client behaves like an SDK: it signs with its own machine's clock and reuses connections."""
 
 import random
 
@@ -34,7 +33,7 @@ def client_of(
 
 
 def connections(region: SimRegion) -> tuple[int, int]:
-    """How many connections are open at all AWS servers, and how many there have ever been."""
+    """Returns the number of open connections at all AWS servers, and the total so far."""
     ports = [port for address, port in region.network.statistics().items() if address.endswith(f":{AWS_PORT}")]
     return sum(port.connections for port in ports), sum(port.accepted for port in ports)
 
@@ -57,7 +56,7 @@ def test_calls_share_a_connection_until_it_is_closed() -> None:
 
 
 def test_machine_with_a_wrong_clock_learns_the_time() -> None:
-    """A signature a day old is refused; the refusal's Date sets the clock for the next one."""
+    """A day-old signature is rejected, and the error's Date header corrects the clock for the next one."""
 
     async def body(region: SimRegion) -> object:
         client = client_of(region, wall_offset_ns=-86_400 * SECOND)
@@ -67,7 +66,7 @@ def test_machine_with_a_wrong_clock_learns_the_time() -> None:
 
 
 def test_unknown_access_key_is_refused() -> None:
-    """At the first request: nobody logs in here."""
+    """It is rejected at the first request, because this API has no login."""
 
     async def body(region: SimRegion) -> None:
         with pytest.raises(UnrecognizedClientException):
@@ -77,17 +76,17 @@ def test_unknown_access_key_is_refused() -> None:
 
 
 def test_change_over_a_lost_answer_is_made_once() -> None:
-    """The attempts share an id: whichever of them was carried out, one key is made."""
+    """The attempts share an id, so exactly one key is created."""
 
     async def body(region: SimRegion) -> object:
         client, links = client_of(region), region.network.links
-        await client.ask(LISTING, at="n0", seconds=5.0)  # Has a connection.
+        await client.ask(LISTING, at="n0", seconds=5.0)  # Opens a connection.
 
         def lose_the_answer() -> None:
             links.reset("c0", "n0")
 
         region.wire.after(30_000_000, lose_the_answer)
-        links.clog("n0", "c0")  # The request arrives, the answer is held and then lost.
+        links.clog("n0", "c0")  # The request arrives, but the response is delayed and then lost.
         region.wire.after(31_000_000, links.unclog, "n0", "c0")
         created, _ = await client.ask(wire.CreateKeyRequest(), at="n0", seconds=20.0, request_id=bytes(16))
         listed, _ = await client.ask(LISTING, at=None, seconds=5.0)

@@ -1,4 +1,4 @@
-"""Simulated programs: the product's own client on the simulated network, and what happens when its machine suffers."""
+"""Simulated programs run the product's own client on the simulated network, and suffer their machine's faults."""
 
 from dataclasses import replace
 
@@ -24,7 +24,7 @@ CREATE = wire.CreateKeyRequest()
 
 @pytest.mark.parametrize("aws", [False, True])
 def test_program_makes_a_key_and_uses_it_at_every_node(aws: bool) -> None:
-    """Through either API, in virtual time."""
+    """It works through either API, in virtual time."""
 
     async def use(caller: Caller) -> list[bytes]:
         created, _ = await caller.client.ask(CREATE, at=None, seconds=5.0, request_id=bytes(16))
@@ -48,7 +48,7 @@ def test_program_makes_a_key_and_uses_it_at_every_node(aws: bool) -> None:
 
 
 def test_envelope_of_a_program_is_the_seeds() -> None:
-    """A signed message draws a key of its own: the same one again."""
+    """A signed message generates its own key, which the seed determines."""
 
     async def use(caller: Caller) -> object:
         return caller.client_environment.new_signing_key().private_numbers().private_value
@@ -64,7 +64,7 @@ def test_envelope_of_a_program_is_the_seeds() -> None:
 
 
 def test_program_that_is_cut_off_is_told_so() -> None:
-    """It finds no node, and its life ends; another one finds them again."""
+    """It reaches no node and exits. The next program reaches them again."""
 
     async def use(caller: Caller) -> bool:
         return True
@@ -82,7 +82,7 @@ def test_program_that_is_cut_off_is_told_so() -> None:
 
 
 def test_refused_credentials_end_the_run() -> None:
-    """No link conditions explain that the region refuses its own operator, so that would be a finding."""
+    """No network fault explains the region rejecting its own operator, so that is a finding."""
 
     async def never(caller: Caller) -> None:
         raise AssertionError("it was let in")
@@ -97,7 +97,7 @@ def test_refused_credentials_end_the_run() -> None:
 
 
 def test_killed_program_leaves_its_connections_and_nothing_runs_on() -> None:
-    """What it was doing ends where it stands; its machine's next program is another process."""
+    """Its work stops abruptly. The machine's next program is a new process."""
 
     async def body(region: SimRegion) -> object:
         client = SimClient("c0", world_of(region))
@@ -105,7 +105,7 @@ def test_killed_program_leaves_its_connections_and_nothing_runs_on() -> None:
 
         async def use(caller: Caller) -> None:
             assert isinstance(caller.client, NativeApiClient)
-            await trio.Event().wait()  # For ever.
+            await trio.Event().wait()  # Waits forever.
             came_back.append(caller)
 
         async with trio.open_nursery() as nursery:
@@ -129,7 +129,7 @@ def statistics(region: SimRegion) -> dict[str, PortStatistics]:
 
 
 def test_paused_program_goes_on_where_it_stood() -> None:
-    """Time passes it by: a call that was under way is found answered, or late."""
+    """Time passes meanwhile, so a call in flight either has its response or has timed out."""
 
     async def body(region: SimRegion) -> object:
         client = SimClient("c0", world_of(region))
@@ -160,7 +160,7 @@ def test_paused_program_goes_on_where_it_stood() -> None:
 
 
 class Streamed:
-    """A byte stream that remembers what it was given, and breaks when told."""
+    """A byte stream that records its writes, and breaks on demand."""
 
     peer_public_key = None
     peer_certificate = b"certificate"
@@ -189,7 +189,7 @@ class Streamed:
 
 
 async def test_stream_of_a_client_sends_in_one_what_was_written() -> None:
-    """As the real one, whose records leave together."""
+    """The real stream also sends its records together."""
     raw = Streamed()
     stream = ClientStream(raw)
     assert (stream.certificate, stream.has_output, await stream.receive()) == (b"certificate", False, b"said")
@@ -201,7 +201,7 @@ async def test_stream_of_a_client_sends_in_one_what_was_written() -> None:
 
 
 async def test_stream_of_a_client_breaks_as_the_real_one_does() -> None:
-    """By the client's own error; and it is closed even when its closer is cancelled."""
+    """It raises the client's own error, and is closed even if the closing task is cancelled."""
     raw = Streamed()
     stream = ClientStream(raw)
     raw.breaks = True
@@ -217,7 +217,7 @@ async def test_stream_of_a_client_breaks_as_the_real_one_does() -> None:
 
 
 def test_nobody_answers_where_no_node_is() -> None:
-    """As the real client says it, with the reason."""
+    """The error is the real client's, and gives the reason."""
 
     async def body(region: SimRegion) -> None:
         environment = client_environment(region.network.of("c0"), client_ca=region.client_ca, seed="s")
@@ -228,7 +228,7 @@ def test_nobody_answers_where_no_node_is() -> None:
 
 
 def test_aws_call_with_no_node_there_certainly_failed() -> None:
-    """Nothing was sent: the outcome isn't in doubt."""
+    """Nothing was sent, so the outcome is certain."""
 
     async def body(region: SimRegion) -> object:
         async def use(caller: Caller) -> object:

@@ -1,4 +1,4 @@
-"""What a run demands of a region at its end."""
+"""The checks on a region at the end of a run."""
 
 from functools import partial
 
@@ -19,14 +19,14 @@ from tests.support.simulations.region.quiet_region import in_region
 
 
 def _report(seed: int) -> SeedReport:
-    """The report of a run without faults, up to its end."""
+    """Returns the report of a complete run without faults."""
     return run(RunSpec(Simulator.REGION, seed, SECOND, kinds=(), nodes=3, operations_per_s=5.0))
 
 
 def test_node_that_knows_no_leader_must_not_hold_clients_up(monkeypatch: pytest.MonkeyPatch) -> None:
-    """One that was lost to the others only is still found by clients, and they must get on all the same."""
+    """Clients can still reach a node that is cut off from its peers, and must make progress anyway."""
     monkeypatch.setattr(finish, "WAYS_TO_LOSE", ("strand",))
-    seeds = (4, 5)  # Where this hits somebody.
+    seeds = (4, 5)  # Seeds in which a client is affected.
     assert [_report(seed).failures for seed in seeds] == [[], []]
     monkeypatch.setattr(proposals, "HELD_S_MAX", 1_000.0)
     failures = [failure for seed in seeds for failure in _report(seed).failures]
@@ -39,7 +39,7 @@ def _is_gone(region: SimRegion, name: NodeId) -> bool:
 
 
 def test_newcomer_is_not_given_up_before_the_others_are_back() -> None:
-    """It knows nothing of the region yet, and those who do are down: so nobody can say that it is stranded."""
+    """It knows nothing of the region yet and the other nodes are down, so it can't be declared stranded."""
 
     async def body(region: SimRegion) -> None:
         with trio.fail_after(30):
@@ -55,7 +55,7 @@ def test_newcomer_is_not_given_up_before_the_others_are_back() -> None:
 
 
 def test_peace_waits_for_a_restart_that_has_just_begun() -> None:
-    """Its node still serves, and would be missing once all is supposed to be well."""
+    """The node still serves, but would be down when the region is supposed to be healthy."""
 
     async def prove() -> bool:
         return True
@@ -71,7 +71,7 @@ def test_peace_waits_for_a_restart_that_has_just_begun() -> None:
 
 
 def test_another_comes_first_where_the_placement_keeps_a_broken_node() -> None:
-    """Of 2, 3 and 1 voters one in the first AZ can't go: the second would hold a majority."""
+    """With 2, 3 and 1 voters per AZ, one in the first can't leave: the second AZ would hold a majority."""
 
     async def prove() -> bool:
         return True
@@ -91,7 +91,7 @@ def test_another_comes_first_where_the_placement_keeps_a_broken_node() -> None:
 
 
 def test_node_whose_every_acquaintance_was_replaced_is_replaced_too() -> None:
-    """Nobody whom it believes is left to tell it who the members are now; so an operator has to see it."""
+    """No peer that it trusts is left to tell it the current members, so an operator has to replace it."""
 
     async def prove() -> bool:
         return True
@@ -103,7 +103,7 @@ def test_node_whose_every_acquaintance_was_replaced_is_replaced_too() -> None:
             with trio.fail_after(30):
                 await region.operate("RemoveNode", node_id=old)
                 await trio.sleep(1)
-                assert not _is_gone(region, old)  # Voters whose majority is down would be all that is left.
+                assert not _is_gone(region, old)  # Only voters without a live majority would be left.
                 await region.join(name, az=region.nodes[old].config.az, role=MemberRole.VOTER)
                 await region.until(partial(_is_gone, region, old))
         away.start()

@@ -1,4 +1,4 @@
-"""Who asks now is not refused for being late, whatever the region has been through: no date is old when it is made."""
+"""A new request is never rejected as too old, whatever has happened to the region."""
 
 from collections.abc import Awaitable, Callable
 
@@ -19,7 +19,7 @@ from tests.support.full import FULL
 from tests.support.simulations.region.clients import used, world_of
 from tests.support.simulations.region.quiet_region import in_region
 
-LONG_S = 120.0  # Four times what a command may be under way for.
+LONG_S = 120.0  # Four times as long as a command may be in flight.
 
 
 def leader_of(region: SimRegion) -> SimNode:
@@ -87,7 +87,7 @@ if FULL:
 def test_first_request_afterwards_is_carried_out_at_every_node(
     suffer: Callable[[SimRegion], Awaitable[None]], monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """At once: the client's retries would hide it."""
+    """The first attempt must succeed, because the client's retries would hide a rejection."""
     refused: list[RunningTime] = []
 
     def check(command: Command, now: RunningTime) -> None:

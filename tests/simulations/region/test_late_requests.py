@@ -1,7 +1,7 @@
-"""Requests that come late, or a second time: a node that was suspended for ten minutes, and wall clocks that leap.
+"""Requests that arrive late or twice, because a node was suspended for ten minutes or wall clocks jumped.
 
-What a client was told is done, and undone since by its word, must not come back to life: here a key that was enabled,
-and then disabled with an acknowledged call.
+An acknowledged write that the client has since undone must not take effect again. Here a key is enabled, and then
+disabled with an acknowledged call.
 """
 
 from collections.abc import Awaitable, Callable
@@ -30,21 +30,21 @@ Wait = Callable[[SimRegion, SimNode, Caller, str], Awaitable[None]]
 
 
 async def left_unread(region: SimRegion, late: SimNode, caller: Caller, key: str) -> None:
-    """The node is suspended before the request comes. Its client's machine dies, so that the end doesn't come too."""
+    """The node is suspended before the request arrives. The client's machine dies, so the connection isn't closed."""
     late.pause()
     await ask_in_vain(caller, late, key, seconds=1.0)
     region.network.links.cut("c0", late.name)
 
 
 async def left_on_its_way(region: SimRegion, late: SimNode, caller: Caller, key: str) -> None:
-    """As `left_unread`, and when the node wakes it hears of all that happened before it comes to the request."""
+    """Like `left_unread`, but the resumed node catches up on the log before it reads the request."""
     region.network.links.clog("c0", late.name)
     late.pause()
     await ask_in_vain(caller, late, key, seconds=1.0)
 
 
 async def left_in_a_queue(region: SimRegion, late: SimNode, caller: Caller, key: str) -> None:
-    """The node is suspended when it has put the command before the task that sends to the leader."""
+    """The node is suspended after it queues the command for sending to the leader."""
     running = late.running
     assert running is not None
     send = running.member.consensus._send
@@ -61,7 +61,7 @@ async def left_in_a_queue(region: SimRegion, late: SimNode, caller: Caller, key:
 
 
 async def left_without_a_leader(region: SimRegion, late: SimNode, caller: Caller, key: str) -> None:
-    """The node is cut off and holds the command; it is suspended, and finds a leader when it wakes."""
+    """The node is cut off and holds the command. It is suspended, and finds a leader when it resumes."""
     running = late.running
     assert running is not None
     others = [name for name in region.nodes if name != late.name]
@@ -97,8 +97,8 @@ async def ask_in_vain(caller: Caller, late: SimNode, key: str, seconds: float) -
 def test_suspended_node_does_not_undo_what_was_done_since(
     leave: Wait, remembered_s: int, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """The client had its request made elsewhere, and took it back, and the region forgot it, before the node goes on
-    with it. After ten minutes a server ends idle connections too, so some of these regions forget sooner."""
+    """Before the node resumes, the client retries the request elsewhere and undoes it, and the region forgets its id.
+    Servers close idle connections after ten minutes, so some of these regions forget sooner."""
     monkeypatch.setattr(requests, "REMEMBERED_NS", remembered_s * SECOND)
     monkeypatch.setattr(requests, "REMEMBERED_LEAST_NS", min(requests.REMEMBERED_LEAST_NS, remembered_s * SECOND))
 
@@ -136,13 +136,13 @@ def test_suspended_node_does_not_undo_what_was_done_since(
 
 
 async def leap(region: SimRegion) -> None:
-    """Half an hour passes by everybody's wall clock, and a few seconds by nobody's."""
+    """Advances all wall clocks by half an hour, then lets a few real seconds pass."""
     region.wire.leapt_ns += 1800 * SECOND
     await trio.sleep(3)
 
 
 async def suspend(region: SimRegion) -> None:
-    """All nodes; their monotonic clocks go on. Who led, and may have counted its absence, leads again."""
+    """Suspends all nodes while their monotonic clocks run. The leader, which may count that time, leads again."""
     led = region.leader()
     assert led is not None
     for node in region.nodes.values():
@@ -163,7 +163,7 @@ async def suspend(region: SimRegion) -> None:
 def test_retry_after_half_an_hour_that_was_none_is_the_same_request(
     pass_over: Callable[[SimRegion], Awaitable[None]], aws: bool
 ) -> None:
-    """The answer was lost, and the region hasn't run since."""
+    """The response was lost, and the region hasn't run since."""
 
     async def body(region: SimRegion) -> None:
         async def use(caller: Caller) -> bool:

@@ -1,4 +1,4 @@
-"""A member that was away while others came."""
+"""A member that was away while other members joined."""
 
 import trio
 
@@ -11,7 +11,7 @@ RETURN_SECONDS = 5.0
 
 
 def test_member_that_was_away_follows_a_leader_that_came_meanwhile() -> None:
-    """It can't know of it from the log: only a leader sends entries."""
+    """It can't learn of the newcomer from the log, because only a leader sends entries."""
 
     async def body(region: SimRegion) -> None:
         leader = region.leader()

@@ -1,7 +1,7 @@
-"""A made-up version 3 (`version_3.patch`): one more field in a record, one more command, one reworded refusal.
+"""An invented next region version (`version_3.patch`) with a new record field, a new command and a reworded error.
 
-Regions are upgraded to it from the code as it is, node by node and under faults. The same version with a mistake in it
-is a planted bug (`new-field-before-version-rose`).
+Regions are upgraded to it from the current code, node by node and under faults. A faulty variant of the same version is
+a planted bug (`new-field-before-version-rose`).
 """
 
 from pathlib import Path
@@ -26,7 +26,7 @@ PATCH = (Path(__file__).parent / "version_3.patch").read_text()
 )
 @pytest.mark.timeout(2_400)  # A seed with all faults takes over 20 s on a slow machine.
 def test_region_is_upgraded_to_a_version_with_new_forms(kinds: tuple[FaultKind, ...] | None, seeds: int) -> None:
-    """All that clients and checkers see is as without an upgrade, and each region rises to version 3."""
+    """Clients and checkers see no difference during the upgrade, and each region rises to the new version."""
     with package_copy() as before, package_copy(before) as after:
         apply_patch("version_3", PATCH, after)
         first = RunSpec(Simulator.REGION, 1, Simulator.REGION.time_ns, kinds=kinds, before=str(before))

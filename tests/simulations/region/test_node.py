@@ -1,4 +1,4 @@
-"""A simulated node: what it ends by is judged, what a dead one still does reaches nothing."""
+"""A simulated node: the cause of each exit is checked, and a dead node has no further effects."""
 
 import random
 
@@ -21,7 +21,7 @@ async def write(region: SimRegion) -> None:
 
 
 def test_node_that_crashed_comes_back_with_what_it_had() -> None:
-    """Its disk has all that was acknowledged; the others went on without it."""
+    """Its disk has every acknowledged write, and the others continued without it."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N0]
@@ -38,7 +38,7 @@ def test_node_that_crashed_comes_back_with_what_it_had() -> None:
 
 
 def test_node_that_is_killed_keeps_unsynced_writes() -> None:
-    """The process is gone, the system goes on."""
+    """The process dies, but its kernel keeps running."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N0]
@@ -52,7 +52,7 @@ def test_node_that_is_killed_keeps_unsynced_writes() -> None:
 
 
 def test_dead_node_reaches_neither_disk_nor_network() -> None:
-    """What a killed process still does while it unwinds is nobody's."""
+    """A killed process's actions while it unwinds have no effect."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N0]
@@ -77,7 +77,7 @@ async def until_it_serves(region: SimRegion, node: SimNode) -> None:
 
 
 def test_node_crashes_in_the_midst_of_a_write() -> None:
-    """At any operation of its disk; it comes back, and nobody calls that a finding."""
+    """It can crash at any disk operation. It comes back, and that isn't a finding."""
 
     async def body(region: SimRegion) -> None:
         for operations in range(0, 12, 3):
@@ -96,7 +96,7 @@ def test_node_crashes_in_the_midst_of_a_write() -> None:
 
 
 def test_node_told_to_stop_hands_over_and_is_started_again() -> None:
-    """As under systemd."""
+    """This models systemd."""
 
     async def body(region: SimRegion) -> None:
         node = region.leader()
@@ -110,7 +110,7 @@ def test_node_told_to_stop_hands_over_and_is_started_again() -> None:
 
 
 def test_paused_node_takes_no_step_and_goes_on() -> None:
-    """Past the end of its leases: it doesn't serve then, until it hears again."""
+    """The pause outlasts its leases, so it doesn't serve until it renews them."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N2]
@@ -128,7 +128,7 @@ def test_paused_node_takes_no_step_and_goes_on() -> None:
 
 
 def flip_some(node: SimNode, name: str) -> None:
-    """Bytes all over a file of the node."""
+    """Flips bytes throughout one of the node's files."""
     rng = random.Random(1)
     path = next(path for path in node.disk.files() if path.name == name)
     for _ in range(200):
@@ -137,7 +137,7 @@ def flip_some(node: SimNode, name: str) -> None:
 
 @pytest.mark.parametrize("excused", [True, False])
 def test_node_with_changed_bytes_refuses_to_go_on(excused: bool) -> None:
-    """Where nobody has changed any, that is a finding; either way it isn't started from that disk again."""
+    """The same exit without injected damage is a finding. Either way, it isn't restarted from that disk."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N2]
@@ -156,7 +156,7 @@ def test_node_with_changed_bytes_refuses_to_go_on(excused: bool) -> None:
 
 
 def test_node_without_its_seal_stays_down_until_it_is_back() -> None:
-    """It is tried again and again."""
+    """Its start is retried repeatedly."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N2]
@@ -177,7 +177,7 @@ def test_node_without_its_seal_stays_down_until_it_is_back() -> None:
 
 
 def test_node_whose_disk_is_full_waits_for_room() -> None:
-    """A full disk is no damage."""
+    """A full disk doesn't count as damage."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N2]
@@ -195,7 +195,7 @@ def test_node_whose_disk_is_full_waits_for_room() -> None:
 
 
 def test_what_nodes_do_is_in_the_trace() -> None:
-    """Their lives, who leads, who serves, what is applied, and what they log."""
+    """The trace has starts and exits, leadership, serving, applied entries and log lines."""
     trace = Trace(keep=True)
 
     async def body(region: SimRegion) -> None:
@@ -219,7 +219,7 @@ def test_what_nodes_do_is_in_the_trace() -> None:
 
 @pytest.mark.parametrize("rotten", ["log.db", "state.db-wal", "seal.key"])
 def test_changed_bytes_excuse_what_they_can_lead_to_only(rotten: str) -> None:
-    """A node whose seal doesn't open is a finding where bytes of another file changed."""
+    """A seal that doesn't open is a finding if the damage was in another file."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N2]
@@ -235,7 +235,7 @@ def test_changed_bytes_excuse_what_they_can_lead_to_only(rotten: str) -> None:
 
 
 def test_node_whose_disk_failed_is_excused_until_it_has_ended() -> None:
-    """It may serve for a moment after that, from what it has in memory."""
+    """It may briefly keep serving from memory after the failure."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N2]
@@ -253,7 +253,7 @@ def test_node_whose_disk_failed_is_excused_until_it_has_ended() -> None:
 
 
 def test_excuses_end_when_a_node_serves_again() -> None:
-    """But for pages of databases that nobody may have read yet, until a snapshot takes their place."""
+    """The exception is database pages that may still be unread, until a snapshot replaces them."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N2]

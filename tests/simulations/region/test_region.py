@@ -1,4 +1,4 @@
-"""A simulated region: made once, copied, changed by what an operator does."""
+"""A simulated region is built once, copied for each run, and changed by operator actions."""
 
 import time
 
@@ -22,7 +22,7 @@ N3 = NodeId("n3")
 
 
 def test_template_is_made_once_and_copied() -> None:
-    """Runs change their own copies; setting one up costs little."""
+    """Each run changes its own copy, so setup is cheap."""
     shape = RegionShape(voters=3, learners=1)
     template = template_of(shape)
     assert template_of(shape) is template
@@ -45,7 +45,7 @@ def test_template_is_made_once_and_copied() -> None:
 
 @pytest.mark.parametrize("shape", [RegionShape(1), RegionShape(5, azs=3), RegionShape(3, learners=2, azs=1)])
 def test_members_are_spread_over_the_azs(shape: RegionShape) -> None:
-    """In the roles that the shape gives them."""
+    """They have the roles that the shape specifies."""
     members = shape.members()
     assert [member.role for member in members].count(MemberRole.VOTER) == shape.voters
     assert len({member.az for member in members}) == min(shape.azs, len(members))
@@ -53,7 +53,7 @@ def test_members_are_spread_over_the_azs(shape: RegionShape) -> None:
 
 
 def test_node_joins_and_is_removed() -> None:
-    """With a real token, at a node's real server. A removed node ends by itself, and that is no finding."""
+    """It joins with a real token at a real server. A removed node exits by itself, which isn't a finding."""
 
     async def body(region: SimRegion) -> None:
         name = region.new_name()
@@ -69,7 +69,7 @@ def test_node_joins_and_is_removed() -> None:
 
 
 def test_join_that_found_nobody_is_repeated_with_the_same_token() -> None:
-    """The machine keeps its folder; ids are never given twice."""
+    """The machine keeps its directory, and ids are never reused."""
 
     async def body(region: SimRegion) -> None:
         links = region.network.links
@@ -91,7 +91,7 @@ def test_join_that_found_nobody_is_repeated_with_the_same_token() -> None:
 
 
 def test_operator_asks_until_somebody_answers() -> None:
-    """Refusals that are final come out; nodes that can't serve are not asked."""
+    """Final errors are raised, and nodes that can't serve are skipped."""
 
     async def body(region: SimRegion) -> None:
         for node in region.nodes.values():
@@ -106,7 +106,7 @@ def test_operator_asks_until_somebody_answers() -> None:
 
 
 def test_node_that_is_kept_down_starts_in_its_time() -> None:
-    """Of several reasons the last to end counts."""
+    """If it has several reasons to stay down, it starts when the last one ends."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[NodeId("n1")]
@@ -125,7 +125,7 @@ def test_node_that_is_kept_down_starts_in_its_time() -> None:
 
 
 def test_join_token_admits_for_an_hour() -> None:
-    """By all clocks. The same question with a fresh token would be answered."""
+    """The hour passes on all clocks. The same request with a new token would succeed."""
 
     async def body(region: SimRegion) -> list[bool]:
         seen = []

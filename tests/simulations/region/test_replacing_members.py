@@ -1,4 +1,4 @@
-"""Replacing several members, one of them down or all of them at once: the region gets to where its rows point."""
+"""Replacing several members, with one down or all at the same time: the region reaches its target membership."""
 
 from collections.abc import Sequence
 from functools import partial
@@ -14,7 +14,7 @@ from keycluster.node.membership.steps import next_membership
 from keycluster.simulations.region.region import SimRegion
 from tests.support.simulations.region.quiet_region import in_region
 
-ENOUGH_S = 30  # Of virtual time.
+ENOUGH_S = 30  # Virtual time.
 
 
 def members(names: str) -> list[NodeId]:
@@ -44,9 +44,9 @@ async def replace(region: SimRegion, old: Sequence[NodeId], new: Sequence[NodeId
     [("n0 n1 n2", "n7 n8 n9", "", True), ("n0 n1", "n8 n9", "n2", True), ("n0 n1", "n8 n9", "n2", False)],
 )
 def test_members_that_are_all_to_leave_hand_the_region_on(old: str, new: str, down: str, *, joins_first: bool) -> None:
-    """Whoever leads among them has nobody to hand over to at first; and the join token is of use while it lasts.
+    """At first the leader has no successor. The join token must work until it expires.
 
-    It names whoever serves, and that may be those who leave.
+    The token lists the serving nodes, which may be those that are leaving.
     """
 
     async def body(region: SimRegion) -> list[NodeId]:
@@ -63,7 +63,7 @@ def test_members_that_are_all_to_leave_hand_the_region_on(old: str, new: str, do
 
 
 def test_voters_stay_three_while_one_is_replaced() -> None:
-    """The new machine was admitted a moment before the old one is told to leave: two voters can't lose any."""
+    """The new machine is admitted just before the old one is told to leave. Two voters would tolerate no failure."""
     counts = set()
 
     async def body(region: SimRegion) -> None:
@@ -83,7 +83,7 @@ def test_voters_stay_three_while_one_is_replaced() -> None:
 
 @pytest.mark.parametrize("setback_days", [0, 1])
 def test_newcomer_that_died_holds_up_no_removal_for_long(setback_days: int) -> None:
-    """Nor if clocks ran ahead and were put right: cluster time stands still until they have caught up with it."""
+    """That holds even if clocks ran ahead and were corrected, which stops cluster time until they catch up."""
 
     async def body(region: SimRegion) -> None:
         def jump_walls(days: int) -> None:
@@ -93,7 +93,7 @@ def test_newcomer_that_died_holds_up_no_removal_for_long(setback_days: int) -> N
         with trio.fail_after(ENOUGH_S):
             await region.until(lambda: region.leader() is not None)
             jump_walls(setback_days)
-            await trio.sleep(2)  # Until clocks have been asked.
+            await trio.sleep(2)  # Wait until the clocks have been sampled.
             await region.operate("CreateAccessKey", account="123456789012")
             jump_walls(-setback_days)
             newcomer = await region.join(NodeId("n7"), az="a", role=MemberRole.VOTER)
@@ -107,7 +107,7 @@ def test_newcomer_that_died_holds_up_no_removal_for_long(setback_days: int) -> N
 
 
 def test_voter_whose_disk_hangs_is_not_counted_on() -> None:
-    """It answers, and lacks little of an idle region; but it stores nothing, and would be needed without the leaver."""
+    """It responds and barely lags in an idle region, but stores nothing, and would be needed after the removal."""
 
     async def body(region: SimRegion) -> None:
         with trio.fail_after(ENOUGH_S):
@@ -117,8 +117,8 @@ def test_voter_whose_disk_hangs_is_not_counted_on() -> None:
             running = leader.running
             assert running is not None
             lame, leaving = (name for name in members("n0 n1 n2") if name != leader.name)
-            region.nodes[lame].slow_down(1, 1_000.0)  # Seconds, for each operation of its disk.
-            await trio.sleep(5)  # Of leases that it can't renew.
+            region.nodes[lame].slow_down(1, 1_000.0)  # Seconds per disk operation.
+            await trio.sleep(5)  # Its leases can't be renewed meanwhile.
             await region.operate("RemoveNode", node_id=leaving)
             await region.until(lambda: running.member._membership.warning() is not None)
             await region.operate("CreateAccessKey", account="123456789012")
@@ -129,7 +129,7 @@ def test_voter_whose_disk_hangs_is_not_counted_on() -> None:
 
 
 def test_leader_says_which_removals_wait() -> None:
-    """It was told that a removal was accepted: an operator must hear that the node still votes, why, and what to do."""
+    """The operator was told that the removal was accepted, so must learn that the node still votes, and the remedy."""
 
     async def body(region: SimRegion) -> tuple[str, str]:
         region.nodes[NodeId("n2")].crash()
@@ -153,7 +153,7 @@ def test_leader_says_which_removals_wait() -> None:
 
 
 def test_step_to_voters_who_do_not_answer_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Here the leader takes everybody for alive."""
+    """The bug: the leader considers every member alive."""
     step = next_membership
     everybody = frozenset(members("n0 n1 n2"))
     monkeypatch.setattr(
@@ -169,7 +169,7 @@ def test_step_to_voters_who_do_not_answer_is_found(monkeypatch: pytest.MonkeyPat
             assert leader is not None
             away, leaving = (name for name in members("n0 n1 n2") if name != leader.name)
             region.nodes[away].crash()
-            await trio.sleep(1)  # Until it has been silent for long.
+            await trio.sleep(1)  # Wait until it has been silent for long enough.
             await region.operate("RemoveNode", node_id=leaving)
             await region.until(lambda: bool(region.checks.failures))
         return [failure.message for failure in region.checks.failures]

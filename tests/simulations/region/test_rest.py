@@ -1,4 +1,4 @@
-"""Nodes without callers wake up less often, and lose nothing by it."""
+"""Idle nodes wake up less often, without any loss of function."""
 
 import trio
 

@@ -1,4 +1,4 @@
-"""A rotation, seen from all nodes while it is under way."""
+"""A key rotation, observed at all nodes while it is in progress."""
 
 from contextlib import suppress
 
@@ -23,7 +23,7 @@ from tests.support.simulations.region.quiet_region import in_region
 
 
 def test_ciphertext_opens_at_a_node_that_has_not_heard_of_the_rotation() -> None:
-    """Whatever a node has answered, every node that serves can decrypt, at every moment of a rotation."""
+    """At every moment of a rotation, every serving node can decrypt any ciphertext that a node has returned."""
 
     async def body(region: SimRegion) -> None:
         leader = region.leader()
@@ -35,7 +35,7 @@ def test_ciphertext_opens_at_a_node_that_has_not_heard_of_the_rotation() -> None
             made, _ = await ask(CreateKeyRequest(), at=None, seconds=5, request_id=bytes(16))
             assert isinstance(made, CreateKeyResponse)
             key = made.key_metadata.key_id
-            await ask(EncryptRequest(key_id=key, plaintext=b"x"), at=late, seconds=5)  # It has a connection now.
+            await ask(EncryptRequest(key_id=key, plaintext=b"x"), at=late, seconds=5)  # This opens a connection.
             region.network.links.clog(leader.name, late)
 
             async def rotate() -> None:
@@ -49,7 +49,7 @@ def test_ciphertext_opens_at_a_node_that_has_not_heard_of_the_rotation() -> None
                     blob, _ = await ask(GenerateDataKeyRequest(key_id=key, key_spec="AES_256"), at=other, seconds=5)
                     assert isinstance(blob, GenerateDataKeyResponse)
                     materials.add(blob.key_material_id)
-                    with suppress(KeyUnavailableException):  # Once its lease has run out.
+                    with suppress(KeyUnavailableException):  # It rejects calls once its lease has expired.
                         opening = DecryptRequest(ciphertext_blob=blob.ciphertext_blob)
                         opened, _ = await ask(opening, at=late, seconds=1)
                         assert isinstance(opened, DecryptResponse)

@@ -1,4 +1,4 @@
-"""Whole runs: the same for the same seed anywhere, without findings, and able to find."""
+"""Complete region runs are reproducible anywhere, have no findings, and can detect bugs."""
 
 import os
 import subprocess
@@ -42,7 +42,7 @@ def test_run_without_faults_finds_nothing_and_does_something() -> None:
 
 @pytest.mark.parametrize("seed", [1, 12, 34])
 def test_run_with_faults_finds_nothing(seed: int) -> None:
-    """A fixed few; `make sim` runs fresh ones."""
+    """Uses a few fixed seeds. `make sim` runs new ones."""
     report = run(spec(seed, time_s=6))
     assert report.failures == []
     assert report.faults.total()
@@ -50,7 +50,7 @@ def test_run_with_faults_finds_nothing(seed: int) -> None:
 
 @pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
 def test_run_is_the_same_again_whatever_ran_before() -> None:
-    """And whether the trace is kept or not; what was drawn gives the same run."""
+    """Keeping the trace makes no difference, and the drawn spec gives the same run."""
     first = run(spec())
     run(spec(seed=3))
     trace = Trace(keep=True)
@@ -71,7 +71,7 @@ print(run(RunSpec(Simulator.REGION, 7, 3_000_000_000, operations_per_s=5.0)).tra
 
 
 def test_run_is_the_same_in_any_process() -> None:
-    """With hundreds of tasks, whatever the hashes of strings are."""
+    """That holds with hundreds of tasks, and any string hashes."""
     found = {run(spec()).trace_sha256}
     for hash_seed in ("1", "2"):
         ran = subprocess.run(
@@ -86,22 +86,22 @@ def test_run_is_the_same_in_any_process() -> None:
 
 
 def test_run_leaves_logging_as_it_was() -> None:
-    """The product's lines are the run's while it lasts."""
+    """The run captures the product's log lines only while it lasts."""
     before = structlog.get_config()
     run(spec(time_s=1, kinds=()))
     assert structlog.get_config() == before
 
 
 def test_run_finds_a_node_that_serves_without_a_lease(monkeypatch: pytest.MonkeyPatch) -> None:
-    """From the inside: what is settled isn't applied by all that may serve."""
+    """The internal check detects a serving node that hasn't applied all settled entries."""
     kinds = (FaultKind.PARTITION, FaultKind.PAUSE)
-    assert run(spec(time_s=1, kinds=())).failures == []  # The region that it starts from is a good one.
+    assert run(spec(time_s=1, kinds=())).failures == []  # The region passes without the bug.
     monkeypatch.setattr(Replica, "may_serve", lambda replica, now: True)
     assert "settled" in checkers(run(spec(time_s=6, kinds=kinds)))
 
 
 def test_run_finds_a_region_that_never_recovers(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Liveness: once the first leader is gone nobody serves any more."""
+    """Liveness: no node serves after the first leader is gone."""
     asked = spec(time_s=4, kinds=(FaultKind.CRASH_ALL,))
     assert run(asked).failures == []
     may_serve, terms = Replica.may_serve, set[int]()
@@ -113,12 +113,12 @@ def test_run_finds_a_region_that_never_recovers(monkeypatch: pytest.MonkeyPatch)
         return serves and replica.core.term in terms
 
     monkeypatch.setattr(Replica, "may_serve", only_at_first)
-    monkeypatch.setattr(finish, "QUIESCENCE_S_MAX", 5.0)  # Waiting for longer costs a minute, and finds the same.
+    monkeypatch.setattr(finish, "QUIESCENCE_S_MAX", 5.0)  # A longer wait costs a minute and gives the same result.
     assert "liveness" in checkers(run(asked))
 
 
 def test_failure_of_the_simulator_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
-    """It is never taken for a run without findings, and never raised."""
+    """It is never raised, and never mistaken for a run without findings."""
 
     def fail(*_: object, **__: object) -> None:
         raise RuntimeError("out of order")
@@ -130,5 +130,5 @@ def test_failure_of_the_simulator_is_reported_as_such(monkeypatch: pytest.Monkey
 
 
 def test_every_fault_has_a_strike() -> None:
-    """What is supported can be asked for."""
+    """Every supported kind can be requested."""
     assert set(SUPPORTED) == set(region_run.STRIKES)

@@ -1,4 +1,4 @@
-"""`keycluster usage` over what a simulated region delivered in some months, against what its clients counted."""
+"""Compares `keycluster usage`, over months of a simulated region's trail, with its clients' own counts."""
 
 import json
 import random
@@ -33,20 +33,19 @@ from tests.support.simulations.region.quiet_region import SHAPE, in_region
 MONTH = "2027-04"
 BEGIN, END = datetime(2027, 4, 1, tzinfo=UTC), datetime(2027, 5, 1, tzinfo=UTC)
 DAYS = (70, 7, 7, 8, 13, 6)
-"""Pauses between the days on which clients work. The first of these is 15 January, four are in the month."""
+"""Gaps between the clients' working days. The first working day is 15 January, and four are in that month."""
 ROTATED_AFTER_DAYS = 90
 STEPS = 16
-"""Of each account on each day."""
+"""Steps per account per day."""
 SEED = 5
-"""With this one a node crashes before it has told that a rotation is on record. So another node records it, days later.
-"""
+"""With this seed a node crashes before reporting that it audited a rotation, so another records it days later."""
 HOUR = timedelta(hours=1)
 DONE_S_MAX = 120.0
 
 
 @dataclass
 class Life:
-    """What a client knows of one of its keys."""
+    """A client's record of one of its keys."""
 
     created: datetime
     alias: str = ""
@@ -55,7 +54,7 @@ class Life:
     blobs: list[bytes] = field(default_factory=list)
 
     def hours(self) -> int:
-        """Hour by hour. A key that is never deleted, or whose deletion was cancelled, counts all the time."""
+        """Counts the billable hours. A key that is never deleted, or whose deletion was cancelled, always counts."""
         charged = 0
         for number in range((END - BEGIN) // HOUR):
             hour = BEGIN + number * HOUR
@@ -65,7 +64,7 @@ class Life:
 
 
 class Customer:
-    """One account, whose program makes calls at random and counts them."""
+    """An account whose program makes random calls and counts them."""
 
     def __init__(self, region: SimRegion, account: str, *, aws: bool) -> None:
         secret = region.access_keys[account]
@@ -76,10 +75,10 @@ class Customer:
         self._draw = random.Random(f"{SEED}{account}")
         self.calls, self.refused = Counter[tuple[str, str]](), Counter[tuple[str, str]]()
         self.lives: dict[str, Life] = {}
-        """By ARN."""
+        """Keyed by ARN."""
 
     async def work(self) -> None:
-        """A day's calls."""
+        """Makes one day's calls."""
         ended = []
 
         async def steps(caller: Caller) -> None:
@@ -91,7 +90,7 @@ class Customer:
         assert ended
 
     async def learn_rotations(self) -> None:
-        """What the region rotated by itself, clients are told by ListKeyRotations alone."""
+        """Calls ListKeyRotations, the only way for clients to learn of automatic rotations."""
 
         async def learn(caller: Caller) -> None:
             for arn, life in self.lives.items():
@@ -102,20 +101,20 @@ class Customer:
         await self._client.live(learn)
 
     async def _ask(self, caller: Caller, request: wire.Shape, arn: str = "") -> Any:
-        """The response, or None if the region refuses."""
+        """Returns the response, or None if the region rejects the request."""
         now = time_of(self._region)
         response, code = None, ""
         try:
             response, _ = await caller.client.ask(request, at=None, seconds=10.0, request_id=self._draw.randbytes(16))
         except KmsError as refusal:
-            if refusal.retryable:  # Then nobody knows how many calls the nodes have seen.
+            if refusal.retryable:  # The number of calls that the nodes saw would then be unknown.
                 raise
             code = refusal.code
         if isinstance(response, wire.CreateKeyResponse):
             arn = response.key_metadata.arn
             self.lives[arn] = Life(now)
         if code not in OF_KEYS_THAT_EXIST and not (getattr(request, "key_id", None) or "").endswith(arn[-36:]):
-            arn = ""  # Only a ciphertext or an alias says which key it was, and the refusal doesn't.
+            arn = ""  # Only a ciphertext or an alias identifies the key, and the error doesn't.
         if BEGIN <= now < END:
             used = arn.rpartition("/")[2], operation_of(request)
             self.calls[used] += 1
@@ -136,7 +135,7 @@ class Customer:
         arn = draw.choice(list(self.lives))
         life, name = self.lives[arn], draw.choice((arn, arn.rpartition("/")[2]))
         match draw.randrange(10):
-            case 0 if life is not next(iter(self.lives.values())):  # The first one is to be rotated.
+            case 0 if life is not next(iter(self.lives.values())):  # The first key is reserved for rotation.
                 planning = wire.ScheduleKeyDeletionRequest(key_id=name, pending_window_in_days=draw.choice((7, 30)))
                 if await self._ask(caller, planning, arn) is not None:
                     life.pending_since = now
@@ -164,7 +163,7 @@ class Customer:
 
 
 def time_of(region: SimRegion) -> datetime:
-    """The region's."""
+    """Returns the region's current time."""
     view = region.view()
     clock = None if view is None else load_clock(view)
     assert clock is not None
@@ -172,7 +171,7 @@ def time_of(region: SimRegion) -> datetime:
 
 
 async def let_pass(region: SimRegion, days: int, customers: list[Customer]) -> None:
-    """Returns once the region has deleted and rotated what was due meanwhile."""
+    """Advances time, and waits for the deletions and rotations that became due."""
     then = time_of(region) + timedelta(days=days)
     for node in region.nodes.values():
         node.clock.jump_wall(days * DAY)
@@ -192,13 +191,13 @@ async def let_pass(region: SimRegion, days: int, customers: list[Customer]) -> N
 
 
 async def until(condition: Callable[[], bool]) -> None:
-    """Looks now and then: after each step of a node it would cost more than the nodes' own work."""
+    """Polls the condition. Checking after each step of a node would cost more than the nodes' own work."""
     while not condition():  # noqa: ASYNC110
         await trio.sleep(0.5)
 
 
 async def until_delivered(region: SimRegion) -> None:
-    """All is on record, also what the region did by itself, and the records are in the store."""
+    """Waits until all writes, including the region's own, are audited and the records are in the store."""
 
     def is_recorded() -> bool:
         view = region.view()
@@ -212,7 +211,7 @@ async def until_delivered(region: SimRegion) -> None:
 
 
 def save(objects: Mapping[str, StoredObject], folders: tuple[Path, Path]) -> None:
-    """As two nodes' folders that have some files in common, and some twice under two names, as after crashes."""
+    """Saves the files in two nodes' directories, some in both and some under two names, as after crashes."""
     for number, (name, stored) in enumerate(sorted(objects.items())):
         places = [folders[number % 2] / name]
         if number % 3 == 0:
@@ -225,7 +224,7 @@ def save(objects: Mapping[str, StoredObject], folders: tuple[Path, Path]) -> Non
 
 
 class Later(datetime):
-    """The month is over."""
+    """A clock at which the month is over."""
 
     @classmethod
     def now(cls, tz: Any = None) -> "Later":
@@ -235,8 +234,8 @@ class Later(datetime):
 def test_a_month_is_what_clients_counted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """To the call and the hour: with rotations, deletions and cancelled ones, while the store has outages and nodes
-    crash before they have delivered."""
+    """Calls and hours match exactly, with rotations, deletions and cancellations, while the store has outages and nodes
+    crash before delivering."""
 
     async def body(region: SimRegion) -> dict[str, Customer]:
         customers = {
@@ -260,7 +259,7 @@ def test_a_month_is_what_clients_counted(
         save(region.objects.objects, folders)
         return customers
 
-    monkeypatch.setattr(write_auditor, "STAND_IN_AFTER_S", 8.0)  # Simulated seconds cost time, too.
+    monkeypatch.setattr(write_auditor, "STAND_IN_AFTER_S", 8.0)  # Simulated seconds cost real time too.
     folders = tmp_path / "n1", tmp_path / "n2"
     customers = in_region(body)
     monkeypatch.setattr(usage_command, "datetime", Later)

@@ -1,4 +1,4 @@
-"""All clients of a simulated region: the same calls again from the same seed, and what is asked at the end."""
+"""A simulated region's clients make the same calls for the same seed, and run the final checks."""
 
 import os
 import subprocess
@@ -36,7 +36,7 @@ PLAN = replace(
 
 
 class Ran:
-    """A run without faults, over."""
+    """A finished run without faults."""
 
     def __init__(self, plan: Plan = PLAN, *, seconds: float = 5.0, days: tuple[int, ...] = ()) -> None:
         self.history, self.trace = History(), Trace()
@@ -65,7 +65,7 @@ def ran() -> Ran:
 
 
 def test_clients_do_a_little_of_everything(ran: Ran) -> None:
-    """At every node, through both APIs, and without an answer that contract 2 forbids."""
+    """They use every node and both APIs, and get no response that contract 2 forbids."""
     done = Counter(call.operation for call in ran.history.calls if call.is_ok)
     assert len(done) > 20
     assert {call.client for call in ran.history.calls} >= {"c0", "c1", "c2", "c3", "visitor"}
@@ -75,12 +75,12 @@ def test_clients_do_a_little_of_everything(ran: Ran) -> None:
 
 
 def test_nothing_is_in_doubt_without_faults(ran: Ran) -> None:
-    """Unknown outcomes come from faults alone: without any, each call has an answer."""
+    """Only faults cause unknown outcomes. Without them, every call gets a response."""
     assert not [call.describe() for call in ran.history.calls if call.kind is OutcomeKind.UNKNOWN]
 
 
 def test_last_look_asks_for_what_was_encrypted(ran: Ran) -> None:
-    """Each key at each node, and ciphertexts of the whole run."""
+    """It checks each key at each node, and ciphertexts from the whole run."""
     last = [call for call in ran.history.calls if call.client == "visitor"]
     keys = {call.key for call in ran.history.calls if call.operation == "CreateKey" and call.is_ok}
     assert {(call.key, call.node) for call in last if call.operation == "DescribeKey"} == {
@@ -90,14 +90,14 @@ def test_last_look_asks_for_what_was_encrypted(ran: Ran) -> None:
 
 
 def test_same_seed_asks_and_is_answered_the_same(ran: Ran) -> None:
-    """Byte by byte, with TLS, HTTP, log-ins and four programs at once."""
+    """The bytes are identical, with TLS, HTTP, logins and four concurrent programs."""
     again = Ran()
     assert again.trace.sha256() == ran.trace.sha256()
     assert list(again.history.to_json_lines()) == list(ran.history.to_json_lines())
 
 
 def test_another_process_with_other_hashes_does_the_same(ran: Ran) -> None:
-    """No order of a set or a hash decides anything."""
+    """Nothing depends on the order of a set or on a hash."""
     code = f"import runpy; print(runpy.run_path({__file__!r})['Ran']().trace.sha256())"
     environment = {**os.environ, "PYTHONHASHSEED": "4711"}
     said = subprocess.run([sys.executable, "-c", code], capture_output=True, text=True, env=environment, check=True)
@@ -116,7 +116,7 @@ def test_other_kinds_of_keys_are_used_refused_and_left_to_expire() -> None:
 
 
 def test_accounts_do_the_same_side_by_side() -> None:
-    """With aliases of the same names. What one of them tries with the other's keys is refused, and nobody is misled."""
+    """They use the same alias names. Attempts on the other's keys are denied, and mislead no checker."""
     plan = replace(PLAN, accounts=2, aws_clients=2, weights={**PLAN.weights, "trespass": 10.0, "service": 0.0})
     ran = Ran(plan, days=(8,))
     accounts = [
@@ -130,7 +130,7 @@ def test_accounts_do_the_same_side_by_side() -> None:
 
 
 def test_change_without_an_id_is_never_repeated() -> None:
-    """By a client that the region couldn't tell from one that asks for two changes."""
+    """The region couldn't tell such a retry from a second write."""
     plan = replace(PLAN, aws_clients=2, clients_without_ids=2, clients=3)
     ran = Ran(plan, seconds=3.0)
     changes = [call for call in ran.history.calls if call.client in ("c0", "c1") and call.operation in CHANGES]
@@ -140,7 +140,7 @@ def test_change_without_an_id_is_never_repeated() -> None:
 
 
 def test_crowd_at_the_end_is_answered() -> None:
-    """More calls at once than a node takes from one connection: the client keeps them back, and none is throttled."""
+    """With more concurrent calls than a node accepts per connection, the client queues them and none is throttled."""
     ran = Ran(replace(PLAN, weights={**STEPS, "crowd": 0.001}), seconds=1.0)
     crowd = [call for call in ran.history.calls if call.key == NO_ALIAS]
     assert len(crowd) > CALLS
@@ -148,8 +148,8 @@ def test_crowd_at_the_end_is_answered() -> None:
 
 
 def test_time_that_passes_ends_keys_and_rotates_others() -> None:
-    """A key's waiting time is longer than any run: clocks go on at its end, and an operator confirms it. Each key is
-    rotated once in each of its periods."""
+    """Deletion takes longer than any run, so clocks advance at the end and an operator confirms the jump. Each key is
+    rotated once per period."""
     weights = {**dict.fromkeys(STEPS, 0.0), "create_key": 1.0, "encrypt": 3.0, "enable_rotation": 1.0}
     plan = replace(PLAN, weights={**weights, "schedule_deletion": 1.0}, clients=2, aws_clients=0, rate_per_s=20.0)
     ran = Ran(plan, days=(95, 95, 400))
@@ -160,7 +160,7 @@ def test_time_that_passes_ends_keys_and_rotates_others() -> None:
     rotated = Counter(
         call.key for call in ran.history.calls if call.operation == "RotateKeyAutomatically" and call.is_ok
     )
-    assert max(rotated.values()) == 3  # The key with the shortest period, which the visitor has made.
+    assert max(rotated.values()) == 3  # The key with the shortest period, which the visitor created.
     assert (ran.found, check_all(ran.history)) == ([], [])
     last = [call for call in ran.history.calls if call.client == "visitor" and call.operation == "DescribeKey"]
     assert {call.key for call in last if call.code == "NotFoundException"} == scheduled
@@ -170,7 +170,7 @@ def test_time_that_passes_ends_keys_and_rotates_others() -> None:
 
 
 def test_services_are_let_in_and_thrown_out() -> None:
-    """Each uses its AWS managed key at all nodes. The account can't, nor can the service without its role."""
+    """Each uses its AWS managed key at all nodes. The account can't use it, nor can the service without its role."""
     weights = {**dict.fromkeys(STEPS, 0.0), "create_key": 0.1, "service": 1.0}
     ran = Ran(replace(PLAN, weights=weights, clients=2, rate_per_s=30.0), seconds=2.0)
     uses = [call for call in ran.history.calls if managed_key_named(call) and call.operation == "Encrypt"]
@@ -183,7 +183,7 @@ def test_services_are_let_in_and_thrown_out() -> None:
 
 
 def test_stop_waits_for_what_is_under_way() -> None:
-    """Every call that was begun has ended when it returns, by its own time at the latest."""
+    """When `stop` returns, every call has completed or timed out."""
 
     async def body(region: SimRegion) -> object:
         history, trace = History(), Trace()
@@ -201,7 +201,7 @@ def test_stop_waits_for_what_is_under_way() -> None:
 
 
 def test_dead_region_is_not_alive() -> None:
-    """A proof of life that nobody could fail would be none."""
+    """A liveness check that can't fail would prove nothing."""
 
     async def body(region: SimRegion) -> object:
         work = SimWorkload(region, PLAN, seed="3", history=History(), trace=Trace())
@@ -215,7 +215,7 @@ def test_dead_region_is_not_alive() -> None:
 
 
 def test_visitor_knows_nothing_of_the_clients() -> None:
-    """It is on no list of the nemesis, and asks as any program does."""
+    """The nemesis doesn't target it, and it calls like any other program."""
 
     async def body(region: SimRegion) -> object:
         work = SimWorkload(region, PLAN, seed="3", history=History(), trace=Trace())

@@ -1,4 +1,4 @@
-"""A trace as lanes of spans and moments."""
+"""Converts a trace into lanes of spans and instants."""
 
 import pytest
 from hypothesis import given
@@ -27,7 +27,7 @@ def spans(timeline: Timeline, lane: str, kind: SpanKind) -> list[tuple[int, int 
 
 
 def test_what_a_node_was_lasts_until_something_ends_it() -> None:
-    """A crash ends all of it; a new term ends the last one's lead; the end of the run ends what is left."""
+    """A crash ends all of a node's spans, a new term ends the old leadership, and the run's end closes the rest."""
     timeline = timeline_of(
         (0, "n1", EventKind.STARTS),
         (10, "n1", EventKind.LEADS, 3),
@@ -48,7 +48,7 @@ def test_what_a_node_was_lasts_until_something_ends_it() -> None:
 
 
 def test_cuts_end_when_they_are_healed() -> None:
-    """By their description, or all of them."""
+    """A heal names one cut by its description, or ends all of them."""
     timeline = timeline_of(
         (1, "network", EventKind.CUT, "a"),
         (2, "network", EventKind.CUT, "b"),
@@ -60,7 +60,7 @@ def test_cuts_end_when_they_are_healed() -> None:
 
 
 def test_calls_are_joined_with_what_came_of_them() -> None:
-    """Several may be open at once; one that never returns stays open to the end."""
+    """Calls may overlap, and one that never returns stays open to the end."""
     timeline = timeline_of(
         (1, "c1", EventKind.CALL, 7, "Encrypt", "k1"),
         (2, "c1", EventKind.CALL, 8, "DisableKey", "k1"),
@@ -81,7 +81,7 @@ def test_calls_are_joined_with_what_came_of_them() -> None:
     ],
 )
 def test_offending_calls_are_marked(offence: tuple[str, ...] | None, failures: list[Failure]) -> None:
-    """Named by the record, or in a checker's words."""
+    """They may be named by the record, or in a checker's message."""
     records: list[tuple[int, str, str, *tuple[Detail, ...]]] = [
         (number, f"c{number}", EventKind.CALL, number, "Encrypt") for number in (7, 8, 9)
     ]
@@ -94,14 +94,14 @@ def test_offending_calls_are_marked(offence: tuple[str, ...] | None, failures: l
 
 
 def test_a_finding_is_told_once() -> None:
-    """Most are in the trace and in the report."""
+    """Most findings are in both the trace and the report."""
     failures = [Failure("safety", "two leaders", 5), Failure("liveness", "no leader")]
     timeline = timeline_of((5, "n1", EventKind.OFFENCE, "safety", "two leaders"), failures=failures)
     assert [(offence.at_ns, offence.checker) for offence in timeline.offences] == [(5, "safety"), (100, "liveness")]
 
 
 def test_a_fault_lasts_as_long_as_it_says() -> None:
-    """By its last detail; one that takes no time has none to tell."""
+    """Its last detail gives the duration. An instantaneous fault has none."""
     timeline = timeline_of(
         (1, "nemesis", EventKind.FAULT, "pause", "n1", 30),
         (2, "nemesis", EventKind.FAULT, "transfer", "n1 to n2", 0),
@@ -112,7 +112,7 @@ def test_a_fault_lasts_as_long_as_it_says() -> None:
 
 
 def test_lanes_stand_in_an_order_to_read() -> None:
-    """The nemesis first, then the network, nodes by number, clients."""
+    """The order is the nemesis, the network, nodes by number, and clients."""
     records = [(0, name, EventKind.STARTS) for name in ("n10", "n2", "n1")]
     timeline = timeline_of(
         (0, "c1", EventKind.CALL, 1, "x"),
@@ -141,7 +141,7 @@ WHATS = [value for name, value in vars(EventKind).items() if not name.startswith
     )
 )
 def test_no_trace_is_too_odd(records: list[tuple[int, str, str, list[Detail]]]) -> None:
-    """A time line is most needed where something went wrong: whatever is recorded, each span has an end in order."""
+    """A timeline matters most when something went wrong, so every span must be well-formed for any trace."""
     in_order = sorted(records, key=lambda r: r[0])
     kept = [Record(at_ns, lane, what, tuple(detail)) for at_ns, lane, what, detail in in_order]
     timeline = make_timeline(SeedReport(SPEC, simulated_ns=100), kept)

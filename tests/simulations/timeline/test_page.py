@@ -1,4 +1,4 @@
-"""The time line as a page: whole in itself, valid, and not too large for a browser."""
+"""The timeline's HTML page is self-contained, valid, and small enough for a browser."""
 
 import re
 from html.parser import HTMLParser
@@ -14,7 +14,7 @@ VOID = {"meta", "br", "hr", "img", "input", "link"}
 
 
 class Page(HTMLParser):
-    """Checks that elements are closed in order, and keeps what there is."""
+    """Checks that elements are properly nested, and collects them."""
 
     def __init__(self, text: str) -> None:
         super().__init__()
@@ -52,7 +52,7 @@ def page_of(
 
 
 def test_lanes_and_what_is_in_them() -> None:
-    """Terms have colours, what lasts has its details, offending calls stand out, cut links darken the nodes."""
+    """Terms have colours, spans have details, offending calls stand out, and cut links darken the nodes."""
     page, text = page_of(
         (0, "n1", EventKind.STARTS, ()),
         (1_000, "n1", EventKind.LEADS, (5,)),
@@ -67,21 +67,21 @@ def test_lanes_and_what_is_in_them() -> None:
     for css in ("leads t5", "serves", "paused", "cut", "shade", "call ok offends", "offence", "up"):
         assert css in classes
     names = [attributes for _, attributes in page.elements if (attributes.get("class") or "").startswith("name")]
-    assert len(names) == 3  # The nemesis has done nothing but to be where the finding was recorded.
+    assert len(names) == 3  # The nemesis's lane exists only because the finding was recorded there.
     [lead] = [attributes for _, attributes in page.elements if attributes.get("class") == "leads t5"]
     assert lead["x"] == "1.6667%"
     assert "n1: leads in term 5\n1.0000 s to 60.0000 s (59.00 s)" in text
 
 
 def test_it_needs_nothing_from_elsewhere() -> None:
-    """No address but SVG's own name, no file, no import: it is opened on machines without a network."""
+    """It has no URL but SVG's namespace, and no external file or import, so it opens without a network."""
     _, text = page_of((0, "n1", EventKind.STARTS, ()))
     assert re.findall(r"https?://[^\s\"']+", text) == ["http://www.w3.org/2000/svg"]
     assert not re.search(r"<link|\bsrc=|@import|url\((?!#)|fetch\(|XMLHttp", text)
 
 
 def test_what_a_trace_says_is_text() -> None:
-    """Names and messages come from clients, and from whoever writes to them: they are shown, not run."""
+    """Names and messages come from clients and their peers, so they must be escaped."""
     nasty = "</title></script><script>alert(1)</script>\"'&"
     page, text = page_of(
         (0, nasty, EventKind.STARTS, (nasty,)),
@@ -99,7 +99,7 @@ def test_what_a_trace_says_is_text() -> None:
 
 
 def test_fifty_thousand_records_are_thinned() -> None:
-    """What is merged is counted; what was found, and what stands around it, is not merged."""
+    """Merged records are counted. Findings and their surroundings are never merged."""
     calls = 24_000
     records: list[tuple[int, str, str, tuple[Detail, ...]]] = [
         (0, f"n{number}", EventKind.STARTS, ()) for number in range(1, 6)
@@ -124,7 +124,7 @@ def test_fifty_thousand_records_are_thinned() -> None:
 
 
 def test_calls_of_any_finding_stay_apart() -> None:
-    """Also of the tenth, near which the drawing is as coarse as elsewhere."""
+    """That includes the tenth finding, around which the drawing is as coarse as elsewhere."""
     records: list[tuple[int, str, str, tuple[Detail, ...]]] = [
         (at, f"c{at % 9}", what, detail)
         for at in range(30_000)
@@ -137,6 +137,6 @@ def test_calls_of_any_finding_stay_apart() -> None:
 
 
 def test_a_run_without_records_is_a_page_too() -> None:
-    """One that died at once."""
+    """This is a run that died immediately."""
     page, _ = page_of(failures=[Failure("exception", "at once")])
     assert any("at once" in data for data in page.texts["li"])

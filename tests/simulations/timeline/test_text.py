@@ -1,4 +1,4 @@
-"""The time line for a terminal."""
+"""The timeline as text for a terminal."""
 
 import pytest
 
@@ -18,7 +18,7 @@ def drawn(*records: tuple[int, str, str, tuple[Detail, ...]], failures: list[Fai
 
 
 def test_a_story() -> None:
-    """Who leads and serves, what went wrong meanwhile, and the call that shouldn't have been answered so."""
+    """Shows which nodes lead and serve, the faults, and the call that got a wrong response."""
     text = drawn(
         (0, "n1", EventKind.STARTS, ()),
         (0, "n2", EventKind.STARTS, ()),
@@ -55,7 +55,7 @@ def test_a_story() -> None:
 
 
 def test_a_long_run_is_cut_to_what_stands_around_the_finding() -> None:
-    """Its beginning stays, and so does what led there; lines say how many are missing."""
+    """The beginning and the lead-up to the finding stay, and markers say how many lines are omitted."""
     moments = [(at, "n1", EventKind.PAUSES if at % 2 else EventKind.RESUMES, ()) for at in range(3_000)]
     text = drawn(*moments, failures=[Failure("liveness", "no leader", 2_000 * MILLISECOND)])
     assert len(text) < ROWS_MAX + 20
@@ -66,7 +66,7 @@ def test_a_long_run_is_cut_to_what_stands_around_the_finding() -> None:
 
 @pytest.mark.parametrize("nodes", [1, 3, 9])
 def test_every_node_has_its_column(nodes: int) -> None:
-    """However many there are; with nine a line needs a wide terminal, but each cell can be read."""
+    """With nine nodes a line needs a wide terminal, but each cell is readable."""
     names = [f"n{number}" for number in range(1, nodes + 1)]
     text = drawn(*((0, name, EventKind.STARTS, ()) for name in names))
     assert text[7].split() == ["0.0000", *["│", "starts"] * nodes]
@@ -75,7 +75,7 @@ def test_every_node_has_its_column(nodes: int) -> None:
 
 
 def test_records_of_a_simulators_own_show_while_they_are_few() -> None:
-    """A snapshot installed is worth a row; a thousand messages are not."""
+    """An installed snapshot gets a row, but a thousand messages don't."""
     messages = [(at, "n1", "message", ("vote",)) for at in range(1_000)]
     text = "\n".join(drawn(*messages, (1_000, "n1", "snapshot", (17,))))
     assert "snapshot 17" in text

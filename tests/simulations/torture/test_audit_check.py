@@ -1,4 +1,4 @@
-"""Answers of clients, and the records that they must have."""
+"""Checks that every response to a client has its audit record."""
 
 from collections.abc import Sequence
 from pathlib import Path
@@ -29,7 +29,7 @@ DECRYPTED = DecryptResponse(key_id=arn("k"), plaintext=b"", encryption_algorithm
 
 
 def recorded(operation: str, **members: Any) -> Record:
-    """As it stands in a file."""
+    """Returns a record as it appears in a file."""
     event = {"eventID": "e", "eventTime": "2026-12-20T04:00:00Z", "eventName": operation, **members}
     return msgspec.convert(event, Record)
 
@@ -41,7 +41,7 @@ def missing(
 
 
 def test_answer_of_the_aws_api_is_found_by_its_id() -> None:
-    """Another answer's record doesn't do."""
+    """Another response's record doesn't count."""
     answers = ReceivedResponses()
     answers.hear_aws("Encrypt", Response(200, {"x-amzn-requestid": UUID}, b"{}", True))
     assert missing(answers, recorded("Encrypt", requestID=UUID)) == []
@@ -57,7 +57,7 @@ def test_change_is_found_by_the_id_that_its_client_chose() -> None:
 
 
 def test_calls_without_an_id_are_counted() -> None:
-    """By operation and key, or by operation and error. More records than answers are no finding."""
+    """They are counted by operation and key, or by operation and error. Extra records aren't a finding."""
     answers = ReceivedResponses()
     for _ in range(3):
         answers.hear_native("Decrypt", DECRYPTED, None)
@@ -78,7 +78,7 @@ def test_denial_is_found_by_either_code(code: str) -> None:
 
 
 def test_answers_that_are_recorded_together_are_left_out() -> None:
-    """And those of nodes that can't serve."""
+    """So are responses from nodes that can't serve."""
     answers = ReceivedResponses()
     for refusal in (ThrottlingException("slowly"), KeyUnavailableException("elsewhere")):
         answers.hear_native("Decrypt", refusal, None)
@@ -87,7 +87,7 @@ def test_answers_that_are_recorded_together_are_left_out() -> None:
 
 
 def test_key_that_is_there_must_have_been_created() -> None:
-    """On record, or in the region's journal until it is."""
+    """Its creation must be audited, or be in the region's journal until then."""
     answers, made = ReceivedResponses(), {"keyMetadata": {"arn": arn("seen")}}
     finding = "a key is there, and no record tells of its creation: seen"
     assert missing(answers, shown=("seen",)) == [finding]
@@ -98,7 +98,7 @@ def test_key_that_is_there_must_have_been_created() -> None:
 
 @pytest.fixture
 def node(tmp_path: Path) -> NodeConfig:
-    """One with a record in a file and in its spool, and another one in its spool alone."""
+    """A node with one record in both a file and its spool, and another only in its spool."""
     (tmp_path / "node.toml").write_text(
         'region = "us-east-1"\nnode = "n1"\naz = "a"\nrole = "voter"\ndata = "data"\n'
         '[seal]\nkind = "key-file"\npath = "seal.key"\n'
@@ -120,14 +120,14 @@ def node(tmp_path: Path) -> NodeConfig:
 
 
 def test_records_are_read_once(node: NodeConfig) -> None:
-    """From files and spools, in the same form."""
+    """Records from files and spools are read in the same form."""
     first, second = read_records([node])
     assert (first.chain.number, second.chain.number) == (1, 2)
     assert (first.request_id, first.key) == (second.request_id, second.key) == (UUID, arn("k"))
 
 
 def test_damaged_spool_is_a_finding(node: NodeConfig) -> None:
-    """What is left of it would hide what is missing."""
+    """Its remaining records would hide the loss."""
     path = node.data / "audit" / segment_name("a", 1)
     path.write_bytes(b"?" + path.read_bytes())
     with pytest.raises(DamagedFile):

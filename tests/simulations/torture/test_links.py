@@ -1,4 +1,4 @@
-"""A proxy passes on every byte in order, until a nemesis stops, delays or breaks the link."""
+"""A proxy forwards every byte in order, until the nemesis stops, delays or breaks the link."""
 
 import random
 from collections.abc import AsyncIterator, Callable
@@ -13,14 +13,14 @@ from keycluster.simulations.torture.links import LinkConditions, Links, Proxy
 
 HOST = "127.0.0.1"
 QUIET_SECONDS = 0.05
-"""Nothing that could come takes so long on loopback."""
+"""Anything in flight on loopback arrives sooner than this."""
 
 
 @asynccontextmanager
 async def _joined(
     links: Links, source: Callable[[str], str | None] = lambda address: "a"
 ) -> AsyncIterator[tuple[trio.SocketStream, trio.SocketStream]]:
-    """Two ends of a connection from a to b, through a proxy."""
+    """Yields both ends of a connection from a to b, through a proxy."""
     [listener] = await trio.open_tcp_listeners(0, host=HOST)
     port = listener.socket.getsockname()[1]
     async with trio.open_nursery() as nursery, listener:
@@ -46,7 +46,7 @@ def links() -> Links:
 
 
 async def test_proxy_passes_on_everything_both_ways(links: Links) -> None:
-    """A megabyte there, another back, and the end of the stream."""
+    """Sends a megabyte in each direction, and then the end of the stream."""
     there, back = random.Random(1).randbytes(1_000_000), random.Random(2).randbytes(1_000_000)
     async with _joined(links) as (asking, answering):
 
@@ -62,7 +62,7 @@ async def test_proxy_passes_on_everything_both_ways(links: Links) -> None:
 
 
 async def test_stopped_link_says_nothing_and_goes_on_later(links: Links) -> None:
-    """One direction waits, the other works; what was sent meanwhile comes when the last fault is over."""
+    """One direction stalls while the other works. The delayed data arrives when the last fault ends."""
     async with _joined(links) as (asking, answering):
         links.stop([("a", "b")])
         links.stop([("a", "b")])
@@ -77,7 +77,7 @@ async def test_stopped_link_says_nothing_and_goes_on_later(links: Links) -> None
 
 
 async def test_stopped_link_doesn_t_tell_of_an_end(links: Links) -> None:
-    """A process that died behind a cut is not known to be dead."""
+    """A process that dies behind a cut must not be seen to die."""
     async with _joined(links) as (asking, answering):
         links.stop([("b", "a")])
         await answering.aclose()
@@ -87,10 +87,10 @@ async def test_stopped_link_doesn_t_tell_of_an_end(links: Links) -> None:
 
 
 async def test_reset_breaks_the_connections_of_two(links: Links) -> None:
-    """Theirs, whoever dialled, and nobody else's."""
+    """It breaks the pair's connections, whichever dialled, and no others."""
     async with _joined(links) as (asking, answering):
         await asking.send_all(b"x")
-        assert await answering.receive_some(1) == b"x"  # So it has gone through.
+        assert await answering.receive_some(1) == b"x"  # This proves that the connection is established.
         assert links.reset("a", "c") == 0
         assert links.reset("b", "a") == 1
         for stream in (asking, answering):
@@ -135,7 +135,7 @@ async def test_link_conditions_are_felt_once_and_only_by_what_they_hit(autojump_
 
 
 async def test_nobody_known_is_served_by_a_port_with_known_callers(links: Links) -> None:
-    """Such a connection ends at once."""
+    """Such a connection is closed immediately."""
     async with trio.open_nursery() as nursery:
         proxy = Proxy("b", HOST, 1, lambda address: None)
         port = await nursery.start(partial(proxy.serve, links, listen_host=HOST))

@@ -1,4 +1,4 @@
-"""The nemesis counts what had an effect, and nothing else."""
+"""The nemesis counts only the faults that had an effect."""
 
 import random
 from functools import partial

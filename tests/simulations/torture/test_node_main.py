@@ -1,4 +1,4 @@
-"""A node under torture dials from an address of its own, and is the product otherwise."""
+"""A node under torture dials from its own address, and is otherwise the unmodified product."""
 
 import os
 import socket
@@ -14,7 +14,7 @@ DIAL = (
 
 
 def test_connections_come_from_the_given_address() -> None:
-    """So a proxy knows whose they are."""
+    """This lets a proxy identify them."""
     with socket.create_server(("127.0.0.1", 0)) as server:
         server.settimeout(30)
         subprocess.run([sys.executable, "-c", DIAL, ADDRESS, str(server.getsockname()[1])], check=True, timeout=30)
@@ -24,7 +24,7 @@ def test_connections_come_from_the_given_address() -> None:
 
 
 def test_the_rest_of_the_command_line_is_keycluster_s() -> None:
-    """Words after the address and the parent go to the product's own command."""
+    """Arguments after the address and the parent go to the product's own command."""
     done = subprocess.run(
         [sys.executable, "-m", "keycluster.simulations.torture.node_main", ADDRESS, str(os.getpid()), "--version"],
         capture_output=True,

@@ -1,4 +1,4 @@
-"""What is read of a stopped node."""
+"""Reads the audit state of a stopped node."""
 
 from pathlib import Path
 from types import SimpleNamespace
@@ -15,7 +15,7 @@ from keycluster.simulations.torture.records import read_journals
 
 
 def test_changes_that_are_not_on_record_are_found(tmp_path: Path) -> None:
-    """In a state of the real format, where a node has it."""
+    """They are read from a state store in the real format and location."""
     disk, folder = RealDisk(), tmp_path / STATE_FOLDER
     disk.make_folder(folder)
     keys = Keyring("us-east-1", {1: bytes(32)}, 1).state_keys(1)

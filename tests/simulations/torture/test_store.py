@@ -10,7 +10,7 @@ from keycluster.simulations.torture.store import LinkedStore
 
 
 async def test_store_is_out_and_comes_back(tmp_path: Path, autojump_clock: Any) -> None:
-    """Also if the run ends meanwhile, or an earlier one was killed. What is in the folder stays."""
+    """It comes back even if the run ends meanwhile, or an earlier run was killed. Its files are kept."""
     objects, link = tmp_path / "objects", tmp_path / "link"
     LinkedStore(link, objects).go_out()
     (objects / "file").write_text("a record")

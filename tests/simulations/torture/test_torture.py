@@ -1,4 +1,4 @@
-"""`keycluster torture` on real processes: it hurts them, finds what is wrong, and leaves nothing behind."""
+"""`keycluster torture` on real processes: it injects faults, finds violations, and leaves nothing behind."""
 
 import json
 import os
@@ -30,7 +30,7 @@ ENDS_S_MAX = 100.0
 
 @contextmanager
 def _torture(folder: Path, *options: str, path: Path | None = None) -> Iterator["subprocess.Popen[str]"]:
-    """The command, running; ended in the end."""
+    """Runs the command, and stops it on exit."""
     with _keycluster("torture", "--dir", str(folder), *options, path=path, cwd=folder.parent) as process:
         yield process
 
@@ -55,7 +55,7 @@ def _keycluster(*words: str, path: Path | None = None, cwd: Path | None = None) 
 
 
 def _running_in(folder: Path) -> list[str]:
-    """Command lines of processes that have to do with the folder."""
+    """Returns the command lines of the processes that use the directory."""
     return [words for _, words in _processes_of(folder)]
 
 
@@ -76,7 +76,7 @@ def _has_paused(folder: Path) -> bool:
 
 
 def _state(pid: int) -> str:
-    """As in proc_pid_stat(5); nothing if it has ended."""
+    """Returns the state as in proc_pid_stat(5), or an empty string if the process has exited."""
     try:
         return Path(f"/proc/{pid}/stat").read_text().rpartition(")")[2].split()[0]
     except OSError:
@@ -84,7 +84,7 @@ def _state(pid: int) -> str:
 
 
 def _wait_until(process: "subprocess.Popen[str]", condition: Callable[[], bool]) -> None:
-    """While the process runs."""
+    """Waits for the condition, and fails if the process exits first."""
     deadline = time.monotonic() + ENDS_S_MAX
     while not condition():
         assert process.poll() is None
@@ -93,7 +93,7 @@ def _wait_until(process: "subprocess.Popen[str]", condition: Callable[[], bool])
 
 
 def test_schedule_is_the_seed_s_and_brings_all_kinds_in_time() -> None:
-    """In order, each fault with a number of its own, within the time; other kinds in each part of a long run."""
+    """Faults are sorted, individually numbered and within the time. Each part of a long run has different kinds."""
     spec = RunSpec(Simulator.TORTURE, seed=1, time_ns=600 * SECOND)
     faults = draw_faults(spec)
     assert faults == draw_faults(spec) != draw_faults(replace(spec, seed=2))
@@ -106,7 +106,7 @@ def test_schedule_is_the_seed_s_and_brings_all_kinds_in_time() -> None:
 
 @pytest.mark.parametrize("kind", SUPPORTED)
 def test_shortest_run_has_a_fault(kind: FaultKind) -> None:
-    """Whatever the seed, and if only one kind is asked for: a run without would show nothing."""
+    """That holds for any seed and any single kind, because a run without a fault would show nothing."""
     for seed in range(20):
         assert draw_faults(RunSpec(Simulator.TORTURE, seed=seed, time_ns=SECOND, kinds=(kind,)))
 
@@ -119,7 +119,7 @@ def _history(*operations: str, outcome: Outcome) -> History:
 
 
 def test_run_that_shows_nothing_is_a_finding() -> None:
-    """A change and a use of a key must have succeeded, and a fault must have had an effect where some were wanted."""
+    """A write and a use of a key must succeed, and a fault must take effect if any were requested."""
 
     def found(history: History, faults: dict[str, int], *, wanted: bool = True) -> list[str]:
         demanded = demand_something_shown(history, Counter(faults), is_asked_for_faults=wanted)
@@ -139,8 +139,8 @@ def test_run_that_shows_nothing_is_a_finding() -> None:
 
 
 def test_region_stands_it_and_nothing_is_left(tmp_path: Path) -> None:
-    """Ten seconds of kills, pauses and cuts: no violation, every call in the history, no process left; and a history in
-    which a ciphertext opens as something else is found by the same judgement."""
+    """Ten seconds of kills, pauses and cuts leave no violation and no process, and every call is in the history. The
+    same check rejects a history in which a ciphertext decrypts wrongly."""
     folder = tmp_path / "region"
     kinds = "crash,restart,pause,partition,one-way,reset,sealed-restart,transfer"
     with _torture(folder, "--time", "10", "--seed", "5", "--faults", kinds, "--json") as process:
@@ -160,7 +160,7 @@ def test_region_stands_it_and_nothing_is_left(tmp_path: Path) -> None:
 
 
 def _doctored(history: History) -> History:
-    """As if a node had decrypted something to something else."""
+    """Alters the history as if a node had returned a wrong plaintext."""
     for call in history.calls:
         if call.operation == "Decrypt" and call.is_ok:
             call.outcome = ok({**call.value, "Plaintext": b"something else"})
@@ -169,12 +169,12 @@ def _doctored(history: History) -> History:
 
 
 def test_interrupted_run_ends_what_it_started(tmp_path: Path) -> None:
-    """Ctrl-C in the midst of it: its processes are gone, what was done until then is kept, the faults that had an
-    effect are told, and that is no failure."""
+    """After Ctrl-C its processes are gone, the results so far are kept, the effective faults are reported, and the run
+    doesn't count as a failure."""
     folder = tmp_path / "region"
     with _torture(folder, "--time", "600", "--nodes", "1", "--faults", "pause", "--seed", "55") as process:
         _wait_until(process, lambda: _has_paused(folder))
-        os.killpg(process.pid, signal.SIGINT)  # As a terminal does.
+        os.killpg(process.pid, signal.SIGINT)  # A terminal signals the whole group.
         said, told = process.communicate(timeout=ENDS_S_MAX)
     assert process.returncode == 130, said + told
     assert "interrupted" in said
@@ -184,7 +184,7 @@ def test_interrupted_run_ends_what_it_started(tmp_path: Path) -> None:
 
 
 def test_folder_that_dev_can_t_use_is_refused_in_one_line(tmp_path: Path) -> None:
-    """What `dev` says of it is told."""
+    """The message includes `dev`'s own error."""
     folder = tmp_path / "region"
     folder.mkdir()
     (folder / "dev.json").write_text("no settings")
@@ -198,7 +198,7 @@ def test_folder_that_dev_can_t_use_is_refused_in_one_line(tmp_path: Path) -> Non
 
 @pytest.mark.parametrize("kind", ["sealed-restart", "pause"] if FULL else ["sealed-restart"])
 def test_killed_run_leaves_a_region_that_dev_can_start(tmp_path: Path, kind: str) -> None:
-    """SIGKILL while a node is without its seal, or stopped: its key file is in its place, and its process is gone."""
+    """After SIGKILL while a node is paused or lacks its seal, the key file is in place and the node is gone."""
     folder = tmp_path / "region"
     node = folder / "us-east-1" / "n1"
 
@@ -222,7 +222,7 @@ def test_killed_run_leaves_a_region_that_dev_can_start(tmp_path: Path, kind: str
 
 
 def test_region_in_use_is_refused_and_not_touched(tmp_path: Path) -> None:
-    """A `dev` that runs there keeps its endpoints file, and all else."""
+    """A `dev` that runs there keeps its endpoints file and everything else."""
     folder = tmp_path / "region"
     endpoints = folder / "endpoints.json"
     with _keycluster("dev", "--dir", str(folder), "--nodes", "1") as dev:
@@ -240,7 +240,7 @@ def test_region_in_use_is_refused_and_not_touched(tmp_path: Path) -> None:
 
 @pytest.mark.skipif(not FULL, reason="half a minute of real processes; KEYCLUSTER_TESTS=full")
 def test_planted_bug_is_found(tmp_path: Path) -> None:
-    """Nodes that keep what they have cached, in spite of changes: contract 2 is broken, also without faults."""
+    """The bug: nodes keep stale cache entries after writes, which violates contract 2 even without faults."""
     bug = read_bug(FOLDER / "cache-not-invalidated.patch")
     folder = tmp_path / "region"
     options = ("--time", "10", "--faults", "none", "--json")

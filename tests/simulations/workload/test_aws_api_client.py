@@ -1,5 +1,4 @@
-"""The outcomes that the AWS API's client reports after lost connections, refusals and wrong clocks: never a wrong
-one."""
+"""The AWS API client never reports a wrong outcome after lost connections, errors or wrong clocks."""
 
 import random
 from collections.abc import Callable
@@ -37,7 +36,7 @@ THERE_SECONDS = 1_800_000_000
 
 
 class Server:
-    """Answers requests in the order of `script`, over as many connections as it is dialled for."""
+    """Responds to requests in the order of `script`, over any number of connections."""
 
     peer_public_key = peer_certificate = None
     peer_address = ""
@@ -94,7 +93,7 @@ async def ask(server: Server, request: wire.Shape = DISABLE) -> Answered:
 
 
 async def test_attempts_of_a_call_share_its_id(autojump_clock: trio.testing.MockClock) -> None:
-    """By that id the server makes a change once, whichever node is asked next."""
+    """The id lets the region apply the write once, whichever node gets the retry."""
     server = Server(HANGS_UP, KeyUnavailableException("no lease"), DONE)
     response, node = await ask(server)
     assert response == DONE
@@ -103,7 +102,7 @@ async def test_attempts_of_a_call_share_its_id(autojump_clock: trio.testing.Mock
     assert [request.headers[b"amz-sdk-request"] for request in server.requests] == [
         b"attempt=%d; max=3" % number for number in (1, 2, 3)
     ]
-    assert len(set(server.dialled)) == 2  # Who failed isn't asked again at once.
+    assert len(set(server.dialled)) == 2  # A node that failed isn't retried immediately.
 
 
 @pytest.mark.parametrize(
@@ -111,20 +110,20 @@ async def test_attempts_of_a_call_share_its_id(autojump_clock: trio.testing.Mock
     [
         # Nothing was ever sent.
         ((NOT_THERE,) * 3, NodesUnreachable),
-        # Refused for certain; also after an attempt in doubt, whose outcome it is: they share an id.
+        # Certainly rejected, even after an attempt in doubt: the attempts share an id, and so an outcome.
         ((DisabledException("d"),), DisabledException),
         ((HANGS_UP, DisabledException("d")), DisabledException),
-        # Refused each time by nodes that promise that nothing was changed.
+        # Rejected each time, by nodes that guarantee that nothing was changed.
         ((KeyUnavailableException("l"),) * 3, KeyUnavailableException),
         ((ThrottlingException("t"),) * 3, ThrottlingException),
-        # In doubt: an attempt without an answer, or with one that says so.
+        # In doubt: an attempt got no response, or a response that says that the outcome is unknown.
         ((HANGS_UP,) * 3, DeadlineExceeded),
         ((HANGS_UP, NOT_THERE, NOT_THERE), DeadlineExceeded),
         ((HANGS_UP, ThrottlingException("t"), ThrottlingException("t")), DeadlineExceeded),
         ((HANGS_UP, KeyUnavailableException("l"), KeyUnavailableException("l")), DeadlineExceeded),
         ((DependencyTimeoutException("s"),) * 3, DeadlineExceeded),
         ((SILENT,), DeadlineExceeded),
-        # A withdrawn access key says nothing of what it did before.
+        # A revoked access key says nothing about earlier attempts.
         ((UnrecognizedClientException("u"),), UnrecognizedClientException),
         ((HANGS_UP, UnrecognizedClientException("u")), DeadlineExceeded),
     ],
@@ -132,7 +131,7 @@ async def test_attempts_of_a_call_share_its_id(autojump_clock: trio.testing.Mock
 async def test_change_without_a_success_is_told_honestly(
     script: tuple[Says, ...], error: type[Exception], autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Refused and failed are said only where they are certain."""
+    """A write is reported as rejected or failed only if that is certain."""
     server = Server(*script)
     with pytest.raises(error):
         await ask(server)
@@ -140,13 +139,13 @@ async def test_change_without_a_success_is_told_honestly(
 
 
 async def test_reading_is_never_in_doubt(autojump_clock: trio.testing.MockClock) -> None:
-    """What changes nothing may be asked again as it likes: the last refusal counts."""
+    """A read can be retried freely, so the last error is reported."""
     with pytest.raises(KeyUnavailableException):
         await ask(Server(HANGS_UP, HANGS_UP, KeyUnavailableException("l")), DESCRIBE)
 
 
 async def test_connection_is_kept_and_given_up(autojump_clock: trio.testing.MockClock) -> None:
-    """Calls one after the other share one; after an attempt without an answer there is another."""
+    """Sequential calls share a connection. An attempt without a response replaces it."""
     server = Server(POLICY, POLICY, HANGS_UP, POLICY)
     client = server.client()
     for dialled in (1, 1, 2):
@@ -155,7 +154,7 @@ async def test_connection_is_kept_and_given_up(autojump_clock: trio.testing.Mock
 
 
 async def test_clock_is_set_by_a_refusal(autojump_clock: trio.testing.MockClock) -> None:
-    """A signature that came too late is made anew by the node's own time."""
+    """An expired signature is recomputed with the node's time."""
     server = Server(InvalidSignatureException("Signature expired: …"), POLICY)
     client = server.client(wall=lambda: (THERE_SECONDS - 86_400) * SECOND)
     assert (await client.ask(DESCRIBE, at="n1", seconds=60.0))[0] == POLICY
@@ -163,13 +162,13 @@ async def test_clock_is_set_by_a_refusal(autojump_clock: trio.testing.MockClock)
 
 
 async def test_wrong_signature_is_a_refusal(autojump_clock: trio.testing.MockClock) -> None:
-    """Only a wrong time is worth another attempt."""
+    """Only a clock error is worth a retry."""
     with pytest.raises(InvalidSignatureException):
         await ask(Server(InvalidSignatureException("The request signature we calculated does not match")), DESCRIBE)
 
 
 async def test_pinned_call_goes_nowhere_else(autojump_clock: trio.testing.MockClock) -> None:
-    """Whoever wants to know what one node says isn't answered by another."""
+    """A call for one node never gets another node's response."""
     server = Server(KeyUnavailableException("l"), HANGS_UP, POLICY)
     _, node = await server.client().ask(DESCRIBE, at="n2", seconds=60.0)
     assert node == "n2"

@@ -1,4 +1,4 @@
-"""Requests to the AWS API are what AWS's SDKs would send, and answers are read whatever pieces they come in."""
+"""Requests to the AWS API match those of AWS's SDKs, and responses are parsed however they are split."""
 
 import httptools
 import pytest
@@ -22,7 +22,7 @@ WALL_NS = 1_800_000_000 * SECOND
 
 @given(body=st.binary(max_size=200), service=st.sampled_from(("kms", "cloudhsm")), days=st.integers(0, 2))
 def test_signature_is_botocores(body: bytes, service: str, days: int) -> None:
-    """Another signer of the same request comes to the same signature, for any service and on any day."""
+    """botocore computes the same signature, for any service and date."""
     headers = signed_headers(
         Credentials(ACCESS_KEY_ID, SECRET),
         service=service,
@@ -42,14 +42,14 @@ def test_signature_is_botocores(body: bytes, service: str, days: int) -> None:
 
 
 def test_request_is_read_by_the_server_as_it_was_meant() -> None:
-    """Headers in lower case, the body whole, the connection kept."""
+    """Headers are lower case, the body is complete, and the connection is kept alive."""
     [request] = HttpParser(DEFAULT_LIMITS).feed(encode_request({"host": "h", "x-amz-target": "T.E"}, b"{}"))
     assert (request.method, request.target, request.body, request.keeps_alive) == (b"POST", b"/", b"{}", True)
     assert request.headers == {b"host": b"h", b"x-amz-target": b"T.E", b"content-length": b"2"}
 
 
 class Pieces:
-    """A stream whose other side has said all in advance."""
+    """A stream that returns prepared pieces."""
 
     peer_public_key = peer_certificate = None
     peer_address = ""
@@ -74,7 +74,7 @@ def answer(status: int, body: bytes, *, keeps_alive: bool = True) -> bytes:
 
 @pytest.mark.parametrize("size", [1, 7, 10_000])
 async def test_answer_is_read_in_pieces_of_any_size(size: int) -> None:
-    """Byte by byte or at once: the same response, with the node's own time."""
+    """Any chunking gives the same response, including the node's time."""
     response = wire.EncryptResponse(ciphertext_blob=b"\0blob", key_id="k", encryption_algorithm="SYMMETRIC_DEFAULT")
     content = answer(200, encode_response(response))
     read = await exchange(Pieces([content[at : at + size] for at in range(0, len(content), size)]), b"")
@@ -84,7 +84,7 @@ async def test_answer_is_read_in_pieces_of_any_size(size: int) -> None:
 
 
 async def test_empty_answer_is_a_response_of_nothing() -> None:
-    """EnableKey answers with nothing but success."""
+    """EnableKey's response has no content."""
     read = await exchange(Pieces([answer(200, b"", keeps_alive=False)]), b"")
     assert read is not None
     assert read.shape(wire.EnableKeyRequest(key_id="k")) == wire.EnableKeyResponse()
@@ -92,19 +92,19 @@ async def test_empty_answer_is_a_response_of_nothing() -> None:
 
 
 async def test_refusal_is_read_by_its_code() -> None:
-    """Code and text, as AWS spells them."""
+    """The code and message are spelled as in AWS."""
     read = await exchange(Pieces([answer(400, encode_error(DisabledException("it is disabled")))]), b"")
     assert read is not None
     assert read.error() == ("DisabledException", "it is disabled")
 
 
 async def test_stream_that_ends_within_an_answer_is_no_answer() -> None:
-    """Half a response says nothing of what was done."""
+    """Half a response says nothing about the outcome."""
     content = answer(200, b'{"KeyId":"k"}')
     assert await exchange(Pieces([content[:-1]]), b"") is None
 
 
 async def test_garbage_is_no_answer_either() -> None:
-    """The connection wasn't lost: the server did send it."""
+    """It isn't a lost connection, because the server did send it."""
     with pytest.raises(httptools.HttpParserError):
         await exchange(Pieces([b"SSH-2.0-OpenSSH\r\n\r\n"]), b"")

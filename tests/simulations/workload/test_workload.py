@@ -1,4 +1,4 @@
-"""What clients do and what is written down of it: judged by nobody here, but it must be all, in order, and honest."""
+"""The workload's clients record a complete, ordered and accurate history. No checker runs here."""
 
 from collections import Counter
 from dataclasses import replace
@@ -37,7 +37,7 @@ EVERY_STEP = replace(
 )
 
 
-# What one call leaves behind.
+# Recording a single call.
 
 
 @pytest.mark.parametrize(
@@ -52,7 +52,7 @@ EVERY_STEP = replace(
     ],
 )
 async def test_call_that_fails_is_written_down_as_what_is_known(error: Exception, kind: OutcomeKind, code: str) -> None:
-    """No more is claimed than the caller was told."""
+    """The history claims no more than the caller was told."""
     world = QuickWorld()
     world.region.before = lambda request: error
     assert await world.workload.next_step(world.caller()).ask(ENCRYPT, at="n2") is None
@@ -61,7 +61,7 @@ async def test_call_that_fails_is_written_down_as_what_is_known(error: Exception
 
 
 async def test_call_that_is_cut_off_has_no_answer() -> None:
-    """A killed client's change may be made yet: it stands open for ever."""
+    """A killed client's write may still be applied, so it stays open permanently."""
     world = QuickWorld()
     with trio.CancelScope() as scope:
         scope.cancel()
@@ -73,7 +73,7 @@ async def test_call_that_is_cut_off_has_no_answer() -> None:
 
 
 async def test_answer_is_written_down_before_anybody_acts_on_it() -> None:
-    """A created key is known by its id, a change by its request id, in the history and the trace alike."""
+    """A created key is recorded with its id and a write with its request id, in both the history and the trace."""
     world = QuickWorld()
     world.workload.shared.record.trace = trace = Trace(keep=True)
     step = world.workload.next_step(world.caller())
@@ -92,7 +92,7 @@ async def test_answer_is_written_down_before_anybody_acts_on_it() -> None:
 
 
 async def test_change_is_looked_at_from_every_node() -> None:
-    """The moment it has returned."""
+    """The reads start as soon as the write returns."""
     world = QuickWorld()
     step = world.workload.next_step(world.caller())
     await step.ask(wire.CreateKeyRequest())
@@ -105,7 +105,7 @@ async def test_change_is_looked_at_from_every_node() -> None:
 
 
 def test_every_change_has_its_look() -> None:
-    """A change that nobody could look at would be no burst. Key stores, imports and rights have their own steps."""
+    """A burst needs a read that observes its write. Key stores, imports and permissions have their own steps."""
     looked = {kind.__name__.removesuffix("Request") for kind in bursts.LOOKS}
     of_key_stores = {name for name in CHANGES if "CustomKeyStore" in name or "HsmCluster" in name}
     of_imports = {name for name in CHANGES if "Import" in name}
@@ -117,7 +117,7 @@ def test_every_change_has_its_look() -> None:
 
 
 async def test_repeat_has_the_first_ones_id_and_request() -> None:
-    """Whoever repeats it; and a repeat isn't another change to be repeated."""
+    """That holds whichever client retries it. A retry isn't itself a write to be retried."""
     world = QuickWorld()
     await world.workload.next_step(world.caller("c1")).ask(wire.CreateKeyRequest(description="once"))
     await bursts.repeat(world.workload.next_step(world.caller("c2")))
@@ -128,7 +128,7 @@ async def test_repeat_has_the_first_ones_id_and_request() -> None:
 
 
 async def test_client_without_ids_repeats_nothing() -> None:
-    """What it sends a second time is a request of its own, and written down as one."""
+    """A second send is a separate request, and is recorded as one."""
     world = QuickWorld()
     await world.workload.next_step(world.caller("c1")).ask(wire.CreateKeyRequest(description="once"))
     caller = world.caller("c2")
@@ -138,7 +138,7 @@ async def test_client_without_ids_repeats_nothing() -> None:
 
 
 async def test_misuse_gives_a_made_changes_id_a_second_meaning() -> None:
-    """Of a change that was answered only: the id of another one may be free. It is no change to be repeated."""
+    """Only acknowledged writes are misused, because another's id may be unused. The misuse is never retried."""
     world = QuickWorld(EVERY_STEP)
     step = world.workload.next_step(world.caller())
     await bursts.misuse_id(step)
@@ -153,7 +153,7 @@ async def test_misuse_gives_a_made_changes_id_a_second_meaning() -> None:
 
 
 async def test_twins_are_one_change_at_the_same_time() -> None:
-    """Neither waits for the other's answer."""
+    """Neither waits for the other's response."""
     world = QuickWorld(EVERY_STEP)
     step = world.workload.next_step(world.caller())
     await step.ask(wire.CreateKeyRequest())
@@ -165,7 +165,7 @@ async def test_twins_are_one_change_at_the_same_time() -> None:
 
 
 async def test_envelope_that_opens_as_something_else_is_a_failure() -> None:
-    """The step itself sees it: no single call is wrong."""
+    """The step itself detects it, because no single call is wrong."""
     world = QuickWorld()
     step = world.workload.next_step(world.caller())
     await step.ask(wire.CreateKeyRequest())
@@ -181,7 +181,7 @@ async def test_envelope_that_opens_as_something_else_is_a_failure() -> None:
             )
         return response
 
-    world.region.answer = lie  # type: ignore[method-assign]  # Of this one only.
+    world.region.answer = lie  # type: ignore[method-assign]  # Affects only this instance.
     await data_steps.envelope(step)
     [failure] = world.workload.shared.failures
     assert failure.checker == "envelope"
@@ -194,7 +194,7 @@ async def live_of_an_access_key(world: QuickWorld) -> None:
 
 
 async def test_access_key_is_used_withdrawn_and_tried_again() -> None:
-    """Its calls say whose they are; its secret isn't in the history."""
+    """Its calls record which access key made them. Its secret isn't in the history."""
     world = QuickWorld()
     await live_of_an_access_key(world)
     own = [call for call in world.history.calls if call.access_key_id is not None]
@@ -208,7 +208,7 @@ async def test_access_key_is_used_withdrawn_and_tried_again() -> None:
 
 
 async def test_access_key_that_is_refused_at_once_is_a_failure() -> None:
-    """At the log-in, which is no call that a checker could see."""
+    """It is rejected at login, which isn't a call that a checker could see."""
     world = QuickWorld()
     world.region.lets_nobody_in = True
     await live_of_an_access_key(world)
@@ -217,21 +217,21 @@ async def test_access_key_that_is_refused_at_once_is_a_failure() -> None:
 
 
 async def test_withdrawn_access_key_that_may_log_in_is_tried_everywhere() -> None:
-    """What a node then does for it stands in the history, for the checkers."""
+    """The nodes' responses to it are recorded for the checkers."""
     world = QuickWorld()
     world.region.lets_everybody_in = True
     await live_of_an_access_key(world)
     last = world.history.calls[-len(NODES) :]
     assert {call.node for call in last} == set(NODES)
     assert {(call.code, call.access_key_id is None) for call in last} == {("UnrecognizedClientException", False)}
-    world.region.withdrawn.clear()  # As a node that forgot: with an answer it is a violation.
+    world.region.withdrawn.clear()  # Simulates a node that forgot the revocation, so that a success is a violation.
     [held] = {call.access_key_id for call in last}
     await world.workload.next_step(world.caller("c1", held or "")).ask(ENCRYPT)
     world.history.calls[-1].access_key_id = held
     assert [failure.checker for failure in check_currency(world.history)] == ["currency"]
 
 
-# All of it.
+# The whole workload.
 
 
 async def run_for(seconds: float, world: QuickWorld, clients: int) -> None:
@@ -243,14 +243,14 @@ async def run_for(seconds: float, world: QuickWorld, clients: int) -> None:
 
 
 async def test_clients_keep_to_their_rate(autojump_clock: trio.testing.MockClock) -> None:
-    """Bursts included: who did more at once does less afterwards."""
+    """That includes bursts: a client that did more at one time does less afterwards."""
     world = QuickWorld(draw_plan(3, clients=5, rate_per_s=20.0))
     await run_for(100.0, world, 5)
     assert 1_800 < len(world.history.calls) < 2_200
 
 
 class StallingApiClient(QuickApiClient):
-    """Answers nothing until `opens` is set."""
+    """Doesn't respond until `opens` is set."""
 
     def __init__(self, region: QuickRegion) -> None:
         super().__init__(region, "AKIAOPERATOR")
@@ -262,7 +262,7 @@ class StallingApiClient(QuickApiClient):
 
 
 async def test_client_that_stalls_does_not_make_up_for_it(autojump_clock: trio.testing.MockClock) -> None:
-    """A flood after each partition would be all that is tested."""
+    """Otherwise a run would test little but the flood after each partition."""
     world = QuickWorld(replace(draw_plan(3, clients=1, rate_per_s=10.0), in_flight_max=1))
     caller, client = world.caller(), StallingApiClient(world.region)
     caller.client = client
@@ -277,8 +277,7 @@ async def test_client_that_stalls_does_not_make_up_for_it(autojump_clock: trio.t
 
 
 async def test_seed_decides_what_is_asked(autojump_clock: trio.testing.MockClock) -> None:
-    """The same calls again from the same seed, where the region answers the same: with one client at least, which asks
-    for one thing after the other."""
+    """The same seed and responses give the same calls, at least with a single sequential client."""
     drawn = draw_plan(9, clients=1)
     at_once = dict.fromkeys(("change_and_look", "twins", "access_key", "crowd"), 0.0)
     plan = replace(drawn, weights={**drawn.weights, **at_once}, in_flight_max=1)
@@ -292,7 +291,7 @@ async def test_seed_decides_what_is_asked(autojump_clock: trio.testing.MockClock
 
 
 async def test_client_that_begins_anew_draws_no_id_twice(autojump_clock: trio.testing.MockClock) -> None:
-    """Its second life isn't a repeat of its first one."""
+    """After a restart it doesn't repeat its first run."""
     world = QuickWorld(replace(EVERY_STEP, weights={**STEPS, "repeat": 0.0, "twins": 0.0, "misuse_id": 0.0}, clients=1))
     for _ in range(2):
         await world.workload.run_client(world.caller(), seconds=3.0)
@@ -302,24 +301,24 @@ async def test_client_that_begins_anew_draws_no_id_twice(autojump_clock: trio.te
 
 @given(seed=st.integers(0, 10_000), clients=st.none() | st.integers(1, 12))
 def test_plan_always_leaves_something_to_do(seed: int, clients: int | None) -> None:
-    """Whatever a seed leaves out, keys are made, used, and not all of them lost."""
+    """Whatever a seed omits, keys are created and used, and some survive."""
     plan = draw_plan(seed, clients=clients)
     assert all(plan.weights[name] > 0 for name in ALWAYS)
     assert plan.weights["enable_key"] > plan.weights["disable_key"]
     assert plan.weights["cancel_deletion"] >= plan.weights["schedule_deletion"]
     assert plan.weights.keys() == STEPS.keys()
     assert 0 <= plan.aws_clients < plan.clients == (clients or plan.clients)
-    assert plan.weights == draw_plan(seed).weights  # What is given changes nothing that is drawn.
+    assert plan.weights == draw_plan(seed).weights  # Given parameters don't affect the drawn ones.
 
 
 def test_seeds_leave_different_steps_out() -> None:
-    """Swarm testing: a mix of everything, always, would miss what needs much of one thing."""
+    """Swarm testing: always mixing everything would miss bugs that need a lot of one step."""
     left_out = Counter(name for seed in range(200) for name, weight in draw_plan(seed).weights.items() if not weight)
     assert set(left_out) == set(STEPS) - set(ALWAYS)
 
 
 async def test_workload_on_real_nodes(tmp_path: Path) -> None:
-    """Through both APIs, at every node: every operation is met, and no answer that contract 2 forbids."""
+    """Every operation runs through both APIs at every node, and gets no response that contract 2 forbids."""
     async with region_in_process(tmp_path) as region:
         await region.found("n0")
         for name in ("n1", "n2"):
@@ -336,7 +335,7 @@ async def test_workload_on_real_nodes(tmp_path: Path) -> None:
         async with trio.open_nursery() as nursery:
             for number in range(EVERY_STEP.clients):
                 nursery.start_soon(client, number)
-            await trio.sleep(4.0)  # Work is done for as long as this; nothing waits for it.
+            await trio.sleep(4.0)  # This is the duration of the work, not a wait for a condition.
             workload.stop()
         async with clients.caller("visitor") as caller:
             assert await workload.prove_alive(caller, seconds=5.0)
@@ -350,7 +349,7 @@ async def test_workload_on_real_nodes(tmp_path: Path) -> None:
 
 
 def test_chosen_request_id_is_given_out_once() -> None:
-    """A client that draws an id for each of its tries must be seen to make a change of each."""
+    """A client that draws a new id for each attempt must be seen to make a separate write each time."""
     next_id = request_ids(lambda: b"fresh")
 
     class Tries:
@@ -361,7 +360,7 @@ def test_chosen_request_id_is_given_out_once() -> None:
             return self
 
     async def main() -> object:
-        client = NativeApiClient(Tries())  # type: ignore[arg-type]  # All that is called of a client.
+        client = NativeApiClient(Tries())  # type: ignore[arg-type]  # It has all the methods that are called.
         await client.ask(wire.DisableKeyRequest(key_id="k0"), at=None, seconds=1.0, request_id=b"chosen")
         answer, _ = await client.ask(wire.DisableKeyRequest(key_id="k0"), at="n1", seconds=1.0, request_id=b"chosen")
         return answer

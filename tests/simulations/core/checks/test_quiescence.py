@@ -1,5 +1,4 @@
-"""A healthy region must do what operators ask and then come to rest. Things that merely fail to happen are found
-here."""
+"""A healthy region must complete operators' requests and then become idle. These checks catch liveness bugs."""
 
 from collections.abc import Callable
 
@@ -25,14 +24,14 @@ from keycluster.simulations.trace import Trace
 
 
 def failures_of_a_run() -> list[tuple[str, str]]:
-    """Without faults, of three voters."""
+    """Returns the failures of a fault-free run with three voters."""
     spec = RunSpec(Simulator.CORE, 1, 2 * SECOND, kinds=(), nodes=3, operations_per_s=20.0)
     core = CoreRun(spec, draw_shape(spec, ()), Trace())
     return [(failure.checker, failure.message) for failure in core.run()]
 
 
 def test_region_as_it_is_comes_to_rest() -> None:
-    """Without this, the other tests here would show nothing."""
+    """This is the baseline, without which the other tests here would prove nothing."""
     assert failures_of_a_run() == []
 
 
@@ -48,11 +47,11 @@ def refuses_changes(patch: pytest.MonkeyPatch) -> None:
 
 
 def prolongs_no_lease(patch: pytest.MonkeyPatch) -> None:
-    """What is granted counts only once something else has been applied."""
+    """Breaks lease renewal: a grant takes effect only after another entry is applied."""
     take = LeaseHolder.take
 
     def take_late(holder: LeaseHolder, *args: object, **more: object) -> bool:
-        take(holder, *args, **more)  # type: ignore[arg-type]  # As they come.
+        take(holder, *args, **more)  # type: ignore[arg-type]  # Passed through.
         return False
 
     patch.setattr(LeaseHolder, "take", take_late)
@@ -83,7 +82,7 @@ def reports_all_the_time(patch: pytest.MonkeyPatch) -> None:
 
     def message_always(followership: FollowerLeases, **about: object) -> object:
         core = followership._core
-        due = message(followership, **about)  # type: ignore[arg-type]  # As they come.
+        due = message(followership, **about)  # type: ignore[arg-type]  # Passed through.
         if due is None and core.leader not in (None, core.node):
             return core.leader, AppliedReport(core.term, LogIndex(0), LogIndex(0))
         return due
@@ -107,8 +106,9 @@ def reports_all_the_time(patch: pytest.MonkeyPatch) -> None:
 def test_what_never_happens_or_never_ends_is_found(
     broken: Callable[[pytest.MonkeyPatch], None], says: str, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """One thing broken in each: no fault excuses it."""
-    monkeypatch.setattr(core_run, "require_success", lambda world: None)  # It would find some of this first.
+    """Each case breaks one thing, in a run without faults that could excuse it."""
+    # This check would report some of the cases first.
+    monkeypatch.setattr(core_run, "require_success", lambda world: None)
     broken(monkeypatch)
     [(checker, message)] = failures_of_a_run()
     assert checker == QUIESCENCE

@@ -1,4 +1,4 @@
-"""Faults hit somebody who matters, at a moment that matters."""
+"""The nemesis aims its faults at nodes and moments that matter."""
 
 import random
 from collections import Counter
@@ -22,7 +22,7 @@ N4, N5 = NodeId("n4"), NodeId("n5")
 
 @pytest.fixture
 def core() -> CoreRun:
-    """Five voters that serve, no faults, and a few callers."""
+    """A run with five serving voters, a few callers and no faults."""
     spec = RunSpec(Simulator.CORE, 1, 60 * SECOND, nodes=5, clients=2, operations_per_s=20.0, faults=())
     core = CoreRun(spec, draw_shape(spec, SUPPORTED), Trace(keep=True))
     core.start_all()
@@ -42,23 +42,23 @@ def leader_of(core: CoreRun) -> Machine:
 
 
 def remove(core: CoreRun, node: NodeId) -> None:
-    """Asks until a leader agrees."""
+    """Retries the removal until a leader accepts it."""
     core.run_while(lambda: not changes.remove(core, node), ns_max=5 * SECOND)
 
 
 def told(core: CoreRun) -> list[object]:
-    """What the nemesis says of faults, whether they had an effect or not."""
+    """Returns the faults that the nemesis has logged, effective or not."""
     return [record.detail[1] for record in core.trace.records() if record.what == EventKind.FAULT]
 
 
 def until_it_happens(core: CoreRun) -> None:
-    """Until the nemesis tells of more."""
+    """Runs until the nemesis logs another fault."""
     count = len(told(core))
     core.run_while(lambda: len(told(core)) == count, ns_max=3 * SECOND)
 
 
 def test_victims_are_members(core: CoreRun) -> None:
-    """Who was removed runs on, and nothing hangs on what becomes of them; so few of the faults are theirs."""
+    """Removed nodes keep running but no longer matter, so they get few of the faults."""
     for gone in (N4, N5):
         remove(core, gone)
         core.run_for(5 * SECOND)
@@ -81,7 +81,7 @@ FELT_LATER = (
 
 @pytest.mark.parametrize("kind", FELT_LATER)
 def test_fault_counts_once_it_is_felt(core: CoreRun, kind: FaultKind) -> None:
-    """Not as soon as it is set up, and never more than once."""
+    """A fault isn't counted when it is merely set up, and is never counted twice."""
     core.nemesis._begin(a_fault(kind, for_ns=3 * SECOND))
     assert not core.nemesis.counts
     core.run_for(6 * SECOND)
@@ -90,7 +90,7 @@ def test_fault_counts_once_it_is_felt(core: CoreRun, kind: FaultKind) -> None:
 
 @pytest.mark.parametrize("kind", FELT_LATER[:11])
 def test_fault_that_is_over_before_anybody_feels_it_never_counts(core: CoreRun, kind: FaultKind) -> None:
-    """Whatever happens then, also by another one of its kind."""
+    """Later events don't count for it, even those of another fault of its kind."""
     if kind in (FaultKind.ONE_WAY, FaultKind.PARTIAL, FaultKind.PARTITION):
         core.nemesis._cut_links(a_fault(kind, for_ns=1), [(NodeId("n1"), NodeId("n2"))])
     else:
@@ -103,7 +103,7 @@ def test_fault_that_is_over_before_anybody_feels_it_never_counts(core: CoreRun, 
 
 
 def test_change_of_members_that_is_never_committed_does_not_count(core: CoreRun) -> None:
-    """Its leader was lost with it."""
+    """The change was lost together with its leader."""
     core.cut_off(leader_of(core).node)
     core.nemesis._begin(a_fault(FaultKind.ADD_LEARNER))
     core.run_for(6 * SECOND)
@@ -112,7 +112,7 @@ def test_change_of_members_that_is_never_committed_does_not_count(core: CoreRun)
 
 
 def test_change_counts_as_what_it_comes_to() -> None:
-    """Several in one step may undo each other."""
+    """Several changes in one step may cancel each other out."""
     before = Membership(voters=(NodeId("n1"), NodeId("n2")), learners=(NodeId("n3"),))
     target = Membership(voters=(NodeId("n1"), NodeId("n3")), learners=(NodeId("n9"),))
     change = changes.MemberChange(NodeId("n1"), before, target)
@@ -121,7 +121,7 @@ def test_change_counts_as_what_it_comes_to() -> None:
 
 
 def test_writes_that_a_crash_takes_are_counted(core: CoreRun) -> None:
-    """Those under way, and not those that are done and nobody heard of."""
+    """Writes in flight count, and completed writes that weren't acknowledged don't."""
     assert core.storage.writes_lost == 0
     machine = leader_of(core)
     core.run_while(lambda: machine.writing is None, ns_max=SECOND)
@@ -131,7 +131,7 @@ def test_writes_that_a_crash_takes_are_counted(core: CoreRun) -> None:
 
 
 def test_voter_restarts_before_it_is_asked(core: CoreRun) -> None:
-    """Less than E before another one asks for its vote, which it must then refuse (L7)."""
+    """It restarts less than E before a vote request, which it must then reject (L7)."""
     for seed in range(5):
         assert (
             core.nemesis._triggered.restart_before_vote(a_fault(FaultKind.RESTART, seed), random.Random(seed))
@@ -142,7 +142,7 @@ def test_voter_restarts_before_it_is_asked(core: CoreRun) -> None:
 
 
 def test_old_leader_comes_back_when_the_next_one_leads(core: CoreRun) -> None:
-    """It has entries that no other member has. The next leader has truncated its log by then, or is cut off itself."""
+    """It has entries that no other member has. By then the next leader has truncated its log, or is cut off too."""
     for seed in range(4):
         old = leader_of(core)
         assert (
@@ -158,7 +158,7 @@ def test_old_leader_comes_back_when_the_next_one_leads(core: CoreRun) -> None:
 
 
 def test_leader_is_lost_in_the_joint_phase(core: CoreRun) -> None:
-    """Another member knows of it, and it isn't over."""
+    """Another member has the joint configuration, and the change isn't complete."""
     for seed in range(2):
         leader = leader_of(core)
         membership = leader.disk.state.membership
@@ -171,7 +171,7 @@ def test_leader_is_lost_in_the_joint_phase(core: CoreRun) -> None:
 
 
 def test_leader_restarts_while_its_snapshot_is_installed(core: CoreRun) -> None:
-    """And leads again before that is done, with a newer one."""
+    """It leads again, with a newer snapshot, before the installation finishes."""
     leader = leader_of(core)
     term = leader.leads_in
     assert term is not None
@@ -188,7 +188,7 @@ def test_leader_restarts_while_its_snapshot_is_installed(core: CoreRun) -> None:
 
 
 def test_second_term_comes_before_the_first_is_written(core: CoreRun) -> None:
-    """At a member that was away. Looks that are a millisecond apart miss some: its disk writes both soon after."""
+    """This happens at a member that was away. Polling each millisecond misses some cases: both writes follow soon."""
     met = 0
     for seed in range(5):
         assert core.nemesis._triggered.two_terms_in_a_write(a_fault(FaultKind.RESTART, seed), random.Random(seed))
@@ -204,7 +204,7 @@ def test_second_term_comes_before_the_first_is_written(core: CoreRun) -> None:
 
 
 def test_hand_over_that_nobody_hears(core: CoreRun) -> None:
-    """The leader has told its successor to take over, and steps down after a while."""
+    """The leader tells its successor to take over, and steps down after a while."""
     leader = leader_of(core)
     term = leader.leads_in
     target = next(machine for machine in core.machines.values() if machine is not leader)
@@ -217,7 +217,7 @@ def test_hand_over_that_nobody_hears(core: CoreRun) -> None:
 
 
 def test_second_hand_over_that_a_voter_hears_of_first(core: CoreRun) -> None:
-    """Within two terms, and within E of the first leader."""
+    """Both transfers happen within two terms, and within E of the first leader."""
     leader = leader_of(core)
     term = leader.leads_in
     assert term is not None
@@ -230,7 +230,7 @@ def test_second_hand_over_that_a_voter_hears_of_first(core: CoreRun) -> None:
 
 
 def test_all_wall_clocks_leap_together(core: CoreRun) -> None:
-    """Of machines that come later too; monotonic clocks don't, and what is taken back is so everywhere."""
+    """Machines added later jump too, and monotonic clocks don't. A jump is undone on all machines."""
     walls = [machine.wall(core.t) for machine in core.machines.values()]
     shown = [machine.now(core.t) for machine in core.machines.values()]
     core.nemesis._leap(a_fault(FaultKind.WALL_LEAP), ClockJump(20 * MINUTE, is_taken_back=True))
@@ -243,7 +243,7 @@ def test_all_wall_clocks_leap_together(core: CoreRun) -> None:
 
 
 def test_leap_waits_until_somebody_campaigns(core: CoreRun) -> None:
-    """It falls between two leaders' cluster times."""
+    """The jump falls between two leaders' cluster times."""
     leapt_in = []
     term = leader_of(core).leads_in
     fault = a_fault(FaultKind.WALL_LEAP)
@@ -259,7 +259,7 @@ def test_leap_waits_until_somebody_campaigns(core: CoreRun) -> None:
 
 
 def test_damaged_snapshot_is_refused_and_made_again(core: CoreRun) -> None:
-    """The member was down while the others' logs went past it; it serves in the end."""
+    """The member was down while the others compacted their logs past it. It serves in the end."""
     refused = next(mark for mark in all_marks() if mark.name == "a snapshot is refused")
     before = refused.count
     assert core.nemesis._bit_rot(a_fault(FaultKind.BIT_ROT), random.Random(3)) is not None
@@ -269,7 +269,7 @@ def test_damaged_snapshot_is_refused_and_made_again(core: CoreRun) -> None:
 
 
 def test_majority_is_drawn_by_newest_disks(core: CoreRun, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A member that is out on an old copy gets its own disk back first: it may know of another configuration."""
+    """A member on an old disk copy gets its own disk back first, because that may have another configuration."""
     machine, draw, seen = leader_of(core), core._draw_majority, []
     old = machine.disk.copy()
     core.run_for(SECOND)

@@ -1,4 +1,4 @@
-"""The check of what accounts are charged with finds what it is for."""
+"""The check of accounts' quota usage detects wrong charges."""
 
 from msgspec.structs import replace
 
@@ -19,7 +19,7 @@ def found_in(machine: KeyMachine) -> list[str]:
 
 
 def test_only_a_wrong_charge_is_found() -> None:
-    """Neither keys that nobody has counted yet, nor those that came after."""
+    """Keys that aren't counted yet, or were created after the count, aren't reported."""
     machine = KeyMachine()
     machine.ok(machine.new_create_key())
     assert found_in(machine) == []
@@ -35,7 +35,7 @@ def test_only_a_wrong_charge_is_found() -> None:
 
 
 def test_grants_belong_to_the_charge() -> None:
-    """Of keys that have been counted, and of others."""
+    """That holds for grants on counted and uncounted keys."""
     machine = GrantMachine()
     machine.grant(machine.create_user("alice"), "Decrypt")
     assert found_in(machine) == []

@@ -1,4 +1,4 @@
-"""A node that was told that its disk failed must end, and take nothing for stored until then."""
+"""A node whose disk reports a failure must exit, and must treat nothing as durable until then."""
 
 from contextlib import suppress
 
@@ -35,21 +35,21 @@ def findings_after_failed_sync(*, excused: bool = True) -> list[str]:
 
 
 def test_node_whose_sync_failed_ends_and_comes_back() -> None:
-    """Whoever looks after it starts it again."""
+    """Its supervisor restarts it."""
     assert findings_after_failed_sync() == []
 
 
 def test_node_that_ends_by_a_failing_disk_has_an_excuse_only_if_it_fails() -> None:
-    """Else it is a finding."""
+    """If the disk didn't fail, the exit is a finding."""
     assert findings_after_failed_sync(excused=False) == ["endings"]
 
 
 def test_node_that_goes_on_after_a_failed_sync_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """At once: by what it takes for stored."""
+    """It is detected immediately, from the data that it treats as durable."""
     sync = CrashDisk.sync_file
 
     def careless(disk: CrashDisk, file: MemoryFile) -> None:
-        """As if nobody asked what a sync has to say."""
+        """Ignores the error of a sync."""
         with suppress(OSError):
             sync(disk, file)
 

@@ -1,4 +1,4 @@
-"""Nodes on old copies of their disks: that one is held back is looked at where it happens, not by what comes of it."""
+"""A node on an old copy of its disk must be held back. That is checked directly, not by its consequences."""
 
 import pytest
 import trio
@@ -35,7 +35,7 @@ async def put_back_old_copy(region: SimRegion, node: SimNode, *, is_older: bool)
 
 
 def findings_of(*, is_older: bool) -> list[str]:
-    """Also of an election that the node is needed for."""
+    """Returns the findings, including those of an election that needs the node."""
 
     async def body(region: SimRegion) -> list[str]:
         node = follower_of(region)
@@ -54,24 +54,24 @@ def findings_of(*, is_older: bool) -> list[str]:
 
 
 def test_node_that_is_told_of_what_it_lost_stops() -> None:
-    """It is held back before it votes or serves: no finding."""
+    """It is held back before it votes or serves, so there is no finding."""
     assert findings_of(is_older=True) == []
 
 
 def test_node_whose_copy_lacks_nothing_goes_on() -> None:
-    """And is excused nothing from then on."""
+    """From then on it is checked like any other node."""
     assert findings_of(is_older=False) == []
 
 
 def test_node_that_does_not_listen_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Though nothing committed is lost with its disk, and no client can tell."""
+    """It is detected even though no committed entry is lost and no client can notice."""
     monkeypatch.setattr(Replica, "learn_known_of_me", lambda *_: None)
     assert findings_of(is_older=True) == ["witness"]
 
 
 @pytest.mark.parametrize("seed", [3, 4])
 def test_roll_back_puts_in_what_peers_can_tell(seed: int) -> None:
-    """The nemesis' copies are old enough; the node stops and is replaced."""
+    """The nemesis uses copies that are old enough to detect. The node stops and is replaced."""
 
     async def body(region: SimRegion) -> None:
         nemesis = Nemesis(region, strikes=STRIKES, trace=Trace())

@@ -1,4 +1,4 @@
-"""The checks from the inside can fail: each finds what it is for."""
+"""Each check of the nodes' internal state detects its violation."""
 
 from typing import Any
 
@@ -23,7 +23,7 @@ async def write(region: SimRegion) -> None:
 
 
 def test_quiet_region_shows_nothing() -> None:
-    """What is checked of is there: entries, leaders, what is settled."""
+    """The checks did have entries, leaders and a settled index to examine."""
 
     async def body(region: SimRegion) -> None:
         await write(region)
@@ -37,7 +37,7 @@ def test_quiet_region_shows_nothing() -> None:
 
 
 def test_other_entry_at_the_same_index_is_found() -> None:
-    """Applied, or committed in a log."""
+    """The entry may be applied, or committed in a log."""
 
     async def body(region: SimRegion) -> None:
         await write(region)
@@ -54,7 +54,7 @@ def test_other_entry_at_the_same_index_is_found() -> None:
 
 
 def test_other_state_at_the_same_index_is_found() -> None:
-    """By the keyed digest of all rows."""
+    """States are compared by the keyed digest of all rows."""
 
     async def body(region: SimRegion) -> None:
         await write(region)
@@ -84,7 +84,7 @@ def test_second_leader_of_a_term_is_found() -> None:
 
 
 def test_node_that_serves_behind_what_is_settled_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Contract 2, from the inside."""
+    """Contract 2, checked on the nodes' internal state."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N1]
@@ -99,7 +99,7 @@ def test_node_that_serves_behind_what_is_settled_is_found(monkeypatch: pytest.Mo
 
 
 def test_key_in_the_clear_is_found() -> None:
-    """On the wire and on a disk; the seal's own file is where it belongs."""
+    """It is found on the network and on a disk. The seal's own file is exempt."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[N0]
@@ -129,5 +129,5 @@ def test_key_in_the_clear_is_found() -> None:
     ],
 )
 def test_lines_that_tell_of_a_mistake(level: str, event: str, rest: dict[str, Any], is_fault: bool) -> None:
-    """Whatever the world has done to the node."""
+    """Such log lines are findings regardless of the injected faults."""
     assert is_fault_of_ours(level, event, rest) is is_fault

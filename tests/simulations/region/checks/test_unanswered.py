@@ -1,4 +1,4 @@
-"""What is known of changes whose callers were never told: by it a checker sees again where clients are blind."""
+"""The nodes' logs reveal the outcome of writes that got no response, so that checkers can use it."""
 
 import msgspec
 import pytest
@@ -42,12 +42,12 @@ def _use(script: Script) -> None:
 
 
 def test_use_after_a_lost_answer_to_a_settled_change_is_found() -> None:
-    """Its caller never learnt of it, and every node acts on it: then a node that doesn't is wrong."""
+    """The write is settled although its caller never heard, so a node that ignores it is wrong."""
     script = _script()
     unanswered = UnansweredWrites(script.history)
     lost = _lost(script)
     unanswered.moved([_entry(5)], [MADE])
-    _use(script)  # Not settled yet: some node may not have it.
+    _use(script)  # Not settled yet, so some node may lack it.
     unanswered.settled(LogIndex(5))
     script.do("ListKeyPolicies", OF_KEY)
     _use(script)
@@ -58,7 +58,7 @@ def test_use_after_a_lost_answer_to_a_settled_change_is_found() -> None:
 
 
 def test_effect_of_a_change_that_no_node_ever_made_is_found() -> None:
-    """A client that gave up can't tell; the nodes can."""
+    """A client that gave up can't know that the write was never applied, but the nodes do."""
     script = _script()
     unanswered = UnansweredWrites(script.history)
     lost = _lost(script)
@@ -71,7 +71,7 @@ def test_effect_of_a_change_that_no_node_ever_made_is_found() -> None:
 
 
 def test_read_that_misses_a_settled_change_is_found() -> None:
-    """It may happen at any time up to then, and not later."""
+    """The write may take effect at any time before it is settled, but not later."""
     script = _script()
     unanswered = UnansweredWrites(script.history)
     _lost(script)
@@ -86,7 +86,7 @@ def test_read_that_misses_a_settled_change_is_found() -> None:
 
 
 def test_nothing_is_said_of_what_is_not_known() -> None:
-    """Where an entry was seen by nobody it may be the one."""
+    """An entry that no checker saw may be the write in question."""
     script = _script()
     unanswered = UnansweredWrites(script.history)
     lost = _lost(script)
@@ -100,7 +100,7 @@ def test_nothing_is_said_of_what_is_not_known() -> None:
 def test_change_by_the_aws_api_is_known_by_the_id_that_the_server_makes(
     outcome: history.Outcome, is_made: bool
 ) -> None:
-    """Also if the caller was refused: an earlier attempt may have been carried out."""
+    """That holds even if the caller got an error, because an earlier attempt may have been applied."""
     script = _script()
     unanswered = UnansweredWrites(script.history)
     arguments = {**OF_KEY, "Tags": ({"TagKey": "a", "TagValue": "b"},)}
@@ -115,7 +115,7 @@ def test_change_by_the_aws_api_is_known_by_the_id_that_the_server_makes(
 
 @pytest.mark.parametrize("operation", ["DisableKey", "CreateAccessKey"])
 def test_id_with_two_meanings_tells_of_the_one_that_was_answered(operation: str) -> None:
-    """Which of them an entry was made for isn't known otherwise."""
+    """Otherwise it is unknown which of the two requests an entry belongs to."""
     script = _script()
     unanswered = UnansweredWrites(script.history)
     first, second = _lost(script, operation), _lost(script, "EnableKey")
@@ -129,7 +129,7 @@ def test_id_with_two_meanings_tells_of_the_one_that_was_answered(operation: str)
 
 
 def test_entries_count_once_however_many_nodes_apply_them() -> None:
-    """The first to apply one is the first to be seen; a repeat under the same id makes nothing."""
+    """The first node to apply an entry reports it. A retry with the same id has no effect."""
     script = _script()
     unanswered = UnansweredWrites(script.history)
     lost = _lost(script)
@@ -144,7 +144,7 @@ def test_entries_count_once_however_many_nodes_apply_them() -> None:
 
 
 def test_refusal_that_a_repeat_was_told_may_be_as_old_as_the_first() -> None:
-    """The region remembers it: how things stood when the repeat came doesn't matter."""
+    """The region remembers the first outcome, so the state at the time of the retry doesn't matter."""
     script = _script()
     unanswered = UnansweredWrites(script.history)
     script.do("DisableKey", OF_KEY)

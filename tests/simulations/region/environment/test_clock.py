@@ -11,7 +11,7 @@ from keycluster.simulations.region.environment.wire import Wire
 
 
 class HandWire(Wire):
-    """As much of a wire as a clock looks at."""
+    """The part of a wire that a clock uses, advanced by the test."""
 
     now_ns = 0
     leapt_ns = 0
@@ -25,7 +25,7 @@ RATES = st.integers(-DRIFT_PPM_MAX, DRIFT_PPM_MAX)
 
 @given(st.integers(0, 10**15), RATES, st.lists(st.tuples(st.integers(0, 10**11), RATES)))
 def test_now_is_continuous_and_within_the_bound(base_ns: int, ppm: int, changes: list[tuple[int, int]]) -> None:
-    """A change of rate doesn't move it, and over any span it is off by no more than the bound, and rounding."""
+    """A rate change causes no jump, and over any span the error is within the bound plus rounding."""
     wire = HandWire()
     clock = SimClock(wire, base_ns=base_ns, ppm=ppm)
     assert clock.now() == base_ns
@@ -40,7 +40,7 @@ def test_now_is_continuous_and_within_the_bound(base_ns: int, ppm: int, changes:
 
 
 def test_rate_is_what_was_asked_for() -> None:
-    """A thousand ppm are a millisecond each second."""
+    """A thousand ppm is one millisecond per second."""
     wire = HandWire()
     clock = SimClock(wire, base_ns=7, ppm=1_000)
     wire.now_ns = 10 * SECOND
@@ -49,7 +49,7 @@ def test_rate_is_what_was_asked_for() -> None:
 
 
 def test_rate_outside_the_bound_is_refused() -> None:
-    """No run may break what the product rests on."""
+    """No run may violate an assumption that the product relies on."""
     with pytest.raises(InvariantBroken):
         SimClock(HandWire(), base_ns=0, ppm=DRIFT_PPM_MAX + 1)
 

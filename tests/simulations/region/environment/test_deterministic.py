@@ -1,4 +1,4 @@
-"""Runs repeat, in any process; each patch is needed; what would reach past the seams fails loudly."""
+"""Runs are reproducible in any process, each patch is needed, and access to the real environment fails loudly."""
 
 import gc
 import os
@@ -36,7 +36,7 @@ ROOT = Path(__file__).parents[4]
 
 
 def test_busy_program_gives_one_trace_in_processes_of_different_hash_seeds() -> None:
-    """Hundreds of tasks do the same in the same order, whatever PYTHONHASHSEED is and wherever objects lie."""
+    """Hundreds of tasks run in the same order, regardless of PYTHONHASHSEED and object addresses."""
     programs = [
         subprocess.Popen(
             [sys.executable, "-m", "tests.support.simulations.region.busy_program"],
@@ -54,7 +54,7 @@ def test_busy_program_gives_one_trace_in_processes_of_different_hash_seeds() -> 
 
 
 def test_busy_program_gives_one_trace_after_other_runs() -> None:
-    """What ran before in the process leaves nothing behind."""
+    """Earlier runs in the process have no effect."""
     first = busy_program.run()
     other = busy_program.run(seed=2)
     disturbance = busy_program.disturb_memory()
@@ -72,13 +72,13 @@ SHOWN_BY = {
 
 
 def test_every_patch_has_a_part_of_the_program() -> None:
-    """None may be added without its reason."""
+    """No patch may be added without a demonstration of why it is needed."""
     assert SHOWN_BY.keys() == EVERY_PATCH
 
 
 @pytest.mark.parametrize(("patch", "part"), SHOWN_BY.items())
 def test_each_patch_is_needed(patch: str, part: Callable[[busy_program.Note], object]) -> None:
-    """The same part of the program repeats with all patches, and doesn't without the one that is for it."""
+    """Each part of the program is reproducible with all patches, and isn't without its own."""
 
     def traces(*, leave_out: frozenset[str]) -> set[str]:
         found = set()
@@ -93,7 +93,7 @@ def test_each_patch_is_needed(patch: str, part: Callable[[busy_program.Note], ob
 
 
 def test_patches_are_undone() -> None:
-    """After a run, also a failed one, trio and the modules of the real world are what they were."""
+    """After a run, even a failed one, trio and the standard modules are restored."""
 
     def state() -> list[object]:
         return [
@@ -114,7 +114,7 @@ def test_patches_are_undone() -> None:
 
 
 def test_virtual_time_passes_without_real_time() -> None:
-    """A day of sleep takes no time, and a deadline is met to the bit."""
+    """A day of sleep takes no real time, and deadlines are met exactly."""
 
     async def main() -> float:
         with trio.move_on_after(0.1):
@@ -129,7 +129,7 @@ def test_virtual_time_passes_without_real_time() -> None:
 
 
 def test_run_in_which_nothing_can_happen_is_stuck() -> None:
-    """All wait for ever: that is told, and tasks are ended in order."""
+    """If all tasks wait forever, the run reports that and cancels them cleanly."""
     ended = []
 
     async def child() -> None:
@@ -150,7 +150,7 @@ def test_run_in_which_nothing_can_happen_is_stuck() -> None:
 
 
 def test_run_that_never_leaves_an_instant_is_stuck(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tasks that go on without time going on are found."""
+    """Tasks that keep running without time advancing are detected."""
     monkeypatch.setattr(deterministic, "PASSES_AT_AN_INSTANT_MAX", 1_000)
 
     async def main() -> None:
@@ -163,9 +163,10 @@ def test_run_that_never_leaves_an_instant_is_stuck(monkeypatch: pytest.MonkeyPat
 
 
 def test_run_that_cannot_be_ended_leaves_room_for_the_next(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Tasks that don't even end when cancelled are left behind, and cost a campaign one seed."""
+    """Tasks that ignore cancellation are abandoned, which costs a campaign only one seed."""
     monkeypatch.setattr(deterministic, "PASSES_AT_AN_INSTANT_MAX", 1_000)
-    monkeypatch.setattr(sys, "unraisablehook", lambda _: None)  # What is left behind complains when it is collected.
+    # The abandoned tasks raise errors when they are collected.
+    monkeypatch.setattr(sys, "unraisablehook", lambda _: None)
 
     async def main() -> None:
         while True:
@@ -179,7 +180,7 @@ def test_run_that_cannot_be_ended_leaves_room_for_the_next(monkeypatch: pytest.M
 
 
 def test_failure_out_of_a_callback_ends_the_run() -> None:
-    """What goes wrong outside of any task comes out of the run as it is."""
+    """An exception outside of any task propagates from the run unchanged."""
 
     def fail() -> None:
         raise ZeroDivisionError("on purpose")
@@ -195,7 +196,7 @@ def test_failure_out_of_a_callback_ends_the_run() -> None:
 
 
 def test_other_trio_is_refused(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A run loop that nobody read isn't patched blindly."""
+    """An unreviewed version of trio's run loop isn't patched."""
     monkeypatch.setattr(deterministic, "READ_SOURCES", {_run: "0" * 64})
     with pytest.raises(UnknownTrio, match=r"_run\.py differs"):
         run_deterministically(trio.lowlevel.checkpoint, seed=1)
@@ -212,7 +213,7 @@ def test_run_inside_a_run_is_refused() -> None:
 
 
 def in_product(source: str) -> Callable[[], object]:
-    """A function of that expression, in a module that looks like one of the product's."""
+    """Compiles the expression into a function, in a module that looks like one of the product's."""
     module = ModuleType("keycluster.node.made_up")
     vars(module).update(os=os, time=time, random=random, uuid=uuid, secrets=secrets)
     exec(f"def call():\n    return {source}", vars(module))
@@ -226,7 +227,7 @@ def in_product(source: str) -> Callable[[], object]:
      "random.random()", "random.choice([1])", "secrets.token_bytes(8)", "uuid.uuid4()"],
 )  # fmt: skip
 def test_product_code_that_reaches_past_a_seam_fails(source: str) -> None:
-    """Clocks and randomness of the real world refuse the product's modules, and nobody else."""
+    """Real clocks and randomness reject calls from the product's modules, and only from those."""
     call = in_product(source)
     call()
 
@@ -249,7 +250,7 @@ async def want_thread() -> None:
 
 @pytest.mark.parametrize("want", [want_socket, want_thread])
 def test_sockets_and_threads_are_refused(want: Callable[[], Awaitable[None]]) -> None:
-    """Nothing in a simulated run needs one. The run fails even where the refusal is caught."""
+    """A simulated run needs neither. The run fails even if the error is caught."""
 
     async def main() -> None:
         with suppress(Exception):
@@ -261,7 +262,7 @@ def test_sockets_and_threads_are_refused(want: Callable[[], Awaitable[None]]) ->
 
 
 def test_other_threads_may_do_what_they_like() -> None:
-    """A worker of a campaign talks to its scheduler meanwhile."""
+    """A campaign's worker talks to its scheduler during a run."""
 
     async def main() -> None:
         elsewhere: list[socket.socket] = []
@@ -274,7 +275,7 @@ def test_other_threads_may_do_what_they_like() -> None:
 
 
 def test_interrupt_from_the_keyboard_ends_a_run() -> None:
-    """Though the loop doesn't ask the kernel for events."""
+    """That works even though the loop doesn't poll the kernel for events."""
 
     async def main() -> None:
         await trio.sleep(1)

@@ -1,4 +1,4 @@
-"""The stand-in for randomness repeats; that for HPKE has the real one's sizes and promises."""
+"""Simulated randomness is reproducible, and the HPKE stand-in has the real sizes and guarantees."""
 
 import pytest
 from hypothesis import given
@@ -12,7 +12,7 @@ from keycluster.simulations.region.environment.entropy import SimEntropy
 
 
 def test_same_seed_gives_the_same() -> None:
-    """Bytes, jitter, key pairs and wraps follow from the seed and from what was asked before."""
+    """Bytes, jitter, key pairs and wraps depend only on the seed and on earlier calls."""
 
     def draw(seed: str) -> list[object]:
         entropy = SimEntropy(seed)
@@ -26,7 +26,7 @@ def test_same_seed_gives_the_same() -> None:
 
 @given(st.binary(max_size=100), st.binary(max_size=20))
 def test_wrap_opens_with_its_key_and_info_only(plaintext: bytes, info: bytes) -> None:
-    """And never shows what it holds."""
+    """A wrap never reveals its content."""
     entropy = SimEntropy("x")
     pair, other = entropy.new_wrap_key_pair(), entropy.new_wrap_key_pair()
     wrapped = entropy.wrap(plaintext, to=pair.public, info=info)
@@ -40,7 +40,7 @@ def test_wrap_opens_with_its_key_and_info_only(plaintext: bytes, info: bytes) ->
 
 @given(st.data())
 def test_changed_wrap_does_not_open(data: st.DataObject) -> None:
-    """Any bit, or any end cut off."""
+    """Covers any flipped bit, and any truncation."""
     entropy = SimEntropy("x")
     pair = entropy.new_wrap_key_pair()
     wrapped = entropy.wrap(b"thirty-two bytes of a domain key", to=pair.public, info=b"i")
@@ -54,7 +54,7 @@ def test_changed_wrap_does_not_open(data: st.DataObject) -> None:
 
 @pytest.mark.parametrize("size", [0, 1, 32, 1000])
 def test_sizes_are_the_real_ones(size: int) -> None:
-    """Keys, wraps and refusals look like HPKE's."""
+    """Keys, wraps and errors look like HPKE's."""
 
     def sizes(entropy: Entropy) -> list[int]:
         pair = entropy.new_wrap_key_pair()
@@ -67,7 +67,7 @@ def test_sizes_are_the_real_ones(size: int) -> None:
 
 
 def test_signing_key_is_like_a_real_one() -> None:
-    """An RSA key of the same size, and the same in each run."""
+    """It is an RSA key of the real size, and is the same in each run."""
     spec = KEY_SPECS["RSA_3072"]
     fixed, real = SimEntropy("a").new_private_key(spec), RealEntropy().new_private_key(spec)
     assert fixed == SimEntropy("b").new_private_key(spec)

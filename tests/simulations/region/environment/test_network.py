@@ -1,4 +1,4 @@
-"""Dialling and serving in memory: as node/system/network.py does it, judged by real certificates."""
+"""Simulated dialling and serving behave like node/system/network.py, and verify real certificates."""
 
 import pytest
 import trio
@@ -53,7 +53,7 @@ async def serve_plain(machines: Machines, node: str, address: str, tls: TlsIdent
 
 
 def test_peers_talk_and_know_each_other() -> None:
-    """Both ends see the other's certificate and key; a dial takes its round trips."""
+    """Each end sees the other's certificate and key, and a dial takes its round trips."""
     seen = []
 
     async def handler(stream: ByteStream) -> None:
@@ -78,7 +78,7 @@ def test_peers_talk_and_know_each_other() -> None:
 
 
 def test_dial_refuses_another_key_and_another_authority() -> None:
-    """The pinned key and the peer CA both must fit."""
+    """Both the pinned key and the peer CA must match."""
 
     async def main(machines: Machines) -> None:
         await machines.serve_peers("n1", echo)
@@ -100,7 +100,7 @@ def test_dial_refuses_another_key_and_another_authority() -> None:
     ids=["ca", "use", "none"],
 )
 def test_peer_port_refuses_other_certificates_after_the_dial(shown: TlsIdentity | None) -> None:
-    """As with TLS 1.3, the dial succeeds and the first receive tells."""
+    """The dial succeeds and the first receive fails, as with TLS 1.3."""
     heard = []
 
     async def handler(stream: ByteStream) -> None:
@@ -123,7 +123,7 @@ def test_peer_port_refuses_other_certificates_after_the_dial(shown: TlsIdentity 
 
 
 def test_native_port_is_judged_by_authority_and_host() -> None:
-    """With a CA the certificate must be its and name the host; without one the caller judges."""
+    """With a CA, the certificate must be issued by it and name the host. Without one, the caller verifies it."""
 
     async def main(machines: Machines) -> None:
         await serve_native(machines, "n1")
@@ -142,7 +142,7 @@ def test_native_port_is_judged_by_authority_and_host() -> None:
 
 
 def test_plain_port_without_tls_wants_loopback() -> None:
-    """As in the real one; with an identity any host will do."""
+    """The real network has the same rule. With a TLS identity any host is allowed."""
 
     async def main(machines: Machines) -> None:
         with pytest.raises(ValueError, match="not a loopback address"):
@@ -160,7 +160,7 @@ def test_plain_port_without_tls_wants_loopback() -> None:
 
 
 def test_dial_that_nobody_answers_is_refused_or_times_out() -> None:
-    """At once where the machine says so, after five seconds where nothing comes back."""
+    """It fails immediately if the machine refuses it, and after five seconds if nothing responds."""
 
     async def main(machines: Machines) -> None:
         async def dial(text: str) -> float:
@@ -185,7 +185,7 @@ def test_dial_that_nobody_answers_is_refused_or_times_out() -> None:
 
 
 def test_dial_into_a_short_cut_is_repeated() -> None:
-    """The first packet is sent again after a second."""
+    """The first packet is retransmitted after a second."""
 
     async def main(machines: Machines) -> None:
         await serve_native(machines, "n1")
@@ -198,7 +198,7 @@ def test_dial_into_a_short_cut_is_repeated() -> None:
 
 
 def test_stopped_process_finishes_no_handshake() -> None:
-    """Who dials it waits until it goes on, five seconds at most; handlers belong to the process."""
+    """The dialler waits for it to resume, five seconds at most. Handlers belong to the process."""
     owners = []
 
     async def handler(stream: ByteStream) -> None:
@@ -241,7 +241,7 @@ def test_stopped_process_finishes_no_handshake() -> None:
 
 
 def test_one_connection_too_many_is_hung_up_on() -> None:
-    """And there is room again once one ends."""
+    """A new connection is accepted again once another closes."""
 
     async def main(machines: Machines) -> None:
         address = await serve_native(machines, "n1", limits=ServeLimits(connections_max=2))
@@ -257,7 +257,7 @@ def test_one_connection_too_many_is_hung_up_on() -> None:
 
 
 def test_handler_that_breaks_its_stream_ends_its_connection_alone() -> None:
-    """Any other exception is a fault of ours and ends the server."""
+    """Any other exception is our bug, and stops the server."""
 
     async def broken(stream: ByteStream) -> None:
         raise {b"b": trio.BrokenResourceError, b"c": trio.ClosedResourceError, b"f": ZeroDivisionError}[
@@ -289,7 +289,7 @@ def test_handler_that_breaks_its_stream_ends_its_connection_alone() -> None:
 
 
 def test_address_is_taken_once() -> None:
-    """And is free again when its server has ended or its process has died."""
+    """The address is free again once its server stops or its process dies."""
 
     async def main(machines: Machines) -> None:
         await serve_native(machines, "n1")
@@ -304,7 +304,7 @@ def test_address_is_taken_once() -> None:
 
 
 def test_dead_process_has_no_network_any_more() -> None:
-    """What its tasks still want waits for ever; the next process of that name has its own."""
+    """Its tasks' network calls block forever. The next process with that name gets its own network."""
 
     async def main(machines: Machines) -> None:
         await serve_native(machines, "n2")
@@ -323,7 +323,7 @@ def test_dead_process_has_no_network_any_more() -> None:
 
 
 def test_tap_sees_all_that_is_sent() -> None:
-    """Also what never arrives."""
+    """That includes bytes that never arrive."""
 
     async def main(machines: Machines) -> None:
         tapped = []
@@ -338,7 +338,7 @@ def test_tap_sees_all_that_is_sent() -> None:
 
 
 def test_cancelled_dial_leaves_nothing_behind() -> None:
-    """Whenever it is cancelled: the server's end comes to its end."""
+    """Whenever the dial is cancelled, the server's side is closed too."""
 
     async def main(machines: Machines) -> None:
         address = await serve_native(machines, "n1")
@@ -355,7 +355,7 @@ def test_cancelled_dial_leaves_nothing_behind() -> None:
 
 
 def test_groups_are_near() -> None:
-    """Names in one AZ are closer than others."""
+    """Hosts in one AZ have lower latency to each other."""
 
     async def main(machines: Machines) -> None:
         async def ping(one: str, other: str) -> float:

@@ -1,4 +1,4 @@
-"""The simulated bucket: what it was given stays, and its outages are what clients of real ones see."""
+"""The simulated bucket keeps its objects, and its outages look like a real store's."""
 
 from typing import Any
 
@@ -26,7 +26,7 @@ async def test_objects_stay_as_they_are(autojump_clock: Any) -> None:
     [(Outage.REFUSES, 0, {0}), (Outage.LOSES_ANSWERS, 0, {20}), (Outage.HANGS, SILENT_S, set(range(1, 20)))],
 )
 async def test_outages(autojump_clock: Any, outage: Outage, seconds: float, created: set[int]) -> None:
-    """Nobody knows whether a silent store has created the object. Afterwards the same request is fine."""
+    """If the store doesn't respond, the object may or may not exist. A later retry succeeds."""
     store = SimObjectStore(1)
     store.outage = outage
     for number in range(20):

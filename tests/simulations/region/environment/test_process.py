@@ -1,4 +1,4 @@
-"""Processes are stopped, continued and killed from outside, whatever their tasks are at."""
+"""Simulated processes can be paused, resumed and killed, whatever their tasks are doing."""
 
 from collections.abc import Awaitable, Callable
 
@@ -20,7 +20,7 @@ async def tick(ticks: list[float], every_s: float = 1.0) -> None:
 
 
 def run(main: Callable[[trio.Nursery], Awaitable[object]]) -> None:
-    """Runs it with a nursery that is cancelled afterwards."""
+    """Runs `main` with a nursery that is cancelled afterwards."""
 
     async def with_nursery() -> None:
         async with trio.open_nursery() as nursery:
@@ -31,7 +31,7 @@ def run(main: Callable[[trio.Nursery], Awaitable[object]]) -> None:
 
 
 def test_stopped_process_takes_no_step_and_goes_on_later() -> None:
-    """A deadline that passed meanwhile shows once, at the end of the pause; others aren't held up."""
+    """A deadline that passes during the pause fires once, at its end. Other processes aren't delayed."""
 
     async def main(nursery: trio.Nursery) -> None:
         stopped: list[float] = []
@@ -52,7 +52,7 @@ def test_stopped_process_takes_no_step_and_goes_on_later() -> None:
 
 
 def test_wake_ups_of_a_stopped_process_are_kept() -> None:
-    """Each of its tasks takes exactly the step it was woken for, with the value it was given."""
+    """On resuming, each task takes exactly the step that it was woken for, with the value that it was given."""
 
     async def main(nursery: trio.Nursery) -> None:
         taken = []
@@ -83,7 +83,7 @@ def test_wake_ups_of_a_stopped_process_are_kept() -> None:
 
 
 def test_tasks_about_to_run_are_stopped_too() -> None:
-    """A pause takes effect within the batch of tasks that trio is at."""
+    """A pause takes effect within trio's current batch of tasks."""
 
     async def main(nursery: trio.Nursery) -> None:
         steps = []
@@ -117,7 +117,7 @@ def test_tasks_about_to_run_are_stopped_too() -> None:
 
 
 def test_spawned_tasks_belong_to_the_process_of_their_spawner() -> None:
-    """Also in another process's nursery, and in one that nobody's task opened."""
+    """That holds in another process's nursery too, and in one that no process opened."""
 
     async def main(nursery: trio.Nursery) -> None:
         owners: dict[str, Process | None] = {}
@@ -150,7 +150,7 @@ def test_spawned_tasks_belong_to_the_process_of_their_spawner() -> None:
 
 
 def test_killed_process_ends_at_once_shields_or_not() -> None:
-    """Shielded waits, and shields raised while it ends, hold up nothing; the stopped can be killed as well."""
+    """Shielded waits don't delay the kill, even if they begin during it. A paused process can be killed too."""
 
     async def main(nursery: trio.Nursery) -> None:
         async def clings() -> None:
@@ -189,7 +189,7 @@ def test_killed_process_ends_at_once_shields_or_not() -> None:
 
 
 def test_other_processes_survive_a_kill() -> None:
-    """And so do those who wait for the killed one."""
+    """Processes that wait for the killed one survive too."""
 
     async def main(nursery: trio.Nursery) -> None:
         ticks: list[float] = []
@@ -207,7 +207,7 @@ def test_other_processes_survive_a_kill() -> None:
 
 
 def test_failure_of_a_process_comes_out_unless_it_was_killed() -> None:
-    """As it is, without a group around it; what the killed one raises in the end is nobody's business."""
+    """The exception propagates without a group around it. A killed process's exceptions are ignored."""
 
     async def main(nursery: trio.Nursery) -> None:
         async def fail() -> None:
@@ -233,7 +233,7 @@ def test_failure_of_a_process_comes_out_unless_it_was_killed() -> None:
 
 
 def test_callback_runs_right_after_the_chosen_step() -> None:
-    """Counting begins when somebody asks and stops with the last who does."""
+    """Steps are counted only while a callback is registered."""
 
     async def main(nursery: trio.Nursery) -> None:
         ticks: list[float] = []
@@ -258,7 +258,7 @@ def test_callback_runs_right_after_the_chosen_step() -> None:
 
 
 def test_failing_callback_ends_the_run() -> None:
-    """trio would log an instrument's exception and go on without it."""
+    """trio would log an instrument's exception and continue without the instrument."""
 
     def fail() -> None:
         raise ZeroDivisionError("on purpose")
@@ -274,7 +274,7 @@ def test_failing_callback_ends_the_run() -> None:
 
 
 def test_process_may_stop_itself_or_be_stopped_by_a_callback() -> None:
-    """Out of one of its own steps, and between tasks."""
+    """Covers a pause from within one of its own steps, and one between tasks."""
 
     async def main(nursery: trio.Nursery) -> None:
         wire, ticks = Wire(), []
@@ -304,7 +304,7 @@ def test_process_may_stop_itself_or_be_stopped_by_a_callback() -> None:
 @settings(max_examples=30)
 @given(st.lists(st.tuples(st.sampled_from(["pause", "resume", "kill"]), st.integers(0, 2), st.integers(0, 30))))
 def test_any_order_of_pauses_and_kills_keeps_the_promises(actions: list[tuple[str, int, int]]) -> None:
-    """No step while stopped, none after the kill is through, and time that wasn't stopped is used in full."""
+    """A process takes no step while paused or after the kill completes, and uses all of its other time."""
 
     async def main(nursery: trio.Nursery) -> None:
         processes = [Process(f"n{number}") for number in range(3)]

@@ -1,4 +1,4 @@
-"""Streams behave as TCP's do, under all that links can do to them."""
+"""Simulated streams behave like TCP under every link fault."""
 
 from dataclasses import dataclass
 
@@ -28,7 +28,7 @@ class Wait:
 
 @dataclass(frozen=True)
 class Change:
-    """Something that a nemesis does to the link of that direction."""
+    """An action of the nemesis on the link in one direction."""
 
     what: str
     forth: bool
@@ -57,7 +57,7 @@ def content_of(number: int, size: int) -> bytes:
 @settings(max_examples=60)
 @given(st.lists(ACTIONS, max_size=25), st.booleans(), st.integers(0, 2**32))
 def test_stream_of_clients_delivers_all_in_order(actions: list[Send | Wait | Change], rough: bool, seed: int) -> None:
-    """Nothing breaks it but a reset: once all is healed everything arrives, in order, and then the end."""
+    """Only a reset breaks it. Once the links heal, all bytes arrive in order, followed by the end of the stream."""
 
     async def main(machines: Machines) -> None:
         machines.links.set_conditions(ROUGH if rough else FAIR)
@@ -89,7 +89,7 @@ def test_stream_of_clients_delivers_all_in_order(actions: list[Send | Wait | Cha
 def test_stream_that_breaks_has_delivered_a_beginning(
     actions: list[Send | Wait | Change], ending: str | None, seed: int
 ) -> None:
-    """Streams between nodes may break: never with a hole, both ends learn of it, and none hangs for ever."""
+    """A stream between nodes may break, but never with a gap. Both ends notice, and neither hangs."""
 
     async def main(machines: Machines) -> None:
         machines.links.set_conditions(ROUGH)
@@ -127,7 +127,7 @@ def test_stream_that_breaks_has_delivered_a_beginning(
 
 
 def test_cut_of_acknowledgements_breaks_the_sender_alone_at_first() -> None:
-    """What is sent arrives, but its sender hears nothing and gives up after two seconds, the receiver after three."""
+    """The data arrives, but the sender hears nothing and gives up after two seconds, the receiver after three."""
 
     async def main(machines: Machines) -> None:
         dialled, accepted = machines.connect("n1", "n2")
@@ -148,7 +148,7 @@ def test_cut_of_acknowledgements_breaks_the_sender_alone_at_first() -> None:
 
 
 def test_cuts_of_both_directions_count_together() -> None:
-    """No sign of life can come from the first on, though the second begins later."""
+    """The timeout starts at the first cut, although the second begins later."""
 
     async def main(machines: Machines) -> None:
         dialled, _ = machines.connect("n1", "n2")
@@ -163,7 +163,7 @@ def test_cuts_of_both_directions_count_together() -> None:
 
 
 def test_machine_that_is_back_for_the_last_probe_resets_the_stream() -> None:
-    """An idle stream to its former self must not stay open for ever."""
+    """An idle stream to the machine's previous incarnation must not stay open forever."""
 
     async def main(machines: Machines) -> None:
         dialled, _ = machines.connect("n1", "n2")
@@ -177,7 +177,7 @@ def test_machine_that_is_back_for_the_last_probe_resets_the_stream() -> None:
 
 @pytest.mark.parametrize("idle", [True, False])
 def test_short_cut_delays_and_breaks_nothing(idle: bool) -> None:
-    """What was sent into it arrives with the next retransmission."""
+    """Data sent during the cut arrives with the next retransmission."""
 
     async def main(machines: Machines) -> None:
         dialled, accepted = machines.connect("n1", "n2")
@@ -195,7 +195,7 @@ def test_short_cut_delays_and_breaks_nothing(idle: bool) -> None:
 
 
 def test_clients_stream_waits_out_any_cut() -> None:
-    """Nobody set a time-out on it: it goes on a minute later."""
+    """It has no timeout, so it continues a minute later."""
 
     async def main(machines: Machines) -> None:
         dialled, accepted = machines.connect("c1", "n1", between_nodes=False)
@@ -210,7 +210,7 @@ def test_clients_stream_waits_out_any_cut() -> None:
 
 
 def test_clogged_bytes_arrive_soon_after_the_clog() -> None:
-    """Not only with the next retransmission, and in order."""
+    """They arrive in order, without waiting for the next retransmission."""
 
     async def main(machines: Machines) -> None:
         dialled, accepted = machines.connect("n1", "n2")
@@ -229,7 +229,7 @@ def test_clogged_bytes_arrive_soon_after_the_clog() -> None:
 
 
 def test_close_lets_sent_bytes_arrive_and_then_the_end() -> None:
-    """Again and again the end, and what is sent to a closed end comes back as a reset."""
+    """Every later read returns the end of the stream, and data sent to a closed end causes a reset."""
 
     async def main(machines: Machines) -> None:
         dialled, accepted = machines.connect("n1", "n2")
@@ -253,7 +253,7 @@ def test_close_lets_sent_bytes_arrive_and_then_the_end() -> None:
 
 
 def test_close_with_unread_bytes_is_a_reset() -> None:
-    """As Linux does it."""
+    """This matches Linux."""
 
     async def main(machines: Machines) -> None:
         dialled, accepted = machines.connect("n1", "n2")
@@ -267,7 +267,7 @@ def test_close_with_unread_bytes_is_a_reset() -> None:
 
 
 def test_tasks_that_wait_learn_of_the_end() -> None:
-    """A reader and a sender of a stream that is closed, or broken, don't wait on."""
+    """A blocked reader or sender wakes up when the stream is closed or broken."""
 
     async def main(machines: Machines) -> None:
         for closes, error in ((True, trio.ClosedResourceError), (False, trio.BrokenResourceError)):
@@ -318,7 +318,7 @@ def test_send_waits_while_nobody_reads() -> None:
 
 
 def test_cancelled_send_leaves_the_stream_broken() -> None:
-    """Half a message may be out."""
+    """Half a message may have been sent."""
 
     async def main(machines: Machines) -> None:
         dialled, _ = machines.connect("n1", "n2")
@@ -332,7 +332,7 @@ def test_cancelled_send_leaves_the_stream_broken() -> None:
 
 
 def test_second_reader_and_second_sender_are_refused() -> None:
-    """As in node/system/streams.py."""
+    """This matches node/system/streams.py."""
 
     async def main(machines: Machines) -> None:
         dialled, _ = machines.connect("n1", "n2")
@@ -350,7 +350,7 @@ def test_second_reader_and_second_sender_are_refused() -> None:
 
 
 def test_cancelled_receive_loses_nothing() -> None:
-    """Whether it was cancelled before the bytes came or in the same instant."""
+    """That holds whether it is cancelled before the bytes arrive or at the same instant."""
 
     async def main(machines: Machines) -> None:
         dialled, accepted = machines.connect("n1", "n2")
@@ -367,7 +367,7 @@ def test_cancelled_receive_loses_nothing() -> None:
 
 
 def test_machine_that_dies_falls_silent() -> None:
-    """The other end learns by its time-out, or by a reset from the machine once it is up again."""
+    """The other end notices by its timeout, or by a reset once the machine is up again."""
 
     async def main(machines: Machines) -> None:
         for up_after_s, matches, within in ((None, "sign of life", (2.9, 3.2)), (1.0, "reset", (1.0, 3.2))):
@@ -385,7 +385,7 @@ def test_machine_that_dies_falls_silent() -> None:
 
 
 def test_dead_machine_sends_nothing_again() -> None:
-    """What it had sent into a cut is lost with it, also once it is up again and the cut is over."""
+    """Data that it sent into a cut is lost, even after the machine restarts and the cut heals."""
 
     async def main(machines: Machines) -> None:
         for number in range(10):
@@ -404,7 +404,7 @@ def test_dead_machine_sends_nothing_again() -> None:
 
 
 def test_process_that_dies_is_noticed_at_once() -> None:
-    """Its system closes its streams, with an end or a reset; both happen."""
+    """Its kernel closes its streams, sometimes normally and sometimes with a reset."""
 
     async def main(machines: Machines) -> None:
         endings = set()
@@ -425,7 +425,7 @@ def test_process_that_dies_is_noticed_at_once() -> None:
 
 
 def test_pieces_are_rare_and_settable() -> None:
-    """Readers must not take what one send wrote for what one read brings."""
+    """Readers must not assume that one send corresponds to one read."""
 
     async def main(machines: Machines) -> None:
         for chance, most in ((0.0, 0), (1.0, 10**6)):

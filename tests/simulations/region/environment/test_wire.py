@@ -10,7 +10,7 @@ from keycluster.simulations.region.environment.wire import Wire
 
 @given(st.lists(st.integers(0, 10**12)), st.integers(0, 2**32))
 def test_callbacks_run_at_their_instants_in_order(instants: list[int], seed: int) -> None:
-    """To the nanosecond; those of one instant in the order they were asked for."""
+    """They are exact to the nanosecond. Callbacks for the same instant run in the order of scheduling."""
 
     async def main() -> list[tuple[int, int, int]]:
         wire = Wire()
@@ -28,7 +28,7 @@ def test_callbacks_run_at_their_instants_in_order(instants: list[int], seed: int
 
 
 def test_callback_may_ask_for_more() -> None:
-    """For now, which comes before any task runs again, or for later; and it may wake tasks."""
+    """It may schedule one for now, which runs before any task, or for later. It may also wake tasks."""
 
     async def main() -> list[object]:
         wire, woken = Wire(), trio.Event()

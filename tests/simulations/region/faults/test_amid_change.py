@@ -1,4 +1,4 @@
-"""Who is kept while members change: nothing that may come is left without its majority, and somebody is lost."""
+"""Choosing survivors during a membership change: every possible configuration keeps a majority, and a node is lost."""
 
 import random
 
@@ -28,7 +28,7 @@ def kept_by(nemesis: Nemesis, seed: int) -> set[NodeId] | None:
 
 
 def test_majority_is_kept_where_nothing_changes() -> None:
-    """Any."""
+    """Any majority will do."""
 
     async def body(region: SimRegion) -> None:
         drawn = [kept_by(nemesis_of(region), seed) for seed in range(20)]
@@ -39,7 +39,7 @@ def test_majority_is_kept_where_nothing_changes() -> None:
 
 
 def test_removal_that_may_be_recorded_needs_both_who_stay() -> None:
-    """And of what is there now a majority, which they are."""
+    """The two are also a majority of the current voters."""
 
     async def body(region: SimRegion) -> None:
         region.asked_to_leave.add(N2)
@@ -49,7 +49,7 @@ def test_removal_that_may_be_recorded_needs_both_who_stay() -> None:
 
 
 def test_nobody_is_lost_where_all_who_are_whole_are_needed() -> None:
-    """Nor while a disk has lost data."""
+    """No node is lost while a disk has lost data, either."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -68,7 +68,7 @@ def test_nobody_is_lost_where_all_who_are_whole_are_needed() -> None:
 
 @pytest.mark.parametrize("seed", range(6))
 def test_region_goes_on_amid_a_change_of_members(seed: int) -> None:
-    """The change is wherever the faults' end has caught it; the survivors serve, and a write returns."""
+    """The change is at whatever stage the faults ended. The survivors serve, and a write succeeds."""
 
     async def prove(region: SimRegion) -> bool:
         await region.operate("CreateAccessKey", account="123456789012")

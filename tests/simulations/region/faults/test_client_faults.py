@@ -1,4 +1,4 @@
-"""Programs that are killed or stopped: what they asked for is in doubt, and others take their place."""
+"""Client programs that are killed or paused leave calls with unknown outcomes, and other programs replace them."""
 
 from dataclasses import replace
 
@@ -45,7 +45,7 @@ def run_with(kind: FaultKind, history: History) -> tuple[Nemesis, SimWorkload]:
 
 
 def test_killed_programs_leave_calls_open_and_others_go_on() -> None:
-    """What they had asked for never gets an answer, and may be done; the checkers take it so."""
+    """Their calls get no response and may have been applied, which the checkers allow for."""
     history = History()
     nemesis, work = run_with(FaultKind.CLIENT_CRASH, history)
     killed = nemesis.counts["client-crash"]
@@ -59,7 +59,7 @@ def test_killed_programs_leave_calls_open_and_others_go_on() -> None:
 
 @pytest.mark.skipif(not FULL, reason="half a minute: KEYCLUSTER_TESTS=full")
 def test_stopped_programs_go_on_and_hear_late() -> None:
-    """Each call gets an end, some long after its answer was sent."""
+    """Every call completes, some long after the response was sent."""
     history = History()
     nemesis, _ = run_with(FaultKind.CLIENT_PAUSE, history)
     assert nemesis.counts["client-pause"] >= 6
@@ -71,7 +71,7 @@ def test_stopped_programs_go_on_and_hear_late() -> None:
 
 @pytest.mark.parametrize("kind", sorted(CLIENT_STRIKES))
 def test_without_programs_nothing_happens(kind: FaultKind) -> None:
-    """And so nothing is counted."""
+    """The fault isn't counted either."""
 
     async def body(region: SimRegion) -> None:
         nemesis = Nemesis(region, strikes=STRIKES, trace=Trace())

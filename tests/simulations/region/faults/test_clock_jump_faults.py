@@ -1,4 +1,4 @@
-"""All wall clocks leap together: the region serves on, and whoever asks across a leap is told what became of it."""
+"""All wall clocks jump together. The region keeps serving, and a request retried across a jump gets its outcome."""
 
 from dataclasses import replace
 
@@ -21,11 +21,11 @@ PLAN = replace(draw_plan(2, clients=2, rate_per_s=20.0), aws_clients=1, clients_
 LEAPS = 12
 APART_NS = 1 * SECOND
 UNAVAILABLE_NS_MAX = 300 * MILLISECOND
-"""A node asks for its lease four times a second, and tells its clock with that."""
+"""A node renews its lease four times a second, and reports its clock each time."""
 
 
 class Leapt:
-    """Some leaps, and a client's calls before and after each."""
+    """A run with some clock jumps, and a client's calls before and after each."""
 
     def __init__(self) -> None:
         self.history = History()
@@ -47,7 +47,7 @@ class Leapt:
         self.counted = nemesis.counts["wall-leap"]
 
     def lives(self) -> list[list[Call]]:
-        """The calls of each client that came with a leap."""
+        """Returns the calls of each client that a jump started."""
         names = sorted({call.client for call in self.history.calls if call.client.startswith("l")})
         return [[call for call in self.history.calls if call.client == name] for name in names]
 
@@ -58,7 +58,7 @@ def leapt() -> Leapt:
 
 
 def test_leap_with_a_client_has_one_change_asked_for_again(leapt: Leapt) -> None:
-    """Under its id, at chosen nodes; some of them were answered before the leap."""
+    """The retries use the same id, at chosen nodes. Some writes were acknowledged before the jump."""
     assert leapt.counted == LEAPS
     lives = leapt.lives()
     assert len(lives) > LEAPS // 4
@@ -68,7 +68,7 @@ def test_leap_with_a_client_has_one_change_asked_for_again(leapt: Leapt) -> None
 
 
 def test_leap_moves_all_wall_clocks_and_no_other() -> None:
-    """Also those of clients, and of machines that come later; a right one stays right."""
+    """That includes the clocks of clients and of machines added later. A correct clock stays correct."""
 
     async def body(region: SimRegion) -> None:
         nemesis = Nemesis(region, strikes=STRIKES, trace=Trace())
@@ -86,7 +86,7 @@ def test_leap_moves_all_wall_clocks_and_no_other() -> None:
 
 
 def test_leap_that_is_taken_back_ends_with_the_fault() -> None:
-    """A time server was wrong for a while, but no longer than until all faults end."""
+    """This models a time server that was wrong for a while, at most until all faults end."""
 
     async def body(region: SimRegion) -> None:
         nemesis = Nemesis(region, strikes=STRIKES, trace=Trace())
@@ -103,7 +103,7 @@ def test_leap_that_is_taken_back_ends_with_the_fault() -> None:
 
 @pytest.mark.parametrize("minutes", [11, 59, 65, -11, -59])
 def test_nodes_serve_again_within_a_question_for_a_lease(minutes: int) -> None:
-    """Until the median is of clocks after the leap, each node takes its own for wrong, and serves nothing."""
+    """Until the median reflects the jump, each node considers its own clock wrong and doesn't serve."""
 
     async def body(region: SimRegion) -> None:
         await trio.sleep(0.1)

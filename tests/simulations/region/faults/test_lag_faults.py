@@ -1,4 +1,4 @@
-"""A member that hears of nothing for a while, and a client that asks it for just what it misses."""
+"""A member receives nothing for a while, and a client asks it for exactly the data that it missed."""
 
 from dataclasses import replace
 
@@ -25,7 +25,7 @@ LEASE_NS = 1 * SECOND
 
 
 class Lagged:
-    """Some lags and what came of them."""
+    """A run with some lags, and its results."""
 
     def __init__(self) -> None:
         self.history = History()
@@ -48,7 +48,7 @@ class Lagged:
         self.counted = nemesis.counts["lag"]
 
     def lives(self) -> list[list[Call]]:
-        """The calls of each client that asks."""
+        """Returns the calls of each probing client."""
         names = sorted({call.client for call in self.history.calls if call.client.startswith("w")})
         return [[call for call in self.history.calls if call.client == name] for name in names]
 
@@ -59,7 +59,7 @@ def lagged() -> Lagged:
 
 
 def test_lag_has_one_change_asked_for_again_under_its_id(lagged: Lagged) -> None:
-    """At the leader, while the member may not have heard of it: and once more as a change of its own."""
+    """It is retried at the leader while the member may lack it, and then sent again as a separate write."""
     assert lagged.counted == FAULTS
     for calls in lagged.lives():
         ids = [call.request_id for call in calls if call.request_id is not None and call.operation != "EnableKey"]
@@ -67,7 +67,7 @@ def test_lag_has_one_change_asked_for_again_under_its_id(lagged: Lagged) -> None
 
 
 def test_lag_asks_leader_and_member_in_turns_while_the_change_is_pending(lagged: Lagged) -> None:
-    """The member still answers, by its lease, from before the change."""
+    """The member's lease still lets it respond with the state from before the write."""
     for calls in lagged.lives():
         change = next(call for call in calls if call.request_id is not None)
         reads = [call for call in calls if change.began < call.began < change.ended and call.request_id is None]
@@ -76,7 +76,7 @@ def test_lag_asks_leader_and_member_in_turns_while_the_change_is_pending(lagged:
 
 
 def test_change_waits_for_the_member_and_is_acted_on_by_it(lagged: Lagged) -> None:
-    """As the contract has it: nothing is found, though the change took as long as the member's lease at least once."""
+    """The contract holds, although at least one write had to wait out the member's lease."""
     assert check_all(lagged.history) == []
     asked = [call for calls in lagged.lives() for call in calls if call.request_id is not None and call.is_ok]
     waited = [(call.returned_ns or 0) - call.invoked_ns for call in asked]
@@ -84,5 +84,5 @@ def test_change_waits_for_the_member_and_is_acted_on_by_it(lagged: Lagged) -> No
 
 
 def test_some_members_are_overtaken(lagged: Lagged) -> None:
-    """The others' logs begin behind what they have: a snapshot brings them back."""
+    """The others have compacted their logs past these members, which catch up by snapshot."""
     assert [record for record in lagged.trace.records() if record.what == "snapshot"]

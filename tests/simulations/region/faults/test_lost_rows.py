@@ -1,4 +1,4 @@
-"""A leader's disk that lost a row: nobody takes the state from it, and the node itself doesn't go on with it."""
+"""A leader's disk loses a row. No member accepts its state, and the node itself doesn't continue with it."""
 
 import random
 from itertools import count
@@ -39,7 +39,7 @@ def leader_of(region: SimRegion) -> SimNode:
 
 
 def test_leader_that_lost_a_row_is_replaced_and_the_others_go_on() -> None:
-    """The one that needs a snapshot gets none from it; a start shows the damage; the rest of the region has all."""
+    """It supplies no snapshot, a restart reveals the damage, and the rest of the region has every row."""
 
     async def body(region: SimRegion) -> None:
         nemesis, leader = Nemesis(region, strikes=STRIKES, trace=Trace()), leader_of(region)
@@ -57,9 +57,9 @@ def test_leader_that_lost_a_row_is_replaced_and_the_others_go_on() -> None:
 
 
 def test_leader_whose_snapshot_is_refused_looks_at_itself() -> None:
-    """It runs on without the row, since what it wrote it has the sum of; until a member can't use what it is sent.
+    """It runs on without the row, because its checksum reflects its writes, until a member rejects its snapshot.
 
-    Then it stops by itself, and that member is served by the next leader.
+    Then it stops itself, and the next leader serves that member.
     """
 
     async def body(region: SimRegion) -> None:
@@ -91,7 +91,7 @@ def test_leader_whose_snapshot_is_refused_looks_at_itself() -> None:
 
 
 def test_bit_rot_is_otherwise_what_it_was(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Whether a row is lost is decided by other numbers than where a bit flips, and by none where nobody leads."""
+    """Row loss uses different random numbers from bit flips, and none when there is no leader."""
     monkeypatch.setattr(lost_rows, "bit_rot", lambda _nemesis, _fault, rng: f"{rng.random()}")
     other = next(seed for seed in count() if random.Random(f"lost row/{seed}").random() >= lost_rows.CHANCE)
 

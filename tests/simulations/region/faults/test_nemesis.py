@@ -1,4 +1,4 @@
-"""The nemesis: each fault has an effect, ends in its time, and leaves a region that recovers."""
+"""Each of the nemesis's faults has an effect, ends on time, and leaves a region that recovers."""
 
 import random
 
@@ -21,7 +21,7 @@ from keycluster.simulations.trace import EventKind, Trace
 from tests.support.simulations.region.quiet_region import in_region
 
 NOT_HERE = {FaultKind.DUPLICATE, FaultKind.APPLY_HANG, FaultKind.CHANGE_ROLE}
-"""TCP delivers once; apply hangs with its disk alone; the product has no such operation yet."""
+"""TCP doesn't duplicate, apply hangs only together with its disk, and the product can't change a role."""
 
 
 def fault(
@@ -46,7 +46,7 @@ async def write_on(region: SimRegion) -> None:
 
 
 def test_all_that_a_region_can_suffer_is_supported() -> None:
-    """And what isn't has a reason."""
+    """Each unsupported kind has a reason."""
     assert set(FaultKind) - set(SUPPORTED) == NOT_HERE
 
 
@@ -54,7 +54,7 @@ def test_all_that_a_region_can_suffer_is_supported() -> None:
     "kind", [kind for kind in SUPPORTED if kind not in {FaultKind.REMOVE, *CLIENT_STRIKES, *LAG_STRIKES}]
 )
 def test_fault_has_an_effect_and_the_region_recovers(kind: FaultKind) -> None:
-    """Under writes; nothing of it is a finding."""
+    """The fault happens under writes, and causes no finding."""
     trace = Trace(keep=True)
 
     async def body(region: SimRegion) -> None:
@@ -72,7 +72,7 @@ def test_fault_has_an_effect_and_the_region_recovers(kind: FaultKind) -> None:
 
 
 def test_no_clock_is_far_off_once_one_voter_may_be_left() -> None:
-    """The region's time would follow it, further than checkers allow for."""
+    """The region's time would follow that clock further than the checkers allow."""
 
     async def body(region: SimRegion) -> None:
         def furthest_off() -> int:
@@ -85,8 +85,8 @@ def test_no_clock_is_far_off_once_one_voter_may_be_left() -> None:
         assert furthest_off() > 1_800 * SECOND
         await member_faults.take_out(nemesis, second)
         assert furthest_off() < 60 * SECOND
-        region.removed.add(second.name)  # Also if the placement has kept it.
-        await trio.sleep(10)  # Virtual time, until the first wrong clock no longer keeps a second one away.
+        region.removed.add(second.name)  # That holds even if the placement rule has kept it.
+        await trio.sleep(10)  # Virtual time, until the first wrong clock no longer prevents a second.
         assert nemesis.far_off is None
         nemesis.strike(fault(FaultKind.WALL_JUMP, 1, for_s=60))
         assert furthest_off() < 60 * SECOND
@@ -95,7 +95,7 @@ def test_no_clock_is_far_off_once_one_voter_may_be_left() -> None:
 
 
 def test_removal_takes_none_that_is_needed() -> None:
-    """Of three voters nobody goes; of four one."""
+    """With three voters none is removed, and with four one is."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -110,7 +110,7 @@ def test_removal_takes_none_that_is_needed() -> None:
 
 
 def test_faults_of_a_kind_may_overlap() -> None:
-    """A link is whole, a disk fast, a clock right again only when the last fault on it is over."""
+    """A link, disk or clock returns to normal only when its last fault ends."""
     kinds = (FaultKind.PARTITION, FaultKind.CLOG, FaultKind.LOSS, FaultKind.DISK_SLOW, FaultKind.WALL_JUMP)
     faults = [
         fault(kind, number * 10 + again, at_s=0.1 + 0.2 * again, for_s=1 - 0.3 * again, strength=0.4)
@@ -135,7 +135,7 @@ def test_faults_of_a_kind_may_overlap() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_disks_lose_data_one_at_a_time(seed: int) -> None:
-    """While it is open what becomes of one nothing else happens, and it must not be needed."""
+    """While one disk's fate is open no other fault happens, and the region must not depend on that disk."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -150,7 +150,7 @@ def test_disks_lose_data_one_at_a_time(seed: int) -> None:
 
 
 def test_left_out_fault_changes_no_other() -> None:
-    """Each draws by its own numbers: so a schedule can be shrunk."""
+    """Each fault has its own random numbers, so that a schedule can be shrunk."""
 
     def struck(faults: list[Fault]) -> list[tuple[object, ...]]:
         trace = Trace(keep=True)
@@ -166,7 +166,7 @@ def test_left_out_fault_changes_no_other() -> None:
 
 
 def test_victim_is_often_the_leader() -> None:
-    """Most bugs are about its loss."""
+    """Most bugs involve losing the leader."""
 
     async def body(region: SimRegion) -> None:
         nemesis, rng = nemesis_of(region), random.Random(1)
@@ -178,7 +178,7 @@ def test_victim_is_often_the_leader() -> None:
 
 
 def test_second_fault_of_a_disk_takes_no_excuse_back() -> None:
-    """A node that is about to end by the first one is excused, though nothing came of the second."""
+    """A node that is about to exit from the first fault stays excused, although the second had no effect."""
 
     async def body(region: SimRegion) -> None:
         node = region.nodes[region.known_voters()[0]]
@@ -200,7 +200,7 @@ TRAPS = (FaultKind.CRASH_AT_WRITE, FaultKind.CRASH_AT_STEP, FaultKind.PAUSE_BEFO
 
 @pytest.mark.parametrize("kind", TRAPS)
 def test_trap_that_has_not_sprung_when_faults_end_never_does(kind: FaultKind) -> None:
-    """Nor while a disk has lost data: all that waits is disarmed. It has had no effect, so it isn't counted."""
+    """Nor does it while a disk has lost data: all pending traps are disarmed. They had no effect, and don't count."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -217,7 +217,7 @@ def test_trap_that_has_not_sprung_when_faults_end_never_does(kind: FaultKind) ->
 
 @pytest.mark.parametrize("kind", TRAPS)
 def test_trap_counts_when_it_springs(kind: FaultKind) -> None:
-    """Once; a fault that came to nothing covers nothing."""
+    """It counts once. A fault without an effect provides no coverage."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -234,7 +234,7 @@ def test_trap_counts_when_it_springs(kind: FaultKind) -> None:
     "kind", [FaultKind.ADD_VOTER, FaultKind.ADD_LEARNER, FaultKind.REMOVE, FaultKind.REPLACE, FaultKind.TRANSFER]
 )
 def test_operators_fault_that_nobody_answers_has_no_effect(kind: FaultKind) -> None:
-    """Asked of a region of which a majority is gone."""
+    """The request goes to a region that has lost its majority."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -250,7 +250,7 @@ def test_operators_fault_that_nobody_answers_has_no_effect(kind: FaultKind) -> N
 
 
 def test_clog_that_ended_early_stops_no_more_links() -> None:
-    """Its links stop one by one: those whose turn hadn't come stay whole."""
+    """A clog stops its links one by one, and those that it hasn't reached keep working."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -266,7 +266,7 @@ def test_clog_that_ended_early_stops_no_more_links() -> None:
 
 
 def test_clocks_drift_without_a_fault_and_go_back_to_that() -> None:
-    """No two machines' clocks run alike; a fault of theirs ends where they were before it."""
+    """Every machine's clock drifts differently, and returns to its own rate after a fault."""
 
     async def body(region: SimRegion) -> None:
         rates = [node.clock.ppm for node in region.nodes.values()]
@@ -289,7 +289,7 @@ FELT_LATER = (
 
 @pytest.mark.parametrize("kind", FELT_LATER)
 def test_fault_that_is_over_before_anybody_feels_it_never_counts(kind: FaultKind) -> None:
-    """Nor does its being set up; what happens afterwards isn't its doing."""
+    """Setting it up doesn't count either, and later events aren't attributed to it."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -304,11 +304,11 @@ def test_fault_that_is_over_before_anybody_feels_it_never_counts(kind: FaultKind
 
 
 def test_log_that_nothing_was_written_to_is_not_cut() -> None:
-    """Nobody asks for anything: there is nothing to cut, and so no effect."""
+    """Without writes there is nothing to compact, so the fault has no effect."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
-        await trio.sleep(6)  # Logs are cut once when the region's version has risen, and nodes register their keys.
+        await trio.sleep(6)  # Logs are compacted once after the region's version rises, and nodes register their keys.
         nemesis.strike(fault(FaultKind.COMPACT, strength=1))
         await trio.sleep(1.5)
         assert not nemesis.counts
@@ -322,7 +322,7 @@ def test_log_that_nothing_was_written_to_is_not_cut() -> None:
 
 
 def test_full_disk_counts_once_a_write_was_refused() -> None:
-    """However many were; a disk that was never full in its time had no fault."""
+    """It counts once, however many writes failed. A disk that rejected no write had no fault."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -339,7 +339,7 @@ def test_full_disk_counts_once_a_write_was_refused() -> None:
 
 
 def test_fault_hidden_by_a_worse_one_has_no_effect() -> None:
-    """Links have the worst of each; a cut that nobody runs into isn't felt either."""
+    """A link takes the worst value of each condition. A cut that no traffic meets has no effect either."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)
@@ -357,7 +357,7 @@ def test_fault_hidden_by_a_worse_one_has_no_effect() -> None:
 
 
 def test_restart_of_a_node_that_has_gone_does_not_count() -> None:
-    """It crashed in the very instant."""
+    """The node crashed at the same instant."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)

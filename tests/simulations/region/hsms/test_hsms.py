@@ -1,4 +1,4 @@
-"""Runs with a tenant's HSM nodes and a custom key store: without findings, and able to find."""
+"""Runs with a tenant's HSM nodes and a custom key store have no findings, and can detect bugs."""
 
 from dataclasses import replace
 from uuid import UUID
@@ -21,7 +21,7 @@ SPEC = RunSpec(Simulator.REGION, 7, 4 * SECOND, operations_per_s=20.0)
 
 @pytest.fixture(autouse=True)
 def always_hsms(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Clients do more than usual with the store, so that a short run shows something."""
+    """Makes clients use the store more than usual, so that a short run exercises it."""
     monkeypatch.setattr(region_run, "HSMS_CHANCE", 1.0)
     monkeypatch.setitem(STEPS, KEY_STORE, 20.0)
 
@@ -42,7 +42,7 @@ def test_run_with_faults_finds_nothing() -> None:
 
 
 def test_key_with_one_copy_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
-    """HSM nodes that report a key as made as soon as they have it, while others are mostly down."""
+    """The bug: HSM nodes acknowledge a key as soon as they have it, while the others are mostly down."""
     monkeypatch.setattr(keys, "AZS_MIN", 1)
     monkeypatch.setattr(faults, "WELL_S", (0.1, 0.3))
     report = run(SPEC)
@@ -51,7 +51,7 @@ def test_key_with_one_copy_is_found(monkeypatch: pytest.MonkeyPatch) -> None:
 
 @pytest.mark.parametrize(("kept", "copies"), [((5, 5), 2), ((5, 11), 1), ((5, None), 1)])
 def test_copies_count_from_the_moment_they_are_on_disk(kept: tuple[int | None, ...], copies: int) -> None:
-    """What comes after the answer is too late."""
+    """A copy stored after the response is too late."""
     history, found = History(), list[str]()
     call = history.begin(1, "c1", "CreateKey", None, {})
     metadata = {"KeyId": str(KEY), "CustomKeyStoreId": "cks-1"}
