@@ -1,4 +1,4 @@
-"""What the client's tests share: running on both event loops, keys that need no node, and nodes that speak frames."""
+"""Fixtures for the client's tests: both event loops, in-memory keys, and fake nodes."""
 
 from functools import partial
 
@@ -11,7 +11,7 @@ from tests.support.client.loops import Run, run_on
 
 @pytest.fixture(params=["trio", "asyncio"])
 def run(request: pytest.FixtureRequest) -> Run:
-    """Runs an async function to its end, within 30 seconds, once on each of the two event loops."""
+    """Runs an async function with a timeout of 30 seconds, once on each of the two event loops."""
     return partial(run_on, request.param)
 
 
@@ -29,11 +29,11 @@ def authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
 
 @pytest.fixture(scope="session")
 def other_authority(tmp_path_factory: pytest.TempPathFactory) -> Authority:
-    """A CA that nobody trusts."""
+    """An untrusted CA."""
     return new_authority(tmp_path_factory.mktemp("other-ca"))
 
 
 @pytest.fixture
 def region_of(authority: Authority) -> RegionOf:
-    """Regions in this process."""
+    """A factory for in-process fake regions."""
     return lambda count: FakeRegion(authority, count)

@@ -23,7 +23,7 @@ EMPTY = msgspec.Raw(b"\x80")
 
 
 async def encrypt_many(client: KeyClient, count: int, answers: list[int] | None = None) -> None:
-    """`count` calls at the same time, each with a plaintext of its own; its answer has to be its own too."""
+    """Makes `count` concurrent calls with distinct plaintexts, and checks that each gets its own response."""
 
     async def one(number: int) -> None:
         plaintext = b"%d" % number
@@ -38,7 +38,7 @@ async def encrypt_many(client: KeyClient, count: int, answers: list[int] | None 
 
 
 def test_concurrent_calls_share_frames(run: Run, region_of: RegionOf) -> None:
-    """64 calls made together arrive in one frame, and so do those that their answers set off."""
+    """64 concurrent calls arrive in one frame, and so do the calls that their responses trigger."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
@@ -62,7 +62,7 @@ def test_concurrent_calls_share_frames(run: Run, region_of: RegionOf) -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_replies_in_any_order_reach_their_callers(run: Run, region_of: RegionOf, seed: int) -> None:
-    """Whatever the order of replies, and with unknown numbers among them, each caller gets its own."""
+    """Each caller gets its own reply, in any order and despite replies with unknown numbers."""
 
     async def body() -> None:
         shuffle = random.Random(seed)
@@ -87,7 +87,7 @@ def test_replies_in_any_order_reach_their_callers(run: Run, region_of: RegionOf,
 
 @pytest.mark.parametrize(("ours", "theirs"), [(4, 1024), (1024, 4)])
 def test_calls_in_flight_are_bounded(run: Run, region_of: RegionOf, ours: int, theirs: int) -> None:
-    """No more requests are out than the client's limit or the node's allows; the rest waits and goes out in turn."""
+    """Requests in flight stay within the client's and the node's limits. The rest wait and are sent in turn."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -106,7 +106,7 @@ def test_calls_in_flight_are_bounded(run: Run, region_of: RegionOf, ours: int, t
 
 
 def test_frames_stay_within_the_nodes_limit(run: Run, region_of: RegionOf) -> None:
-    """Large requests are spread over frames that the node takes; one that fits in none is refused here."""
+    """Large requests are split over frames that the node accepts. One that fits no frame is rejected locally."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -126,12 +126,13 @@ def test_frames_stay_within_the_nodes_limit(run: Run, region_of: RegionOf) -> No
 
 
 def test_arguments_that_cannot_be_said_fail_at_their_caller(run: Run, region_of: RegionOf) -> None:
-    """A value of a type that has no encoding is an error of that call; others on the connection don't notice."""
+    """A value that can't be encoded fails its own call, and no other on the connection."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
             with pytest.raises(TypeError):
-                await client.encrypt(key_id="k", plaintext=object())  # type: ignore[arg-type]  # That is the point.
+                # The wrong type is under test.
+                await client.encrypt(key_id="k", plaintext=object())  # type: ignore[arg-type]
             with pytest.raises(TypeError, match="expected a list"):
                 await client.untag_resource(key_id="k", tag_keys="Name")
             with pytest.raises(UnicodeEncodeError):
@@ -145,7 +146,7 @@ def test_arguments_that_cannot_be_said_fail_at_their_caller(run: Run, region_of:
 
 
 def test_call_ends_at_its_deadline(run: Run, region_of: RegionOf) -> None:
-    """A call without an answer ends when its time is over, and a change says that it may have been made."""
+    """A call without a response times out, and a write reports that it may have been applied."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client(timeout=0.3) as client:
@@ -164,8 +165,8 @@ def test_call_ends_at_its_deadline(run: Run, region_of: RegionOf) -> None:
 
 
 def test_call_is_not_sent_after_its_deadline(run: Run, region_of: RegionOf) -> None:
-    """The process was stopped, or its event loop blocked, and the writer runs before the watch. Meanwhile another node
-    may have made the change, and another call undone it. Later calls are sent."""
+    """After the process was paused or its loop blocked, the writer runs before the timeout check. Meanwhile another
+    node may have applied the write, and another call undone it. Later calls are sent."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
@@ -191,7 +192,7 @@ def test_call_is_not_sent_after_its_deadline(run: Run, region_of: RegionOf) -> N
 
 
 def test_sooner_deadline_among_later_ones_is_kept(run: Run, region_of: RegionOf) -> None:
-    """A short call behind long ones ends in its own time, and the long ones go on."""
+    """A short call behind long ones times out on time, and the long ones continue."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client, anyio.create_task_group() as group:
@@ -209,7 +210,7 @@ def test_sooner_deadline_among_later_ones_is_kept(run: Run, region_of: RegionOf)
 
 @pytest.mark.parametrize("seconds", [1e9, math.inf])
 def test_very_long_timeout_is_told_as_the_longest_there_is(run: Run, region_of: RegionOf, seconds: float) -> None:
-    """The node's bound on deadlines is kept, however long the caller would wait: for ever too."""
+    """The node's limit on deadlines is respected, even if the caller would wait forever."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client(timeout=seconds) as client:
@@ -221,7 +222,7 @@ def test_very_long_timeout_is_told_as_the_longest_there_is(run: Run, region_of: 
 
 
 def test_timeout_that_is_no_number_is_refused_and_harms_nobody(run: Run, region_of: RegionOf) -> None:
-    """Not a time: said to whoever gave it, and the client goes on."""
+    """The caller gets an error, and the client keeps working."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
@@ -233,7 +234,7 @@ def test_timeout_that_is_no_number_is_refused_and_harms_nobody(run: Run, region_
 
 
 def test_cancelled_call_is_given_up_and_its_late_answer_dropped(run: Run, region_of: RegionOf) -> None:
-    """A cancel scope ends a call at once; the answer that comes later disturbs nobody."""
+    """A cancel scope ends a call immediately, and its late response is ignored."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
@@ -251,7 +252,7 @@ def test_cancelled_call_is_given_up_and_its_late_answer_dropped(run: Run, region
 
 
 def test_call_cancelled_before_it_was_sent_is_not_sent(run: Run, region_of: RegionOf) -> None:
-    """What waits for a place in flight and is cancelled meanwhile never reaches the node."""
+    """A call that is cancelled while it is queued never reaches the node."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client(in_flight_max=1) as client:
@@ -271,7 +272,7 @@ def test_call_cancelled_before_it_was_sent_is_not_sent(run: Run, region_of: Regi
 
 
 def test_given_up_calls_count_as_in_flight_until_answered(run: Run, region_of: RegionOf) -> None:
-    """Calls that timed out still burden the node: no more than the limit are out in all."""
+    """Timed-out calls still load the node, so they count towards the limit."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client(in_flight_max=3) as client:
@@ -289,7 +290,7 @@ def test_given_up_calls_count_as_in_flight_until_answered(run: Run, region_of: R
 
 
 def test_refusal_is_not_hidden_by_the_deadline(run: Run, region_of: RegionOf) -> None:
-    """A read that was refused and then not answered raises the refusal; a change says that nobody knows."""
+    """A read that was rejected and then timed out raises the rejection. A write reports an unknown outcome."""
 
     async def body() -> None:
         async with region_of(2) as region, region.client() as client:
@@ -311,10 +312,10 @@ def test_refusal_is_not_hidden_by_the_deadline(run: Run, region_of: RegionOf) ->
 def test_change_that_was_never_sent_is_not_said_to_be_perhaps_made(
     run: Run, region_of: RegionOf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A change that waited for its place when the connection was lost leaves nothing unknown: the refusal is raised."""
+    """A write that was still queued when the connection broke has a known outcome, so the rejection is raised."""
     monkeypatch.setattr(
         region_module, "PAUSE_SECONDS_MIN", 60.0
-    )  # No second round, in which an answer could come late.
+    )  # Prevents a second round, in which a response could arrive late.
     monkeypatch.setattr(region_module, "PAUSE_SECONDS_MAX", 60.0)
 
     async def body() -> None:
@@ -340,13 +341,13 @@ def test_change_that_was_never_sent_is_not_said_to_be_perhaps_made(
 
 
 def test_silent_node_is_left_for_another(run: Run, region_of: RegionOf, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A node that says nothing while calls wait is asked for a sign of life and then given up: others answer."""
+    """A node that is silent while calls wait gets a health check and is then abandoned for another."""
 
     async def body() -> None:
         monkeypatch.setattr(connection_module, "WATCH_SECONDS", 0.05)
         monkeypatch.setattr(connection_module, "SILENCE_SECONDS_MAX", 0.1)
         async with region_of(2) as region, region.client() as client:
-            region.nodes[0].handler = hold  # Holds the question for a sign of life too.
+            region.nodes[0].handler = hold  # Holds the health check too.
             start = anyio.current_time()
             await encrypt_many(client, 5)
             assert anyio.current_time() - start < 2
@@ -357,8 +358,8 @@ def test_silent_node_is_left_for_another(run: Run, region_of: RegionOf, monkeypa
 
 
 class StreamUnderAHeldUpLoop:
-    """A node that answers once it is asked for a sign of life. Reading takes a few turns of the loop, and just then the
-    application holds up the loop."""
+    """A node that responds only after a health check. Reading takes a few turns of the loop, during which the
+    application blocks it."""
 
     certificate = b""
     has_output = False
@@ -391,7 +392,7 @@ class StreamUnderAHeldUpLoop:
 
 
 def test_node_is_not_called_silent_for_a_held_up_loop(run: Run, monkeypatch: pytest.MonkeyPatch) -> None:
-    """An application that computes for seconds keeps the reader from its turn: the node's answer lies in the socket."""
+    """An application that computes for seconds starves the reader, while the node's response waits in the socket."""
 
     async def body() -> None:
         monkeypatch.setattr(connection_module, "WATCH_SECONDS", 0.05)
@@ -412,7 +413,7 @@ def test_node_is_not_called_silent_for_a_held_up_loop(run: Run, monkeypatch: pyt
 def test_node_that_gives_signs_of_life_may_take_its_time(
     run: Run, region_of: RegionOf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A slow answer is waited for as long as the node answers the question for a sign of life, with a refusal even."""
+    """A slow response is awaited as long as the node responds to health checks, even with an error."""
 
     async def body() -> None:
         monkeypatch.setattr(connection_module, "WATCH_SECONDS", 0.02)
@@ -436,7 +437,7 @@ def test_node_that_gives_signs_of_life_may_take_its_time(
 
 
 def test_reply_about_the_connection_ends_it(run: Run, region_of: RegionOf, monkeypatch: pytest.MonkeyPatch) -> None:
-    """A reply with number 0 says why the node closes: calls that wait are made elsewhere, at once."""
+    """A reply numbered 0 gives the reason for closing. Waiting calls are retried elsewhere immediately."""
 
     async def body() -> None:
         monkeypatch.setattr(connection_module, "WATCH_SECONDS", 100)
@@ -475,7 +476,7 @@ def test_numbers_start_again_past_the_last_and_skip_those_in_flight(run: Run, re
 
 
 def test_inputs_are_encoded_once_and_as_the_wire_says(run: Run, region_of: RegionOf) -> None:
-    """What goes out is a map with AWS's names, members that weren't given left out."""
+    """A request is a map with AWS's field names, without the fields that weren't given."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:

@@ -1,4 +1,4 @@
-"""The file that says where a region is."""
+"""Reading the endpoints file, which locates a region."""
 
 import json
 from pathlib import Path
@@ -44,13 +44,13 @@ FILE = {
 
 @pytest.fixture
 def folder(tmp_path: Path) -> Path:
-    """A folder with endpoints.json in it."""
+    """A directory that contains endpoints.json."""
     (tmp_path / "endpoints.json").write_text(json.dumps(FILE))
     return tmp_path
 
 
 def test_file_is_read_by_its_name_or_its_folders(folder: Path) -> None:
-    """Path or string, file or folder: the same region comes out, the first one unless another is named."""
+    """A Path or string, for the file or its directory, gives the same region: the first, unless another is named."""
     for path in (folder, str(folder), folder / "endpoints.json"):
         found = read_endpoints(path)
         assert found.region == "us-east-1"
@@ -79,7 +79,7 @@ def test_unknown_region_is_told_with_those_there_are(folder: Path) -> None:
     ids=["empty", "a list", "cut", "no region", "wrong type"],
 )
 def test_other_content_is_a_value_error(tmp_path: Path, content: str) -> None:
-    """What isn't such a file is told by its name, without its content."""
+    """The error names the invalid file, without quoting its content."""
     (tmp_path / "endpoints.json").write_text(content)
     with pytest.raises(ValueError, match=r"endpoints\.json") as caught:
         read_endpoints(tmp_path)
@@ -87,14 +87,14 @@ def test_other_content_is_a_value_error(tmp_path: Path, content: str) -> None:
 
 
 def test_missing_file_is_an_os_error(tmp_path: Path) -> None:
-    """No file, no client: the usual error, when the client is made."""
+    """The usual error is raised when the client is created."""
     with pytest.raises(FileNotFoundError):
         KeyClient.from_endpoints(tmp_path / "endpoints.json")
 
 
 @given(st.text(max_size=20))
 def test_addresses_are_split_or_refused(text: str) -> None:
-    """Any text is an address with a host and a port from 1 to 65535, or a ValueError."""
+    """Any string parses to a host and a port from 1 to 65535, or raises ValueError."""
     try:
         host, port = split_address(text)
     except ValueError:

@@ -1,4 +1,4 @@
-"""A client gets everything from outside through its `ClientEnvironment`: with the same one it sends the same bytes."""
+"""A client gets all external input from its `ClientEnvironment`, so the same environment gives the same bytes."""
 
 import dataclasses
 import random
@@ -21,9 +21,9 @@ from tests.support.client.loops import Run
 
 
 class MemoryNode:
-    """A node that always answers the same way, and a stream to it; `said` is all that the client sent.
+    """A deterministic node and a stream to it. `said` has everything that the client sent.
 
-    Requests are in it without the milliseconds that are left for them: real time passes here.
+    Requests are recorded without their remaining milliseconds, because real time passes here.
     """
 
     certificate = b"certificate"
@@ -122,7 +122,7 @@ def client_of(environment: ClientEnvironment) -> KeyClient:
 
 
 def test_bytes_are_the_same_with_the_same_environment(run: Run) -> None:
-    """Log-in, changes and a signed message: none of their bytes comes from elsewhere."""
+    """Covers login, writes and a signed message."""
 
     async def body() -> None:
         said = []
@@ -140,7 +140,7 @@ def test_bytes_are_the_same_with_the_same_environment(run: Run) -> None:
 
 
 def test_message_id_is_drawn_from_the_environment(run: Run) -> None:
-    """An unsigned message has no other random part, so it is the same again."""
+    """An unsigned message has no other random part, so it is reproducible."""
 
     async def body() -> None:
         texts = []
@@ -153,7 +153,7 @@ def test_message_id_is_drawn_from_the_environment(run: Run) -> None:
 
 
 def test_request_id_is_asked_for_once_a_change(run: Run, region_of: RegionOf) -> None:
-    """Reads have none. The given id reaches the node over a real connection."""
+    """Reads have no request id. The given id reaches the node over a real connection."""
 
     async def body() -> None:
         given = [bytes([number]) * 16 for number in range(1, 3)]

@@ -1,4 +1,4 @@
-"""A client needs one living node's address: it learns the others from the region, and follows changes."""
+"""Node discovery: a client needs one live node's address, learns the others from the region, and tracks changes."""
 
 from collections.abc import Callable
 
@@ -15,7 +15,7 @@ from tests.support.client.loops import Run
 
 @pytest.fixture(autouse=True)
 def quick(monkeypatch: pytest.MonkeyPatch) -> None:
-    """Nobody waits minutes."""
+    """Shortens the discovery intervals."""
     monkeypatch.setattr(region_module, "NODES_FIRST_ASKED_SECONDS", 0.05)
     monkeypatch.setattr(region_module, "NODES_SOON_ASKED_SECONDS", 0.01)
     monkeypatch.setattr(region_module, "NODES_ASKED_SECONDS", 0.1)
@@ -27,12 +27,12 @@ def address(node: FakeNode) -> NodeAddress:
 
 
 def only(region: FakeRegion, *nodes: FakeNode) -> Endpoints:
-    """An endpoints file that names these alone."""
+    """Returns endpoints that list only these nodes."""
     return region.endpoints(nodes=tuple(map(address, nodes)))
 
 
 def telling(members: Callable[[], list[FakeNode]], *, port: int | None = None) -> Callable[[AnyRequest], object]:
-    """A handler that knows who the region's nodes are. `port`: what it says of all of them instead of their own."""
+    """Returns a handler that lists the region's nodes. `port` overrides the port that it reports for each."""
 
     def handler(request: AnyRequest) -> object:
         if request.operation != "ListNodes":
@@ -58,7 +58,7 @@ def names(client: KeyClient) -> set[str]:
 
 
 async def until_known(client: KeyClient, nodes: list[FakeNode]) -> None:
-    """Until the client knows these nodes and no others."""
+    """Waits until the client knows exactly these nodes."""
     expected = {node.node for node in nodes}
     await until(lambda: names(client) == expected)
 
@@ -68,7 +68,7 @@ def questions(node: FakeNode) -> int:
 
 
 def test_one_address_is_enough(run: Run, region_of: RegionOf) -> None:
-    """The client goes on when the only node that its file names has died."""
+    """The client keeps working after the only node in its file dies."""
 
     async def body() -> None:
         async with region_of(3) as region:
@@ -84,7 +84,7 @@ def test_one_address_is_enough(run: Run, region_of: RegionOf) -> None:
 
 
 def test_all_nodes_may_be_replaced_one_by_one(run: Run, region_of: RegionOf) -> None:
-    """At the end none of the file's nodes is there, and no call has failed. Nobody tries to reach the old ones."""
+    """None of the file's nodes is left in the end, no call has failed, and the old nodes aren't contacted."""
 
     async def body() -> None:
         async with region_of(6) as region:
@@ -99,14 +99,14 @@ def test_all_nodes_may_be_replaced_one_by_one(run: Run, region_of: RegionOf) -> 
                     old.stop()
                     await client.encrypt(key_id="k", plaintext=b"x")
                 assert names(client) == {"node-4", "node-5", "node-6"}
-                with pytest.raises(errors.NodesUnreachable):  # As ever: whoever asks for a node by name gets no other.
+                with pytest.raises(errors.NodesUnreachable):  # A call pinned to a node never goes to another.
                     await client.at("node-1").encrypt(key_id="k", plaintext=b"x", timeout=0.1)
 
     run(body)
 
 
 def test_a_call_under_way_finds_new_nodes(run: Run, region_of: RegionOf) -> None:
-    """It isn't bound to the nodes that were there when it began."""
+    """A call isn't limited to the nodes that were known when it began."""
 
     async def body() -> None:
         async with region_of(2) as region:
@@ -126,7 +126,7 @@ def test_a_call_under_way_finds_new_nodes(run: Run, region_of: RegionOf) -> None
 
 
 def test_node_of_the_first_release_does_not_know_the_question(run: Run, region_of: RegionOf) -> None:
-    """It refuses, and everything else works as ever."""
+    """It rejects the discovery request, and everything else still works."""
 
     async def body() -> None:
         async with region_of(2) as region, KeyClient(only(region, *region.nodes)) as client:
@@ -139,7 +139,7 @@ def test_node_of_the_first_release_does_not_know_the_question(run: Run, region_o
 
 
 def test_the_address_that_works_is_kept(run: Run, region_of: RegionOf) -> None:
-    """Nodes may know each other by addresses that a client can't reach, behind a tunnel for example."""
+    """Nodes may know each other by addresses that a client can't reach, for example behind a tunnel."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -171,7 +171,7 @@ def test_a_node_that_moved_is_found(run: Run, region_of: RegionOf) -> None:
 
 
 def test_client_that_does_not_follow_asks_nobody(run: Run, region_of: RegionOf) -> None:
-    """`follows=False` is for asking certain nodes alone."""
+    """`discover_nodes=False` restricts the client to the given nodes."""
 
     async def body() -> None:
         async with region_of(1) as region:

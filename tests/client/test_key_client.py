@@ -1,4 +1,4 @@
-"""KeyClient against nodes on real sockets: log-in, answers, refusals, retries, time, and how it opens and closes."""
+"""KeyClient against fake nodes on real sockets: login, responses, errors, retries, timeouts, opening and closing."""
 
 import ssl
 from dataclasses import replace
@@ -19,7 +19,7 @@ from tests.support.client.loops import Run
 
 
 def test_call_gives_the_typed_answer(run: Run, region_of: RegionOf) -> None:
-    """A call returns the operation's response type; times, lists and nested members are typed too."""
+    """A call returns the operation's response type. Times, lists and nested fields are typed too."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
@@ -38,7 +38,7 @@ def test_call_gives_the_typed_answer(run: Run, region_of: RegionOf) -> None:
 
 
 def test_refusal_is_raised_as_it_is_and_not_retried(run: Run, region_of: RegionOf) -> None:
-    """An error that isn't retryable reaches the caller at once, with its text, from the first node."""
+    """A non-retryable error from the first node reaches the caller immediately, with its message."""
 
     async def body() -> None:
         async with region_of(3) as region, region.client() as client:
@@ -52,7 +52,7 @@ def test_refusal_is_raised_as_it_is_and_not_retried(run: Run, region_of: RegionO
 
 
 def test_error_inside_the_context_comes_out_as_itself(run: Run, region_of: RegionOf) -> None:
-    """What is raised inside `async with` isn't wrapped into a group by the client's own tasks."""
+    """An exception inside `async with` isn't wrapped in a group by the client's own tasks."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -66,11 +66,11 @@ def test_error_inside_the_context_comes_out_as_itself(run: Run, region_of: Regio
     run(body)
 
 
-# Log-in.
+# Login.
 
 
 def test_wrong_secret_is_told_on_entry(run: Run, region_of: RegionOf) -> None:
-    """The region's refusal of the log-in is raised where the client is opened, by its own name."""
+    """A rejected login raises the region's own error when the client is opened."""
 
     async def body() -> None:
         async with region_of(3) as region:
@@ -84,7 +84,7 @@ def test_wrong_secret_is_told_on_entry(run: Run, region_of: RegionOf) -> None:
 
 @pytest.mark.parametrize("claim", [("us-east-1", "node-9"), ("eu-west-1", "node-1")], ids=["node", "region"])
 def test_another_node_at_the_address_is_not_trusted(run: Run, region_of: RegionOf, claim: tuple[str, str]) -> None:
-    """Who says to be another node, or of another region, gets no proof and no request."""
+    """A server that claims to be another node, or in another region, gets no proof and no request."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -98,7 +98,7 @@ def test_another_node_at_the_address_is_not_trusted(run: Run, region_of: RegionO
 
 
 def test_node_without_the_secret_is_not_trusted(run: Run, region_of: RegionOf) -> None:
-    """A server whose own proof is wrong is left before anything is asked of it, even if it takes our proof."""
+    """A server with a wrong proof gets no request, even if it accepts our proof."""
 
     async def body() -> None:
         async with region_of(2) as region:
@@ -112,7 +112,7 @@ def test_node_without_the_secret_is_not_trusted(run: Run, region_of: RegionOf) -
 
 
 def test_proof_is_bound_to_the_certificate(run: Run, region_of: RegionOf) -> None:
-    """A proof made on a connection with another certificate, as a man in the middle would have it, is worth nothing."""
+    """A proof for a connection with another certificate, as a man in the middle would relay, is rejected."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -127,12 +127,13 @@ def test_proof_is_bound_to_the_certificate(run: Run, region_of: RegionOf) -> Non
 def test_certificate_of_another_authority_is_not_trusted(
     run: Run, region_of: RegionOf, other_authority: Authority
 ) -> None:
-    """Only certificates of the region's client CA are taken, and only for the host that is called."""
+    """Only certificates from the region's client CA are accepted, and only for the host that was dialled."""
 
     async def body() -> None:
         async with region_of(1) as region:
             with pytest.raises(errors.NodeNotTrusted, match="certificate"):
-                async with region.client(timeout=100, ca_file=other_authority.file):  # Told at once, not at the end.
+                # It fails immediately, not at the timeout.
+                async with region.client(timeout=100, ca_file=other_authority.file):
                     pytest.fail("opened")
             region.nodes[0].context, _ = region.authority.server_context("127.0.0.2")
             with pytest.raises(errors.NodeNotTrusted, match="certificate"):
@@ -143,7 +144,7 @@ def test_certificate_of_another_authority_is_not_trusted(
 
 
 def test_older_tls_is_refused(run: Run, region_of: RegionOf) -> None:
-    """A server that can't do TLS 1.3 isn't talked to."""
+    """A server without TLS 1.3 is rejected."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -156,7 +157,7 @@ def test_older_tls_is_refused(run: Run, region_of: RegionOf) -> None:
 
 
 def test_log_in_that_another_node_may_grant_is_tried_there(run: Run, region_of: RegionOf) -> None:
-    """A node that can't tell whether the key is good doesn't stop the client from opening."""
+    """A node that can't validate the access key doesn't prevent the client from opening."""
 
     async def body() -> None:
         async with region_of(2) as region:
@@ -169,7 +170,7 @@ def test_log_in_that_another_node_may_grant_is_tried_there(run: Run, region_of: 
 
 
 def test_a_withdrawn_key_is_told_by_slow_nodes_too(run: Run, region_of: RegionOf) -> None:
-    """Each node takes longer to refuse than a call waits there. The refusal counts all the same, once it has come."""
+    """Each node rejects the login later than a call waits for it. The rejection still counts when it arrives."""
 
     async def body() -> None:
         async with region_of(3) as region, region.client() as client:
@@ -184,7 +185,7 @@ def test_a_withdrawn_key_is_told_by_slow_nodes_too(run: Run, region_of: RegionOf
 
 
 def test_no_node_at_all_is_told_on_entry(run: Run, region_of: RegionOf) -> None:
-    """Where nobody listens the client says so, node by node, within its time."""
+    """If nothing listens, the client reports each node's failure within its timeout."""
 
     async def body() -> None:
         async with region_of(2) as region:
@@ -196,11 +197,11 @@ def test_no_node_at_all_is_told_on_entry(run: Run, region_of: RegionOf) -> None:
     run(body)
 
 
-# Which node.
+# Choosing a node.
 
 
 def test_own_zone_is_preferred(run: Run, region_of: RegionOf) -> None:
-    """All calls go to the node of the caller's AZ while it answers, on one connection."""
+    """All calls go over one connection to the node in the caller's AZ, as long as it responds."""
 
     async def body() -> None:
         async with region_of(3) as region, region.client(az="az-2") as client:
@@ -212,7 +213,7 @@ def test_own_zone_is_preferred(run: Run, region_of: RegionOf) -> None:
 
 
 def test_pinned_calls_go_to_that_node_only(run: Run, region_of: RegionOf) -> None:
-    """`at` asks one node and nobody else, also when that node refuses for want of a lease."""
+    """`at` uses only the given node, even if that node has no lease."""
 
     async def body() -> None:
         async with region_of(3) as region, region.client() as client:
@@ -228,7 +229,7 @@ def test_pinned_calls_go_to_that_node_only(run: Run, region_of: RegionOf) -> Non
 
 
 def test_node_without_a_lease_is_left_alone_for_a_while(run: Run, region_of: RegionOf) -> None:
-    """A retryable refusal is answered by the next node at once; later calls spare the refusing one for a while."""
+    """After a retryable error the call goes straight to the next node, and later calls avoid the first for a while."""
 
     async def body() -> None:
         async with region_of(2) as region, region.client() as client:
@@ -247,7 +248,7 @@ def test_node_without_a_lease_is_left_alone_for_a_while(run: Run, region_of: Reg
 
 
 def test_lost_connection_is_retried_elsewhere(run: Run, region_of: RegionOf) -> None:
-    """When a connection breaks under many calls, all of them are answered by another node."""
+    """When a connection breaks under many calls, another node serves all of them."""
 
     async def body() -> None:
         async with region_of(3) as region, region.client() as client:
@@ -266,7 +267,7 @@ def test_lost_connection_is_retried_elsewhere(run: Run, region_of: RegionOf) -> 
 
 
 def test_change_is_retried_under_the_same_request_id(run: Run, region_of: RegionOf) -> None:
-    """A change whose answer was lost is sent again with its request id, so that the region makes it once."""
+    """A write whose response was lost is resent with its request id, so that the region applies it once."""
 
     async def body() -> None:
         async with region_of(2) as region, region.client() as client:
@@ -283,7 +284,7 @@ def test_change_is_retried_under_the_same_request_id(run: Run, region_of: Region
 
 
 def test_dead_node_comes_back_and_is_preferred_again(run: Run, region_of: RegionOf) -> None:
-    """Calls go on while the preferred node is gone; once it listens again they return to it, without being asked to."""
+    """Calls continue while the preferred node is down, and return to it automatically once it listens again."""
 
     async def body() -> None:
         async with region_of(2) as region, region.client() as client:
@@ -302,7 +303,7 @@ def test_dead_node_comes_back_and_is_preferred_again(run: Run, region_of: Region
 
 
 def test_connection_closed_while_idle_is_made_anew(run: Run, region_of: RegionOf) -> None:
-    """A node that closes an idle connection isn't held for dead, nor called back: the next call connects again."""
+    """A node that closes an idle connection is neither marked as down nor redialled. The next call reconnects."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
@@ -318,7 +319,7 @@ def test_connection_closed_while_idle_is_made_anew(run: Run, region_of: RegionOf
 
 
 def test_throttled_call_is_tried_later(run: Run, region_of: RegionOf) -> None:
-    """Throttling is waited out within the call's time; the last refusal is raised when that is over."""
+    """Throttled calls are retried until the timeout, and then the last error is raised."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
@@ -335,7 +336,7 @@ def test_throttled_call_is_tried_later(run: Run, region_of: RegionOf) -> None:
 
 
 def test_change_whose_fate_a_node_does_not_know_is_not_called_throttled(run: Run, region_of: RegionOf) -> None:
-    """A node says "not in time: it may be made yet", the next one is full: the caller learns that nobody knows."""
+    """One node reports an unknown outcome and the next is overloaded. The caller gets the unknown outcome."""
 
     async def body() -> None:
         async with region_of(2) as region, region.client() as client:
@@ -353,9 +354,9 @@ def test_change_whose_fate_a_node_does_not_know_is_not_called_throttled(run: Run
 def test_change_is_not_repeated_after_its_machine_slept(
     run: Run, region_of: RegionOf, asleep: float, timeout: float | None
 ) -> None:
-    """The loop's clock may not count that, but the region may have forgotten the first attempt since.
+    """The loop's clock may not count the sleep, but the region may have forgotten the first attempt.
 
-    However much time its caller gives it.
+    That holds for any timeout.
     """
 
     async def body() -> None:
@@ -384,7 +385,7 @@ def test_change_is_not_repeated_after_its_machine_slept(
 
 
 def test_change_that_was_refused_is_tried_for_as_long_as_its_caller_likes(run: Run, region_of: RegionOf) -> None:
-    """Nothing was made by it, so no later attempt can make it twice."""
+    """The rejected attempt had no effect, so no retry can apply the write twice."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -408,7 +409,7 @@ def test_change_that_was_refused_is_tried_for_as_long_as_its_caller_likes(run: R
 def test_throttled_call_pauses_before_it_goes_elsewhere(
     run: Run, region_of: RegionOf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Overload is no reason to hurry to the next node: that one gets the call after a pause."""
+    """Overload is no reason to hurry, so the next node gets the call after a pause."""
 
     async def body() -> None:
         monkeypatch.setattr(region_module, "PAUSE_SECONDS_MIN", 0.2)
@@ -425,7 +426,7 @@ def test_throttled_call_pauses_before_it_goes_elsewhere(
 def test_node_that_takes_the_connection_and_says_nothing_delays_no_call(
     run: Run, region_of: RegionOf, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """A stopped process still accepts: whoever waits for its log-in goes to the next node after a short while."""
+    """A paused process still accepts connections, so a call that waits for its login soon moves to the next node."""
 
     async def body() -> None:
         monkeypatch.setattr(region_module, "CONNECT_SECONDS_MAX", 100)
@@ -439,7 +440,7 @@ def test_node_that_takes_the_connection_and_says_nothing_delays_no_call(
 
 
 def test_whole_region_without_leases_is_asked_again(run: Run, region_of: RegionOf) -> None:
-    """While no node may serve, calls are repeated with pauses until one may: an election shows as delay only."""
+    """While no node may serve, calls are retried with pauses, so an election only shows as latency."""
 
     async def body() -> None:
         async with region_of(3) as region, region.client() as client:
@@ -460,7 +461,7 @@ def test_whole_region_without_leases_is_asked_again(run: Run, region_of: RegionO
 
 
 def test_garbage_from_a_node_ends_that_connection_only(run: Run, region_of: RegionOf) -> None:
-    """Bytes that are no frame of replies are no way into or around the client: the call is answered elsewhere."""
+    """Invalid frames close that connection only, and another node serves the call."""
 
     async def body() -> None:
         async with region_of(2) as region, region.client() as client:
@@ -480,7 +481,7 @@ def test_garbage_from_a_node_ends_that_connection_only(run: Run, region_of: Regi
 
 @pytest.mark.parametrize("answer", [{"CiphertextBlob": 5}, {"KeyId": msgspec.Raw(b"\xa1\xb4")}], ids=["type", "UTF-8"])
 def test_answer_of_another_shape_is_an_error(run: Run, region_of: RegionOf, answer: dict) -> None:
-    """A reply that isn't the operation's response is told, not passed on."""
+    """A reply of the wrong type raises an error."""
 
     async def body() -> None:
         async with region_of(1) as region, region.client() as client:
@@ -495,7 +496,7 @@ def test_answer_of_another_shape_is_an_error(run: Run, region_of: RegionOf, answ
 
 
 def test_client_outside_of_its_context_says_so(run: Run, region_of: RegionOf) -> None:
-    """Before entry and after exit calls raise ClientClosed; a client can be opened again, but not twice at once."""
+    """Calls before entry and after exit raise ClientClosed. A client can be reopened, but not while it is open."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -515,7 +516,7 @@ def test_client_outside_of_its_context_says_so(run: Run, region_of: RegionOf) ->
 
 
 def test_exit_ends_calls_that_wait(run: Run, region_of: RegionOf) -> None:
-    """Calls of other tasks that wait when the client is closed get ClientClosed; nothing of the client lives on."""
+    """Other tasks' pending calls raise ClientClosed when the client closes, and none of its tasks survives."""
 
     async def body() -> None:
         async with region_of(2) as region:
@@ -537,7 +538,7 @@ def test_exit_ends_calls_that_wait(run: Run, region_of: RegionOf) -> None:
 
 
 def test_cancelled_body_closes_the_client(run: Run, region_of: RegionOf) -> None:
-    """A cancellation passes through `async with` and closes the connections on its way."""
+    """A cancellation propagates through `async with` and closes the connections."""
 
     async def body() -> None:
         async with region_of(1) as region:
@@ -554,7 +555,7 @@ def test_cancelled_body_closes_the_client(run: Run, region_of: RegionOf) -> None
 
 
 def test_client_without_nodes_is_refused(region_of: RegionOf) -> None:
-    """A region without a node is a mistake of whoever made the client."""
+    """A region without nodes is a programming error."""
     endpoints = region_of(1).endpoints(nodes=())
     with pytest.raises(ValueError, match="no nodes of us-east-1"):
         KeyClient(endpoints)

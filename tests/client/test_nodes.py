@@ -1,4 +1,4 @@
-"""Which node is preferred, and for how long one is left alone."""
+"""Node preference, and how long a failing node is avoided."""
 
 import random
 
@@ -12,7 +12,7 @@ from keycluster.cluster.types import NodeId
 
 
 class IdleConnection(Connection):
-    """Open, and nobody asks anything by it: a node is told of it and looks at it, no more."""
+    """An open connection that carries no calls. The node's state only inspects it."""
 
     in_flight = queued = 0
 
@@ -25,12 +25,12 @@ def address(number: int, az: str = "az-1") -> NodeAddress:
 
 
 def is_well(node: KnownNode) -> bool:
-    """Asked anew each time: a type checker takes what an attribute was found to be for what it still is."""
+    """Reads the flag through a call, because a type checker keeps a narrowed attribute narrowed after it changes."""
     return node.is_well
 
 
 def test_nodes_of_the_own_zone_come_first_and_clients_spread() -> None:
-    """The own AZ's nodes lead every order; different clients begin with different ones of them."""
+    """Nodes in the client's AZ always come first, and different clients start with different ones."""
     addresses = tuple(address(number, f"az-{number % 3}") for number in range(1, 10))
     firsts = set()
     for seed in range(30):
@@ -43,7 +43,7 @@ def test_nodes_of_the_own_zone_come_first_and_clients_spread() -> None:
 
 
 def test_resting_node_lets_one_caller_through_when_its_time_is_over() -> None:
-    """After a refusal nobody is sent there for a while, then one only, until it has answered."""
+    """After an error the node gets no calls for a while, and then only one until it responds."""
     node = KnownNode(address(1))
     assert is_well(node)
     node.mark_refused(100.0, random.Random(1))
@@ -58,7 +58,7 @@ def test_resting_node_lets_one_caller_through_when_its_time_is_over() -> None:
 
 
 def test_down_node_is_not_usable_until_connected() -> None:
-    """Time alone brings no dead node back: only a connection does; resting and down are two things."""
+    """Only a new connection brings a down node back, not time alone. Resting and down are separate states."""
     node = KnownNode(address(1))
     node.mark_down(100.0, random.Random(1))
     assert not node.is_usable(1e9)
@@ -76,7 +76,7 @@ STEPS = st.lists(st.sampled_from(["down", "connected", "refused", "answered", "w
 
 @given(STEPS, st.integers(0, 2**32))
 def test_state_of_a_node_is_always_what_happened_last(steps: list[str], seed: int) -> None:
-    """Down since the last break without a connection after it, resting since the last refusal without an answer."""
+    """A node is down from a break until it connects, and resting from an error until it responds."""
     node, jitter, now = KnownNode(address(1)), random.Random(seed), 100.0
     down, rests = False, False
     for step in steps:
@@ -106,7 +106,7 @@ def test_state_of_a_node_is_always_what_happened_last(steps: list[str], seed: in
 
 @given(st.integers(0, 2**32), st.floats(0.001, 1.0), st.floats(1.0, 10.0))
 def test_pauses_stay_in_bounds_and_reach_the_longest(seed: int, least: float, most: float) -> None:
-    """Each pause is between the least and the most, and they grow until the most is reached now and then."""
+    """Each pause is within the bounds, and pauses grow until they sometimes reach the maximum."""
     jitter, pause, pauses = random.Random(seed), 0.0, []
     for _ in range(60):
         pause = decorrelated(pause, least, most, jitter)

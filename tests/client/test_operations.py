@@ -1,4 +1,4 @@
-"""The operations' methods say exactly what the wire's request and response types say."""
+"""The client's methods match the wire's request and response types exactly."""
 
 import inspect
 import re
@@ -33,7 +33,7 @@ def snake(name: str) -> str:
 
 
 def plain(annotation: object) -> object:
-    """An annotation as callers see it: constraints left out, tuples as any sequence."""
+    """Normalises an annotation as callers see it: without constraints, and with tuples as sequences."""
     origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Annotated:
         return plain(inner[0])
@@ -54,7 +54,7 @@ def as_declared(annotation: object) -> object:
 
 @pytest.mark.parametrize("name", NAMES)
 def test_method_has_its_requests_members(name: str) -> None:
-    """Each request type has a method of its name, with its members as keyword arguments, typed and required alike."""
+    """Each request type has a method whose keyword arguments match its fields, their types and which are required."""
     method = getattr(RegionOperations, snake(name))
     hints = typing.get_type_hints(method)
     request_hints = typing.get_type_hints(TYPES[f"{name}Request"], include_extras=True)
@@ -74,7 +74,7 @@ def test_method_has_its_requests_members(name: str) -> None:
 
 
 def sample(annotation: object) -> object:
-    """Some value of a request member's type."""
+    """Returns a sample value of a request field's type."""
     origin, inner = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Annotated:
         return sample(inner[0])
@@ -93,12 +93,12 @@ def sample(annotation: object) -> object:
 
 
 class Recorded(Exception):
-    """The call got as far as it need."""
+    """Raised to end a call once it has been recorded."""
 
 
 @pytest.mark.parametrize("name", NAMES)
 async def test_method_sends_each_argument_as_the_member_of_its_name(name: str) -> None:
-    """What is given reaches the request under its own name; the operation and the answer's type are the method's."""
+    """Each argument reaches the request field of its name, with the method's operation and response type."""
     hints = typing.get_type_hints(TYPES[f"{name}Request"], include_extras=True)
     arguments = {member: sample(hint) for member, hint in hints.items()}
     seen: list[tuple[str, object, operations.Shape, float | None]] = []
@@ -121,7 +121,7 @@ async def test_method_sends_each_argument_as_the_member_of_its_name(name: str) -
 
 
 def test_operations_that_change_something_are_told_from_those_that_do_not() -> None:
-    """Only what goes through the log carries a request id: nothing else is remembered by the region."""
+    """Only writes that go through the log carry a request id, because the region remembers no others."""
     found = {
         operation.name: operation.is_change
         for operation in vars(client_operations).values()
@@ -130,14 +130,14 @@ def test_operations_that_change_something_are_told_from_those_that_do_not() -> N
     reads = re.compile(
         r"CreateBackup|ReadBackup|Describe|List|Encrypt|Decrypt|ReEncrypt|Generate|NodeStatus|Simulate"
         r"|Sign|Verify|DeriveSharedSecret|Encapsulate|Decapsulate"
-        r"|Get(?!ParametersForImport)"  # That one leaves a secret in the key's row.
-        r"|ReplicateKey|UpdatePrimaryRegion"  # These are always refused.
+        r"|Get(?!ParametersForImport)"  # That operation stores a secret in the key's row.
+        r"|ReplicateKey|UpdatePrimaryRegion"  # These are always rejected.
     )
     assert found == {name: reads.match(name) is None for name in NAMES}
 
 
 def test_public_names_are_what_all_says() -> None:
-    """`from keycluster import …` gives every public name, and an unknown one is an AttributeError."""
+    """`from keycluster import …` provides every public name, and an unknown one raises AttributeError."""
     for name in keycluster.__all__:
         assert getattr(keycluster, name) is not None
     assert keycluster.KeyClient is KeyClient
@@ -147,7 +147,7 @@ def test_public_names_are_what_all_says() -> None:
 
 
 def test_errors_holds_every_error_of_the_wire() -> None:
-    """`keycluster.errors` names all that a node can answer with, and what the client itself finds."""
+    """`keycluster.errors` has every error that a node can return, and the client's own."""
     public = {name for name, kind in vars(client_errors).items() if inspect.isclass(kind)}
     assert set(client_errors.__all__) == public
     assert {kind.__name__ for kind in wire_errors.ERRORS.values()} <= public

@@ -1,4 +1,4 @@
-"""`KeyClient.iam` and `KeyClient.sts`: their methods say what the wire's types say, without what isn't offered."""
+"""The methods of `KeyClient.iam` and `KeyClient.sts` match the wire's types, without the unsupported fields."""
 
 import inspect
 from collections.abc import Awaitable
@@ -18,7 +18,7 @@ OFFERED = [name for name, operation in OPERATIONS.items() if operation.service i
 
 
 class Recorded(Exception):
-    """The call got as far as it need."""
+    """Raised to end a call once it has been recorded."""
 
 
 class Recorder(Calls):
@@ -32,7 +32,7 @@ class Recorder(Calls):
 
 @pytest.mark.parametrize("name", OFFERED)
 async def test_method_sends_its_arguments(name: str) -> None:
-    """Each as the member of its name, through the client that it belongs to."""
+    """Each argument is sent as the field of its name, through the parent client."""
     operation = OPERATIONS[name]
     methods, wire = SERVICES[operation.service]
     request_kind = getattr(wire, f"{operation.title}Request")

@@ -1,7 +1,7 @@
-"""Writes vectors.json: messages of the AWS Encryption SDK and of this client, with the data keys that open them.
+"""Writes vectors.json: messages from the AWS Encryption SDK and from this client, with their data keys.
 
-The data keys were made for this and protect nothing. Run it by hand when a vector is added; the others then change too,
-since every message has fresh keys. Made with aws-encryption-sdk 4.0.7.
+The data keys are test data and protect nothing. Run this manually to add a vector; the others change too, because every
+message has new keys. The vectors were generated with aws-encryption-sdk 4.0.7.
 """
 
 import base64
@@ -28,7 +28,7 @@ ALGORITHMS = {
 
 
 def by_sdk(plaintext: bytes, suite: Suite, context: dict[str, str], frame_bytes: int) -> tuple[bytes, bytes]:
-    """The message and its data key."""
+    """Encrypts with AWS's SDK. Returns the message and its data key."""
     data_key = os.urandom(32)
     client = boto3.client("kms", region_name="us-east-1", aws_access_key_id="-", aws_secret_access_key="-")
     client.generate_data_key = lambda **_: {"Plaintext": data_key, "CiphertextBlob": os.urandom(60), "KeyId": ARN}
@@ -43,7 +43,7 @@ def by_sdk(plaintext: bytes, suite: Suite, context: dict[str, str], frame_bytes:
 
 
 def by_us(plaintext: bytes, suite: Suite, context: dict[str, str], frame_bytes: int) -> tuple[bytes, bytes]:
-    """The message and its data key."""
+    """Encrypts with this client. Returns the message and its data key."""
     data_key = os.urandom(32)
     signer = Signer(REAL.new_signing_key()) if suite is Suite.SIGNED else None
     encryptor = MessageEncryptor(

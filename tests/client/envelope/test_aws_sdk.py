@@ -47,12 +47,12 @@ VECTORS: list[Vector] = json.loads((Path(__file__).parent / "vectors.json").read
 
 @pytest.fixture
 def master_key(keys: LocalKeys) -> KMSMasterKey:
-    """The SDK's own KMS key provider; its boto3 client asks the keys in memory instead of a server."""
+    """Returns the SDK's own KMS key provider, with a boto3 client that calls the in-memory keys."""
     client = boto3.client(
         "kms", region_name="us-east-1", aws_access_key_id="unused", aws_secret_access_key="unused", use_ssl=False
     )
 
-    # As AWS names its members.
+    # The parameters have AWS's names.
     def generate_data_key(
         *,
         KeyId: str,  # noqa: N803
@@ -78,7 +78,7 @@ def master_key(keys: LocalKeys) -> KMSMasterKey:
 @pytest.mark.parametrize("suite", SUITES)
 @pytest.mark.parametrize("size", SIZES)
 def test_sdk_reads_our_message(run: Run, keys: LocalKeys, master_key: KMSMasterKey, size: int, suite: Suite) -> None:
-    """AWS's SDK decrypts what encrypt_stream wrote, context and suite included."""
+    """AWS's SDK decrypts the output of encrypt_stream, and sees its context and suite."""
 
     async def body() -> None:
         plaintext, sink = os.urandom(size), io.BytesIO()
@@ -105,7 +105,7 @@ def test_sdk_reads_our_message(run: Run, keys: LocalKeys, master_key: KMSMasterK
 def test_we_read_the_sdks_message(
     run: Run, keys: LocalKeys, master_key: KMSMasterKey, size: int, suite: Suite, frame_bytes: int
 ) -> None:
-    """decrypt_stream reads what AWS's SDK wrote, in frames or as one block."""
+    """decrypt_stream reads the SDK's messages, both framed and unframed."""
 
     async def body() -> None:
         plaintext, sink = os.urandom(size), io.BytesIO()
@@ -124,7 +124,7 @@ def test_we_read_the_sdks_message(
 
 
 def test_default_frames_of_ours_are_read_by_the_sdk(run: Run, keys: LocalKeys, master_key: KMSMasterKey) -> None:
-    """Our longer default frames are no obstacle to AWS's SDK."""
+    """AWS's SDK accepts our larger default frame size."""
 
     async def body() -> None:
         plaintext, sink = os.urandom(1_000_000), io.BytesIO()
@@ -165,7 +165,7 @@ class VectorKeys:
 
 @pytest.mark.parametrize("vector", VECTORS, ids=[vector["name"] for vector in VECTORS])
 def test_vector_opens(run: Run, vector: Vector) -> None:
-    """Messages written once by AWS's SDK and by us (make_vectors.py) go on opening, with every detail as it was."""
+    """Stored messages from AWS's SDK and from us (make_vectors.py) still decrypt, with the same details."""
 
     async def body() -> None:
         keys = VectorKeys(vector)
@@ -183,7 +183,7 @@ def test_vector_opens(run: Run, vector: Vector) -> None:
 
 
 def test_context_that_is_only_authenticated_is_given_back(run: Run) -> None:
-    """AWS's material providers can leave pairs out of the message. Who decrypts has to know them."""
+    """AWS's material providers can omit pairs from the message, so the decrypting caller must supply them."""
     vector = json.loads((Path(__file__).parent / "required_context.json").read_text())
     whole = vector["context"] | vector["unwritten"]
 

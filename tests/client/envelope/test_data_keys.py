@@ -1,4 +1,4 @@
-"""Data keys are used again within their limits, by nobody else and for nothing else, and don't stay in memory."""
+"""Cached data keys are reused only within their limits and scope, and are erased from memory afterwards."""
 
 import io
 import math
@@ -37,7 +37,7 @@ def cache_of(clock: Clock, **limits: Any) -> DataKeyCache:
 
 
 async def encrypt(keys: LocalKeys, cache: DataKeyCache, plaintext: bytes = b"text", **changes: Any) -> bytes:
-    """A message of `encrypt_stream` whose length is given, unless `changes` say otherwise."""
+    """Encrypts with `encrypt_stream`, giving the plaintext's length unless `changes` overrides it."""
     sink = io.BytesIO()
     arguments = {"key_id": keys.arn, "plaintext_bytes": len(plaintext), **changes}
     await streams.encrypt_stream(keys, io.BytesIO(plaintext), sink, cache=cache, **arguments)
@@ -52,7 +52,7 @@ async def decrypt(keys: LocalKeys, cache: DataKeyCache | None, message: bytes, *
 
 @pytest.mark.parametrize("suite", SUITES)
 def test_messages_share_a_data_key_and_nothing_else(run: Run, keys: LocalKeys, clock: Clock, suite: Suite) -> None:
-    """One call for all of them. Each has keys of its own, so another commitment, and opens without a cache."""
+    """They need one KMS call. Each has its own derived keys and commitment, and decrypts without a cache."""
 
     async def body() -> None:
         cache = cache_of(clock)
@@ -67,7 +67,7 @@ def test_messages_share_a_data_key_and_nothing_else(run: Run, keys: LocalKeys, c
 
 
 def test_key_context_and_suite_have_data_keys_of_their_own(run: Run, keys: LocalKeys, clock: Clock) -> None:
-    """What differs in one of them is never encrypted under the same data key. The order of pairs means nothing."""
+    """Messages that differ in any of the three never share a data key. The order of pairs doesn't matter."""
 
     async def body() -> None:
         cache = cache_of(clock)
@@ -89,7 +89,7 @@ def test_key_context_and_suite_have_data_keys_of_their_own(run: Run, keys: Local
 
 
 def test_clients_share_nothing(run: Run, keys: LocalKeys, clock: Clock) -> None:
-    """Each client has a cache of its own, so a caller can't use what another one was allowed to."""
+    """Each client has its own cache, so a caller can't use a data key that another was allowed to get."""
 
     async def body() -> None:
         for _ in range(2):
@@ -100,10 +100,10 @@ def test_clients_share_nothing(run: Run, keys: LocalKeys, clock: Clock) -> None:
 
 
 def test_each_limit_ends_a_data_key(run: Run, keys: LocalKeys, clock: Clock) -> None:
-    """Uses, bytes and time: up to the limit the same one, then a fresh one with limits of its own."""
+    """A data key is reused up to its limits on uses, bytes and time, and then replaced."""
 
     async def calls(cache: DataKeyCache, *sizes: int, seconds: float = 0.0) -> list[int]:
-        """How many calls there have been after each message."""
+        """Returns the cumulative number of KMS calls after each message."""
         keys.calls.clear()
         counts = []
         for size in sizes:
@@ -124,7 +124,7 @@ def test_each_limit_ends_a_data_key(run: Run, keys: LocalKeys, clock: Clock) -> 
 def test_a_message_of_unknown_or_excessive_length_has_a_data_key_of_its_own(
     run: Run, keys: LocalKeys, clock: Clock
 ) -> None:
-    """The bytes under a data key couldn't be counted otherwise. The kept one stays for others."""
+    """Otherwise the bytes under a data key couldn't be counted. The cached key stays available to other messages."""
 
     async def body() -> None:
         cache = cache_of(clock, bytes_max=100)
@@ -139,7 +139,7 @@ def test_a_message_of_unknown_or_excessive_length_has_a_data_key_of_its_own(
 
 
 def test_a_source_of_another_length_than_announced_is_no_message(run: Run, keys: LocalKeys) -> None:
-    """Neither a cut upload nor one that goes on and on becomes a message that opens."""
+    """Neither a truncated nor an overlong source produces a message that decrypts."""
 
     async def body() -> None:
         for announced in (3, 5):
@@ -157,7 +157,7 @@ def test_a_source_of_another_length_than_announced_is_no_message(run: Run, keys:
 
 
 def test_time_counts_from_when_the_region_was_asked(run: Run, clock: Clock) -> None:
-    """A key that is disabled while the answer is on its way isn't used for longer than others."""
+    """A key that is disabled while the response is in flight isn't used beyond the usual limit."""
 
     class SlowKeys(LocalKeys):
         async def generate_data_key(self, **arguments: Any) -> GenerateDataKeyResponse:
@@ -179,7 +179,7 @@ def test_time_counts_from_when_the_region_was_asked(run: Run, clock: Clock) -> N
 
 
 def test_decryption_asks_the_region_unless_told_otherwise(run: Run, keys: LocalKeys, clock: Clock) -> None:
-    """Each message is a call, though its data key was made by this very client."""
+    """Each message needs a KMS call, even if this client generated its data key."""
 
     async def body() -> None:
         cache = cache_of(clock)
@@ -192,7 +192,7 @@ def test_decryption_asks_the_region_unless_told_otherwise(run: Run, keys: LocalK
 
 
 def test_opened_data_keys_are_kept_if_asked_for(run: Run, keys: LocalKeys, clock: Clock) -> None:
-    """One call opens all messages under a data key, for its time. A required pair of the context still counts."""
+    """One call decrypts all messages under a data key until it expires. Required context pairs are still checked."""
 
     async def body() -> None:
         cache = cache_of(clock, seconds_max=60, for_decryption=True)
@@ -212,7 +212,7 @@ def test_opened_data_keys_are_kept_if_asked_for(run: Run, keys: LocalKeys, clock
 
 
 def test_refusals_are_not_kept(run: Run, keys: LocalKeys, clock: Clock) -> None:
-    """Each attempt asks the region."""
+    """Each attempt calls the region."""
 
     async def body() -> None:
         cache = cache_of(clock, for_decryption=True)
@@ -233,12 +233,12 @@ def secrets(cache: DataKeyCache) -> list[bytearray]:
 
 
 def is_there(seen: list[bytearray]) -> list[bool]:
-    """Called outside of assertions, which print their parts when they fail."""
+    """Call this outside of assertions, which would print the secrets on failure."""
     return [any(secret) for secret in seen]
 
 
 def test_dropped_data_keys_are_overwritten(run: Run, keys: LocalKeys, clock: Clock) -> None:
-    """Replaced, for want of room, after their time though nobody asks any more, and when the client closes."""
+    """Keys are erased when replaced, evicted or expired, even without further calls, and when the client closes."""
 
     async def body() -> None:
         cache = cache_of(clock, seconds_max=0.1, data_keys_max=2)

@@ -1,4 +1,4 @@
-"""The message format without files: portions of any size, limits, damage, and no text before its tag."""
+"""The message format in memory: any chunking, limits, corruption, and no plaintext before its tag is verified."""
 
 import os
 import struct
@@ -62,7 +62,7 @@ def read(
     data_key: bytes = DATA_KEY,
     frame_bytes_max: int = 1 << 20,
 ) -> bytes:
-    """Reads a message as decrypt_stream does. Plaintext is added to `written` as it would be written."""
+    """Reads a message as decrypt_stream does. Appends plaintext to `written` as it is released."""
     written = [] if written is None else written
     reader = HeaderReader()
     body: BodyReader | None = None
@@ -81,7 +81,7 @@ def read(
 
 
 def cut(content: bytes, sizes: list[int]) -> list[bytes]:
-    """Cuts content into portions of the sizes, over and over."""
+    """Splits the content into chunks, cycling through the sizes."""
     portions, at, turn = [], 0, 0
     while at < len(content):
         size = sizes[turn % len(sizes)]
@@ -104,7 +104,7 @@ portion_sizes = st.lists(st.integers(1, 400), min_size=1, max_size=5)
 def test_message_in_any_portions_comes_back(
     plaintext: bytes, suite: Suite, context: dict[str, str], frame_bytes: int, in_sizes: list[int], out_sizes: list[int]
 ) -> None:
-    """However plaintext and message are cut up, the same text comes back, frame by frame."""
+    """The plaintext round-trips frame by frame, however it and the message are split."""
     maker = encryptor(suite, context=context, frame_bytes=frame_bytes)
     message = maker.header + b"".join(maker.update(part) for part in cut(plaintext, in_sizes)) + maker.finish()
     assert read(cut(bytes(message), out_sizes)) == plaintext
@@ -113,7 +113,7 @@ def test_message_in_any_portions_comes_back(
 
 @pytest.mark.parametrize("suite", [Suite.SIGNED, Suite.UNSIGNED])
 def test_message_is_refused_at_every_cut(suite: Suite) -> None:
-    """A message cut off anywhere never finishes, and what was written is a beginning of the text."""
+    """A truncated message never completes, and its output is a prefix of the plaintext."""
     plaintext = bytes(range(70))
     message = make(plaintext, suite, context={"a": "b"})
     for length in range(len(message)):
@@ -125,7 +125,7 @@ def test_message_is_refused_at_every_cut(suite: Suite) -> None:
 
 @pytest.mark.parametrize("suite", [Suite.SIGNED, Suite.UNSIGNED])
 def test_any_flipped_bit_is_refused(suite: Suite) -> None:
-    """A bit changed anywhere is an EnvelopeError, and nothing but true text is written before it."""
+    """Any flipped bit raises EnvelopeError, and only correct plaintext is written before that."""
     plaintext = bytes(range(70))
     message = make(plaintext, suite, context={"a": "b"})
     for position in range(len(message)):
@@ -141,7 +141,7 @@ def test_any_flipped_bit_is_refused(suite: Suite) -> None:
 @given(st.binary(max_size=300))
 @settings(max_examples=300, deadline=None)
 def test_garbage_is_refused(content: bytes) -> None:
-    """Bytes that are no message are an EnvelopeError, whole or in pieces."""
+    """Random bytes raise EnvelopeError, whole or in chunks."""
     with pytest.raises(EnvelopeError):
         read([content])
     with pytest.raises(EnvelopeError):
@@ -151,7 +151,7 @@ def test_garbage_is_refused(content: bytes) -> None:
 @given(st.data())
 @settings(max_examples=300, deadline=None)
 def test_spliced_messages_are_refused(data: st.DataObject) -> None:
-    """Parts of a message swapped, doubled, dropped or put in from another message under the same key are refused."""
+    """Parts that are swapped, duplicated, dropped or taken from another message under the same key are rejected."""
     plaintext = bytes(range(64)) + b"tail"
     one, other = (make(plaintext, Suite.UNSIGNED) for _ in range(2))
     start = data.draw(st.integers(0, len(one)))
@@ -173,7 +173,7 @@ def test_spliced_messages_are_refused(data: st.DataObject) -> None:
 def test_header_parser_waits_or_decides_but_never_fails_otherwise(
     rest: bytes, context: dict[str, str], suite: Suite
 ) -> None:
-    """Every beginning of a header is Incomplete with a need that grows; a header followed by anything is the header."""
+    """Each prefix of a header is Incomplete and asks for more. Bytes after a complete header don't affect it."""
     header = encryptor(suite, context=context).header[:-16]
     for length in range(len(header)):
         with pytest.raises(Incomplete) as caught:
@@ -185,7 +185,7 @@ def test_header_parser_waits_or_decides_but_never_fails_otherwise(
 
 @given(contexts)
 def test_context_has_one_encoding(context: dict[str, str]) -> None:
-    """A context comes back, its encoding is sorted by UTF-8 bytes, and empty is no bytes at all."""
+    """A context round-trips, its encoding is sorted by UTF-8 bytes, and an empty context encodes to no bytes."""
     encoded = encode_context(context)
     assert decode_context(encoded) == context
     assert encoded == encode_context(dict(reversed(context.items())))
@@ -210,20 +210,20 @@ def field(text: bytes) -> bytes:
     ids=["half a count", "count 0", "no pair", "name twice", "trailing byte", "not UTF-8", "a pair missing"],
 )
 def test_malformed_context_is_refused(encoded: bytes) -> None:
-    """What doesn't say each pair once, in UTF-8, to the last byte, is no context."""
+    """Duplicate names, invalid UTF-8 and trailing bytes are rejected."""
     with pytest.raises(EnvelopeError):
         decode_context(encoded)
 
 
 def test_context_too_long_to_say_is_refused() -> None:
-    """Names, values and the whole have 65,535 bytes at most."""
+    """Each name, each value and the whole context are limited to 65,535 bytes."""
     for context in ({"a": "x" * 65_536}, {str(number): "x" * 600 for number in range(120)}):
         with pytest.raises(EnvelopeError, match="65535 is the limit"):
             encode_context(context)
 
 
 def test_wrong_data_key_is_refused_before_any_text() -> None:
-    """Under another data key the commitment fails, with the same words as any other failure of the header."""
+    """A wrong data key fails the commitment check, with the same message as any other header failure."""
     message = make(b"text", Suite.UNSIGNED)
     written: list[bytes] = []
     with pytest.raises(EnvelopeError, match=r"^the message doesn't verify$"):
@@ -234,7 +234,7 @@ def test_wrong_data_key_is_refused_before_any_text() -> None:
 
 
 def test_commitment_is_checked_by_itself() -> None:
-    """A header whose tag verifies under a key that it doesn't commit to is refused: that is what the check is for."""
+    """A header is rejected if its tag verifies under a key that it doesn't commit to."""
     maker = encryptor(Suite.UNSIGNED)
     header, count = decode_header(maker.header)
     forged = Header(
@@ -247,7 +247,7 @@ def test_commitment_is_checked_by_itself() -> None:
 
 
 def test_frames_longer_than_allowed_are_refused() -> None:
-    """Whoever decrypts bounds the memory a message can take, in frames and as one block."""
+    """The decrypting caller limits a message's memory use, whether it is framed or not."""
     message = make(b"x" * 100, Suite.UNSIGNED, frame_bytes=64)
     assert read([message], frame_bytes_max=64)
     with pytest.raises(EnvelopeError, match="64 bytes; 63 are allowed"):
@@ -255,7 +255,7 @@ def test_frames_longer_than_allowed_are_refused() -> None:
 
 
 def test_limits_of_the_header_hold_both_ways() -> None:
-    """Too many or too long data keys, no data key, and impossible frame lengths are neither written nor read."""
+    """Too many, too long or no data keys, and impossible frame lengths, are neither written nor read."""
     whole = encryptor(Suite.UNSIGNED).header
     start = whole.index(b"\x00\x01\x00\x07aws-kms")
     for count in (0, envelope_format.KEYS_MAX + 1):
@@ -277,13 +277,13 @@ def test_limits_of_the_header_hold_both_ways() -> None:
 
 @pytest.mark.parametrize("start", [b"\x01", b"\x02\x01\x78", b"\x02\x05\x79", b"\x03", b"AgV4"])
 def test_other_formats_are_refused_at_their_first_bytes(start: bytes) -> None:
-    """Version 1, suites without commitment and other files are told at once, before more is read."""
+    """Version 1, suites without commitment and other files are rejected before more is read."""
     with pytest.raises(EnvelopeError):
         HeaderReader().feed(start)
 
 
 def test_signed_and_unsigned_are_not_to_be_mixed() -> None:
-    """A signed message without its public key, and an unsigned one with one, are refused."""
+    """A signed message without a public key is rejected, and so is an unsigned one with a public key."""
     signer = Signer(REAL.new_signing_key())
     mixed: list[tuple[Suite, dict[str, str], Signer | None]] = [
         (Suite.SIGNED, {}, signer),
@@ -304,7 +304,7 @@ def test_signed_and_unsigned_are_not_to_be_mixed() -> None:
 
 
 def test_public_key_that_is_no_point_is_refused() -> None:
-    """Anything but a point of P-384 as public key is an EnvelopeError."""
+    """A public key that isn't a point on P-384 raises EnvelopeError."""
     for value in ("", "AA==", "ä", "A" * 10):
         maker = MessageEncryptor(
             suite=Suite.SIGNED,
@@ -320,7 +320,7 @@ def test_public_key_that_is_no_point_is_refused() -> None:
 
 
 def test_message_has_no_more_frames_than_its_numbers_reach(monkeypatch: pytest.MonkeyPatch) -> None:
-    """The frame counter never runs into the mark of the last frame."""
+    """The frame counter never reaches the value that marks the last frame."""
     monkeypatch.setattr("keycluster.client.envelope.encryptor.FRAMES_MAX", 3)
     maker = encryptor(Suite.UNSIGNED, frame_bytes=1)
     maker.update(b"ab")
@@ -329,7 +329,7 @@ def test_message_has_no_more_frames_than_its_numbers_reach(monkeypatch: pytest.M
 
 
 def test_signatures_have_the_length_that_aws_expects() -> None:
-    """103 bytes each time, as AWS's SDKs make them."""
+    """They always have 103 bytes, like those of AWS's SDKs."""
     for _ in range(30):
         signer = Signer(REAL.new_signing_key())
         signer.update(os.urandom(10))
@@ -337,7 +337,7 @@ def test_signatures_have_the_length_that_aws_expects() -> None:
 
 
 def forge(content_type: ContentType, frame_bytes: int, rest: Callable[[MessageKeys, bytes], bytes]) -> bytes:
-    """An unsigned message whose header says what it likes and verifies; `rest(keys, message_id)` makes its body."""
+    """Returns an unsigned message with an arbitrary header that verifies. `rest(keys, message_id)` builds its body."""
     message_id = os.urandom(32)
     keys = MessageKeys(data_key=DATA_KEY, suite=Suite.UNSIGNED, message_id=message_id)
     header = Header(Suite.UNSIGNED, message_id, {}, (ENTRY,), content_type, frame_bytes, keys.commitment)
@@ -346,7 +346,7 @@ def forge(content_type: ContentType, frame_bytes: int, rest: Callable[[MessageKe
 
 
 def test_block_longer_than_allowed_is_refused() -> None:
-    """A message without frames is held whole in memory, so it has the same bound as a frame."""
+    """An unframed message is held in memory whole, so it has the same limit as a frame."""
 
     def block(keys: MessageKeys, message_id: bytes) -> bytes:
         aad = envelope_format.single_aad(message_id, 100)
@@ -359,7 +359,7 @@ def test_block_longer_than_allowed_is_refused() -> None:
 
 
 def test_last_frame_longer_than_the_others_is_refused() -> None:
-    """The last frame's own length can't pass the bound that the header's frame length was checked against."""
+    """The last frame's own length field can't bypass the limit on the header's frame length."""
 
     def last_frame(keys: MessageKeys, message_id: bytes) -> bytes:
         nonce = envelope_format.frame_nonce(1)
@@ -373,11 +373,11 @@ def test_last_frame_longer_than_the_others_is_refused() -> None:
 
 @pytest.mark.parametrize("portion", [1, 30, 10_000])
 def test_last_frame_waits_for_the_signature(portion: int) -> None:
-    """Who may only decrypt knows the data key, and could forge every frame but no signature."""
+    """Anyone who may decrypt knows the data key and could forge every frame, but not the signature."""
     maker = encryptor(Suite.SIGNED, frame_bytes=16)
     message = bytes(maker.header + maker.update(b"x" * 40) + maker.finish())
     forged = bytearray(message)
-    forged[-5] ^= 1  # Another signature.
+    forged[-5] ^= 1  # Corrupts the signature.
     written: list[bytes] = []
     with pytest.raises(EnvelopeError):
         read(cut(bytes(forged), [portion]), written)

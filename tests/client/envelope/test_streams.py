@@ -1,4 +1,4 @@
-"""Envelope encryption over files: whole round trips, what is refused, and that memory and the loop are spared."""
+"""Envelope encryption of files: round trips, rejected input, bounded memory, and a responsive event loop."""
 
 import base64
 import hashlib
@@ -58,7 +58,7 @@ async def read(
 @pytest.mark.parametrize("suite", SUITES)
 @pytest.mark.parametrize("size", SIZES)
 def test_stream_of_any_size_comes_back(run: Run, keys: LocalKeys, size: int, suite: Suite) -> None:
-    """What encrypt_stream writes, decrypt_stream reads, at and around every boundary of frames."""
+    """Streams round-trip at sizes on and around every frame boundary."""
 
     async def body() -> None:
         plaintext = os.urandom(size)
@@ -117,7 +117,7 @@ def test_async_files_work_as_plain_ones_do(run: Run, keys: LocalKeys, tmp_path: 
 
 
 class Dribble:
-    """Gives and takes a few bytes at a time, as pipes may."""
+    """Reads and writes a few bytes at a time, as pipes may."""
 
     def __init__(self, content: bytes | bytearray = b"") -> None:
         self.content = bytearray(content)
@@ -133,7 +133,7 @@ class Dribble:
 
 
 def test_files_that_give_and_take_little_lose_nothing(run: Run, keys: LocalKeys) -> None:
-    """Short reads and short writes are gone on with, not taken for the end."""
+    """Short reads and writes are continued, and aren't mistaken for the end."""
 
     async def body() -> None:
         sink = Dribble()
@@ -146,17 +146,18 @@ def test_files_that_give_and_take_little_lose_nothing(run: Run, keys: LocalKeys)
 
 
 def test_text_file_as_source_is_refused(run: Run, keys: LocalKeys) -> None:
-    """A file opened in text mode is a TypeError that says what to do."""
+    """A file opened in text mode raises a TypeError that gives the remedy."""
 
     async def body() -> None:
         with pytest.raises(TypeError, match="binary"):
-            await streams.encrypt_stream(keys, io.StringIO("text"), io.BytesIO(), key_id=keys.arn)  # type: ignore[arg-type]  # That is the point.
+            # The wrong type is under test.
+            await streams.encrypt_stream(keys, io.StringIO("text"), io.BytesIO(), key_id=keys.arn)  # type: ignore[arg-type]
 
     run(body)
 
 
 def test_progress_counts_up_to_the_whole_source(run: Run, keys: LocalKeys) -> None:
-    """The callback gets the bytes read so far, rising, the whole length last, in both directions."""
+    """The callback gets the rising count of bytes read, ending with the full length, in both directions."""
 
     async def body() -> None:
         seen: list[int] = []
@@ -171,7 +172,7 @@ def test_progress_counts_up_to_the_whole_source(run: Run, keys: LocalKeys) -> No
 
 
 def test_required_context_that_the_message_lacks_is_refused(run: Run, keys: LocalKeys) -> None:
-    """Pairs given to decrypt_stream must be the message's; others may be there too."""
+    """The message must have the pairs given to decrypt_stream, and may have others."""
 
     async def body() -> None:
         message = await make(keys, b"text", encryption_context={"a": "1", "b": "2"})
@@ -184,7 +185,7 @@ def test_required_context_that_the_message_lacks_is_refused(run: Run, keys: Loca
 
 
 def test_reserved_names_in_the_context_are_refused(run: Run, keys: LocalKeys) -> None:
-    """A caller can't put a public key of its own into the context."""
+    """A caller can't put its own public key into the context."""
 
     async def body() -> None:
         with pytest.raises(EnvelopeError, match="aws-crypto-"):
@@ -196,7 +197,7 @@ def test_reserved_names_in_the_context_are_refused(run: Run, keys: LocalKeys) ->
 
 
 def test_only_the_named_key_is_tried(run: Run, keys: LocalKeys) -> None:
-    """With key_id, data keys under other keys are left alone; a key id alone names the same key as its ARN."""
+    """With key_id, data keys under other keys are ignored. A bare key id matches the key's ARN."""
 
     async def body() -> None:
         message = await make(keys, b"text")
@@ -211,7 +212,7 @@ def test_only_the_named_key_is_tried(run: Run, keys: LocalKeys) -> None:
 
 
 def with_keys(message: bytes, *entries: EncryptedDataKey) -> bytes:
-    """The message with other encrypted data keys; its header no longer verifies."""
+    """Replaces the message's encrypted data keys, which invalidates its header."""
     header, count = decode_header(message)
     changed = type(header)(
         header.suite,
@@ -226,7 +227,7 @@ def with_keys(message: bytes, *entries: EncryptedDataKey) -> bytes:
 
 
 def test_refusal_of_the_kms_is_raised_as_it_is(run: Run, keys: LocalKeys) -> None:
-    """What Decrypt answers reaches the caller; of several refusals the first, with notes of the others."""
+    """Decrypt's error reaches the caller. If there are several, the first is raised with the others as notes."""
 
     async def body() -> None:
         message = await make(keys, b"text")
@@ -246,13 +247,14 @@ def test_refusal_of_the_kms_is_raised_as_it_is(run: Run, keys: LocalKeys) -> Non
 
 
 def test_later_data_key_opens_the_message(run: Run, keys: LocalKeys) -> None:
-    """A message with several data keys opens with the first that can be unwrapped; its header must still verify."""
+    """A message with several data keys uses the first that can be unwrapped. Its header must still verify."""
 
     async def body() -> None:
         message = await make(keys, b"text")
         entry = decode_header(message)[0].keys[0]
         damaged = EncryptedDataKey(b"aws-kms", keys.arn.encode(), b"x" * 60)
-        with pytest.raises(EnvelopeError, match="verify"):  # Unwrapped by the second; changed under the tag.
+        # The second key unwraps, but the altered header fails its tag.
+        with pytest.raises(EnvelopeError, match="verify"):
             await read(keys, with_keys(message, damaged, entry))
         assert keys.calls[-2:] == ["Decrypt", "Decrypt"]
 
@@ -261,7 +263,7 @@ def test_later_data_key_opens_the_message(run: Run, keys: LocalKeys) -> None:
 
 @pytest.mark.parametrize("suite", SUITES)
 def test_text_form_comes_back(run: Run, keys: LocalKeys, suite: Suite) -> None:
-    """encrypt_text gives Base64 of a message that the stream functions read too, and decrypt_text reads theirs."""
+    """encrypt_text returns Base64 of a message that the stream functions can read, and decrypt_text reads theirs."""
 
     async def body() -> None:
         text = await streams.encrypt_text(keys, b"secret", key_id=keys.arn, suite=suite, encryption_context={"a": "b"})
@@ -275,7 +277,7 @@ def test_text_form_comes_back(run: Run, keys: LocalKeys, suite: Suite) -> None:
 
 
 def test_text_that_is_not_exactly_one_message_is_refused(run: Run, keys: LocalKeys) -> None:
-    """Other Base64, cut, longer or altered text is an EnvelopeError: one text per message."""
+    """Truncated, extended, altered or non-canonical text raises EnvelopeError. Each message has one encoding."""
 
     async def body() -> None:
         text = await streams.encrypt_text(keys, b"secret", key_id=keys.arn)
@@ -288,7 +290,7 @@ def test_text_that_is_not_exactly_one_message_is_refused(run: Run, keys: LocalKe
 
 
 def test_loop_runs_on_while_a_file_is_encrypted(run: Run, keys: LocalKeys) -> None:
-    """Other tasks get their turns while portions are read, encrypted and written."""
+    """Other tasks keep running while chunks are read, encrypted and written."""
 
     async def body() -> None:
         turns = 0
@@ -302,7 +304,7 @@ def test_loop_runs_on_while_a_file_is_encrypted(run: Run, keys: LocalKeys) -> No
         class Slow:
             def write(self, content: bytes) -> int:
                 before = turns
-                while turns == before:  # Ends only if the loop runs beside this thread.
+                while turns == before:  # This ends only if the loop runs concurrently with this thread.
                     pass
                 return len(content)
 
@@ -316,7 +318,7 @@ def test_loop_runs_on_while_a_file_is_encrypted(run: Run, keys: LocalKeys) -> No
 
 
 def test_memory_stays_flat_with_large_files(run: Run, keys: LocalKeys) -> None:
-    """A file of 32 MiB takes a few portions of memory, both ways."""
+    """A file of 32 MiB needs only a few chunks of memory, in both directions."""
 
     async def body() -> None:
         size = 32 * 1024 * 1024
@@ -340,7 +342,7 @@ def test_memory_stays_flat_with_large_files(run: Run, keys: LocalKeys) -> None:
 
 
 def test_text_with_stray_bits_is_refused(run: Run, keys: LocalKeys) -> None:
-    """Base64's last character can carry bits that mean nothing: only the spelling that encrypt_text makes is read."""
+    """Base64's last character can carry unused bits. Only the encoding that encrypt_text produces is accepted."""
 
     async def body() -> None:
         text = await streams.encrypt_text(keys, b"x", key_id=keys.arn, suite=Suite.UNSIGNED)
@@ -357,7 +359,7 @@ def test_text_with_stray_bits_is_refused(run: Run, keys: LocalKeys) -> None:
 
 
 class KeysThatNameAnother(LocalKeys):
-    """Opens what it wrapped, and says that it was under another key."""
+    """Unwraps its data keys, but reports a different KMS key."""
 
     async def decrypt(
         self,
@@ -373,7 +375,7 @@ class KeysThatNameAnother(LocalKeys):
 
 
 def test_node_that_opens_under_another_key_is_not_believed(run: Run) -> None:
-    """The ARN in the result is the one that the message names: an answer under another key is an error."""
+    """The result's ARN is the one that the message names. A response for another key is an error."""
 
     async def body() -> None:
         keys = KeysThatNameAnother()
