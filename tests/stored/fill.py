@@ -1,8 +1,8 @@
-"""Fills a region with all that users store, and prints what must be found in it later (`Manifest` in
+"""Fills a region with every kind of user data, and prints its expected contents (`Manifest` in
 tests/support/stored/stored_region.py).
 
-`record.py` runs this file by the release's own interpreter, so clients and formats are the release's too. It can't
-import from `tests`: that would bring today's code with it.
+`record.py` runs this file with the release's own interpreter, so the clients and formats are the release's too. It
+can't import from `tests`, which would import the current code.
 """
 
 import asyncio
@@ -32,8 +32,9 @@ POLICY = """{
     }]
 }"""
 CONTEXT = {"table": "customers", "Spalte": "Straße", "": "an empty name"}
-WINDOW_DAYS = 30  # The longest.
-REAL = (KeyClient.__init__.__kwdefaults__ or {})["surroundings"]  # Its module isn't called the same in all releases.
+WINDOW_DAYS = 30  # The longest deletion window.
+# Its module has different names in different releases.
+REAL = (KeyClient.__init__.__kwdefaults__ or {})["surroundings"]
 
 
 def text_of(content: bytes) -> str:
@@ -41,7 +42,7 @@ def text_of(content: bytes) -> str:
 
 
 class Filling:
-    """One region, and what has been stored in it so far."""
+    """A region, and the data stored in it so far."""
 
     def __init__(self, client: KeyClient, endpoints: Endpoints, file: Path) -> None:
         self.client = client
@@ -56,7 +57,7 @@ class Filling:
         self.sealed.setdefault(key_id, []).append(noted)
 
     async def encrypt(self, key_id: str, when: str, client: KeyClient | None = None) -> None:
-        """With and without a context."""
+        """Encrypts with and without a context."""
         for context in ({}, CONTEXT):
             plaintext = f"encrypted {when}, {len(context)} pairs".encode()
             made = await (client or self.client).encrypt(
@@ -82,7 +83,7 @@ class Filling:
         self.note(destination, "re_encrypt", moved.ciphertext_blob, plaintext, CONTEXT)
 
     async def write_messages(self, key_id: str) -> None:
-        """Envelope encryption: a text, streams with and without a signature, and the command line's file."""
+        """Writes envelope messages: a string, streams with and without a signature, and a file from the CLI."""
         noted = self.messages.setdefault(key_id, [])
 
         def note(made: str, message: bytes, plaintext: bytes, context: dict[str, str]) -> None:
@@ -102,7 +103,7 @@ class Filling:
         note("encrypt-file", encrypted, plain, {"order": "17"})
 
     def encrypt_file(self, key_id: str) -> tuple[bytes, bytes]:
-        """By the command line. Returns what was in the two files."""
+        """Encrypts a file with the CLI. Returns the contents of both files."""
         plain, encrypted = (self.file.with_name(name) for name in ("plain", "encrypted"))
         plain.write_bytes(b"a file\n" * 100)
         options = ("--endpoints", self.file, "--key", key_id, "--context", "order=17")
@@ -111,7 +112,7 @@ class Filling:
         return plain.read_bytes(), encrypted.read_bytes()
 
     async def ask_once(self, operation: str, **arguments: Any) -> str | None:
-        """A change with a request id that is noted, so that it can be repeated. Returns the new key's id, if any."""
+        """Sends a write and records its request id, so that it can be retried. Returns the new key's id, if any."""
         request_id, error, key_id = os.urandom(16), None, None
         surroundings = replace(REAL, new_request_id=lambda: request_id)
         async with KeyClient(self.endpoints, surroundings=surroundings) as client:
@@ -127,7 +128,7 @@ class Filling:
         return key_id
 
     async def describe(self, client: KeyClient, key_id: str) -> dict[str, Any]:
-        """The key as it is stored now."""
+        """Returns the key's current description for the manifest."""
         found = (await client.describe_key(key_id=key_id)).key_metadata
         period = await client.get_key_rotation_status(key_id=key_id)
         return {
@@ -156,7 +157,7 @@ async def new_key(client: KeyClient, **arguments: Any) -> str:
 
 
 async def fill(endpoints: Endpoints, file: Path, removed: list[str]) -> dict[str, Any]:
-    """`removed`: nodes that are no longer members. Raises what the region refuses and shouldn't."""
+    """Fills the region and returns the manifest. `removed` lists former members. Raises unexpected errors."""
     async with KeyClient(endpoints, timeout=30) as client:
         region = Filling(client, endpoints, file)
         plain = await new_key(client)
@@ -186,7 +187,7 @@ async def fill(endpoints: Endpoints, file: Path, removed: list[str]) -> dict[str
         for key_id in (disabled, pending):
             await region.encrypt(key_id, "while the key was enabled")
         await client.create_alias(alias_name="alias/pending", target_key_id=pending)
-        await client.enable_key_rotation(key_id=pending)  # Counts again if the deletion is cancelled.
+        await client.enable_key_rotation(key_id=pending)  # Rotation resumes if the deletion is cancelled.
         await client.disable_key(key_id=disabled)
         await client.schedule_key_deletion(key_id=pending, pending_window_in_days=WINDOW_DAYS)
 
@@ -204,9 +205,9 @@ async def fill(endpoints: Endpoints, file: Path, removed: list[str]) -> dict[str
             await region.encrypt(theirs, "by another account", others)
             their_keys = [await region.describe(others, theirs)]
 
-        # Last of all, since they are remembered for ten minutes in which the region runs.
+        # These come last, because request ids are remembered for only ten minutes of running time.
         made_once = await region.ask_once("create_key", description="made once")
-        # Refused because the alias is there; it no longer is when the request is repeated.
+        # Rejected because the alias exists. It no longer does when the request is retried.
         await client.create_alias(alias_name="alias/taken", target_key_id=plain)
         await region.ask_once("create_alias", alias_name="alias/taken", target_key_id=rich)
         await client.delete_alias(alias_name="alias/taken")

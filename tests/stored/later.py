@@ -13,7 +13,7 @@ AHEAD_NS = int(sys.argv[1]) * 24 * 3600 * SECOND
 
 
 class LaterClock(environment.RealClock):
-    """The wall clock alone: the other one only ever measures how long something took."""
+    """Offsets only the wall clock. The monotonic clock just measures durations."""
 
     def wall(self) -> WallTime:
         return WallTime(super().wall() + AHEAD_NS)

@@ -1,14 +1,13 @@
-"""Records what a release stores, for the releases after it:
+"""Records the data that a release stores, so that later releases can be tested against it:
 
     python -m tests.stored.record
 
-It runs the released version (`tests/support/released.py`) as its users do: `init`, `node`, `token`, `join`. `fill.py`
-and `fill_features.py` use the region through the release's own client. Then the nodes are stopped, and what they stored
-is packed, with their configurations and seals, which protect nothing but this test data
-(`tests/support/stored/stored_region.py`).
+It runs the released version (`tests/support/released.py`) as users do: `init`, `node`, `token`, `join`. `fill.py` and
+`fill_features.py` use the region through the release's own client. Then the nodes are stopped, and their data is packed
+with their configurations and seals, which protect only this test data (`tests/support/stored/stored_region.py`).
 
-Commit the new files. A recording is never made anew: what a release stored is what its users have, so a file that is
-there is not written over.
+Commit the new files. A recording is never regenerated, because it represents the data that users have. Existing files
+are not overwritten.
 """
 
 import json
@@ -54,22 +53,22 @@ DIGEST_S = 3
 
 @dataclass(frozen=True, slots=True)
 class Machine:
-    """A node to be, at a loopback address of its own."""
+    """A planned node, with its own loopback address."""
 
     name: str
     az: str
     host: str
     role: str = "voter"
-    passphrase: str | None = None  # Its seal, if that is no key file.
+    passphrase: str | None = None  # Its seal, unless it uses a key file.
 
     @property
     def endpoint(self) -> dict[str, str]:
-        """Its line in the endpoints file."""
+        """Returns its entry for the endpoints file."""
         addresses = {"native": f"{self.host}:{NATIVE}", "aws": f"http://{self.host}:{AWS}"}
         return {"id": self.name, "az": self.az, "role": self.role} | addresses
 
     def configure(self, folder: Path) -> None:
-        """Relative paths begin at the file's folder, so the folder can be moved."""
+        """Writes the configuration. Its paths are relative to the file, so the directory can be moved."""
         own = folder / self.name
         own.mkdir()
         seal = 'kind = "key-file"\npath = "seal.key"' if self.passphrase is None else 'kind = "passphrase"'
@@ -89,11 +88,11 @@ THREE = (
     Machine("c1", "room-c", "127.41.8.3", passphrase="correct horse battery staple"),
 )
 REMOVED = Machine("d1", "room-c", "127.41.8.4", role="learner")
-"""Joins the region of three and leaves it again: its row stays for ever."""
+"""Joins the three-node region and leaves again. Its row stays permanently."""
 
 
 class Recording(StoredRegion):
-    """A region that the released version makes in `folder`."""
+    """A region that the released version creates in `folder`."""
 
     def __init__(self, folder: Path) -> None:
         super().__init__(folder, released_python(RELEASE))
@@ -107,7 +106,7 @@ class Recording(StoredRegion):
         trio.run(self.serve)
 
     def admit(self, machine: Machine) -> None:
-        """`token`, `join` and `node`, and the new node's line in the endpoints file."""
+        """Runs `token`, `join` and `node`, and adds the new node to the endpoints file."""
         machine.configure(self.folder)
         token = self.folder / "token"
         token.write_text(self.run(*KEYCLUSTER, "token", *self._access, "--az", machine.az, "--role", machine.role))
@@ -125,16 +124,16 @@ class Recording(StoredRegion):
         self._list([node for node in self._listed() if node["id"] != machine.name])
 
     def lead(self, machine: Machine) -> None:
-        """Another leader, so that the log has several terms."""
+        """Transfers leadership, so that the log has several terms."""
         self.run(*KEYCLUSTER, "transfer", *self._access, machine.name)
 
     def fill(self, removed: Sequence[Machine]) -> None:
-        """Stores what users store, and writes the manifest."""
+        """Stores the user data, and writes the manifest."""
         names = (machine.name for machine in removed)
         (self.folder / MANIFEST).write_text(self.run(FOLDER / "fill.py", self.folder / ENDPOINTS, *names))
 
     def found_hsm_cluster(self) -> None:
-        """Two members with software tokens, and the certificate of a KMIP client."""
+        """Creates two members with software tokens, and a KMIP client's certificate."""
         folder = self.folder / HSM
         folder.mkdir()
         (folder / PASSPHRASE).write_text("the officer's passphrase\n")
@@ -160,7 +159,7 @@ class Recording(StoredRegion):
         self.run(*KEYCLUSTER, "backup", *self._access, BACKUP)
 
     def note_head(self) -> None:
-        """Also checks that the release itself finds its trail sound."""
+        """Saves the trail's head, and checks that the release itself verifies the trail."""
         time.sleep(4 * DIGEST_S)
         (self.folder / HEAD).write_text(self.run(*KEYCLUSTER, "audit", "head", *self._access))
         self.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
@@ -175,8 +174,8 @@ class Recording(StoredRegion):
             )
 
     def pack(self, machines: Sequence[Machine], archive: Path) -> None:
-        """What the stopped nodes stored, and what is needed to open it."""
-        self._change_endpoints({"ca_file": CA_FILE})  # Its path was that of this folder.
+        """Packs the stopped nodes' data, and the files needed to open it."""
+        self._change_endpoints({"ca_file": CA_FILE})  # Its path pointed into this directory.
         for log in self.folder.glob("*/*.log"):
             log.unlink()
         names = [MANIFEST, FEATURES, ENDPOINTS, CA_FILE, TRAIL, HEAD, BACKUP, SHARES, HSM]

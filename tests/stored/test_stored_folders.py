@@ -1,8 +1,8 @@
-"""What a release stored opens, whole, in every later version.
+"""Data stored by a release opens completely in every later version.
 
-The archives beside this file were made by `record.py`, run with the release that they are named after. Real processes
-of today's code run on a copy, as after an upgrade. When a test fails, it is the code that is wrong: users have such
-folders. A recording is never made anew; a later release adds its own.
+`record.py` created the archives beside this file, using the release that each is named after. Real processes of the
+current code run on a copy, as after an upgrade. If a test fails, the code is wrong, because users have such
+directories. A recording is never regenerated; each release adds its own.
 """
 
 import sqlite3
@@ -38,7 +38,7 @@ WRAPS_GONE_S_MAX = 40.0
 
 @pytest.fixture
 def region(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoredRegion]:
-    """A copy of the archive that the test names. What runs on it ends with the test."""
+    """A copy of the archive that the test names. Its processes are killed after the test."""
     unpacked = unpack(ARCHIVES[request.param], tmp_path)
     yield unpacked
     unpacked.end()
@@ -46,7 +46,7 @@ def region(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoredReg
 
 @pytest.mark.parametrize("region", ARCHIVES, indirect=True)
 async def test_everything_is_found_at_every_node(region: StoredRegion) -> None:
-    """Today's nodes open the folders, answer as the release did, change what is there, and open it again."""
+    """Current nodes open the directories, respond as the release did, modify the data, and reopen it."""
     region.start()
     await region.serve()
     manifest = region.manifest
@@ -55,7 +55,7 @@ async def test_everything_is_found_at_every_node(region: StoredRegion) -> None:
         check_aws_api(region, name)
     for remembered in manifest.requests:
         await repeat(region, remembered)
-    for name in region.names:  # The repeated requests have changed nothing.
+    for name in region.names:  # The retried requests changed nothing.
         await check_contents(region, name)
     async with callers(region) as clients:
         for key in manifest.keys:
@@ -74,7 +74,7 @@ async def test_everything_is_found_at_every_node(region: StoredRegion) -> None:
 
 @pytest.mark.parametrize("region", FIRST_RELEASE, indirect=True)
 async def test_no_wrapped_domain_key_is_left_on_any_disk(region: StoredRegion) -> None:
-    """The first release stored them under X25519 alone. They go while the nodes run, from state, log and WALs."""
+    """The first release wrapped them with X25519 alone. Running nodes remove them from the state, log and WALs."""
     wraps = [wrapped for name in region.names for wrapped in stored_wraps(region.folder / name / "data")]
     assert len(wraps) >= len(region.names)
     assert files_with(region, wraps)
@@ -88,14 +88,14 @@ async def test_no_wrapped_domain_key_is_left_on_any_disk(region: StoredRegion) -
 
 
 def stored_wraps(data: Path) -> list[bytes]:
-    """The domain keys wrapped to members, by the state's rows."""
+    """Returns the wrapped domain keys in the state's member rows."""
     with closing(sqlite3.connect(f"file:{data}/state/state.db?immutable=1", uri=True)) as state:
         rows = state.execute("SELECT record FROM rows WHERE tab = ?", (Table.WRAPS,)).fetchall()
     return [msgspec.msgpack.decode(record[RECORD_HEAD_BYTES:], type=WrapRecord).wrapped for (record,) in rows]
 
 
 def files_with(region: StoredRegion, secrets: list[bytes]) -> list[Path]:
-    """The nodes' files that have any of these bytes."""
+    """Returns the nodes' files that contain any of these secrets."""
     found = []
     for path in region.folder.glob("*/data/**/*"):
         with suppress(FileNotFoundError, IsADirectoryError):  # Snapshots come and go.
@@ -107,7 +107,7 @@ def files_with(region: StoredRegion, secrets: list[bytes]) -> list[Path]:
 
 @pytest.mark.parametrize("region", ONE_NODE, indirect=True)
 async def test_years_later_keys_have_rotated_and_none_is_gone(region: StoredRegion) -> None:
-    """The region's time leaps by five years: what is due is rotated, but nothing destroyed."""
+    """When the region's clock jumps five years, due keys are rotated but nothing is destroyed."""
     region.start(program=(FOLDER / "later.py", str(YEARS_LATER_DAYS)))
     await region.serve()
     (name,) = region.names

@@ -1,6 +1,6 @@
-"""The stores of a release open without a node, and today's code reads all that is in them.
+"""A release's stores open without a node, and the current code can read all of their contents.
 
-Here a row that no request shows, such as a removed node's, fails by itself.
+This also covers rows that no request exposes, such as a removed node's.
 """
 
 from collections.abc import Iterator
@@ -84,12 +84,12 @@ SINCE_VERSION_2: dict[Table, type[Record]] = {
     Table.RECOVERY_KEY: records.RecoveryKeyRecord,
     Table.ROTATION: rotation.RotationRecord,
 }
-EMPTY = {Table.ACCOUNT_KEYS, Table.DUE}  # Their rows have a key alone.
+EMPTY = {Table.ACCOUNT_KEYS, Table.DUE}  # Their rows have only a key.
 
 
 @pytest.mark.parametrize("archive", ARCHIVES)
 def test_every_row_and_secret_opens(archive: str, tmp_path: Path) -> None:
-    """Of each node: the rows, the log's entries, and what is sealed in the rows."""
+    """Checks each node's rows, log entries and sealed secrets."""
     region = unpack(ARCHIVES[archive], tmp_path)
     for name in region.names:
         with opened(region.folder / name) as (stores, keyring):
@@ -109,7 +109,7 @@ def test_every_row_and_secret_opens(archive: str, tmp_path: Path) -> None:
 
 @contextmanager
 def opened(folder: Path) -> Iterator[tuple[Stores, Keyring]]:
-    """Opened and verified as at a node's start."""
+    """Opens and verifies the stores as a starting node does."""
     config, environment = load_config(folder / "node.toml"), real_environment()
     if config.seal.kind is SealKind.PASSPHRASE:
         with (folder / PASSPHRASE).open("rb") as given:
@@ -128,7 +128,7 @@ def opened(folder: Path) -> Iterator[tuple[Stores, Keyring]]:
 
 
 def read_entry(entry: Entry) -> None:
-    """Raises if a node couldn't apply it, or send it to one that is behind."""
+    """Raises if a node couldn't apply the entry, or send it to a lagging member."""
     if entry.kind is EntryKind.COMMAND:
         decode_payload(entry.payload)
     elif entry.kind is EntryKind.MEMBERSHIP:
@@ -136,7 +136,7 @@ def read_entry(entry: Entry) -> None:
 
 
 def check_rows(found: dict[Table, list[Any]], keyring: Keyring, manifest: Manifest) -> None:
-    """The rows are those that the manifest speaks of, and their secrets open."""
+    """Checks that the rows match the manifest, and that their secrets can be unsealed."""
 
     def secret(purpose: Purpose, sealed: bytes, owner: bytes) -> bytes:
         return open_secret(keyring, purpose, sealed, owner=owner)
