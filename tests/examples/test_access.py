@@ -1,4 +1,4 @@
-"""docs/access.md runs as it is printed: on a real region, and with an issuer's tokens in the place of Kubernetes'."""
+"""docs/access.md runs as printed, on a real region and with a test issuer in place of Kubernetes."""
 
 import json
 import re
@@ -31,11 +31,11 @@ case "$*" in
     *) exit 1 ;;
 esac
 """
-"""In the place of a Kubernetes cluster."""
+"""A fake kubectl, in place of a Kubernetes cluster."""
 
 
 def test_access_runs_from_top_to_bottom(first_steps: Path) -> None:
-    """A user with two rights, a pod with a role, a refusal explained. The program has what the pod has, and no more."""
+    """Covers a user with two permissions, a pod with a role, and a denial. The program has only the pod's access."""
     issuer = TokenIssuer("RS256")
     (first_steps / "kubectl").write_text(KUBECTL)
     (first_steps / "kubectl").chmod(0o700)
@@ -51,7 +51,7 @@ def test_access_runs_from_top_to_bottom(first_steps: Path) -> None:
         "AWS_CA_BUNDLE": str(first_steps / "my-region/ca.pem"),
     }
     assert here.keys() < given.keys()
-    at_home = {"HOME": str(first_steps), "AWS_EC2_METADATA_DISABLED": "true"}  # It has no files of AWS's there.
+    at_home = {"HOME": str(first_steps), "AWS_EC2_METADATA_DISABLED": "true"}  # This home directory has no AWS files.
     printed = run_page("docs/access.md", first_steps, programs_in={**given, **here, **at_home})
     assert printed.endswith("b'4111 1111'\n")
     [told] = re.findall(r"```text\n(.*?)```", (ROOT / "docs/access.md").read_text(), re.DOTALL)

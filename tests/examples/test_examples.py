@@ -1,4 +1,4 @@
-"""Examples run as they are printed, in files and in the manual, and AWS's Encryption SDK works: on a real region."""
+"""The examples in files and in the manual run as printed on a real region, and so does AWS's Encryption SDK."""
 
 import io
 import json
@@ -34,7 +34,7 @@ def endpoints(tmp_path_factory: pytest.TempPathFactory) -> Iterator[Path]:
 
 
 def run_example(name: str, endpoints: Path, *more: str) -> str:
-    """What the example prints; it must end well."""
+    """Runs an example that must succeed, and returns its output."""
     command = [sys.executable, str(ROOT / "examples" / name), str(endpoints), *more]
     done = subprocess.run(command, cwd=ROOT, capture_output=True, text=True, timeout=EXAMPLE_SECONDS_MAX, check=False)
     assert done.returncode == 0, done.stderr
@@ -42,7 +42,7 @@ def run_example(name: str, endpoints: Path, *more: str) -> str:
 
 
 def test_trio_example_runs(endpoints: Path) -> None:
-    """Keys, contexts, many calls at once and a file, on trio."""
+    """Covers keys, contexts, many concurrent calls and a file, on trio."""
     printed = run_example("trio_client.py", endpoints)
     assert "decrypted 4111 1111 1111 1111" in printed
     assert "refused under another context" in printed
@@ -50,7 +50,7 @@ def test_trio_example_runs(endpoints: Path) -> None:
 
 
 def test_asyncio_example_runs(endpoints: Path) -> None:
-    """The same client on asyncio: aliases, the text form, a key that is disabled everywhere."""
+    """Covers aliases, the text form and a disabled key, with the same client on asyncio."""
     printed = run_example("asyncio_client.py", endpoints)
     assert "decrypted ['one', 'two', 'three']" in printed
     assert "-> database password" in printed
@@ -58,7 +58,7 @@ def test_asyncio_example_runs(endpoints: Path) -> None:
 
 
 def test_boto3_example_runs(endpoints: Path) -> None:
-    """AWS's SDK talks to a node with another endpoint and nothing else changed."""
+    """AWS's SDK works against a node with only the endpoint changed."""
     printed = run_example("boto3_client.py", endpoints)
     assert "decrypted a secret" in printed
     assert "refused without its context" in printed
@@ -79,7 +79,7 @@ def first_steps(endpoints: Path, tmp_path: Path) -> Path:
 
 
 def test_readme_runs_from_top_to_bottom(first_steps: Path) -> None:
-    """The first use as it is printed, one block after the other: none spoils what the next one needs."""
+    """The quick start runs as printed, block by block, and no block breaks a later one."""
     printed = run_page("README.md", first_steps)
     assert "hello\n" in printed
     assert '"arn:aws:kms:us-east-1:' in printed or not shutil.which("jq")
@@ -87,7 +87,7 @@ def test_readme_runs_from_top_to_bottom(first_steps: Path) -> None:
 
 
 def test_usage_runs_from_top_to_bottom(first_steps: Path) -> None:
-    """The manual's examples likewise: the command line, files, `KeyClient`, boto3 and the AWS CLI."""
+    """Covers the CLI, files, `KeyClient`, boto3 and the AWS CLI."""
     printed = run_page("docs/usage.md", first_steps)
     assert "hello\n" in printed
     assert "big.iso.enc → back.iso" in printed
@@ -108,7 +108,7 @@ def test_keys_runs_from_top_to_bottom(first_steps: Path) -> None:
 
 @pytest.mark.parametrize("suite", [Suite.SIGNED, Suite.UNSIGNED])
 async def test_aws_encryption_sdk_and_our_client_read_each_other(endpoints: Path, suite: Suite) -> None:
-    """One region, one key: what AWS's SDK encrypts through boto3 our client decrypts, and the other way round."""
+    """With one key, our client decrypts messages from AWS's SDK and boto3, and vice versa."""
     content = json.loads(await trio.Path(endpoints).read_text())
     region, nodes = next(iter(content["regions"].items()))
     kms = boto3.client(

@@ -1,4 +1,4 @@
-"""The example service runs as its page prints it, and keeps its tenants' objects from each other and from itself."""
+"""The example service runs as its page prints it, and protects its tenants' objects from each other and from itself."""
 
 import http.client
 import json
@@ -34,7 +34,7 @@ Answer = tuple[int, str | bytes]
 
 @contextmanager
 def running(command: list[str], folder: Path) -> Iterator[tuple[str, int]]:
-    """Starts the service in the folder, and gives its address and process id."""
+    """Runs the service in the directory, and yields its address and process id."""
     with (folder / "log").open("a") as log:
         process = subprocess.Popen(command, cwd=folder, stdout=subprocess.PIPE, stderr=log, text=True)
     try:
@@ -50,7 +50,7 @@ def running(command: list[str], folder: Path) -> Iterator[tuple[str, int]]:
 
 
 class Service:
-    """The service as its tenants see it, the folder that they don't see, and the tenants' own commands."""
+    """The service's HTTP API, its private directory, and the tenants' own commands."""
 
     def __init__(self, region: DevRegion, folder: Path, address: str, pid: int) -> None:
         self.region = region
@@ -59,7 +59,7 @@ class Service:
         self.pid = pid
 
     def ask(self, tenant: str, method: str, target: str, body: object = None, **headers: str) -> Answer:
-        """The response's status and body: text if it is a message, bytes if it is an object."""
+        """Returns the response's status and body, which is a string for a message and bytes for an object."""
         connection = http.client.HTTPConnection(self.address, timeout=SECONDS_MAX)
         try:
             named = {name.replace("_", "-"): value for name, value in headers.items()}
@@ -80,14 +80,14 @@ class Service:
         return self.folder / "objects" / ACCOUNTS[tenant] / sha256(target.encode()).hexdigest()
 
     def boto3(self, tenant: str, service: str = "kms") -> Any:
-        """What the tenant's root sees of the region."""
+        """Returns a boto3 client for the tenant's root user."""
         content = json.loads((self.folder / f"{tenant}.json").read_text())
         node = self.region.nodes()[-1].aws
         ca_file = self.region.read()["ca_file"]
         return Credentials(node, ca_file, content["access_key_id"], content["secret_access_key"]).boto3(service)
 
     def new_key(self, tenant: str) -> str:
-        """The ARN of a key of the tenant's own whose policy lets the service in."""
+        """Creates a tenant's key whose policy allows the service to use it, and returns its ARN."""
         statements = allow("kms:*", f"arn:aws:iam::{ACCOUNTS[tenant]}:root"), allow("kms:*", {"Service": PRINCIPAL})
         arn: str = self.boto3(tenant).create_key(Policy=policy(*statements))["KeyMetadata"]["Arn"]
         return arn
@@ -98,7 +98,7 @@ def token_of(tenant: str) -> str:
 
 
 def command(region: DevRegion, endpoints: Path, *arguments: str) -> str:
-    """What a `keycluster` command prints, which must succeed."""
+    """Runs a `keycluster` command that must succeed, and returns its output."""
     done = region.command(*arguments, "--endpoints", str(endpoints))
     assert done.returncode == 0, done.stderr
     return done.stdout.strip()
@@ -112,7 +112,7 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 
 @pytest.fixture(scope="module")
 def service(region: DevRegion, tmp_path_factory: pytest.TempPathFactory) -> Iterator[Service]:
-    """The service with two tenants, who have let it in."""
+    """The service, with two tenants that have given it access."""
     folder = tmp_path_factory.mktemp("service")
     (folder / "alice.json").symlink_to(region.endpoints_file)
     operator, own = folder / "alice.json", folder / "objects.json"
@@ -138,7 +138,7 @@ def first_steps(tmp_path: Path) -> Iterator[Path]:
 
 
 def test_page_runs_as_printed(first_steps: Path) -> None:
-    """All commands of the page, in its order; only the port is another one."""
+    """Runs all of the page's commands in order, changing only the port."""
     folder = first_steps
     (folder / "examples").symlink_to(ROOT / "examples")
     shutil.copy(ROOT / "README.md", folder)
@@ -168,7 +168,7 @@ def test_page_runs_as_printed(first_steps: Path) -> None:
 
 
 def test_three_kinds_of_keys_for_two_tenants(service: Service) -> None:
-    """Each tenant gets its own object back, whoever's key it is under. The service's key is named to nobody."""
+    """Each tenant gets its own object back, under any kind of key. The service's key is never revealed."""
     for kind in ("managed", "own", "service"):
         for tenant, account in ACCOUNTS.items():
             key = {"managed": None, "own": service.new_key(tenant), "service": "service"}[kind]
@@ -181,7 +181,7 @@ def test_three_kinds_of_keys_for_two_tenants(service: Service) -> None:
 
 
 def test_another_tenants_object_and_key_are_out_of_reach(service: Service) -> None:
-    """Not by its name, not if somebody moves the file, and not by naming the other's key."""
+    """Naming the object, moving its file and naming the other tenant's key all fail."""
     key = service.new_key("alice")
     for name, kind in (("managed", None), ("own", key), ("service", "service")):
         target = f"/secret/{name}"
@@ -197,7 +197,7 @@ def test_another_tenants_object_and_key_are_out_of_reach(service: Service) -> No
 
 @pytest.mark.timeout(1200)
 def test_a_disabled_key_reads_nothing_from_that_moment(service: Service) -> None:
-    """Once DisableKey has returned; and enabled again it reads everything."""
+    """Reads fail once DisableKey returns, and all succeed again after the key is enabled."""
     key, kms = service.new_key("alice"), service.boto3("alice")
     assert service.put("alice", "/photos/1", TEXT, key)[0] == 201
     for _ in range(rounds(1000, 20)):
@@ -210,7 +210,7 @@ def test_a_disabled_key_reads_nothing_from_that_moment(service: Service) -> None
 
 @pytest.mark.timeout(1200)
 def test_a_service_that_was_thrown_out_reads_nothing(service: Service) -> None:
-    """From the moment on; and the other tenant notices nothing. Let in again it goes on."""
+    """Reads fail immediately, and the other tenant is unaffected. They succeed again once access is restored."""
     iam = service.boto3("bob", "iam")
     for tenant in ACCOUNTS:
         assert service.put(tenant, "/docs/1")[0] == 201
@@ -224,7 +224,7 @@ def test_a_service_that_was_thrown_out_reads_nothing(service: Service) -> None:
 
 
 def test_refusals_tell_what_is_wrong(service: Service) -> None:
-    """One line each, and nothing is stored."""
+    """Each error is one line, and nothing is stored."""
     refused = {
         401: service.ask("alice", "GET", "/photos/1", Authorization="Bearer x"),
         400: service.put("alice", "/photos"),
@@ -241,7 +241,7 @@ def test_refusals_tell_what_is_wrong(service: Service) -> None:
 
 
 def test_a_damaged_object_never_ends_well(service: Service) -> None:
-    """What was authenticated before the damage has left already; so the response breaks off."""
+    """The authenticated data before the damage has already been sent, so the response is aborted."""
     assert service.put("alice", "/photos/damaged", TEXT * 5, "service")[0] == 201
     stored = service.stored("alice", "/photos/damaged")
     content = bytearray(stored.read_bytes())
@@ -252,7 +252,7 @@ def test_a_damaged_object_never_ends_well(service: Service) -> None:
 
 
 def test_an_upload_that_breaks_off_leaves_nothing(service: Service) -> None:
-    """Neither a new object, nor a changed old one, nor a file beside it. An unknown length is no hindrance."""
+    """It leaves no new object, changed object or stray file. Uploads of unknown length work."""
     assert service.put("alice", "/photos/2", b"old", "service")[0] == 201
     head = (
         f"PUT /photos/2 HTTP/1.1\r\nHost: x\r\nAuthorization: Bearer {token_of('alice')}\r\nEncryption-Key: service\r\n"
@@ -271,7 +271,7 @@ def test_an_upload_that_breaks_off_leaves_nothing(service: Service) -> None:
 
 
 def test_connections_are_limited(service: Service) -> None:
-    """One too many is closed at once. There is room again when others end."""
+    """An excess connection is closed immediately. New ones are accepted after others close."""
     host, port = service.address.split(":")
     with ExitStack() as stack:
         for _ in range(CONNECTIONS_MAX):
@@ -283,12 +283,12 @@ def test_connections_are_limited(service: Service) -> None:
         try:
             assert service.ask("alice", "GET", "/photos/nothing")[0] == 404
         except (ConnectionError, http.client.RemoteDisconnected):
-            continue  # The service hasn't noticed all ends yet.
+            continue  # The service hasn't noticed all the closed connections yet.
         break
 
 
 def test_memory_stays_flat(service: Service) -> None:
-    """An object of 100 MB goes in and out in portions."""
+    """An object of 100 MB is streamed in both directions."""
 
     def peak_bytes() -> int:
         status = Path(f"/proc/{service.pid}/status").read_text()
