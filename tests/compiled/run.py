@@ -1,6 +1,6 @@
 """`make test-compiled`: builds the compiled wheel, and runs tests in a copy of the checkout that has its machine code.
 
-Arguments go to pytest. Without any, all that passes through the request path is tested.
+Arguments go to pytest. By default it runs all tests that exercise the request path.
 """
 
 import os
@@ -13,7 +13,7 @@ from zipfile import ZipFile
 
 ROOT = Path(__file__).resolve().parents[2]
 INTERPRETED = "KEYCLUSTER_INTERPRETED"
-"""Names the checkout to the tests in the copy."""
+"""The variable that gives the tests in the copy the path of the interpreted checkout."""
 SHARED = (".git", ".venv", ".sdks", ".released")
 LEFT_OUT = ("__pycache__", "build", "wheels", ".*_cache", ".hypothesis")
 FOLDERS = ("tests/compiled", "tests/cluster/wire", "tests/node", "tests/client", "tests/region")

@@ -1,4 +1,4 @@
-"""The compiled request path is the one that runs, and does what the interpreted one does."""
+"""The compiled request path is the one that runs, and behaves like the interpreted one."""
 
 import json
 import os
@@ -35,7 +35,7 @@ def python(checkout: Path, *arguments: str) -> str:
 
 
 def test_all_of_it_is_compiled_or_nothing() -> None:
-    """As the node's log says."""
+    """The node's log reports which."""
     found = {isinstance(import_module(name).__loader__, ExtensionFileLoader) for name in MODULES}
     assert found == {IS_COMPILED} == {INTERPRETED in os.environ}
 
@@ -50,7 +50,7 @@ def test_a_node_needs_nothing_of_the_compiler() -> None:
 @compiled_only
 @pytest.mark.parametrize("seed", range(1, 31 if FULL else 6))
 def test_a_simulated_region_has_the_interpreters_trace(seed: int) -> None:
-    """With crashes, pauses and broken connections, so requests are cancelled at many places."""
+    """The run has crashes, pauses and broken connections, so requests are cancelled at many points."""
     compiled, interpreted = (
         json.loads(python(checkout, TRACE, str(seed))) for checkout in (ROOT, Path(os.environ[INTERPRETED]))
     )

@@ -1,4 +1,4 @@
-"""The modules that the wheel has compiled are free of what mypyc is known to get wrong without saying so."""
+"""The compiled modules avoid constructs that mypyc is known to miscompile silently."""
 
 import ast
 from importlib import import_module
@@ -23,7 +23,7 @@ def lines_with(path: str, is_wrong) -> list[int]:
 
 @pytest.mark.parametrize("path", REQUEST_PATH)
 def test_nothing_is_done_in_the_bounds_of_a_slice(path: str) -> None:
-    """It would be done twice: `left[send(left):]` sends everything two times."""
+    """It would be evaluated twice: `left[send(left):]` sends everything two times."""
 
     def does_something(part: ast.AST) -> bool:
         if isinstance(part, ast.Call):
@@ -35,11 +35,11 @@ def test_nothing_is_done_in_the_bounds_of_a_slice(path: str) -> None:
 
 @pytest.mark.parametrize("path", REQUEST_PATH)
 def test_no_arguments_are_passed_by_two_stars(path: str) -> None:
-    """A compiled class's constructor would get them wrongly."""
+    """A compiled class's constructor would receive them incorrectly."""
     assert lines_with(path, lambda part: isinstance(part, ast.keyword) and part.arg is None) == []
 
 
 @pytest.mark.parametrize("path", REQUEST_PATH)
 def test_nothing_that_decides_or_records_is_compiled(path: str) -> None:
-    """All nodes of a region must apply the log alike, whichever wheel each has."""
+    """All nodes of a region must apply the log identically, whichever wheel each has."""
     assert path.startswith(("node/api/", "node/operations/", "node/system/")) or path == "cluster/wire/strict.py"
