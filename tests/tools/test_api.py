@@ -1,4 +1,4 @@
-"""The text of kms_api.txt: what it says is read, and what it can't say is refused."""
+"""The parser of kms_api.txt reads valid statements and rejects malformed ones."""
 
 import pytest
 
@@ -21,7 +21,7 @@ API = Api(
 
 
 def test_api_is_read_as_it_was_written() -> None:
-    """Each kind of statement, and long ones over several lines."""
+    """Covers each kind of statement, and long ones that span several lines."""
     many = tuple(Member(f"Member{letter}", "timestamp", required=False) for letter in "ABCDEFGHIJKLMNOPQRSTUVWXYZ")
     api = Api(API.types, {**API.structures, "Long": many}, API.operations)
     assert read_api(write_api(api)) == api
@@ -29,7 +29,7 @@ def test_api_is_read_as_it_was_written() -> None:
 
 @pytest.mark.parametrize("service", TITLES)
 def test_description_is_as_make_api_writes_it(service: str) -> None:
-    """Nobody edited it by hand."""
+    """The file hasn't been edited by hand."""
     text = api_file(service).read_text()
     assert write_api(read_api(text), TITLES[service]) == text
     assert max(map(len, text.splitlines())) <= 120
@@ -58,7 +58,7 @@ def test_description_is_as_make_api_writes_it(service: str) -> None:
     ],
 )
 def test_malformed_line_is_refused(line: str, complaint: str) -> None:
-    """The message has what is wrong."""
+    """The message names the problem."""
     with pytest.raises(Malformed) as refused:
         read_api(write_api(API) + line + "\n")
     assert complaint in str(refused.value)

@@ -1,4 +1,4 @@
-"""The description against the model that the installed botocore carries."""
+"""Compares the API description with the installed botocore's model."""
 
 from collections.abc import Iterator
 
@@ -9,7 +9,7 @@ from tools.describe_api import installed_api
 
 
 def facts(api: Api) -> Iterator[str]:
-    """All that an API says, each fact by itself and by name."""
+    """Yields each property of an API as a separate, named string."""
     for name, type_ in api.types.items():
         yield f"type {name}: {type_.kind}, bounds {type_.bounds}, pattern {type_.pattern}"
         yield from (f"type {name}: value {value}" for value in type_.values)
@@ -29,7 +29,7 @@ def member_facts(owner: str, members: tuple[Member, ...]) -> Iterator[str]:
 
 @pytest.mark.parametrize("service", TITLES)
 def test_description_has_all_that_botocore_knows(service: str) -> None:
-    """A newer botocore brings new operations, members and constraints."""
+    """A newer botocore brings new operations, fields and constraints."""
     described = set(facts(read_api(api_file(service).read_text())))
     missing = [fact for fact in facts(installed_api(service)) if fact not in described]
     if missing:

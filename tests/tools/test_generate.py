@@ -1,4 +1,4 @@
-"""What `make api` writes is what is checked in, and a new row of the catalogue is all that it needs."""
+"""The output of `make api` matches the checked-in files, and a new operation needs only a row in the catalogue."""
 
 import subprocess
 import sys
@@ -13,7 +13,7 @@ from tools.wire_types import write_wire_types
 
 
 def test_generated_files_are_up_to_date() -> None:
-    """With the catalogue, the description and the generator."""
+    """They must match the catalogue, the description and the generator."""
     stale = [path for path, text in generate().items() if (ROOT / path).read_text() != text]
     if stale:
         pytest.fail(f"run `make api`: it would change {', '.join(stale)}", pytrace=False)
@@ -21,7 +21,7 @@ def test_generated_files_are_up_to_date() -> None:
 
 @pytest.mark.parametrize("service", TITLES)
 def test_every_operation_of_aws_can_be_served(service: str) -> None:
-    """Types can be made for all, and have the members of the description under AWS's names."""
+    """Types can be generated for all of them, with the description's fields under AWS's names."""
     api = read_api(api_file(service).read_text())
     module = ModuleType("every_operation")
     exec(write_wire_types(api, api.operations, service), vars(module))
@@ -32,7 +32,7 @@ def test_every_operation_of_aws_can_be_served(service: str) -> None:
 
 
 def test_generating_needs_nothing_generated() -> None:
-    """Otherwise one broken file would have to be mended by hand before it could be written anew."""
+    """Otherwise a broken generated file would have to be fixed by hand before it could be regenerated."""
     check = "import sys, tools.generate; print(*sys.modules)"
     modules = subprocess.run([sys.executable, "-c", check], cwd=ROOT, capture_output=True, text=True, check=True).stdout
     assert "keycluster.cluster.wire.admin" in modules.split()

@@ -1,4 +1,4 @@
-"""docs/configuration.md, and the promise that a file that works goes on working."""
+"""docs/configuration.md is complete, and a configuration file that works keeps working."""
 
 from keycluster.node.config import NODE_TABLES
 from keycluster.node.hsm.config import HSM_TABLES
@@ -6,7 +6,7 @@ from tools.settings_page import HSM, NODE, RELEASED, settings, write_settings_pa
 
 
 def test_no_release_takes_a_setting_away() -> None:
-    """A name that a released version knows is known for ever."""
+    """A setting that a released version accepts must be accepted permanently."""
     known = {NODE: set(settings(NODE_TABLES)), HSM: set(settings(HSM_TABLES))}
     for brought in RELEASED.values():
         for kind, names in brought.items():
@@ -14,7 +14,7 @@ def test_no_release_takes_a_setting_away() -> None:
 
 
 def test_page_names_every_setting_with_what_it_does() -> None:
-    """Its type and default too. `test_generate.py` tests that the page is up to date."""
+    """It gives the type and default too. `test_generate.py` checks that the page is up to date."""
     rows = [line.split(" | ") for line in write_settings_page().splitlines() if line.startswith("| `")]
     assert len(rows) == sum(1 for tables in (NODE_TABLES, HSM_TABLES) for _ in settings(tables))
     assert all(len(row) == 5 and row[1] and len(row[4]) > 10 for row in rows), rows
