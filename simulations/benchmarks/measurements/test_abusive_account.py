@@ -23,7 +23,7 @@ IDLE_SECONDS = SECONDS / 6
 PAUSE_S = 0.01
 FACTOR_MAX = 3.0
 GROWTH_BYTES_MAX = 128 << 20
-"""Less than the caches that docs/security.md lists add up to at their smallest."""
+"""Less than the sum of the minimum sizes of the caches that docs/security.md lists."""
 ABUSER, VICTIM = "222222222222", "333333333333"
 
 pytestmark = pytest.mark.skipif(not SECONDS, reason="a measurement: ABUSE_SECONDS=120")
@@ -52,7 +52,7 @@ def percentile_99(taken: list[float]) -> float:
 
 
 def refusals(region: DevRegion) -> list[str]:
-    """The victim's records with an error. Its client would hide a refusal by retrying."""
+    """Returns the victim's audit records that have an error. Its client would hide errors by retrying."""
     found = region.command("audit", "query", str(region.folder), "--caller", VICTIM, "--refused", "--json")
     assert found.returncode == 0, found.stderr
     return [json.loads(line)["errorCode"] for line in found.stdout.splitlines()]
@@ -60,7 +60,7 @@ def refusals(region: DevRegion) -> list[str]:
 
 @pytest.mark.timeout(SECONDS + 2 * IDLE_SECONDS + 300)
 async def test_another_account_is_served_as_usual(region: DevRegion, tmp_path: Path) -> None:
-    """No election, no refused call, Encrypt's p99 within three times its idle value, and bounded memory."""
+    """There is no election or rejected call, memory is bounded, and Encrypt's p99 at most triples."""
     files = {account: tmp_path / f"{account}.json" for account in (ABUSER, VICTIM)}
     for account, file in files.items():
         created = region.command(

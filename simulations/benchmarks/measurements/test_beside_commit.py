@@ -1,4 +1,4 @@
-"""Encrypt at this checkout and at an earlier commit, by turns: what a change has gained or cost."""
+"""Measures Encrypt at this checkout and at an earlier commit in turns, to show the effect of a change."""
 
 import os
 from collections.abc import Iterator
@@ -35,7 +35,7 @@ def nodes(tmp_path: Path) -> Iterator[list[Region]]:
 
 
 def a_round(node: Region, key: str, api: str, connections: int) -> tuple[float, float]:
-    """Encrypts a second, and the node's processor time for each."""
+    """Returns the Encrypt calls per second, and the node's CPU time per call."""
     address, pid, endpoints = node.first_node()[api].removeprefix("http://"), node.first_node()["pid"], node.endpoints()
     secrets = endpoints["access_key_id"], endpoints["secret_access_key"]
     if api == "aws":

@@ -1,6 +1,6 @@
-"""What an account that writes as much as it may does to the others. `GREEDY_SECONDS=600` measures for ten minutes.
+"""Measures how an account that writes as much as it may affects others. `GREEDY_SECONDS=600` runs it for ten minutes.
 
-It needs a machine with cores for three nodes and their clients: on fewer it measures who gets the processor.
+It needs enough cores for three nodes and their clients. With fewer, it only measures CPU scheduling.
 """
 
 import os
@@ -28,7 +28,7 @@ pytestmark = pytest.mark.skipif(not SECONDS, reason="a measurement: GREEDY_SECON
 
 
 async def times(client: KeyClient, seconds: float) -> list[float]:
-    """How long CreateKey takes, one after the other."""
+    """Returns the latencies of sequential CreateKey calls."""
     taken = []
     end = trio.current_time() + seconds
     while (began := trio.current_time()) < end:
@@ -45,7 +45,7 @@ def slowest(taken: list[float]) -> float:
 
 @pytest.mark.timeout(SECONDS + QUIET_SECONDS + 120)
 async def test_others_hardly_notice_a_greedy_account(region: DevRegion, tmp_path: Path) -> None:
-    """Their slowest changes take three times as long at most, no node stops serving, and no disk fills up."""
+    """Their p99 write latency at most triples, no node stops serving, and no disk fills up."""
     files = {account: tmp_path / f"{account}.json" for account in (GREEDY, OTHER)}
     at_region = ("--endpoints", str(region.endpoints_file))
     for account, file in files.items():
@@ -61,7 +61,7 @@ async def test_others_hardly_notice_a_greedy_account(region: DevRegion, tmp_path
         finally:
             greedy.kill()
             greedy.wait()
-        alone += await times(client, QUIET_SECONDS / 2)  # Again: machines get slower and faster meanwhile.
+        alone += await times(client, QUIET_SECONDS / 2)  # Again, because the machine's speed drifts.
     quiet = slowest(alone)
     print(f"\nCreateKey, 99th percentile: {quiet * 1000:.1f} ms alone, {beside * 1000:.1f} ms beside a greedy account")
     folders = [region.node_folder(node.id) for node in region.nodes()]

@@ -1,4 +1,4 @@
-"""What it costs a node to have very many keys in use at once. KEYCLUSTER_TURNS_KEYS says how many."""
+"""Measures the cost of using very many keys at the same time. KEYCLUSTER_TURNS_KEYS sets their number."""
 
 import os
 from itertools import cycle
@@ -20,7 +20,7 @@ ROUNDS = 10
 
 @pytest.mark.timeout(1_500 + MANY // 300)
 async def test_many_keys_in_turns_cost_little_more_than_few(tmp_path: Path) -> None:
-    """The client has a core of its own, and may be what limits the rate. So the node's processor time counts too."""
+    """The client has its own core and may be the bottleneck, so the node's CPU time is measured too."""
     with region(tmp_path / "region", nodes=1) as one:
         async with KeyClient.from_endpoints(one.endpoints_file) as client:
             await client.set_account_quota(account=one.endpoints()["account"], keys_max=MANY, bytes_max=10_000 * MANY)

@@ -1,4 +1,4 @@
-"""What a node spends on being idle and on being watched. In processor time, which other programs change little."""
+"""Measures the cost of an idle node and of scraping it, in CPU time, which other programs barely affect."""
 
 import os
 import time
@@ -16,7 +16,8 @@ from keycluster.simulations.benchmarks.processes import processor_seconds
 from tests.support.region.dev_region import DevRegion, NodeEndpoint
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
-SETTLE_S = DELIVER_SECONDS + DIGEST_SECONDS + 15  # For the first digest the leader makes an RSA key, once per region.
+# The leader generates an RSA key for the first digest, once per region.
+SETTLE_S = DELIVER_SECONDS + DIGEST_SECONDS + 15
 IDLE_S = DIGEST_SECONDS
 SCRAPES = 11
 SCRAPE_EVERY_S = 15
@@ -24,7 +25,7 @@ CALLERS = 32
 
 
 def scrape(node: NodeEndpoint) -> float:
-    """The node's processor time from the connection to the end of the answer."""
+    """Returns the node's CPU time for one scrape, from connecting to the end of the response."""
     before = processor_seconds(node.pid)
     connection = HTTPConnection(urlsplit(node.metrics).netloc, timeout=10)
     try:
@@ -37,7 +38,7 @@ def scrape(node: NodeEndpoint) -> float:
 
 @pytest.mark.timeout(300)
 def test_an_idle_node_takes_under_2_percent_of_a_core(region: DevRegion) -> None:
-    """Each of three, the leader too."""
+    """Checks all three nodes, including the leader."""
     time.sleep(SETTLE_S)
     before, began = {node: processor_seconds(node.pid) for node in region.nodes()}, time.monotonic()
     time.sleep(IDLE_S)
@@ -49,9 +50,9 @@ def test_an_idle_node_takes_under_2_percent_of_a_core(region: DevRegion) -> None
 
 
 async def test_scrapes_take_under_1_percent_of_a_busy_node(region: DevRegion) -> None:
-    """A node has one core, so what scrapes take of it is missing from its highest rate.
+    """A node has one core, so the CPU time of scrapes reduces its peak rate.
 
-    Rates differ by more than 1 % from second to second. So the load pauses for each scrape, which is measured alone.
+    Rates vary by more than 1 % from second to second, so the load pauses and each scrape is measured alone.
     """
     node, costs, calls = region.node("n1"), [], 0
     async with KeyClient.from_endpoints(region.endpoints_file) as client:
@@ -67,7 +68,7 @@ async def test_scrapes_take_under_1_percent_of_a_busy_node(region: DevRegion) ->
         for _ in range(SCRAPES):
             async with trio.open_nursery() as nursery:
                 for _ in range(CALLERS):
-                    nursery.start_soon(call, trio.current_time() + 1.1 * KEPT_S)  # No scrape gets a kept answer.
+                    nursery.start_soon(call, trio.current_time() + 1.1 * KEPT_S)  # No scrape gets a cached response.
             costs.append(scrape(node))
         call_s, scrape_s = (processor_seconds(node.pid) - before - sum(costs)) / calls, median(costs)
     print(

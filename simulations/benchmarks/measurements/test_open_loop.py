@@ -1,4 +1,4 @@
-"""Latencies of a node at half of its capacity, over minutes: so with deliveries, digests and checkpoints in between."""
+"""Measures a node's latencies at half its capacity, over minutes that include deliveries, digests and checkpoints."""
 
 import json
 import os
@@ -21,7 +21,7 @@ from tests.support.region.closed_loop import a_round
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 SECONDS = int(os.environ.get("KEYCLUSTER_OPEN_LOOP_SECONDS", "300"))
 ROUNDS = 5
-SYNC_EVERY_S = 0.013  # Out of step with what a machine does every 10 or 100 ms.
+SYNC_EVERY_S = 0.013  # Out of phase with periodic work that runs every 10 or 100 ms.
 
 
 async def capacity(one: Region) -> float:
@@ -32,7 +32,7 @@ async def capacity(one: Region) -> float:
 
 
 def bare_syncs(path: Path) -> dict[str, float]:
-    """How long small writes and their syncs take for `SECONDS`, in ms. Each answer waits for one like them."""
+    """Returns the latencies of small synced writes over `SECONDS`, in ms. Each response waits for a similar sync."""
     taken, began = SteadyResult(), time.monotonic()
     with path.open("wb", buffering=0) as file:
         for number in range(int(SECONDS / SYNC_EVERY_S)):
@@ -46,7 +46,7 @@ def bare_syncs(path: Path) -> dict[str, float]:
 
 @pytest.mark.timeout(SECONDS + 120)
 def test_at_half_of_its_capacity_a_node_answers_evenly(tmp_path: Path) -> None:
-    """The load has a process of its own: in this one, the collection of pytest's garbage would count as a pause."""
+    """The load runs in its own process, because pytest's garbage collection would count as a pause."""
     with region(tmp_path / "region", nodes=1) as one, ThreadPoolExecutor(1) as beside:
         rate = trio.run(capacity, one) / 2
         load = ["--endpoints", str(one.endpoints_file), "--rate", f"{rate:.0f}", "--seconds", str(SECONDS), "--json"]

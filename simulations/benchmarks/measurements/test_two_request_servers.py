@@ -1,4 +1,4 @@
-"""What a second request server adds, on two cores that the load shares."""
+"""Measures the gain from a second request server, on two cores that are shared with the load."""
 
 import os
 import time
@@ -20,7 +20,7 @@ SECONDS = 1.0
 
 
 def a_round(node: Region, pids: list[int], key: str) -> tuple[float, float, float]:
-    """Encrypts a second at the AWS API, the node's processor time for each, and the cores that the load has taken."""
+    """Returns the AWS API's Encrypt calls per second, the node's CPU time per call, and the cores used by the load."""
     address, endpoints = node.first_node()["aws"].removeprefix("http://"), node.endpoints()
     unit = aws_unit(address, key, endpoints["access_key_id"], endpoints["secret_access_key"])
     sockets = [connect(address, tls=False) for _ in range(CONNECTIONS)]
@@ -33,7 +33,7 @@ def a_round(node: Region, pids: list[int], key: str) -> tuple[float, float, floa
 
 
 def test_two_servers_answer_nearly_twice_as_much(tmp_path: Path) -> None:
-    """One server has a core to itself. Two have what the load leaves of both, so their rate is scaled up to both."""
+    """One server has a core to itself. Two share theirs with the load, so their rate is scaled to two cores."""
     spare = len(os.sched_getaffinity(0)) - 2
     with region(tmp_path / "one", nodes=1) as one, region(tmp_path / "two", nodes=1, processes=2) as two:
         nodes = [(node, node.server_pids(), trio.run(new_key, node)) for node in (one, two)]

@@ -1,6 +1,6 @@
-"""CreateKey on three nodes beside etcd's puts on three, by turns and on the same disk.
+"""Compares CreateKey on three nodes with etcd's puts on three, in turns and on the same disk.
 
-Wants `etcd` and etcd's own load program, `benchmark`, on the PATH. `tests/README.md` says how to get them.
+Needs `etcd` and etcd's load generator, `benchmark`, on the PATH. `tests/README.md` says how to get them.
 """
 
 import os
@@ -35,7 +35,7 @@ VALUE_BYTES = 1_024
 
 @contextmanager
 def etcd(folder: Path) -> Iterator[dict[int, str]]:
-    """Three members that serve: the clients' URL of each, by its pid."""
+    """Runs three etcd members, and yields their client URLs, keyed by pid."""
     peers = {name: f"http://{HOST}:{free_port()}" for name in ("e1", "e2", "e3")}
     members = {}
     with ExitStack() as stack:
@@ -68,7 +68,7 @@ def is_healthy(url: str) -> bool:
 
 
 def puts_a_second(members: dict[int, str]) -> float:
-    """Over one connection to the leader, which is etcd's best case."""
+    """Measures puts over one connection to the leader, which is etcd's best case."""
     options = (
         f"--endpoints={','.join(members.values())} --target-leader --conns=1 --clients={CALLERS} "
         f"--total={PUTS_A_ROUND} --key-space-size={2**31} --val-size={VALUE_BYTES}"
