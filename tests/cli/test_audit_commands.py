@@ -1,4 +1,4 @@
-"""`keycluster audit query` and `keycluster usage`, from delivered files to what people and machines get."""
+"""`keycluster audit query` and `keycluster usage`, from delivered files to their text, CSV and JSON output."""
 
 import csv
 import io
@@ -22,7 +22,7 @@ PRICES = 'currency = "USD"\nkey_month = 1.00\n[families."=1+1"]\noperations = ["
 
 @pytest.fixture
 def trail(tmp_path: Path) -> Path:
-    """Calls on five days of December 2025. The first was refused, and has text that would do harm in wrong places."""
+    """Calls on five days of December 2025. The first was denied, and has strings that must be escaped."""
     folder = tmp_path / "objects"
     deliver(folder, [record(1, "2025-12-01T10:00", **DECRYPT)])
     for day in range(2, 6):
@@ -36,7 +36,7 @@ def run(*words: object) -> int:
 
 
 def test_query_prints_a_table(trail: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """The newest records first, and as many as asked for. It says if there are more."""
+    """It shows the requested number of records, newest first, and says if there are more."""
     assert run("audit", "query", trail, "--limit", 2) == 0
     printed, said = capsys.readouterr()
     assert printed.splitlines() == [
@@ -53,7 +53,7 @@ def test_query_prints_a_table(trail: Path, capsys: pytest.CaptureFixture[str]) -
 
 
 def test_query_prints_records_as_they_are(trail: Path, capsysbinary: pytest.CaptureFixture[bytes]) -> None:
-    """One a line, all of them: machines can count on the chain's hashes."""
+    """All records are printed unchanged, one per line, so scripts can verify the chain's hashes."""
     assert run("audit", "query", trail, "--json", "--oldest-first") == 0
     lines = capsysbinary.readouterr().out.splitlines()
     assert [json.loads(line)["eventTime"][8:10] for line in lines] == ["01", "02", "03", "04", "05"]
@@ -78,14 +78,14 @@ def test_query_prints_records_as_they_are(trail: Path, capsysbinary: pytest.Capt
 def test_query_by_time_and_words(
     trail: Path, options: list[str], days: str, capsysbinary: pytest.CaptureFixture[bytes]
 ) -> None:
-    """A day is meant whole, at both ends."""
+    """A date covers its whole day, at both ends of the range."""
     assert run("audit", "query", trail, "--json", *options) == 0
     lines = capsysbinary.readouterr().out.splitlines()
     assert "".join(json.loads(line)["eventTime"][9] for line in lines) == days
 
 
 def test_json_on_a_terminal_commands_it_nothing(trail: Path) -> None:
-    """C1 controls and directions are escaped there, and the JSON says the same."""
+    """C1 and bidirectional controls are escaped on a terminal, without changing the JSON's value."""
     screen, terminal = pty.openpty()
     command = [sys.executable, "-m", "keycluster", "audit", "query", str(trail), "--json", "--refused"]
     done = subprocess.run(command, stdout=terminal, stderr=subprocess.PIPE, check=False, timeout=60)
@@ -97,7 +97,7 @@ def test_json_on_a_terminal_commands_it_nothing(trail: Path) -> None:
 
 
 def test_a_damaged_file_is_named(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """With status 1, by both commands and in every form. The other files are read."""
+    """Both commands report it with status 1, in every format, and still read the other files."""
     path = sorted(trail.rglob("*.json.gz"))[2]
     path.write_bytes(path.read_bytes()[:50])
     for form in ([], ["--json"]):
@@ -112,7 +112,7 @@ def test_a_damaged_file_is_named(trail: Path, tmp_path: Path, capsys: pytest.Cap
 
 
 def test_a_place_that_cannot_be_listed(trail: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Status 2, as for one without a trail: an answer from the rest would mislead."""
+    """The status is 2, as for a place without a trail, because a partial result would mislead."""
     wrong = trail / "AWSLogs" / "444455556666" / "CloudTrail"
     wrong.parent.mkdir()
     wrong.write_bytes(b"")
@@ -126,7 +126,7 @@ def test_a_place_that_cannot_be_listed(trail: Path, capsys: pytest.CaptureFixtur
 
 
 def test_usage_for_people(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Calls, key-hours and money, and what can't be known."""
+    """Shows calls, key-hours and cost, and says which figures are unknown."""
     (tmp_path / "prices").write_text(PRICES)
     words = ["usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--prices", tmp_path / "prices"]
     assert run(*words) == 0
@@ -138,7 +138,7 @@ def test_usage_for_people(trail: Path, tmp_path: Path, capsys: pytest.CaptureFix
 
 
 def test_usage_as_csv_has_no_formulas(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Whatever names files and callers have."""
+    """That holds for any file or caller name."""
     (tmp_path / "prices").write_text(PRICES)
     words = ["usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--csv", "--prices", tmp_path / "prices"]
     assert run(*words) == 0
@@ -153,7 +153,7 @@ def test_usage_as_csv_has_no_formulas(trail: Path, tmp_path: Path, capsys: pytes
 
 
 def test_usage_as_json(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Amounts are texts: a float isn't exact."""
+    """Amounts are strings, because a float isn't exact."""
     (tmp_path / "prices").write_text(PRICES)
     words = ["usage", trail, "--account", ACCOUNT, "--month", "2025-12", "--json", "--prices", tmp_path / "prices"]
     assert run(*words) == 0
@@ -184,7 +184,7 @@ def test_usage_as_json(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixtur
     ],
 )
 def test_mistakes(trail: Path, words: str, status: int, said: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """One line, and perhaps a hint."""
+    """Each gives one line, and possibly a hint."""
     places = {"folder": str(trail.parent), "trail": str(trail)}
     try:
         ended: object = run(*(word.format(**places) for word in words.split()))

@@ -140,7 +140,7 @@ def test_the_table_shows_names_that_a_filter_takes(trail, capsys):
     ],
 )
 def test_records_that_share_an_event_id(tmp_path, capsys, first, second, seconds, fields, count):
-    """In a region in version 2 a caller chooses the id. Only records about the same write count once."""
+    """A caller chooses the id in a version 2 region, so only records about the same write are merged."""
     records = [
         event("2025-12-01T10:00:00", first, eventID="same", **fields),
         event(f"2025-12-01T10:{seconds}", second, eventID="same", **fields),

@@ -1,4 +1,4 @@
-"""`backup verify` and `restore` as an operator types them, with a backup that no node is needed for."""
+"""`backup verify` and `restore` as an operator types them, with a backup created without a running node."""
 
 import json
 from dataclasses import dataclass
@@ -24,13 +24,13 @@ PORTS = {"peer": 7710, "native": 7720, "aws": 7730}
 
 @dataclass(frozen=True)
 class Operator:
-    """Who works in a folder with the backup of a region, and its shares."""
+    """An operator in a directory that has a region's backup and its shares."""
 
     folder: Path
     output: pytest.CaptureFixture[str]
 
     def run(self, *words: str, shares: tuple[int, ...] = (), status: int = 0) -> str:
-        """What the command says on standard output, or why it failed."""
+        """Runs a command. Returns its standard output, or its error if it fails."""
         files = [word for number in shares for word in ("--shares-file", f"shares/share-{number}.txt")]
         assert main([*words, *files]) == status
         said = self.output.readouterr()
@@ -43,7 +43,7 @@ class Operator:
 
 @pytest.fixture
 def operator(tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> Operator:
-    """After `init --shares-to`, and a backup of what that made."""
+    """An operator who has run `init --shares-to` and backed up the new region."""
     for module in (backup_commands, node_commands):  # It would lock the memory of all tests.
         monkeypatch.setattr(module, "hardened", lambda: None)
     monkeypatch.chdir(tmp_path)
@@ -67,7 +67,7 @@ def write_config(folder: Path, node: str) -> None:
 
 
 def write_backup(folder: Path) -> None:
-    """As `keycluster backup` does when the node runs."""
+    """Writes a backup as `keycluster backup` would from a running node."""
     config, environment = node_config(folder, "old", data=folder / "old-data"), real_environment()
     secrets = secrets_on_disk(config, environment)
     stores = open_stores(config, secrets, environment=environment)
@@ -95,7 +95,7 @@ def write_backup(folder: Path) -> None:
 
 
 def test_verify_says_what_a_backup_is(operator: Operator) -> None:
-    """With the shares also that it opens."""
+    """Given the shares, it also checks that the backup opens."""
     assert "is whole: a backup of region us-east-1\nas of 2027-01-15" in operator.run("backup", "verify", "backup")
     assert "authentic" in operator.run("backup", "verify", "backup", "--open", shares=(4, 1, 5))
     content = (operator.folder / "backup").read_bytes()
@@ -108,7 +108,7 @@ def test_verify_says_what_a_backup_is(operator: Operator) -> None:
 
 
 def test_restore_takes_enough_shares_and_an_empty_folder(operator: Operator) -> None:
-    """Whatever is wrong, one line says it, and no file is left that looks like a region's."""
+    """Every failure gives one line, and leaves no file that looks like a region's."""
     for shares, text in (((1, 2), "3 shares are needed, and there are 2"), ((1, 1, 2), "already entered")):
         complaint = operator.restore("backup", shares=shares, status=1)
         assert text in complaint

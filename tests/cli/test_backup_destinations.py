@@ -1,4 +1,4 @@
-"""Backups on a schedule: a new one when it is due, the oldest removed, and nothing else touched."""
+"""Scheduled backups: a new one is created when due, the oldest are removed, and nothing else is touched."""
 
 from collections.abc import Iterator
 from datetime import UTC, datetime, timedelta
@@ -26,11 +26,11 @@ OUTPUT = Output(json=False)
 
 
 class EndOfTest(Exception):
-    """A schedule has no end of its own."""
+    """Raised to stop a schedule, which otherwise runs forever."""
 
 
 class Clock:
-    """Time that passes only while the schedule sleeps."""
+    """A clock that advances only while the schedule sleeps."""
 
     def __init__(self, monkeypatch: pytest.MonkeyPatch, *, days: int) -> None:
         self.now = self.begin = datetime(2026, 12, 20, 3, tzinfo=UTC)
@@ -47,7 +47,7 @@ class Clock:
 
 
 def write(path: Path, *, region_id: str = "ours", recovery_key: str = "key", padding: int = 0) -> None:
-    """A backup's beginning, of the region and time that the name says. The schedule reads no further."""
+    """Writes a backup's header, with the region and time from the file's name. The schedule reads no further."""
     region, _, stamp = path.name.partition(".")[0].rpartition("-")
     taken = int(datetime.strptime(stamp, destinations.STAMP).replace(tzinfo=UTC).timestamp())
     head = encode(BackupHead(region, 3, taken, 1, 1, recovery_key, b"", region_id))
@@ -55,7 +55,7 @@ def write(path: Path, *, region_id: str = "ours", recovery_key: str = "key", pad
 
 
 def test_the_oldest_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """One a day, and only this region's own backups go."""
+    """It creates one a day, and removes only this region's backups."""
     others = ["on-prem-1-notes.txt", "on-prem-10-20200101T000000Z.kcbackup", "on-prem-1-20200101T000000Z.kcbackup.asc"]
     for name in others:
         (tmp_path / name).touch()
@@ -69,7 +69,7 @@ def test_the_oldest_are_removed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch)
 
 
 def test_a_restart_makes_no_backup_before_its_time(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Else a program that is started again and again would push out all good ones."""
+    """Otherwise a program in a restart loop would push out all the good backups."""
     write(tmp_path / "r-20261219T200000Z.kcbackup")
     clock = Clock(monkeypatch, days=1)
     with pytest.raises(EndOfTest):
@@ -80,7 +80,7 @@ def test_a_restart_makes_no_backup_before_its_time(tmp_path: Path, monkeypatch: 
 def test_a_failure_removes_nothing_and_is_tried_again(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Said in one line."""
+    """The failure is reported in one line."""
     old = tmp_path / "r-20200101T000000Z.kcbackup"
     write(old)
     tries = 0
@@ -107,7 +107,7 @@ def test_a_failure_removes_nothing_and_is_tried_again(
 def test_only_backups_that_are_provably_this_regions_are_removed(
     tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """The id proves it, and for a backup without one the recovery key. The others don't count towards N either."""
+    """The region id proves it, or the recovery key if there is no id. Other backups don't count towards N."""
     paths = [tmp_path / f"r-202001{day:02}T000000Z.kcbackup" for day in range(1, 9)]
     write(paths[0], recovery_key="replaced")
     write(paths[1], region_id="")
@@ -125,7 +125,7 @@ def test_only_backups_that_are_provably_this_regions_are_removed(
 
 
 def test_the_new_backup_stays_and_replaces_none(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Although one is dated later, and another region has taken the name of this second."""
+    """That holds even if one is dated later, and another region has taken this second's file name."""
     Clock(monkeypatch, days=1)
     write(tmp_path / "r-20990101T000000Z.kcbackup")
     write(tmp_path / "r-20261220T030000Z.kcbackup", region_id="theirs")
@@ -160,7 +160,7 @@ def address() -> Iterator[str]:
 def test_a_bucket_keeps_backups_like_a_directory(
     address: str, bucket: str, padding: int, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """And says so if removed ones remain as versions."""
+    """It also warns if removed backups remain as object versions."""
     place, clock = BucketDestination(Bucket(bucket, f"kms/{padding}")), Clock(monkeypatch, days=9)
     for _ in range(2):
         keep_backups(place, "r", partial(write, padding=padding), keep=1, every=None, output=OUTPUT)

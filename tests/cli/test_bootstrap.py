@@ -12,7 +12,7 @@ from tests.support.node.region_on_disk import ACCOUNT, node_config
 
 
 def test_init_called_again_makes_the_node_durable(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """The first one may have been killed before it synced the removal of its mark, with which no node starts."""
+    """The first `init` may have been killed before syncing the removal of its marker, which blocks a node's start."""
     config, endpoints = node_config(tmp_path, "n1"), tmp_path / "region.json"
     init_region(config, account=ACCOUNT, endpoints=endpoints, environment=real_environment())
     endpoints.with_suffix(".ca.pem").unlink()

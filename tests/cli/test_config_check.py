@@ -1,4 +1,4 @@
-"""`keycluster config check` says what is wrong with a configuration, in a line for each thing."""
+"""`keycluster config check` reports each problem in a configuration on its own line."""
 
 import json
 import os
@@ -27,7 +27,7 @@ kmip = {listen = "127.0.0.1:%d"}
 
 @pytest.fixture
 def file(tmp_path: Path) -> Path:
-    """A good configuration of a node that isn't made yet."""
+    """A valid configuration for a node that doesn't exist yet."""
     peer, native, aws = [free_port() for _ in range(3)]
     path = tmp_path / "node.toml"
     path.write_text(
@@ -40,7 +40,7 @@ def file(tmp_path: Path) -> Path:
 
 
 def said(path: Path) -> dict[str, bool]:
-    """What is found, and whether it is an error."""
+    """Maps each finding's message to whether it is an error."""
     return {finding.text: finding.is_error for finding in check_config(path)}
 
 
@@ -51,7 +51,7 @@ def change(path: Path, old: str, new: str) -> None:
 
 
 def test_good_file_has_nothing_wrong(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Status 0, also as JSON. Nothing is made on the way."""
+    """The status is 0, with --json too, and nothing is created."""
     assert main(["config", "check", str(file)]) == 0
     assert capsys.readouterr().out == f"{file}: nothing is wrong\n"
     assert main(["config", "check", str(file), "--json"]) == 0
@@ -60,7 +60,7 @@ def test_good_file_has_nothing_wrong(file: Path, capsys: pytest.CaptureFixture[s
 
 
 def test_all_errors_of_a_file_are_said_at_once(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """A starting node stops at the first one."""
+    """A starting node would stop at the first one."""
     change(file, 'region = "r"', 'region = "R"\ncolour = "red"')
     change(file, 'az = "a"', "az = 1")
     change(file, "[peer]\nlisten", "[peer]\nlissten")
@@ -83,7 +83,7 @@ def test_all_errors_of_a_file_are_said_at_once(file: Path, capsys: pytest.Captur
 
 
 def test_file_that_cannot_be_read_is_one_line(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Missing, or not TOML: status 1, on stderr."""
+    """A missing or invalid TOML file gives status 1 and a line on stderr."""
     for text in (None, "region = "):
         file.unlink() if text is None else file.write_text(text)
         with pytest.raises(ConfigError, match=r"node\.toml: "):
@@ -94,7 +94,7 @@ def test_file_that_cannot_be_read_is_one_line(file: Path, capsys: pytest.Capture
 
 
 def test_addresses(file: Path) -> None:
-    """One that is taken, one that this machine hasn't, the same one twice, and one that others can't reach."""
+    """Covers an address that is in use, not local, duplicated, or unreachable for others."""
     peer, native, aws = (
         int(line.rpartition(":")[2][:-1]) for line in file.read_text().splitlines() if "listen" in line
     )
@@ -113,7 +113,7 @@ def test_addresses(file: Path) -> None:
 
 
 def test_files_that_others_can_read(file: Path) -> None:
-    """The seal's key file, the data folder; and a configuration that others can change."""
+    """Covers the seal's key file, the data directory, and a configuration that others can modify."""
     seal, data = file.parent / "seal.key", file.parent / "data"
     seal.write_bytes(bytes(32))
     data.mkdir()
@@ -138,7 +138,7 @@ def test_passphrase_comes_from_a_pipe(file: Path) -> None:
 
 
 def test_things_in_the_way(file: Path) -> None:
-    """A file where the data folder or the audit folder should be."""
+    """Covers a file in place of the data directory or the audit directory."""
     change(file, "[aws]", '[audit]\nobjects = "taken/objects"\n\n[aws]')
     for name in ("data", "taken"):
         (file.parent / name).touch()
@@ -150,7 +150,7 @@ def test_things_in_the_way(file: Path) -> None:
 
 
 def test_hsm_node(tmp_path: Path) -> None:
-    """Its configuration is known by its tables. One error doesn't hide the others."""
+    """Its configuration is recognised by its tables. One error doesn't hide the others."""
     link, kmip = [free_port() for _ in range(2)]
     path = tmp_path / "hsm.toml"
     path.write_text(HSM % (link, kmip))
@@ -165,14 +165,14 @@ def test_hsm_node(tmp_path: Path) -> None:
 
 @pytest.fixture
 def machines(tmp_path: Path) -> Iterator[Machines]:
-    """Folders for nodes."""
+    """Directories for nodes."""
     made = Machines(tmp_path)
     yield made
     made.end()
 
 
 def test_a_node_that_is_made(machines: Machines) -> None:
-    """While it runs its ports aren't taken by others. Its folder opens by its own name and seal alone."""
+    """A running node's ports aren't reported as taken. Its directory opens only with its own name and seal."""
     machines.configure("a1", az="room-a")
     machines.init("a1")
     path = machines.folder / "a1" / "node.toml"

@@ -1,4 +1,4 @@
-"""`keycluster dev` in a folder where something is already."""
+"""`keycluster dev` in a directory that isn't empty."""
 
 from pathlib import Path
 
@@ -15,7 +15,7 @@ SETTINGS = DevSettings("123456789012", "AKIAKEYCLUSTERTESTS1", "secret", {"us-ea
 
 @pytest.mark.parametrize("name", ["endpoints.json", "ca.pem", "dev.log"])
 def test_a_new_region_writes_over_nothing(name: str, tmp_path: Path) -> None:
-    """Somebody's own file is named; others don't matter."""
+    """A user's file that is in the way is named. Other files don't matter."""
     (tmp_path / "notes.txt").write_text("mine")
     check_new(tmp_path)
     (tmp_path / name).write_text("mine")
@@ -26,7 +26,7 @@ def test_a_new_region_writes_over_nothing(name: str, tmp_path: Path) -> None:
 
 
 def test_files_that_took_the_place_of_its_own_are_kept(tmp_path: Path) -> None:
-    """Its own are known by their access key and their authorities' names."""
+    """It recognises its own files by their access key and their CAs' names."""
     clock, entropy = RealClock(), RealEntropy()
     endpoints, ca_file = tmp_path / "endpoints.json", tmp_path / "ca.pem"
     own, other = (

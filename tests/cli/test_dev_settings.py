@@ -1,4 +1,4 @@
-"""What `keycluster dev` remembers in its folder, and which options it refuses before anything is written."""
+"""The settings that `keycluster dev` saves in its directory, and the options that it rejects up front."""
 
 from pathlib import Path
 
@@ -14,12 +14,12 @@ from keycluster.node.system.hardening import Hardening
 
 
 def settled(folder: Path, *options: str) -> DevSettings:
-    """The settings that a `dev` with these options would run by."""
+    """Returns the settings that `dev` would use with these options."""
     return settle(build_parser().parse_args(["dev", "--dir", str(folder), *options]), folder)
 
 
 def test_defaults_are_three_voters_in_three_azs(tmp_path: Path) -> None:
-    """Ports below what outgoing connections get; account and credentials as AWS's look."""
+    """Ports are below the ephemeral range, and the account and credentials look like AWS's."""
     settings = settled(tmp_path)
     assert list(settings.regions) == ["us-east-1"]
     nodes = settings.regions["us-east-1"]
@@ -36,7 +36,7 @@ def test_defaults_are_three_voters_in_three_azs(tmp_path: Path) -> None:
 
 
 def test_the_folder_is_remembered(tmp_path: Path) -> None:
-    """Called again, bare or with the same options, it is the same; what may be added is added."""
+    """A second run with the same options or none has the same settings, and permitted additions are saved."""
     options = ("--nodes", "2", "--account", "000000000007", "--port-base", "18000")
     first = settled(tmp_path, *options)
     assert first.ports == [18000, 18001, 18002, 18003, 18004, 18005]
@@ -50,7 +50,7 @@ def test_the_folder_is_remembered(tmp_path: Path) -> None:
 
 
 def test_hsm_nodes_are_remembered_with_their_kind_of_token(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """They are in different AZs of the first region. More may come, but SoftHSM2 comes too late for them."""
+    """They are in different AZs of the first region. More can be added, but they can't switch to SoftHSM2."""
     monkeypatch.setattr(softhsm, "library", lambda: None)
     first = settled(tmp_path, "--regions", "us-east-1,eu-west-1", "--nodes", "1", "--hsm", "2").hsm
     assert first is not None
@@ -66,14 +66,14 @@ def test_hsm_nodes_are_remembered_with_their_kind_of_token(tmp_path: Path, monke
 
 
 def test_one_hsm_node_is_refused(tmp_path: Path) -> None:
-    """No key could be made: each has to be in two AZs."""
+    """No key could be created, because each must be stored in two AZs."""
     with pytest.raises(CommandFailed, match="--hsm: 2 to 9, not 1"):
         settled(tmp_path, "--hsm", "1")
     assert not (tmp_path / FILE_NAME).exists()
 
 
 def test_place_of_audit_records_is_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Or a start without the option would split the trail. A path counts from where it was given."""
+    """Otherwise a start without the option would split the trail. A relative path is resolved when it is given."""
     monkeypatch.chdir(tmp_path)
     (tmp_path / "dev").mkdir()
     assert settled(tmp_path / "dev").objects == ""
@@ -85,7 +85,7 @@ def test_place_of_audit_records_is_remembered(tmp_path: Path, monkeypatch: pytes
 
 
 def test_bucket_that_cannot_be_used_is_refused_at_once(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Before any node is made, whether a package is missing or the credentials."""
+    """A missing package or missing credentials are reported before any node is created."""
     monkeypatch.delenv("AWS_ACCESS_KEY_ID", raising=False)
     settings = settled(tmp_path, "--objects", "s3://trail")
     dev = Dev(tmp_path, settings, Output(json=False), Hardening(swap_excluded=True))
@@ -104,7 +104,7 @@ def test_bucket_that_cannot_be_used_is_refused_at_once(tmp_path: Path, monkeypat
     ],
 )
 def test_what_a_folder_has_is_not_changed(tmp_path: Path, options: list[str], reason: str) -> None:
-    """Nodes are removed with `keycluster remove`; the rest stands in certificates and state."""
+    """Nodes are removed with `keycluster remove`. The other settings are fixed in certificates and state."""
     settled(tmp_path, "--nodes", "2")
     before = (tmp_path / FILE_NAME).read_bytes()
     with pytest.raises(CommandFailed, match=reason):
@@ -130,13 +130,13 @@ def test_what_a_folder_has_is_not_changed(tmp_path: Path, options: list[str], re
     ],
 )
 def test_wrong_options_write_nothing(tmp_path: Path, options: list[str], reason: str) -> None:
-    """The folder isn't bound to anything that can't be."""
+    """The directory never records invalid settings."""
     with pytest.raises(CommandFailed, match=reason):
         settled(tmp_path, *options)
     assert not (tmp_path / FILE_NAME).exists()
 
 
 def test_secrets_are_not_in_the_repr(tmp_path: Path) -> None:
-    """Nor in what a failed assertion would print."""
+    """A failed assertion wouldn't print them either."""
     settings = settled(tmp_path)
     assert settings.secret_access_key not in repr(settings) + repr(settings.access_key)

@@ -9,7 +9,7 @@ from keycluster.cli.common.endpoints_file import write_private
 
 
 def test_private_file_is_there_after_a_power_cut(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Its folder is synced once the file has its name: else a region could outlive its only access key."""
+    """The directory is synced after the file is named, or a region could outlive its only access key."""
     names_synced = []
     sync = os.fsync
 

@@ -1,4 +1,4 @@
-"""`keycluster endpoints update` makes the file's nodes those of the region, and changes nothing else in it."""
+"""`keycluster endpoints update` replaces the file's nodes with the region's, and changes nothing else."""
 
 import json
 from pathlib import Path
@@ -17,7 +17,7 @@ def node(name: str) -> RegionNode:
 
 @pytest.mark.parametrize("scheme", ["http", "https"])
 def test_nodes_are_replaced(scheme: str, tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """With the secret, other regions and whatever else the file has kept, and nobody else able to read it."""
+    """The secret, other regions and all other content are kept, and the file stays private."""
 
     def entry(name: str, **more: Any) -> dict[str, Any]:
         addresses = {"native": f"{name}:2", "aws": f"{scheme}://{name}:3"}

@@ -1,4 +1,4 @@
-"""Files that commands write: whole or not at all, whatever is there, and however the process ends."""
+"""Commands write files atomically, whatever is already at the path and however the process exits."""
 
 import errno
 import os
@@ -16,7 +16,7 @@ from keycluster.cli.common.output import CommandFailed
 
 @pytest.fixture(params=["unnamed", "named"])
 def either(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> str:
-    """With O_TMPFILE, and as on a file system without it."""
+    """Runs the test with O_TMPFILE, and again as on a file system without it."""
     if request.param == "named":
         monkeypatch.delattr(os, "O_TMPFILE")
     return str(request.param)
@@ -24,7 +24,7 @@ def either(request: pytest.FixtureRequest, monkeypatch: pytest.MonkeyPatch) -> s
 
 @pytest.mark.parametrize("before", [None, b"old"])
 def test_a_file_appears_when_it_is_whole(either: str, tmp_path: Path, before: bytes | None) -> None:
-    """Until then the old one is there; after an error it stays, and nothing else is left."""
+    """The old file stays until then. After an error it is still there, and nothing else is left."""
     target = tmp_path / ("議" * 85)  # 255 bytes, the most that a name may have.
     if before is not None:
         target.write_bytes(before)
@@ -40,7 +40,7 @@ def test_a_file_appears_when_it_is_whole(either: str, tmp_path: Path, before: by
 
 
 def test_a_link_stays_and_its_target_is_replaced(either: str, tmp_path: Path) -> None:
-    """Also through several links, and into a folder that is one."""
+    """That also works through several links, and in a directory that is a link."""
     (tmp_path / "folder").mkdir()
     (tmp_path / "shortcut").symlink_to("folder")
     (tmp_path / "link").symlink_to("shortcut/file")
@@ -51,7 +51,7 @@ def test_a_link_stays_and_its_target_is_replaced(either: str, tmp_path: Path) ->
 
 
 def test_a_check_decides_again_when_the_file_is_whole(either: str, tmp_path: Path) -> None:
-    """Somebody may have made the file in the meantime."""
+    """Another process may have created the file in the meantime."""
 
     def refuse(path: Path) -> None:
         raise CommandFailed(f"{path} is there")
@@ -66,7 +66,7 @@ def test_a_check_decides_again_when_the_file_is_whole(either: str, tmp_path: Pat
 
 
 def test_a_pipe_is_written_to(tmp_path: Path) -> None:
-    """And is a pipe afterwards."""
+    """It is still a pipe afterwards."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     got: list[bytes] = []
@@ -81,7 +81,7 @@ def test_a_pipe_is_written_to(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize("name", ["/dev/stdout", "/dev/fd/1", "/proc/self/fd/1", "link"])
 def test_an_open_file_is_appended_to(name: str, tmp_path: Path) -> None:
-    """`… /dev/stdout >> notes.txt` must not take away the notes."""
+    """`… /dev/stdout >> notes.txt` must not overwrite the notes."""
     notes = tmp_path / "notes.txt"
     notes.write_bytes(b"notes, ")
     (tmp_path / "link").symlink_to("/dev/stdout")
@@ -97,7 +97,7 @@ def test_an_open_file_is_appended_to(name: str, tmp_path: Path) -> None:
 @pytest.mark.parametrize("number", [signal.SIGTERM, signal.SIGHUP, signal.SIGQUIT, signal.SIGUSR1, signal.SIGALRM])
 @pytest.mark.parametrize("unnamed", [True, False])
 def test_a_signal_leaves_nothing_behind(number: signal.Signals, unnamed: bool, tmp_path: Path) -> None:
-    """What was written so far is cleartext. The process ends by the signal, as its parent expects."""
+    """The partial output is plaintext. The process dies by the signal, as its parent expects."""
     program = (
         "import sys, time; from pathlib import Path; from keycluster.cli.common import files\n"
         "if sys.argv[2] == 'False': del files.os.O_TMPFILE\n"
@@ -117,7 +117,7 @@ def test_a_signal_leaves_nothing_behind(number: signal.Signals, unnamed: bool, t
 
 
 def test_an_ignored_signal_stays_ignored(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
-    """As `nohup` wants it."""
+    """`nohup` relies on this."""
     monkeypatch.delattr(os, "O_TMPFILE")
     before = signal.signal(signal.SIGHUP, signal.SIG_IGN)
     try:
@@ -131,7 +131,7 @@ def test_an_ignored_signal_stays_ignored(tmp_path: Path, monkeypatch: pytest.Mon
 
 
 def test_errors_name_the_users_file(tmp_path: Path) -> None:
-    """Not a hidden one."""
+    """They never name a hidden temporary file."""
     with pytest.raises(OSError, match="No space left") as full, written(Path("/dev/full")) as file:
         file.write(b"x")
     assert (full.value.errno, full.value.filename) == (errno.ENOSPC, "/dev/full")

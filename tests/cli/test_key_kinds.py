@@ -39,7 +39,7 @@ def test_names_are_forgiving_and_the_usage_follows(words: str, spec: str | None,
     ],
 )
 def test_a_wrong_kind_is_a_wrong_command_line(words: str, said: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Before any region is looked for."""
+    """It is rejected before any region is contacted."""
     try:
         status = main(words.split())
     except SystemExit as ended:
@@ -49,7 +49,7 @@ def test_a_wrong_kind_is_a_wrong_command_line(words: str, said: str, capsys: pyt
 
 
 async def test_an_rsa_ciphertext_that_looks_symmetric_is_decrypted() -> None:
-    """Its first bytes are random. The key's own refusal is kept if RSA doesn't fit either."""
+    """Its first bytes are random. If RSA fails too, the key's original error is reported."""
 
     async def with_rsa_key(algorithm: str | None) -> str:
         if algorithm is None:

@@ -1,4 +1,4 @@
-"""Key material is read from the files that people have, and never guessed at."""
+"""Key material is read from common file formats, and its format is never guessed."""
 
 import base64
 import os
@@ -24,7 +24,7 @@ LOCKED = BestAvailableEncryption(b"passphrase")
 
 
 def test_private_keys_in_all_their_forms() -> None:
-    """PKCS #8 and the older forms, PEM and DER, OpenSSH's, behind comments, and as Windows saves text."""
+    """Covers PKCS #8, older forms and OpenSSH's, as PEM and DER, after comments, and in Windows text encodings."""
     for spec, key in (("ECC_NIST_P256", P256), ("RSA_2048", rsa.generate_private_key(65537, 2048))):
         pem = key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, NoEncryption()).decode()
         for content in (

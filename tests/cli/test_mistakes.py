@@ -1,4 +1,4 @@
-"""A user's mistake is told in one line, never by a traceback; and what looks like one and is none, works."""
+"""A user's mistake gives a one-line error, never a traceback. Unusual but valid input works."""
 
 import os
 import pty
@@ -44,7 +44,7 @@ def init(folder: Path, endpoints: str) -> list[str]:
     [(".", "</dev/null", "is a directory"), ("region.json", "<&-", "standard input is closed")],
 )
 def test_init_with_a_mistake(tmp_path: Path, endpoints: str, redirection: str, said: str) -> None:
-    """A folder for a file; no standard input to read the passphrase from."""
+    """Covers a directory in place of a file, and no standard input for the passphrase."""
     command = ["sh", "-c", f'exec "$@" {redirection}', "sh", *init(tmp_path, endpoints)]
     done = subprocess.run(command, cwd=tmp_path, capture_output=True, text=True, check=False)
     assert done.returncode == 1
@@ -65,7 +65,7 @@ def test_end_of_input_instead_of_a_passphrase(tmp_path: Path) -> None:
     try:
         while more := os.read(terminal, 1_000):
             said += more
-    except OSError:  # Its end, for a terminal.
+    except OSError:  # On a terminal, this is the end of the output.
         pass
     assert os.waitstatus_to_exitcode(os.waitpid(child, 0)[1]) == 1
     assert b"Traceback" not in said
@@ -77,7 +77,7 @@ def test_file_with_any_name_is_encrypted(tmp_path: Path) -> None:
     Path(os.fsdecode(source)).write_bytes(b"x")
     done = subprocess.run(
         [sys.executable, "-c", ENCRYPT_FILE, source, source + b".enc"],
-        env=os.environ | {"PYTHONIOENCODING": "utf-8:strict"},  # What any locale but C has.
+        env=os.environ | {"PYTHONIOENCODING": "utf-8:strict"},  # The setting in any locale but C.
         capture_output=True,
         check=False,
     )
@@ -86,7 +86,7 @@ def test_file_with_any_name_is_encrypted(tmp_path: Path) -> None:
 
 @pytest.mark.parametrize(("changes", "status"), [(2, -signal.SIGINT), (3, 130)], ids=["modules load", "afterwards"])
 def test_ctrl_c_is_quiet_from_the_start(changes: int, status: int, tmp_path: Path) -> None:
-    """Python catches it first, then nobody while modules load, then the command."""
+    """Python handles it first, then no handler while modules load, then the command."""
     pipe = tmp_path / "pipe"
     os.mkfifo(pipe)
     command = [sys.executable, "-m", "keycluster", "encrypt", "--key", "k", "--in", str(pipe)]
@@ -104,7 +104,7 @@ def test_ctrl_c_is_quiet_from_the_start(changes: int, status: int, tmp_path: Pat
 
 
 def test_nothing_is_imported_before_ctrl_c_is_quiet() -> None:
-    """Each import before `main` runs would be a time in which Ctrl-C prints a traceback."""
+    """During any import before `main` runs, Ctrl-C would print a traceback."""
     code = "import sys; old = set(sys.modules); import keycluster.__main__; print(*sorted(set(sys.modules) - old))"
     root = Path(keycluster.__file__).parent.parent
     done = subprocess.run([sys.executable, "-S", "-c", code], cwd=root, capture_output=True, text=True, check=True)
@@ -143,7 +143,7 @@ def catches_ctrl_c(pid: int) -> bool:
 
 
 def test_help_on_a_terminal_that_knows_ascii_alone() -> None:
-    """Some texts have other characters."""
+    """Some help texts have non-ASCII characters."""
     done = subprocess.run(
         [sys.executable, "-m", "keycluster", "help", "simulate"],
         env=os.environ | {"PYTHONIOENCODING": "ascii"},
@@ -154,7 +154,7 @@ def test_help_on_a_terminal_that_knows_ascii_alone() -> None:
 
 
 def test_a_join_token_is_read_as_people_save_it(tmp_path: Path) -> None:
-    """In any Unicode form, and as `token --json` prints it. Other text is refused by its cause."""
+    """Accepts any Unicode encoding, and the output of `token --json`. Other text is rejected with the cause."""
     from keycluster.cli.common.output import CommandFailed
     from keycluster.cli.region.join_tokens import read_token
 

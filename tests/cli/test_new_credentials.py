@@ -1,4 +1,4 @@
-"""Files with a new access key: complete, private, and there before the key is."""
+"""A file for a new access key is complete, private, and created before the key."""
 
 import json
 from argparse import Namespace
@@ -21,7 +21,7 @@ def region(tmp_path: Path) -> Path:
 
 
 def write_region(folder: Path, **addresses: str) -> Path:
-    """An operator's endpoints file, with what is nobody else's business."""
+    """Writes an operator's endpoints file, with content that must not be copied to others."""
     node = {"id": "a1", "az": "a", "native": "a.example.net:7802", **addresses}
     (folder / "ca.pem").write_text("certificate")
     content = {
@@ -41,7 +41,7 @@ def options(region: Path, **files: Path) -> Namespace:
 
 
 def test_endpoints_file_has_the_new_key_and_nothing_of_the_old(region: Path, tmp_path: Path) -> None:
-    """Beside the certificate it names it as it is, elsewhere by its whole path."""
+    """The certificate's path is relative if the file is beside it, and absolute otherwise."""
     (tmp_path / "elsewhere").mkdir()
     for file, ca_file in (
         (tmp_path / "new.json", "ca.pem"),
@@ -61,7 +61,7 @@ def test_endpoints_file_has_the_new_key_and_nothing_of_the_old(region: Path, tmp
 
 
 def test_variables_are_those_of_awss_tools(region: Path, tmp_path: Path) -> None:
-    """With the region's certificate where TLS needs it, and without what isn't there."""
+    """They include the region's certificate if TLS needs it, and omit values that are absent."""
     file = tmp_path / "new.env"
     hand_over(options(region, save_env=file), Output(json=False), lambda: NewCredentials({}, "AKIA", "secret/+"))
     assert file.read_text().splitlines() == [
@@ -75,7 +75,7 @@ def test_variables_are_those_of_awss_tools(region: Path, tmp_path: Path) -> None
 
 
 def test_no_key_is_made_that_could_not_be_saved(region: Path, tmp_path: Path) -> None:
-    """A file that is there, a folder that isn't, a region without an address for AWS's tools."""
+    """Covers an existing file, a missing directory, and a region without an address for AWS's tools."""
 
     def make() -> Any:
         pytest.fail("nobody would know its secret")

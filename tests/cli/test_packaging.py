@@ -1,4 +1,4 @@
-"""The built packages contain `keycluster.*` alone, so that an application may have a `client` of its own."""
+"""The built packages contain only `keycluster.*`, so that an application can have its own `client` package."""
 
 import shutil
 import subprocess
@@ -19,7 +19,7 @@ LAYERS = {"cli", "client", "cluster", "node", "simulations"}
 
 @pytest.fixture(scope="module")
 def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
-    """A folder with a wheel and a source distribution, built from a copy."""
+    """A directory with a wheel and a source distribution, built from a copy of the checkout."""
     copy = tmp_path_factory.mktemp("copy")
     for name in SOURCES:
         source = ROOT / name
@@ -40,7 +40,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
 
 
 def test_the_wheel_holds_keycluster_alone(built: Path) -> None:
-    """Every module of every layer, the mark that it is typed, and nothing else at the top level."""
+    """It has every module of every layer and the py.typed marker, and nothing else at the top level."""
     with zipfile.ZipFile(next(built.glob("*.whl"))) as wheel:
         names = wheel.namelist()
     assert {name.partition("/")[0].partition("-")[0] for name in names} == {"keycluster"}
@@ -58,7 +58,7 @@ def test_the_wheel_holds_keycluster_alone(built: Path) -> None:
 
 
 def test_the_source_distribution_is_whole(built: Path) -> None:
-    """With files where the checkout has links: some systems have none."""
+    """It has regular files where the checkout has symbolic links, which some systems lack."""
     with tarfile.open(next(built.glob("*.tar.gz"))) as archive:
         members = archive.getmembers()
     assert not any(member.issym() or member.islnk() for member in members)
@@ -84,8 +84,8 @@ def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
 @pytest.mark.skipif(not FULL, reason="collects all packages: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(1_200)
 def test_collected_packages_install_without_a_network(built: Path, tmp_path: Path) -> None:
-    """As docs/install.md tells: `make wheels` where there is internet, then nothing but the folder. pip takes the
-    compiled wheel, and the pure one can be put in its place."""
+    """Follows docs/install.md: `make wheels` runs with internet access, and installing needs only its directory. pip
+    chooses the compiled wheel, and the pure one can replace it."""
     wheels, installed = built / "wheels", tmp_path / "venv"
     subprocess.run(["make", "wheels", f"BIN={Path(sys.executable).parent}", "INSTALLED="], cwd=built, check=True)
     subprocess.run([sys.executable, "-m", "venv", installed], check=True)

@@ -1,4 +1,4 @@
-"""The command line itself: every command is there, explains itself, and refuses what it doesn't know."""
+"""The argument parser: every command exists, has help, and rejects unknown arguments."""
 
 import argparse
 import json
@@ -13,7 +13,7 @@ from keycluster.cli.main import build_parser, main
 
 
 def commands(parser: argparse.ArgumentParser, words: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
-    """All commands, with the groups they are in."""
+    """Yields every command, with the groups that it belongs to."""
     inner = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
     if not inner:
         yield words
@@ -26,7 +26,7 @@ COMMANDS = sorted(commands(build_parser()))
 
 
 def test_the_commands_that_are_promised() -> None:
-    """By the README and the runbook."""
+    """The README and the runbook promise these commands."""
     names = {" ".join(words) for words in COMMANDS}
     assert names >= {
         "dev", "node", "init", "join", "status", "token", "remove", "transfer", "access-key create", "key create",
@@ -37,7 +37,7 @@ def test_the_commands_that_are_promised() -> None:
 
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
 def test_every_command_explains_itself(words: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
-    """--help says what it does and what every option is; --json is always one of them."""
+    """--help describes the command and each option, and --json is always available."""
     with pytest.raises(SystemExit) as ended:
         main([*words, "--help"])
     assert ended.value.code == 0
@@ -51,7 +51,7 @@ def test_every_command_explains_itself(words: tuple[str, ...], capsys: pytest.Ca
 def test_a_wrong_command_line_is_status_2(
     words: tuple[str, ...], json_form: bool, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """One line that says what is wrong and where to read more; an object where JSON was asked for."""
+    """One line names the problem and points to the help. With --json it is an object."""
     with pytest.raises(SystemExit) as ended:
         main([*words, "--json"] if json_form else list(words))
     assert ended.value.code == 2
@@ -66,14 +66,14 @@ def test_a_wrong_command_line_is_status_2(
 
 @pytest.mark.parametrize("text", ["0", "-1", "nan", "inf", "1e9", "soon"])
 def test_a_timeout_is_a_time(text: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Positive, finite, and not for days."""
+    """It must be positive, finite, and shorter than days."""
     with pytest.raises(SystemExit):
         main(["status", "--timeout", text])
     assert "--timeout" in capsys.readouterr().err
 
 
 def test_interrupts_and_faults(monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]) -> None:
-    """Ctrl-C is status 130 without a word, also out of a nursery; the system's errors are one line."""
+    """Ctrl-C exits silently with status 130, even from a nursery. System errors are one line."""
     for error in (KeyboardInterrupt(), BaseExceptionGroup("nursery", [KeyboardInterrupt()])):
         assert run_raising(error, monkeypatch) == 130
         assert capsys.readouterr() == ("", "")
@@ -82,7 +82,7 @@ def test_interrupts_and_faults(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
 
 
 def test_where_1_is_a_result_a_failure_is_2(monkeypatch: pytest.MonkeyPatch) -> None:
-    """A command that couldn't be done mustn't look like one that found something, nor the other way round."""
+    """A command that failed must be distinguishable from one that found something."""
     for error in (CommandFailed("x"), PermissionError(13, "x")):
         assert run_raising(error, monkeypatch) == 1
         assert run_raising(error, monkeypatch, failed=2) == 2
@@ -92,7 +92,7 @@ def test_where_1_is_a_result_a_failure_is_2(monkeypatch: pytest.MonkeyPatch) -> 
 
 
 def run_raising(error: BaseException, monkeypatch: pytest.MonkeyPatch, *, failed: int = 1) -> int:
-    """What becomes of a command that ends by `error`."""
+    """Runs a command that raises `error`, and returns its exit status."""
 
     def fail(options: argparse.Namespace, output: object) -> None:
         raise error
@@ -105,7 +105,7 @@ def run_raising(error: BaseException, monkeypatch: pytest.MonkeyPatch, *, failed
 
 
 def test_help_and_version_in_the_words_that_people_try(capsys: pytest.CaptureFixture[str]) -> None:
-    """`help`, `help COMMAND`, `version` and `-V` are what the options are."""
+    """`help`, `help COMMAND`, `version` and `-V` are equivalent to the options."""
     printed = {}
     for words in (
         ["--help"],
@@ -126,7 +126,7 @@ def test_help_and_version_in_the_words_that_people_try(capsys: pytest.CaptureFix
 
 
 def test_help_keeps_tests_apart_from_operations(capsys: pytest.CaptureFixture[str]) -> None:
-    """An operator needs no `torture`. Every command is in some group."""
+    """An operator doesn't need `torture`. Every command is in some group."""
     with pytest.raises(SystemExit):
         main(["--help"])
     text = capsys.readouterr().out
@@ -138,7 +138,7 @@ def test_help_keeps_tests_apart_from_operations(capsys: pytest.CaptureFixture[st
 
 @pytest.mark.parametrize("shell", ["bash", "zsh"])
 def test_completion_is_a_script_that_the_shell_takes(shell: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """It knows every command."""
+    """The script covers every command."""
     assert main(["completion", shell]) == 0
     script = capsys.readouterr().out
     assert all(word in script for words in COMMANDS for word in words)

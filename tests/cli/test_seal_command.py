@@ -21,7 +21,7 @@ CHANGE = ("seal", "change", "--config", str(FILE))
 
 @pytest.fixture
 def typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
-    """A node with a key file in the working folder, and what its operator will type."""
+    """Creates a node with a key file in the working directory. Returns the lines that its operator will type."""
     lines: list[str] = []
     monkeypatch.chdir(tmp_path)
     monkeypatch.setattr("keycluster.cli.region.seal_command.hardened", lambda: None)

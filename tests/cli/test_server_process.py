@@ -1,4 +1,4 @@
-"""What a node's process logs, and what it doesn't."""
+"""A node's log format, and the secrets that it leaves out."""
 
 import io
 import json
@@ -16,7 +16,7 @@ class Terminal(io.StringIO):
 
 @pytest.mark.parametrize("file", [io.StringIO(), Terminal()], ids=["file", "terminal"])
 def test_logs_show_no_secrets(file: io.StringIO) -> None:
-    """Bytes are shown as their length, exceptions without local variables; a line's time, level and event are there."""
+    """Bytes appear as their length, and exceptions without local variables. Each line has a time, level and event."""
     set_up_logging("info", file)
     try:
         log = structlog.get_logger("test")
@@ -38,7 +38,7 @@ def test_logs_show_no_secrets(file: io.StringIO) -> None:
 
 
 def test_json_logs_are_json() -> None:
-    """One object a line, with the same safeguards."""
+    """Each line is one object, with the same safeguards."""
     file = io.StringIO()
     set_up_logging("info", file, json=True)
     try:

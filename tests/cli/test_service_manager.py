@@ -1,4 +1,4 @@
-"""What a service manager is told."""
+"""Notifications to a service manager."""
 
 import socket
 from collections.abc import Iterator
@@ -24,7 +24,7 @@ def manager(request: pytest.FixtureRequest, tmp_path: Path, monkeypatch: pytest.
 async def test_ready_once_it_serves_and_stopping_at_the_end(
     manager: socket.socket, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """Not before: whoever waits for the service finds it there."""
+    """It isn't ready earlier, so anything that waits for the service can use it."""
     serves_at, stop = trio.current_time() + 30, trio.Event()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service_manager.report, lambda: trio.current_time() >= serves_at, stop)
@@ -41,7 +41,7 @@ async def test_ready_once_it_serves_and_stopping_at_the_end(
 async def test_machine_that_starts_does_not_wait_for_others(
     manager: socket.socket, autojump_clock: trio.testing.MockClock
 ) -> None:
-    """A node that finds no majority for a minute counts as started, and says how it is."""
+    """A node that finds no majority for a minute counts as started, and reports its status."""
     stop = trio.Event()
     async with trio.open_nursery() as nursery:
         nursery.start_soon(service_manager.report, lambda: False, stop)
@@ -51,7 +51,7 @@ async def test_machine_that_starts_does_not_wait_for_others(
 
 
 async def test_nobody_to_tell(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """No service manager, or one that is gone, holds up no node."""
+    """A missing or dead service manager doesn't block the node."""
     stop = trio.Event()
     stop.set()
     monkeypatch.delenv("NOTIFY_SOCKET", raising=False)

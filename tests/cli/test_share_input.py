@@ -1,4 +1,4 @@
-"""Recovery shares are accepted as they were printed, saved or pasted, and a bad one never costs the next."""
+"""Recovery shares are accepted as printed, saved or pasted, and a bad share never spoils the next."""
 
 import os
 import pty
@@ -87,7 +87,7 @@ def test_standard_input_is_not_read_beyond_the_shares(key: Key, forms: tuple[str
 def test_bad_shares_are_named_and_the_good_ones_open(
     key: Key, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Even if the first share is a valid one of another recovery key."""
+    """That holds even if the first share is a valid one for another recovery key."""
     other, short = new_key(tmp_path / "other"), " ".join(words_of(key.shares[2])[1:])
     open_by_files(key, tmp_path, other.shares[0], short, b"", key.shares[0], key.shares[0], key.shares[1])
     said = capsys.readouterr().err

@@ -18,7 +18,7 @@ def read(content: bytes) -> SavedSignature:
 
 @pytest.mark.parametrize("length", [28, 48, 64, 71, 512, 4627])
 def test_every_form_gives_the_same_bytes(length: int) -> None:
-    """Bytes, Base64 folded, quoted or for URLs, hex and JSON, in what editors and PowerShell write."""
+    """Accepts raw bytes, hex, JSON and wrapped, quoted or URL-safe Base64, in editors' and PowerShell's encodings."""
     signature = os.urandom(length)
     text, folded = base64.b64encode(signature).decode(), base64.encodebytes(signature).decode()
     assert read(signature) == SavedSignature(signature)
@@ -32,7 +32,7 @@ def test_every_form_gives_the_same_bytes(length: int) -> None:
 
 @pytest.mark.parametrize("edge", [b"{", b" ", b"\n", b"\xff\xfe", b"\xef\xbb\xbf", b"\0\0"])
 def test_bytes_that_begin_and_end_like_text_stay_whole(edge: bytes) -> None:
-    """One signature in some hundred does."""
+    """About one signature in a few hundred looks like that."""
     signature = edge + bytes(range(128, 190)) + edge
     assert read(signature) == SavedSignature(signature)
 
@@ -45,6 +45,6 @@ def test_json_without_a_signature_says_so(content: bytes) -> None:
 
 @given(st.binary() | st.text().map(str.encode) | st.just(b'{"a":' * 10_000))
 def test_nothing_else_is_raised(content: bytes) -> None:
-    """The file may be anybody's."""
+    """The file may come from an untrusted source."""
     with suppress(ValueError):
         assert isinstance(read(content).content, bytes)

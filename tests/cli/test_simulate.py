@@ -23,12 +23,12 @@ from tests.support.paths import SUPPORT
 
 TOY = SUPPORT / "simulations/campaign"
 KEYS = {"seed", "trace_sha256", "simulated_s", "wall_s", "events", "faults", "failures"}
-"""By which machines read a seed's line."""
+"""The keys of a seed's JSON line, which scripts rely on."""
 
 
 @pytest.fixture(autouse=True)
 def toy(monkeypatch: pytest.MonkeyPatch, tmp_path: Path) -> None:
-    """In place of both simulators, and folders of its own to work in: nothing is compiled there yet."""
+    """Replaces both simulators with the toy, and uses new directories in which nothing is compiled yet."""
     monkeypatch.syspath_prepend(str(TOY))
     monkeypatch.chdir(tmp_path)
     monkeypatch.setenv("XDG_CACHE_HOME", str(tmp_path / "cache"))
@@ -41,7 +41,7 @@ def lines_of(capsys: pytest.CaptureFixture[str]) -> list[dict[str, object]]:
 
 
 def test_a_line_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
-    """With the promised keys, all seeds, and nothing else on standard output; 0 if nothing was found."""
+    """Standard output has only a line per seed, with the documented keys. The status is 0 if nothing was found."""
     assert main(["simulate", "--region", "--seeds", "5..9", "--time", "2", "--json"]) == 0
     lines = lines_of(capsys)
     assert {line["seed"] for line in lines} == {5, 6, 7, 8, 9}
@@ -51,7 +51,7 @@ def test_a_line_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
 
 
 def test_the_same_seed_is_the_same_line_again(capsys: pytest.CaptureFixture[str]) -> None:
-    """But for how long it took; whatever ran beside it."""
+    """Only the duration differs, whichever other seeds ran."""
     main(["simulate", "--seeds", "3..6", "--json"])
     first = {line["seed"]: line["trace_sha256"] for line in lines_of(capsys)}
     main(["simulate", "--seed", "5", "--json", "--jobs", "1"])
@@ -60,7 +60,7 @@ def test_the_same_seed_is_the_same_line_again(capsys: pytest.CaptureFixture[str]
 
 
 def test_a_failure_is_shrunk_and_replayed(capsys: pytest.CaptureFixture[str]) -> None:
-    """1 if something was found; the command that it names finds it again, with the same trace."""
+    """A finding gives status 1, and the printed command reproduces it with the same trace."""
     assert main(["simulate", "--seeds", "1..4"]) == 1
     told, _ = capsys.readouterr()
     assert re.search(r"✗ seed [24], toy: a pause after a partition", told)
@@ -77,7 +77,7 @@ def test_a_failure_is_shrunk_and_replayed(capsys: pytest.CaptureFixture[str]) ->
 
 
 def test_a_replay_of_another_trace_says_whose_doing_it_is(capsys: pytest.CaptureFixture[str]) -> None:
-    """The code's, if it has changed; otherwise the run isn't deterministic, which is a failure of its own."""
+    """It blames the code if that has changed. Otherwise the run isn't deterministic, which is itself a failure."""
     main(["simulate", "--seed", "2", "--no-shrink"])
     path = Path("simulation-failures/core-2.json")
     file = json.loads(path.read_text())
@@ -98,7 +98,7 @@ def test_a_replay_of_another_trace_says_whose_doing_it_is(capsys: pytest.Capture
 
 
 def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) -> None:
-    """Another SQLite or Python may go another way: that isn't the simulator's fault."""
+    """Another version of SQLite or Python may behave differently, which isn't the simulator's fault."""
     main(["simulate", "--seed", "2", "--no-shrink"])
     path = Path("simulation-failures/core-2.json")
     file = json.loads(path.read_text())
@@ -117,7 +117,7 @@ def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) 
 
 
 def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[str]) -> None:
-    """The time line of the shrunk run stays, and so does a file of the user's own."""
+    """The shrunk run's timeline is kept, and so is a user's own file."""
     main(["simulate", "--seed", "2"])
     folder = Path("simulation-failures")
     shrunk = (folder / "core-2.txt").read_text()
@@ -146,7 +146,7 @@ def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[st
     ],
 )
 def test_a_replay_refuses_what_it_would_ignore(option: str, named: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """Its file says how the run is."""
+    """The replay file determines the run."""
     assert main(["simulate", "--replay", "x.json", *option.split()]) == 2
     assert capsys.readouterr().err == f"keycluster: --replay takes its settings from the file: leave out {named}\n"
 
@@ -163,7 +163,7 @@ def test_a_replay_refuses_what_it_would_ignore(option: str, named: str, capsys: 
 def test_a_replay_of_a_run_that_cannot_be_is_refused(
     damage: dict[str, object], error: str, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """It is no finding."""
+    """That isn't a finding."""
     monkeypatch.delitem(worker.MODULES, Simulator.TORTURE)
     spec = json.loads(RunSpec(Simulator.CORE, 1, SECOND).to_json())
     Path("run.json").write_text(json.dumps(spec | damage))
@@ -172,7 +172,7 @@ def test_a_replay_of_a_run_that_cannot_be_is_refused(
 
 
 def test_coverage_fails_what_has_seen_too_little(capsys: pytest.CaptureFixture[str]) -> None:
-    """A mark that was never hit is told in any case, and fails with --coverage."""
+    """A mark that was never hit is always reported, and is a failure with --coverage."""
     arguments = ["simulate", "--seeds", "5..6", "--faults", "loss,crash"]
     assert main(arguments) == 0
     assert "marks never hit: toy: a node was paused, toy: this never happens" in capsys.readouterr().out
@@ -183,7 +183,7 @@ def test_coverage_fails_what_has_seen_too_little(capsys: pytest.CaptureFixture[s
 
 
 def test_one_run_is_not_asked_what_it_never_saw(capsys: pytest.CaptureFixture[str]) -> None:
-    """That would be a dozen lines above the one that matters."""
+    """That would print a dozen lines above the one that matters."""
     assert main(["simulate", "--seed", "5"]) == 0
     told = capsys.readouterr().out
     assert "never hit" not in told
@@ -192,14 +192,14 @@ def test_one_run_is_not_asked_what_it_never_saw(capsys: pytest.CaptureFixture[st
 
 
 def test_a_time_line_of_a_run_that_found_nothing(capsys: pytest.CaptureFixture[str]) -> None:
-    """For whoever wants to see what a run is like."""
+    """This shows a user how a run looks."""
     assert main(["simulate", "--seed", "5", "--time", "3", "--timeline", "--out", "drawn"]) == 0
     assert "█ leads and serves" in capsys.readouterr().out
     assert {path.name for path in Path("drawn").iterdir()} == {"core-5.txt", "core-5.html"}
 
 
 def test_a_time_line_that_cannot_be_drawn_is_told(capsys: pytest.CaptureFixture[str]) -> None:
-    """No path is printed to a file that isn't there. One that fails, and isn't shrunk, is drawn too."""
+    """No path is printed for a missing file. A failing run that isn't shrunk is drawn too."""
     assert main(["simulate", "--seed", "5", "--timeline", "--out", "/proc/drawn"]) == 2
     assert "time line" not in capsys.readouterr().out
     Path("drawn/core-5.txt").mkdir(parents=True)
@@ -213,7 +213,7 @@ def test_a_time_line_that_cannot_be_drawn_is_told(capsys: pytest.CaptureFixture[
 def test_a_failure_that_cannot_be_written_is_told(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """By its seed: a full disk doesn't hide what was found."""
+    """It is reported by its seed, so a full disk doesn't hide the finding."""
 
     def write(self: ReplayFile, path: Path) -> None:
         raise OSError(28, "No space left on device", str(path))
@@ -249,7 +249,7 @@ def test_a_failure_that_cannot_be_written_is_told(
     ids=" ".join,
 )
 def test_a_wrong_command_line_is_status_2(arguments: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    """In a line that names the option and says what it takes."""
+    """One line names the option and the values that it accepts."""
     with pytest.raises(SystemExit) as ended:
         main(["simulate", *arguments])
     assert ended.value.code == 2
@@ -276,7 +276,7 @@ def test_a_wrong_command_line_is_status_2(arguments: list[str], capsys: pytest.C
     ids=lambda value: " ".join(value) if isinstance(value, list) else "",
 )
 def test_what_cannot_be_done_is_one_line(arguments: list[str], error: str, capsys: pytest.CaptureFixture[str]) -> None:
-    """And status 2: 1 says that something was found."""
+    """The status is 2, because 1 means that something was found."""
     assert main(["simulate", *arguments]) == 2
     complaints = [
         line for line in capsys.readouterr().err.splitlines() if not line.startswith(("core:", "  hint:", "…"))
@@ -286,7 +286,7 @@ def test_what_cannot_be_done_is_one_line(arguments: list[str], error: str, capsy
 
 
 def test_ctrl_c_ends_it_with_what_is_done(tmp_path: Path) -> None:
-    """On a terminal, with a bar; no process stays behind."""
+    """Runs on a terminal with a progress bar. No process is left behind."""
     bar, terminal = pty.openpty()
     program = (
         "import sys; from keycluster.cli.main import main; from keycluster.simulations.campaign import worker\n"
@@ -324,7 +324,7 @@ def test_ctrl_c_ends_it_with_what_is_done(tmp_path: Path) -> None:
 
 
 def children_of(pid: int) -> list[int]:
-    """As descriptors, which can be read once the process has ended, whatever becomes of its number."""
+    """Returns process descriptors, which stay valid after a process exits and its pid is reused."""
     return [open_process(int(child)) for child in Path(f"/proc/{pid}/task/{pid}/children").read_text().split()]
 
 

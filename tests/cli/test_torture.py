@@ -1,4 +1,4 @@
-"""The command line of `keycluster torture`: what it refuses, and how it tells what came of a run."""
+"""The command line of `keycluster torture`: rejected options, and the report of a run."""
 
 from collections import Counter
 from pathlib import Path
@@ -28,7 +28,7 @@ from keycluster.simulations.torture.run import Progress, Torture
 def test_number_out_of_range_is_refused(
     words: str, complaint: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """With the range, and before anything is made."""
+    """The error gives the range, and comes before anything is created."""
     with pytest.raises(SystemExit) as ended:
         main(["torture", "--dir", str(tmp_path / "region"), *words.split()])
     assert ended.value.code == 2
@@ -40,13 +40,13 @@ def test_number_out_of_range_is_refused(
     ("kinds", "named"), [("flood", "flood"), ("", "''"), ("crash,,", "'', ''"), ("bit-rot,crash", "bit-rot")]
 )
 def test_unknown_kind_is_refused(kinds: str, named: str, tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """Also one that only simulators have; by another status than a run that found something."""
+    """That includes a kind that only simulators have. The status differs from that of a finding."""
     assert main(["torture", "--dir", str(tmp_path / "region"), "--faults", kinds]) == 2
     assert f"no faults of kind {named}\n" in capsys.readouterr().err
 
 
 def test_folder_that_is_unfit_is_status_2(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
-    """It is nothing that was found in the region."""
+    """It isn't a finding about the region."""
     (tmp_path / "file").touch()
     assert main(["torture", "--dir", str(tmp_path / "file")]) == 2
     assert "is not a folder" in capsys.readouterr().err
@@ -63,7 +63,7 @@ def test_result_is_told_in_plain_english(
     monkeypatch: pytest.MonkeyPatch,
     capsys: pytest.CaptureFixture[str],
 ) -> None:
-    """One of each, or several; something found is status 1."""
+    """Covers singular and plural counts. A finding gives status 1."""
 
     def run_in(folder: Path, torture: Torture, **_: Any) -> None:
         torture.report.operations = Counter({"Encrypt ok": count})
@@ -79,7 +79,7 @@ def test_result_is_told_in_plain_english(
 def test_what_goes_on_is_told_where_there_is_no_terminal(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:
-    """Each part once, as it begins: judging may take minutes, and silence looks like a hang."""
+    """Each phase is announced once as it begins, because checking may take minutes and silence looks like a hang."""
 
     def run_in(folder: Path, torture: Torture, *, progress: Progress) -> None:
         for doing, faults, calls in (("faults", 0, 1), ("faults", 2, 30), ("judging", 2, 40)):

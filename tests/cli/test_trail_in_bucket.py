@@ -1,4 +1,4 @@
-"""The commands for auditors read a bucket as they read folders."""
+"""The audit commands read a bucket in the same way as directories."""
 
 import sys
 from collections.abc import Iterator
@@ -21,7 +21,7 @@ PLACE = Bucket("trail", "kms")
 
 
 async def deliver(folder: Path, address: str) -> None:
-    """As nodes do, with signatures as metadata."""
+    """Uploads the trail as nodes do, with signatures as metadata."""
     store, source = S3Bucket(PLACE, {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": address}), DirectorySource(folder)
     for name in source.names([Span("")]):
         if not name.endswith(".metadata.json"):
@@ -30,7 +30,7 @@ async def deliver(folder: Path, address: str) -> None:
 
 @pytest.fixture(scope="module")
 def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]:
-    """A trail in a folder, and the address of a server that has it in a bucket."""
+    """A trail in a directory, and the address of a server that has it in a bucket."""
     trail = SmallTrail(tmp_path_factory.mktemp("trail"))
     trio.run(trail.make)
     with moto_server(PLACE.name, "empty") as address:
@@ -40,7 +40,7 @@ def made(tmp_path_factory: pytest.TempPathFactory) -> Iterator[tuple[Path, str]]
 
 @pytest.fixture
 def folder(made: tuple[Path, str], monkeypatch: pytest.MonkeyPatch) -> Path:
-    """The trail's. The environment tells where the bucket is."""
+    """The trail's directory. Also points the environment at the bucket."""
     without_proxies(monkeypatch)
     for name, value in {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": made[1]}.items():
         monkeypatch.setenv(name, value)
@@ -58,7 +58,7 @@ def folder(made: tuple[Path, str], monkeypatch: pytest.MonkeyPatch) -> Path:
     ],
 )
 def test_bucket_is_read_like_a_folder(command: str, folder: Path, capfd: pytest.CaptureFixture[str]) -> None:
-    """The output is the same, and so is that for both as one."""
+    """The output is the same for either source, and for both together."""
     said = []
     for place in ([str(folder)], [str(PLACE)], [str(PLACE), str(folder)]):
         before, _, after = command.partition("PLACE")
@@ -71,7 +71,7 @@ def test_bucket_is_read_like_a_folder(command: str, folder: Path, capfd: pytest.
 def test_tampering_in_a_bucket_is_found(
     made: tuple[Path, str], folder: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:
-    """A bucket without versions gives what was put there last."""
+    """A bucket without versioning returns the last object written."""
     name = logs(folder)[0].relative_to(folder).as_posix()
     put = partial(s3_client(made[1]).put_object, Bucket=PLACE.name, Key=f"{PLACE.prefix}/{name}")
     put(Body=logs(folder)[1].read_bytes())
@@ -83,7 +83,7 @@ def test_tampering_in_a_bucket_is_found(
 
 
 def test_aws_cli_validates_a_bucket(folder: Path) -> None:
-    """With the region's public key from the bucket, and without the region."""
+    """It uses the region's public key from the bucket, and doesn't need the region."""
     with serving(PLACE) as (environment, trails):
         assert_valid(environment, trails[0], start="2027-01-01", end="2027-02-01")
 
@@ -105,9 +105,9 @@ def test_what_is_missing_is_named(
     command: str, missing: str, said: str, folder: Path, monkeypatch: pytest.MonkeyPatch,
     capfd: pytest.CaptureFixture[str],
 ) -> None:  # fmt: skip
-    """In one line, with exit status 2."""
+    """The error is one line, with exit status 2."""
     if missing == "obstore":
-        monkeypatch.setitem(sys.modules, "obstore", None)  # type: ignore[arg-type]  # Then its import fails.
+        monkeypatch.setitem(sys.modules, "obstore", None)  # type: ignore[arg-type]  # This makes its import fail.
         monkeypatch.delitem(sys.modules, "keycluster.node.system.bucket_reader", raising=False)
     elif missing:
         monkeypatch.delenv(missing)
