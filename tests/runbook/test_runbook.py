@@ -51,7 +51,7 @@ def test_install(reader: Reader) -> None:
 
 
 def test_nightly_backup(reader: Reader) -> None:
-    """The unit's user makes a backup that `status` knows of, with a key that can't use KMS keys."""
+    """The unit's user creates a backup that `status` reports, with an access key that can't use KMS keys."""
     desk, machine = reader.desk, reader.rooms["c"]
     with section("Back up every night") as step:
         step(desk)
@@ -65,7 +65,7 @@ def test_nightly_backup(reader: Reader) -> None:
 
 
 def test_restore(reader: Reader) -> None:
-    """All machines are destroyed. Every ciphertext opens on new ones, and what was withdrawn stays so."""
+    """All machines are destroyed. Every ciphertext decrypts on new ones, and revocations stay in force."""
     desk, hosts = reader.desk, {room: machine.host for room, machine in reader.rooms.items()}
     key, withdrawn = desk.run("keycluster key create").strip(), reader.access_key_id("payments.json")
     desk.run("cp region.json before.json")
@@ -97,7 +97,7 @@ def test_restore(reader: Reader) -> None:
 
 
 def test_upgrade(reader: Reader) -> None:
-    """Each node runs the new package. tests/region/test_upgrade.py has releases that differ, and load."""
+    """Each node runs the new package. tests/region/test_upgrade.py covers different releases, under load."""
     build_release(reader.wheels, ".post1")
     for machine in reader.rooms.values():
         with section("Upgrade") as step:
@@ -113,7 +113,7 @@ def test_disk_full(reader: Reader) -> None:
     machine.run(f"mount -o remount,size={used_mib + 32}M /var/lib")
 
     def is_noticed() -> bool:
-        reader.check_ciphertexts()  # A node looks at its disk when it has calls to record. The others answer them.
+        reader.check_ciphertexts()  # A node checks its disk when it has calls to record. The other nodes serve them.
         return NO_RECORDS in asked(machine, "/ready")
 
     until(is_noticed)
@@ -160,7 +160,7 @@ def test_replace_a_machine(reader: Reader) -> None:
 
 
 def test_majority_lost(reader: Reader) -> None:
-    """Keys that were acknowledged just before are there."""
+    """Keys that were acknowledged just before the loss survive."""
     reader.make_keys(20)
     reader.lose("bc")
     with section("Majority lost") as step:
@@ -194,7 +194,7 @@ def test_last_operator_key_lost(reader: Reader) -> None:
 
 
 def test_key_compromised(reader: Reader) -> None:
-    """A machine is stolen with its seal, and with it both kinds of access keys."""
+    """A machine is stolen, with its seal and both kinds of access keys."""
     desk, stolen = reader.desk, node_of(reader.rooms["b"])
     desk.run(f"keycluster access-key create --account {ACCOUNT} --save applications.json")
     desk.run("cp region.json operators.json")
@@ -219,7 +219,7 @@ def test_key_compromised(reader: Reader) -> None:
 
 
 def test_all_seals_lost(reader: Reader) -> None:
-    """Keys that no backup has are there."""
+    """Keys that are in no backup survive."""
     reader.make_keys(20)
     machine = reader.rooms["a"]
     reader.lose("bc")
