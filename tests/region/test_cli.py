@@ -295,7 +295,7 @@ def test_refusals_are_one_line(shell: Shell, tmp_path: Path) -> None:
 def test_a_region_that_cannot_be_reached_is_one_line(
     shell: Shell, region: DevRegion, tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
-    """Covers a wrong secret, access key, CA or region, a stopped region, and a missing, invalid or unreadable file."""
+    """Covers a wrong secret, access key, CA or region, a stopped region, and a missing or invalid endpoints file."""
     good = region.read()
     file = tmp_path / "endpoints.json"
     monkeypatch.setenv("KEYCLUSTER_ENDPOINTS", str(file))

@@ -37,7 +37,7 @@ def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
 
 
 async def make_keys(owner: KeyClient) -> dict[str, str]:
-    """Returns the ARNs of keys that the other account may not use: by default, by policy, and by grants."""
+    """Returns the ARNs of three keys that the other account can't use: unshared, with a policy, and with a grant."""
     default = (await owner.create_key()).key_metadata.arn or ""
     account = default.split(":")[4]
     statements = [

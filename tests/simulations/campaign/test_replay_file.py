@@ -43,7 +43,7 @@ def test_a_file_of_before_it_named_a_commit_will_do(spec: RunSpec, tmp_path: Pat
 
 @pytest.mark.parametrize("damage", [{"versions": 3}, {"failures": [3]}, {"failures": 3}])
 def test_a_file_with_a_wrong_part_is_refused(damage: dict[str, object], spec: RunSpec, tmp_path: Path) -> None:
-    """This is also reported as one error."""
+    """A field of the wrong type raises SpecMalformed."""
     path = tmp_path / "run.json"
     ReplayFile(spec, "ab").write(path)
     path.write_text(json.dumps(json.loads(path.read_text()) | damage))

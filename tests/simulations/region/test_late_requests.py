@@ -136,7 +136,7 @@ def test_suspended_node_does_not_undo_what_was_done_since(
 
 
 async def leap(region: SimRegion) -> None:
-    """Advances all wall clocks by half an hour, then lets a few real seconds pass."""
+    """Advances all wall clocks by half an hour, then lets three simulated seconds pass."""
     region.wire.leapt_ns += 1800 * SECOND
     await trio.sleep(3)
 

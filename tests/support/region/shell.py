@@ -14,7 +14,7 @@ class Shell:
         self._capfd = capfd
 
     def fails(self, *words: str | Path) -> str:
-        """Runs a command that must fail. Returns its only output: one error line and possibly a hint."""
+        """Runs a command that must fail. Returns its error line, after which only a hint may be printed."""
         status = main([str(word) for word in words])
         printed, complaints = self._capfd.readouterr()
         assert (status, printed) == (1, "")

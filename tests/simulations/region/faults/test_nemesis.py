@@ -135,7 +135,7 @@ def test_faults_of_a_kind_may_overlap() -> None:
 
 @pytest.mark.parametrize("seed", range(5))
 def test_disks_lose_data_one_at_a_time(seed: int) -> None:
-    """While one disk's fate is open no other fault happens, and the region must not depend on that disk."""
+    """No other fault happens while one node's recovery is in doubt, and the region must not need that node."""
 
     async def body(region: SimRegion) -> None:
         nemesis = nemesis_of(region)

@@ -36,7 +36,7 @@ class Faults:
         return settings(token, module=str(self._module), variables=variables)
 
     def order(self, function: str, fault: str) -> None:
-        """Makes the function's next call `hang`, `crash` or return an error number. `always` affects every call."""
+        """Makes the function's next call `hang`, `crash` or return an error number. Append `always` for every call."""
         unfinished = self._folder / "order"
         unfinished.write_text(fault)
         unfinished.rename(self._folder / function)
