@@ -1,4 +1,4 @@
-"""An invented next region version (`version_3.patch`) with a new record field, a new command and a reworded error.
+"""An invented next region version (`next_version.patch`) with a new record field, a new command and a reworded error.
 
 Regions are upgraded to it from the current code, node by node and under faults. A faulty variant of the same version is
 a planted bug (`new-field-before-version-rose`).
@@ -14,7 +14,7 @@ from keycluster.simulations.planted.hunt import run_seeds
 from keycluster.simulations.runs import RunSpec, Simulator
 from tests.support.full import FULL
 
-PATCH = (Path(__file__).parent / "version_3.patch").read_text()
+PATCH = (Path(__file__).parent / "next_version.patch").read_text()
 
 
 @pytest.mark.parametrize(
@@ -28,9 +28,9 @@ PATCH = (Path(__file__).parent / "version_3.patch").read_text()
 def test_region_is_upgraded_to_a_version_with_new_forms(kinds: tuple[FaultKind, ...] | None, seeds: int) -> None:
     """Clients and checkers see no difference during the upgrade, and each region rises to the new version."""
     with package_copy() as before, package_copy(before) as after:
-        apply_patch("version_3", PATCH, after)
+        apply_patch("next_version", PATCH, after)
         first = RunSpec(Simulator.REGION, 1, Simulator.REGION.time_ns, kinds=kinds, before=str(before))
-        reports = run_seeds("version 3", first, after, count=seeds)
+        reports = run_seeds("version 4", first, after, count=seeds)
     assert [failure for report in reports for failure in report["failures"]] == []
     assert len(reports) == seeds
     upgraded = [report for report in reports if "upgrade" in report["faults"]]
