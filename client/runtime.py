@@ -7,6 +7,7 @@ else goes through anyio.
 
 import asyncio
 import contextvars
+import signal
 import sys
 from collections.abc import Callable, Coroutine
 from dataclasses import dataclass
@@ -61,6 +62,12 @@ def _trio_runtime(trio: Any) -> Runtime:
         async def client_tasks() -> None:
             try:
                 await task()
+            except BaseExceptionGroup as group:
+                if group.subgroup(KeyboardInterrupt) is None:
+                    raise
+                # Ctrl-C hit a child task. Raised from a system task it would become TrioInternalError. Here trio's
+                # handler passes the signal on to the main task.
+                signal.raise_signal(signal.SIGINT)
             finally:
                 on_done()
 

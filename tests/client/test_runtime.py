@@ -1,0 +1,30 @@
+"""The client's background tasks behave like the application's own."""
+
+import subprocess
+import sys
+
+INTERRUPTED_IN_BACKGROUND = """
+import signal, trio
+from keycluster.client.runtime import BackgroundTasks, current_runtime
+
+async def interrupted():
+    signal.raise_signal(signal.SIGINT)
+
+async def main():
+    tasks = BackgroundTasks(current_runtime())
+    await tasks.wait_started()
+    tasks.group.start_soon(interrupted)
+    await trio.sleep(30)
+
+signal.signal(signal.SIGINT, signal.default_int_handler)
+try:
+    trio.run(main)
+except KeyboardInterrupt:
+    print("interrupted")
+"""
+
+
+def test_ctrl_c_in_a_background_task_reaches_the_main_task() -> None:
+    command = [sys.executable, "-c", INTERRUPTED_IN_BACKGROUND]
+    done = subprocess.run(command, capture_output=True, text=True, timeout=60, check=False)
+    assert (done.stdout, done.stderr) == ("interrupted\n", "")
