@@ -28,9 +28,10 @@ BY_ITSELF = frozenset({"CompleteKeyDeletion", "RotateKeyAutomatically"})
 RIGHTS_CHANGES = frozenset(
     name
     for name, operation in OPERATIONS.items()
-    if operation.plane is Plane.WRITE and (operation.service in (Service.IAM, Service.STS) or "Grant" in name)
+    if operation.plane is Plane.WRITE
+    and (operation.service in (Service.IAM, Service.STS) or "Grant" in name or "Sessions" in name)
 )
-"""IAM, STS and grant operations that change permissions. Key policies are handled like any other attribute of a key."""
+"""IAM, STS, grant and session operations that change permissions. Key policies count as attributes of a key."""
 
 MAY_BE_MADE = (
     CHANGES | BY_ITSELF | RIGHTS_CHANGES | {"DeactivateAccessKey", "ConnectCustomKeyStore", "DisconnectCustomKeyStore"}

@@ -191,7 +191,7 @@ def test_folder_that_dev_can_t_use_is_refused_in_one_line(tmp_path: Path) -> Non
     with _torture(folder, "--time", "1") as process:
         said, told = process.communicate(timeout=ENDS_S_MAX)
     assert process.returncode == 2
-    assert "dev.json is not what `keycluster dev` wrote" in told
+    assert "dev.json is damaged, or not from `keycluster dev`" in told
     assert "Traceback" not in told
     assert said == ""
 
