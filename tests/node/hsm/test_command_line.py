@@ -72,7 +72,7 @@ def test_an_officer_runs_a_cluster_from_the_command_line(tmp_path: Path) -> None
             assert [user["Name"] for user in officer(tmp_path, "users", "list")["Users"]] == ["app", "kmsuser"]
             assert officer(tmp_path, "users", "delete", "app")["Missing"] == []
             assert officer(tmp_path, "keys", "list") == {"Keys": [], "Missing": []}
-            assert "is no key's name" in officer(tmp_path, "keys", "delete", "x", status=1)["error"]
+            assert "is not a key name" in officer(tmp_path, "keys", "delete", "x", status=1)["error"]
             assert {"SetPassword", "DeleteUser"} <= {entry["operation"] for entry in officer(tmp_path, "log", "a")}
             assert officer(tmp_path, "remove", "b") == {"Node": "b", "Missing": []}
         assert "nothing was done" in officer(tmp_path, "zeroise", "--cluster", "cluster-x", status=1)["error"]

@@ -123,7 +123,7 @@ def test_files_whose_digest_was_removed_are_not_called_checked(copy: Path, made:
     digests(copy)[0].unlink()
     write_note(copy, sign_removal(NOTE, made.key))
     status, lines = verify_with_head(copy, capsys=capsys)
-    assert (status, lines[-1]) == (0, "not checked: 2 files of a time whose digests were removed")
+    assert (status, lines[-1]) == (0, "not checked: 2 files from a period whose digests were removed")
 
 
 @pytest.mark.parametrize("line", [b"\xff", b"{}", b'{"last":"99991231T2359"}', b'{"last":5}', b"[" * 100_000])

@@ -42,7 +42,7 @@ def test_sound_trail(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     status, lines = verify(copy, capsys=capsys)
     assert status == 0
     assert lines[2].startswith("signed by ")
-    assert lines[3] == "without --head nobody can tell whether the newest digests are missing"
+    assert lines[3] == "without --head, removal of the newest digests can't be detected"
 
 
 def resign_one(folder: Path, trail: SmallTrail) -> None:
@@ -225,7 +225,7 @@ def test_findings_as_json(copy: Path, capsys: pytest.CaptureFixture[str]) -> Non
 @pytest.mark.parametrize(
     ("arguments", "said"),
     [
-        (["nowhere"], "nowhere is no folder"),
+        (["nowhere"], "nowhere is not a directory"),
         (["."], "has no audit trail"),
         (["objects", "--head", "nothing.json"], "nothing.json: No such file"),
         (["objects", "--head", "garbage"], "this isn't what `keycluster audit head` prints"),
