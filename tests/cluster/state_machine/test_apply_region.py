@@ -194,7 +194,9 @@ def test_region_s_version_rises_with_its_entry() -> None:
     assert before.version == region_version(machine.state) == FIRST
     assert len(msgspec.msgpack.decode(machine.state.get(Table.REGION, b""))) == 5
     machine.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
-    assert load_region(machine.state) == replace(before, version=KNOWN.newest, uses_since=machine.time)
+    after = load_region(machine.state)
+    assert len(after.region_id) == 32
+    assert after == replace(before, version=KNOWN.newest, uses_since=machine.time, region_id=after.region_id)
 
 
 def test_wrapped_domain_keys_leave_the_state_with_the_rise() -> None:

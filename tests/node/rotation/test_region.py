@@ -13,6 +13,7 @@ from keycluster.cluster.schema.commands import BeginRemoveMember, CreateKey, dec
 from keycluster.cluster.schema.records import Table, region_version
 from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.state_machine.sealed_rows import token_meta
+from keycluster.cluster.versions import KNOWN
 from keycluster.node.actors import describe
 from keycluster.node.audit import write_auditor
 from keycluster.node.consensus.raft_driver import RaftDriver
@@ -39,7 +40,7 @@ async def three_nodes(region):
     await region.join("n2", az="c")
     await region.all_serve()
     members = [running.node.member for running in region.running.values()]
-    await region.until(lambda: all(region_version(member.consensus.view) == 2 for member in members))
+    await region.until(lambda: all(region_version(member.consensus.view) == KNOWN.newest for member in members))
 
 
 def on_disk(region, name):
