@@ -11,7 +11,7 @@ import secrets
 import sys
 from collections import Counter
 from collections.abc import Awaitable, Callable
-from contextlib import AsyncExitStack
+from contextlib import AsyncExitStack, suppress
 from dataclasses import replace
 from functools import partial
 from pathlib import Path
@@ -142,6 +142,14 @@ async def main(file: Path, token: str, role: str) -> None:
         print(json.dumps(outcomes, indent=1), flush=True)
 
 
+def yield_cpu() -> None:
+    """A real tenant has a machine of its own. Here it gets only the CPU time that the nodes and the victim leave."""
+    os.nice(19)
+    os.setsid()
+    with suppress(OSError):  # Where Linux groups processes by session, a nice value counts only within the group.
+        Path("/proc/self/autogroup").write_text("19")
+
+
 if __name__ == "__main__":
-    os.nice(19)  # A real tenant has a machine of its own. Here it gets the CPU time that the nodes leave.
+    yield_cpu()
     trio.run(main, Path(sys.argv[1]), Path(sys.argv[2]).read_text(), sys.argv[3])
