@@ -5,18 +5,24 @@ VENV := .venv
 BIN := $(VENV)/bin
 INSTALLED := $(VENV)/.installed
 
-# Tests start hundreds of processes. Where this is set, each of them compiles the package anew.
+# Tests start hundreds of processes. Where this is set, each of them compiles the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-compiled test-full wheels sim lint api lock softhsm prometheus clean
+.PHONY: demo test test-all test-compiled test-full wheels sim lint api lock softhsm prometheus clean
 
 demo: $(INSTALLED)
 	@$(BIN)/python -m keycluster.cli.demo
 
 # Two test files at a time, because half of the time is spent waiting for real processes. With more at a time these
 # processes would miss deadlines.
+PYTEST = $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
+
+# Unit and property tests, and one end-to-end test of each feature. Must stay under five minutes on two cores.
 test: $(INSTALLED)
-	$(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
+	$(PYTEST) -m "not slow"
+
+test-all: $(INSTALLED)
+	$(PYTEST)
 
 # Builds the compiled wheel, and runs with it the tests that pass through the request path.
 test-compiled: $(INSTALLED)
@@ -25,7 +31,7 @@ test-compiled: $(INSTALLED)
 # Runs all tests with the numbers that the docs promise, some also compiled, and searches for every planted bug. Takes
 # three hours on two slow cores.
 test-full: $(INSTALLED)
-	KEYCLUSTER_TESTS=full $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
+	KEYCLUSTER_TESTS=full $(PYTEST)
 	KEYCLUSTER_TESTS=full $(BIN)/python -m tests.compiled.run tests/compiled tests/cluster/wire tests/node/api
 	$(BIN)/python -m keycluster.simulations.planted --jobs 2
 

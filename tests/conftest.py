@@ -1,4 +1,4 @@
-"""What holds for all tests."""
+"""Settings for all tests: Hypothesis's profile, the order of files, and the tests that count as slow."""
 
 from pathlib import Path
 
@@ -7,21 +7,25 @@ from hypothesis import HealthCheck, settings
 
 pytest.register_assert_rewrite("tests.support")
 
-# An example may take as long as a busy machine needs, as may making one: by default 200 ms fail the test. What must not
-# hang is under pytest's own time-out.
+# By default Hypothesis fails an example that takes 200 ms, as on a busy machine. pytest's timeout catches hangs.
 settings.register_profile("keycluster", deadline=None, suppress_health_check=[HealthCheck.too_slow])
 settings.load_profile("keycluster")
 
 ROOT = Path(__file__).parent
 LONG = ("region", "stored", "simulations", "examples", "cli", "node")
-"""The folders whose files take longest. They begin first: a long file that began last would run alone."""
+"""The directories with the longest files. They start first, because a long file that started last would run alone."""
+END_TO_END = ("region", "stored", "examples", "runbook")
+"""Tests in these directories are slow unless they are marked `smoke`."""
 
 
+@pytest.hookimpl(tryfirst=True)  # Before `-m` selects tests.
 def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
-    """Only orders files. The tests of a file stay together and in their order."""
+    """The tests of a file stay together and in their order."""
 
-    def place(item: pytest.Item) -> int:
-        folder = item.path.relative_to(ROOT).parts[0]
-        return LONG.index(folder) if folder in LONG else len(LONG)
+    def directory(item: pytest.Item) -> str:
+        return item.path.relative_to(ROOT).parts[0] if item.path.is_relative_to(ROOT) else ""
 
-    items.sort(key=place)
+    for item in items:
+        if directory(item) in END_TO_END and item.get_closest_marker("smoke") is None:
+            item.add_marker("slow")
+    items.sort(key=lambda item: LONG.index(directory(item)) if directory(item) in LONG else len(LONG))

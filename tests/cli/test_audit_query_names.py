@@ -57,6 +57,7 @@ def query(capsys, *words):
     return [json.loads(line) for line in capsys.readouterr().out.splitlines()]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "days"),
     [
@@ -95,6 +96,7 @@ def test_names(trail, capsys, options, days):
     assert "".join(one["eventTime"][9] for one in query(capsys, trail, *options.split())) == days
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("options", "said"),
     [

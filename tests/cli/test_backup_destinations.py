@@ -155,6 +155,7 @@ def address() -> Iterator[str]:
             yield address
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("padding", [0, 9 << 20], ids=["one request", "in parts"])
 @pytest.mark.parametrize("bucket", ["backups", "versioned"])
 def test_a_bucket_keeps_backups_like_a_directory(

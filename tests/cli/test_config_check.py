@@ -171,6 +171,7 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     made.end()
 
 
+@pytest.mark.slow
 def test_a_node_that_is_made(machines: Machines) -> None:
     """A running node's ports aren't reported as taken. Its directory opens only with its own name and seal."""
     machines.configure("a1", az="room-a")

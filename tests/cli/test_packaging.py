@@ -39,6 +39,7 @@ def built(tmp_path_factory: pytest.TempPathFactory) -> Path:
     return copy
 
 
+@pytest.mark.slow
 def test_the_wheel_holds_keycluster_alone(built: Path) -> None:
     """It has every module of every layer and the py.typed marker, and nothing else at the top level."""
     with zipfile.ZipFile(next(built.glob("*.whl"))) as wheel:

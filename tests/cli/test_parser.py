@@ -35,6 +35,7 @@ def test_the_commands_that_are_promised() -> None:
     }  # fmt: skip
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", COMMANDS, ids=" ".join)
 def test_every_command_explains_itself(words: tuple[str, ...], capsys: pytest.CaptureFixture[str]) -> None:
     """--help describes the command and each option, and --json is always available."""
@@ -81,6 +82,7 @@ def test_interrupts_and_faults(monkeypatch: pytest.MonkeyPatch, capsys: pytest.C
     assert capsys.readouterr().err == "keycluster: /etc/keycluster/x: Permission denied\n"
 
 
+@pytest.mark.slow
 def test_where_1_is_a_result_a_failure_is_2(monkeypatch: pytest.MonkeyPatch) -> None:
     """A command that failed must be distinguishable from one that found something."""
     for error in (CommandFailed("x"), PermissionError(13, "x")):

@@ -34,6 +34,7 @@ def typed(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> list[str]:
     return lines
 
 
+@pytest.mark.slow
 def test_from_a_key_file_by_two_passphrases_to_another(typed: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     """The pipe that a service reads from stays in the configuration, and the command doesn't wait for it."""
     os.mkfifo("pipe")

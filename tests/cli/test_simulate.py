@@ -116,6 +116,7 @@ def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) 
     assert (line["same_code"], line["same_versions"], line["same_trace"]) == (True, False, False)
 
 
+@pytest.mark.slow
 def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[str]) -> None:
     """The shrunk run's timeline is kept, and so is a user's own file."""
     main(["simulate", "--seed", "2"])
@@ -132,6 +133,7 @@ def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[st
     assert (folder / "core-2.shrunk.replay.html").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("option", "named"),
     [
@@ -225,6 +227,7 @@ def test_a_failure_that_cannot_be_written_is_told(
     assert "No space left on device" in warned
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "arguments",
     [

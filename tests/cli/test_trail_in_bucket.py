@@ -47,6 +47,7 @@ def folder(made: tuple[Path, str], monkeypatch: pytest.MonkeyPatch) -> Path:
     return made[0]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "command",
     [
@@ -82,6 +83,7 @@ def test_tampering_in_a_bucket_is_found(
     assert f"{name}: was changed: it isn't the file that was signed" in capfd.readouterr().out
 
 
+@pytest.mark.slow
 def test_aws_cli_validates_a_bucket(folder: Path) -> None:
     """It uses the region's public key from the bucket, and doesn't need the region."""
     with serving(PLACE) as (environment, trails):

@@ -169,6 +169,7 @@ def test_log_in_that_another_node_may_grant_is_tried_there(run: Run, region_of: 
     run(body)
 
 
+@pytest.mark.slow
 def test_a_withdrawn_key_is_told_by_slow_nodes_too(run: Run, region_of: RegionOf) -> None:
     """Each node rejects the login later than a call waits for it. The rejection still counts when it arrives."""
 
@@ -423,6 +424,7 @@ def test_throttled_call_pauses_before_it_goes_elsewhere(
     run(body)
 
 
+@pytest.mark.slow
 def test_node_that_takes_the_connection_and_says_nothing_delays_no_call(
     run: Run, region_of: RegionOf, monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -112,6 +112,7 @@ def write(world: World) -> LogIndex:
     return world.propose(leader, [b"change"])
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("_twins")
 @pytest.mark.parametrize("seed", range(6))
 def test_wakeups_alone_do(seed: int) -> None:

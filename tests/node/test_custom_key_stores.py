@@ -91,6 +91,7 @@ async def state_of(region: RegionInProcess, described: wire.DescribeCustomKeySto
     return state
 
 
+@pytest.mark.slow
 async def test_disconnected_store_gives_nothing_at_any_node(tmp_path: Path) -> None:
     """Contract 2, under load: a key created at one node works at the other immediately, and no call that completes
     after Disconnect has returned decrypts anything. Keys work again after the next Connect."""

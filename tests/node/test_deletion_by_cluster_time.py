@@ -43,6 +43,7 @@ async def a_tick(region: RegionInProcess, before: int) -> None:
     await region.until(lambda: clock_of(region, "n1").running_ns > before)
 
 
+@pytest.mark.slow
 async def test_a_key_is_deleted_when_the_majority_says_it_is_time(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:

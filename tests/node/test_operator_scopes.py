@@ -26,6 +26,7 @@ def test_a_limited_scope_allows_no_write_but_recording_a_backup() -> None:
     assert writes == {"NodeStatus", "CreateBackup", "ReadBackup", "RecordBackup"}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("scope", ["read", "backup"])
 async def test_a_scoped_key_is_denied_every_other_operation(tmp_path: Path, scope: str) -> None:
     """That includes KMS, IAM and STS operations in its own account. It doesn't count as the last operator key."""

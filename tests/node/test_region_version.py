@@ -46,6 +46,7 @@ def warnings(region: RegionInProcess, name: str) -> str:
     return " ".join(region.node(name).member.consensus.status().warnings)
 
 
+@pytest.mark.slow
 async def test_version_rises_once_every_member_knows_it(tmp_path: Path) -> None:
     """An older release and a member that is down both hold it back, and operators are told which."""
     async with region_in_process(tmp_path) as region:
@@ -73,6 +74,7 @@ async def test_version_rises_once_every_member_knows_it(tmp_path: Path) -> None:
         await region.create_key("n2")
 
 
+@pytest.mark.slow
 async def test_version_rises_as_far_as_all_members_can_follow(tmp_path: Path) -> None:
     """Where a release was skipped at some nodes, the others are awaited for the rest of the way."""
     async with region_in_process(tmp_path) as region:
@@ -88,6 +90,7 @@ async def test_version_rises_as_far_as_all_members_can_follow(tmp_path: Path) ->
         await region.until(lambda: f"n1 (supports {KNOWN})" in warnings(region, "n0"))
 
 
+@pytest.mark.slow
 async def test_older_release_is_turned_away_after_the_rise(tmp_path: Path) -> None:
     """One that comes back, and one that wants to join: its token isn't used up."""
     async with region_in_process(tmp_path) as region:
@@ -102,6 +105,7 @@ async def test_older_release_is_turned_away_after_the_rise(tmp_path: Path) -> No
         await region.create_key("n0")
 
 
+@pytest.mark.slow
 async def test_joiner_of_an_older_release_is_refused(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """It says so before the token is used up."""
     async with region_in_process(tmp_path) as region:
@@ -132,6 +136,7 @@ async def test_node_joins_while_the_version_rises(tmp_path: Path, monkeypatch: p
         assert version_at(region, "n0") == KNOWN.newest
 
 
+@pytest.mark.slow
 async def test_region_of_one_node_rises_by_itself(tmp_path: Path) -> None:
     """It keeps the version across restarts."""
     async with region_in_process(tmp_path) as region:
@@ -142,6 +147,7 @@ async def test_region_of_one_node_rises_by_itself(tmp_path: Path) -> None:
         assert version_at(region, "n0") == region.node("n0").member.region_version() == KNOWN.newest
 
 
+@pytest.mark.slow
 async def test_snapshot_of_a_newer_version_is_noted_before_it_is_installed(tmp_path: Path) -> None:
     """A new member may get the rise by a snapshot instead of the log."""
     async with region_in_process(tmp_path) as region:
@@ -158,6 +164,7 @@ async def test_snapshot_of_a_newer_version_is_noted_before_it_is_installed(tmp_p
         assert noted(region, "n1") == KNOWN.newest
 
 
+@pytest.mark.slow
 async def test_a_node_in_the_new_version_has_its_own_log_and_key(tmp_path: Path) -> None:
     """Another node's log doesn't open in its directory, so swapping logs can't make a voter forget its vote."""
     async with region_in_process(tmp_path) as region:

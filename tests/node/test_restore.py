@@ -48,6 +48,7 @@ async def set_recovery_key(client: KeyClient) -> None:
     await client.set_recovery_key(public_key=key.public_key, authentication_key=key.authentication_key)
 
 
+@pytest.mark.slow
 async def test_old_ciphertexts_open_in_a_restored_region(tmp_path: Path) -> None:
     """All that was acknowledged before the backup is in it. A second node can join the new region under an old name."""
     async with region_in_process(tmp_path) as region:

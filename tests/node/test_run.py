@@ -32,6 +32,7 @@ async def three_voters(region: RegionInProcess) -> None:
     await region.all_serve(voters=3)
 
 
+@pytest.mark.slow
 async def test_a_write_is_seen_everywhere_when_it_returns(tmp_path: Path) -> None:
     """Contracts 1 and 2: any node accepts the write, and every serving node applies it before it returns."""
     async with region_in_process(tmp_path) as region:
@@ -43,6 +44,7 @@ async def test_a_write_is_seen_everywhere_when_it_returns(tmp_path: Path) -> Non
             assert all(region.has(other, key) for other in serving)
 
 
+@pytest.mark.slow
 async def test_a_killed_leader_loses_nothing(tmp_path: Path) -> None:
     """Contract 4: acknowledged writes survive, a write in flight executes once, and the killed node catches up."""
     async with region_in_process(tmp_path) as region:
@@ -72,6 +74,7 @@ async def test_a_killed_leader_loses_nothing(tmp_path: Path) -> None:
         assert None not in digests
 
 
+@pytest.mark.slow
 async def test_a_node_far_behind_gets_a_snapshot(tmp_path: Path) -> None:
     """Where the log is compacted the state is sent whole; afterwards no old copy of it lies around."""
     async with region_in_process(tmp_path) as region:
@@ -93,6 +96,7 @@ async def test_a_node_far_behind_gets_a_snapshot(tmp_path: Path) -> None:
         await region.until(lambda: not any(path.exists() for each in stores for path in each.leftovers))
 
 
+@pytest.mark.slow
 async def test_a_learner_serves_without_a_vote(tmp_path: Path) -> None:
     """It gets every entry and a lease, and counts for no majority."""
     async with region_in_process(tmp_path) as region:
@@ -104,6 +108,7 @@ async def test_a_learner_serves_without_a_vote(tmp_path: Path) -> None:
         assert region.node("n0").member.replica.core.membership.learners == ("n1",)
 
 
+@pytest.mark.slow
 async def test_a_removed_voter_ends(tmp_path: Path) -> None:
     """The region goes on without it; it is told, and must not run on."""
     async with region_in_process(tmp_path) as region:
@@ -116,6 +121,7 @@ async def test_a_removed_voter_ends(tmp_path: Path) -> None:
         assert region.has("n0", await region.create_key("n1"))
 
 
+@pytest.mark.slow
 async def test_a_removed_leader_hands_over_first(tmp_path: Path) -> None:
     """No election timeout is needed, and no leader removes itself."""
     async with region_in_process(tmp_path) as region:
@@ -126,6 +132,7 @@ async def test_a_removed_leader_hands_over_first(tmp_path: Path) -> None:
         assert await region.leader() != "n0"
 
 
+@pytest.mark.slow
 async def test_a_stopping_leader_hands_over_and_answers(tmp_path: Path) -> None:
     """It hands over without an election timeout, and writes in flight at all nodes complete."""
     async with region_in_process(tmp_path) as region:
@@ -148,6 +155,7 @@ async def test_a_stopping_leader_hands_over_and_answers(tmp_path: Path) -> None:
         assert region.node("n1").member.replica.core.term == term + 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", ["n0", "n2"])
 async def test_a_node_that_moved_is_found_at_its_new_addresses(tmp_path: Path, name: str) -> None:
     """Peers dial the old addresses until its row is updated. It sends the update although no one can reach it."""
@@ -168,6 +176,7 @@ async def test_a_node_that_moved_is_found_at_its_new_addresses(tmp_path: Path, n
         await region.until(lambda: all(known_at(other) == new for other in region.running))
 
 
+@pytest.mark.slow
 async def test_a_lone_node_that_moved_says_so_too(tmp_path: Path) -> None:
     """It leads, and joiners are told where it is."""
     async with region_in_process(tmp_path) as region:
@@ -199,6 +208,7 @@ async def test_clients_trust_a_node_that_moved_to_another_host(tmp_path: Path) -
         await stream.aclose()
 
 
+@pytest.mark.slow
 async def test_who_stops_holds_up_no_write(tmp_path: Path) -> None:
     """A node that exited holding a lease would delay writes by up to L, so neither leader nor follower leaves one.
 
@@ -222,6 +232,7 @@ def _is_waited_for(region: RegionInProcess, name: str, others: list[str]) -> boo
     return any(name in member.replica.holders(member._clock.now()) for member in members)
 
 
+@pytest.mark.slow
 async def test_a_full_disk_holds_a_node_up(tmp_path: Path) -> None:
     """It keeps serving while its lease lasts, reports the problem, and catches up once there is space."""
     async with region_in_process(tmp_path) as region:
@@ -274,6 +285,7 @@ async def test_each_port_takes_as_many_connections_as_configured(tmp_path: Path)
     }
 
 
+@pytest.mark.slow
 async def test_a_rolled_back_node_ends(tmp_path: Path) -> None:
     """It acknowledged more than its disk holds: it may neither vote nor serve (security.md, 5)."""
     async with region_in_process(tmp_path) as region:

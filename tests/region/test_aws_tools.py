@@ -41,6 +41,7 @@ def code_of(call: Callable[..., Any], **arguments: Any) -> tuple[str, int]:
     return response["Error"]["Code"], response["ResponseMetadata"]["HTTPStatusCode"]
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("number", NODES)
 def test_boto3_lives_a_keys_whole_life(region: DevRegion, number: int) -> None:
     """A key created at one node can immediately be read, used and changed at each of the three."""

@@ -34,6 +34,7 @@ def shell(region: DevRegion, capfd: pytest.CaptureFixture[str], monkeypatch: pyt
     return Shell(capfd)
 
 
+@pytest.mark.smoke
 def test_a_keys_everyday_life(shell: Shell) -> None:
     """Create, describe, list, alias, tag, rotate, disable and delete each report their effect."""
     key = shell.says("key", "create", "--description", "orders", "--tag", "team=shop", "--alias", "alias/orders")

@@ -41,6 +41,7 @@ async def disable_and_encrypt_everywhere(region: DevRegion, count: int) -> tuple
     return disabled, enabled
 
 
+@pytest.mark.smoke
 @pytest.mark.timeout(600)
 async def test_a_disabled_key_works_nowhere(region: DevRegion) -> None:
     """After DisableKey returns no node encrypts, and after EnableKey returns every node does."""
@@ -51,6 +52,7 @@ async def test_a_disabled_key_works_nowhere(region: DevRegion) -> None:
     assert enabled == {"success": 3 * count}
 
 
+@pytest.mark.smoke
 @pytest.mark.skipif(not FULL, reason="the same with five nodes: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(600)
 async def test_a_disabled_key_works_nowhere_with_learners(tmp_path: Path) -> None:

@@ -75,6 +75,7 @@ def until_state(aws: Aws, store: str, wanted: str) -> Any:
         time.sleep(0.05)
 
 
+@pytest.mark.smoke
 def test_endpoints_tell_of_the_hsm_nodes(region: DevRegion) -> None:
     """The file has exactly the documented fields, and a KMIP client can connect with them."""
     hsm = region.read()["hsm"]
@@ -95,6 +96,7 @@ def test_endpoints_tell_of_the_hsm_nodes(region: DevRegion) -> None:
     assert found[1] == b"opaque"
 
 
+@pytest.mark.smoke
 def test_aws_cli_takes_a_store_through_its_life(region: DevRegion, aws: Aws) -> None:
     """Deletes the store that `dev` created, and creates another with a password from the officer."""
     hsm = region.read()["hsm"]

@@ -59,6 +59,7 @@ def desk(region: DevRegion, capfd: pytest.CaptureFixture[str], monkeypatch: pyte
     return Desk(capfd)
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("spec", "algorithm", "parameters"),
     [

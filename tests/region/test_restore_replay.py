@@ -73,6 +73,7 @@ def until_signed(machines, node):
         files = {name for name in files if name.encode() not in digests}
 
 
+@pytest.mark.smoke
 def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> None:
     """The old region comes from a restore itself: only there can ReplayRevocation be one of its writes."""
     configure(machines, "a")

@@ -54,6 +54,7 @@ def demand_nothing_found(done: list[JobResult]) -> None:
         assert succeeded(one.report, USES), f"seed {spec.seed}: no use succeeded; again: {again}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("these", SETS, ids=lambda these: these.simulator.value)
 def test_fixed_seeds_find_nothing(these: Set) -> None:
     """These runs must also have faults. New seeds may have none, because their runs are short and few."""
@@ -62,6 +63,7 @@ def test_fixed_seeds_find_nothing(these: Set) -> None:
     assert sum(one.report.faults.total() for one in done) > 0
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("these", SETS, ids=lambda these: these.simulator.value)
 def test_fresh_seeds_find_nothing(these: Set) -> None:
     first = secrets.randbits(48)

@@ -76,6 +76,7 @@ async def test_region_and_hsm_cluster_go_on(region: StoredRegion) -> None:
     region.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
 
 
+@pytest.mark.smoke
 def test_trail_verifies_and_is_searched(region: StoredRegion) -> None:
     region.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
     created = {
@@ -86,6 +87,7 @@ def test_trail_verifies_and_is_searched(region: StoredRegion) -> None:
     assert created >= {key.key_id for key in region.manifest.keys}
 
 
+@pytest.mark.smoke
 async def test_backup_is_restored(region: StoredRegion) -> None:
     name, *others = region.names
     for lost in (region.folder / name / "data", *(region.folder / other for other in others)):

@@ -87,6 +87,7 @@ SINCE_VERSION_2: dict[Table, type[Record]] = {
 EMPTY = {Table.ACCOUNT_KEYS, Table.DUE}  # Their rows have only a key.
 
 
+@pytest.mark.smoke
 @pytest.mark.parametrize("archive", ARCHIVES)
 def test_every_row_and_secret_opens(archive: str, tmp_path: Path) -> None:
     """Checks each node's rows, log entries and sealed secrets."""

@@ -139,6 +139,7 @@ ORDINARY_CONTEXTS = st.builds(
 )
 
 
+@pytest.mark.slow
 @searching
 @given(policies(), CONTEXTS)
 def test_no_decision_does_more_than_its_budget(policy: Policy, context: dict[str, str]) -> None:
@@ -146,6 +147,7 @@ def test_no_decision_does_more_than_its_budget(policy: Policy, context: dict[str
     target(check_decision(policy, context))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 def test_the_worst_known_policies_stay_within_the_budget(shape: str) -> None:
     check_decision(compiled(largest(shape, storable=False)), SHAPES[shape].context)
@@ -161,6 +163,7 @@ def test_an_ordinary_request_takes_no_more_than_the_policy_was_stored_for(
     assert meter.used <= policy.steps
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", SHAPES)
 def test_a_compiled_policy_takes_no_more_memory_than_it_says(shape: str) -> None:
     """Caches are bounded by that figure. It includes the rules that are remembered for each action."""

@@ -152,6 +152,7 @@ def early_checkpoints(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(database, "WAL_PAGES_LARGE", 25)
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("early_checkpoints")
 def test_store_crashed_at_each_operation_keeps_what_it_acknowledged(
     keys: StateKeys, workload_type: type[LogWorkload] | type[StateWorkload]

@@ -52,6 +52,7 @@ def take(tx, rows, all_steps) -> None:
                     rows.update(changed)
 
 
+@pytest.mark.slow
 @settings(max_examples=120, derandomize=True)
 @given(steps, st.sampled_from([0, transaction.HELD_BYTES_MAX]))
 def test_a_batch_leaves_what_a_dictionary_does_and_a_sum_that_verifies(all_steps, held_bytes_max) -> None:

@@ -172,6 +172,7 @@ def test_no_duplicate_hides_behind_a_float_that_is_written_short() -> None:
         StrictDecoder(ImportKeyMaterialRequest).from_msgpack(msgpack.Packer().pack_map_pairs(pairs))
 
 
+@pytest.mark.slow
 @given(content=st.binary(max_size=80))
 @pytest.mark.parametrize("kind", REQUESTS)
 def test_any_bytes_are_decoded_or_refused(kind: type[msgspec.Struct], content: bytes) -> None:

@@ -20,6 +20,7 @@ CALLS_MAX = {"aws": 170, "native": 135}
 """Limits on calls of the product's functions for one request with its own sync, 10% above the actual count."""
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("api", CALLS_MAX)
 async def test_encrypt_takes_few_calls(tmp_path: Path, api: str) -> None:
     """From one encryption to the next. The cheapest such time counts: others meet a heartbeat."""

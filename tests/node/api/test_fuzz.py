@@ -102,6 +102,7 @@ async def test_native_api_before_log_in(seed: int) -> None:
     assert_nothing_left(region)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_native_api_after_log_in(seed: int) -> None:
     """Garbage from clients that have logged in."""
@@ -121,6 +122,7 @@ async def still_honest(honest: Client) -> None:
     assert not reply.failed
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_aws_api(seed: int) -> None:
     """Almost correct HTTP, and signed requests with almost correct bodies."""

@@ -72,6 +72,7 @@ async def test_connection_close_is_honoured(region: Region) -> None:
         assert await client.is_closed()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("content", "status"),
     [

@@ -70,6 +70,7 @@ async def _look_away(_reports: KeyUseReporter) -> None:
     return
 
 
+@pytest.mark.slow
 async def test_all_nodes_know_what_a_stopped_one_did(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The node also knows it after a restart, and the event is in the trail that it delivers."""
     monkeypatch.setattr(KeyUseReporter, "look", _look_away)  # Usage is reported only at shutdown.

@@ -31,6 +31,7 @@ def memory_stays_flat() -> Iterator[None]:
     assert after - before < REQUESTS * REQUEST_BYTES / 10
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("operation", "request_members"),
     [
@@ -69,6 +70,7 @@ async def test_unfinished_frame_goes_with_its_connection() -> None:
                 await wait_all_tasks_blocked()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("operation", ["Encrypt", "Decrypt", "GenerateDataKey", "ReEncrypt"])
 async def test_answered_request_leaves_nothing_to_the_collector(operation: str) -> None:
     """The collector runs rarely, and plaintexts would stay in memory until then."""

@@ -67,6 +67,7 @@ async def refusals(kind: str, text: str, version: int = 3) -> list[str]:
     return [failure.message for failure in failures]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", GOOD)
 @pytest.mark.parametrize(("fault", "element"), FAULTS)
 async def test_statement_and_element_are_named(kind: str, fault: dict, element: str) -> None:

@@ -53,6 +53,7 @@ async def until_closed() -> AsyncIterator[AsyncExitStack]:
             yield stack
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("connect", [native, aws])
 async def test_a_stolen_key_keeps_no_operator_out(connect: Connect) -> None:
     """The stolen key takes the account's whole share. After deactivation, the owner's new key gets all of it."""
@@ -70,6 +71,7 @@ async def test_a_stolen_key_keeps_no_operator_out(connect: Connect) -> None:
         assert [client is not None for client in owner] == [True] * SHARE + [False]
 
 
+@pytest.mark.slow
 async def test_a_replaced_state_ends_what_it_no_longer_knows() -> None:
     """A snapshot names no rows that changed."""
     region, withdrawals = region_with_an_operator()

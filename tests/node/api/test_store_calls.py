@@ -96,6 +96,7 @@ def region(autojump_clock: MockClock) -> StoreRegion:
     return StoreRegion()
 
 
+@pytest.mark.slow
 async def test_slow_hsms_get_more_time(region: StoreRegion) -> None:
     """Each gets one second, then two, then four, so an overloaded cluster still responds eventually."""
     region.hsms.takes = {A: 3.0, B: 3.5}
@@ -103,6 +104,7 @@ async def test_slow_hsms_get_more_time(region: StoreRegion) -> None:
     assert region.hsms.asked == [A, B, A, B, A]
 
 
+@pytest.mark.slow
 async def test_silence_ends_at_the_deadline(region: StoreRegion) -> None:
     """The caller's deadline applies, however long the HSMs are allowed to take."""
     region.hsms.takes = {A: 60.0, B: 60.0}

@@ -106,6 +106,7 @@ def errors_of(replies: dict[int, Reply[Any]]) -> set[str]:
     return {decode_failure(reply.body).message for reply in replies.values() if reply.failed}
 
 
+@pytest.mark.slow
 async def test_hsms_die_and_hang_under_load(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The other HSM takes over. With none left, requests fail immediately. Regular keys never wait."""
     figures = {}
@@ -171,6 +172,7 @@ async def test_nothing_leaves_once_the_store_is_disconnected(tmp_path: Path) -> 
         assert region.key_stores.statistics() == ()
 
 
+@pytest.mark.slow
 async def test_each_call_has_its_own_deadline(tmp_path: Path) -> None:
     """Calls that can't wait for a hanging HSM get a response in time. The others move on to the next HSM."""
     async with region_with_store(tmp_path) as region, region.native() as client:

@@ -101,6 +101,7 @@ async def test_session_ends_while_it_is_used() -> None:
         assert (await client.fail("ListKeys", ListKeysRequest())).code == "KeyUnavailableException"
 
 
+@pytest.mark.slow
 async def test_sessions_go_with_their_role() -> None:
     """The next request fails, and their connections close shortly afterwards."""
     region = region_of_a_session()

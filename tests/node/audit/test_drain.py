@@ -71,6 +71,7 @@ def delivered_by(region: RegionInProcess, name: str) -> int:
     return sum(record["eventName"] == "GenerateRandom" for path in files for record in records_in(path))
 
 
+@pytest.mark.slow
 async def test_planned_removals_lose_no_record(tmp_path: Path) -> None:
     """Neither that of the running leader, nor that of a node that was stopped first."""
     async with region_in_process(tmp_path) as region:
@@ -92,6 +93,7 @@ async def test_planned_removals_lose_no_record(tmp_path: Path) -> None:
     assert report.records >= 32
 
 
+@pytest.mark.slow
 async def test_lost_node_leaves_a_signed_gap(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The gap is recorded although the node drained its spool at an earlier stop."""
     monkeypatch.setattr(departures, "SILENT_NS_MAX", departures.SILENT_NS_MAX // 10)

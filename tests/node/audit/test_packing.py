@@ -5,6 +5,7 @@ import json
 from pathlib import Path
 
 import msgspec
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -85,6 +86,7 @@ def test_record_that_cannot_be_encoded_is_minimal() -> None:
     assert [one.is_minimal for one in spool.records] == [True]
 
 
+@pytest.mark.slow
 @settings(max_examples=300, derandomize=True)
 @given(
     operation=st.sampled_from(sorted(OPERATIONS)) | TEXTS,

@@ -68,6 +68,7 @@ def ours(event: dict[str, Any]) -> dict[str, Any]:
     return event["additionalEventData"]["keycluster"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_hostile_values_give_bounded_readable_records(node, name: str) -> None:
     """Each field in turn gets three hostile values. `node.call` renders the records, and fails if it can't."""

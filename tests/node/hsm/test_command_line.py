@@ -50,6 +50,7 @@ def begin(folder: Path) -> dict[str, str]:
     return made
 
 
+@pytest.mark.slow
 def test_an_officer_makes_a_cluster_and_ends_it(tmp_path: Path) -> None:
     made = begin(tmp_path)
     with node(tmp_path, "a"):

@@ -55,6 +55,7 @@ async def test_two_members_in_one_az_are_too_few(tmp_path: Path) -> None:
             assert await code_of(link, MakeKey(NAME)) is HsmCode.TOO_FEW_COPIES
 
 
+@pytest.mark.slow
 async def test_keys_made_apart_under_one_name_both_open_what_they_encrypted(tmp_path: Path) -> None:
     """A request may be retried at another member that can't reach the first one. No ciphertext is lost."""
     async with hsm_cluster(tmp_path, azs=("a", "b", "c", "d")) as cluster:
@@ -100,6 +101,7 @@ async def test_a_deleted_key_is_gone_everywhere_for_ever(tmp_path: Path) -> None
             assert (await link.ask(DeleteKey(NAME), Spread)).missing == ()
 
 
+@pytest.mark.slow
 async def test_members_together_never_exceed_a_keys_encryptions(tmp_path: Path) -> None:
     """The limit holds over members and restarts. The key goes on decrypting."""
     limit = 128
@@ -135,6 +137,7 @@ async def test_uses_are_limited_in_their_rate(tmp_path: Path) -> None:
             assert len(refused) >= 39
 
 
+@pytest.mark.slow
 async def test_a_member_with_a_full_token_serves_the_keys_that_it_has(tmp_path: Path) -> None:
     """It refers requests for other keys to another member, and fetches those keys once it has space."""
     async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:

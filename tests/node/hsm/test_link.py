@@ -26,6 +26,7 @@ from tests.support.node.hsm.cluster_in_process import hsm_cluster
 NAME = b"0123456789abcdef"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TokenKind)
 async def test_a_key_made_at_one_member_is_used_at_the_other(tmp_path: Path, kind: TokenKind) -> None:
     """A key is in two AZs once it is made, so any member serves it."""
@@ -47,6 +48,7 @@ async def test_a_key_made_at_one_member_is_used_at_the_other(tmp_path: Path, kin
             assert refused.value.code is HsmCode.KEY_NOT_FOUND
 
 
+@pytest.mark.slow
 async def test_a_password_changes_at_all_members(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path) as cluster:
         async with cluster.link(0) as link:

@@ -95,6 +95,7 @@ async def test_changes_to_the_log_are_found(tmp_path: Path) -> None:
         check(tmp_path, (log.entries, log.head))
 
 
+@pytest.mark.slow
 async def test_no_answer_leaves_without_its_entry(tmp_path: Path) -> None:
     """Entries that the disk refused are written once it takes them again."""
     disk = FailingDisk()

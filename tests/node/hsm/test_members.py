@@ -35,6 +35,7 @@ from tests.support.ports import free_address
 NAME = b"0123456789abcdef"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("az", ["a", "c"])
 async def test_a_lost_member_is_replaced_and_the_other_may_die(az: str, tmp_path: Path) -> None:
     """The new member gets the masking key and every key, so existing ciphertexts still decrypt and keys still encrypt.
@@ -54,6 +55,7 @@ async def test_a_lost_member_is_replaced_and_the_other_may_die(az: str, tmp_path
             await link.ask(Encrypt(NAME, b"plain", b""), Content)
 
 
+@pytest.mark.slow
 async def test_a_removed_member_destroys_its_keys_when_it_hears_of_it(tmp_path: Path) -> None:
     """Its name isn't given to another one."""
     async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
@@ -75,6 +77,7 @@ async def test_a_removed_member_destroys_its_keys_when_it_hears_of_it(tmp_path: 
             await cluster.add("b", name="hsm-b", folder="again")
 
 
+@pytest.mark.slow
 async def test_a_member_that_hears_nobody_waits_for_the_officer(tmp_path: Path) -> None:
     """It might use a key that was deleted meanwhile. Once the officer has removed the others, it serves alone."""
     async with hsm_cluster(tmp_path) as cluster:
@@ -94,6 +97,7 @@ async def test_a_member_that_hears_nobody_waits_for_the_officer(tmp_path: Path) 
             await link.ask(Encrypt(NAME, b"", b""), Content)
 
 
+@pytest.mark.slow
 async def test_the_officer_destroys_all_keys(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path) as cluster:
         async with cluster.link(0) as link:

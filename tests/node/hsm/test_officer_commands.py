@@ -66,6 +66,7 @@ def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest
     return opened
 
 
+@pytest.mark.slow
 async def test_certificates_are_revoked_one_by_one_or_with_their_name(desk, tmp_path: Path) -> None:
     async with desk() as officer:
         cluster = officer.cluster
@@ -106,6 +107,7 @@ async def test_certificates_are_revoked_one_by_one_or_with_their_name(desk, tmp_
         assert "too long" in await officer.run("kmip-client", "x" * 60, "--out", str(tmp_path / "x"), status=1)
 
 
+@pytest.mark.slow
 async def test_reads_work_while_a_member_is_down_and_say_which(desk) -> None:
     """Reads also work at a member that waits for the other one. Deleting a missing key is an error."""
     async with desk() as officer:
@@ -131,6 +133,7 @@ class FullDisk(io.StringIO):
         return len(text)
 
 
+@pytest.mark.slow
 async def test_a_password_that_cant_be_shown_is_revoked(desk) -> None:
     async with desk() as officer:
         with pytest.MonkeyPatch.context() as patch:

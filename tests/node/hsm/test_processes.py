@@ -97,6 +97,7 @@ async def processes(folder: Path) -> AsyncIterator[Processes]:
                 await running.end()
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1_800 if FULL else 600)
 async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path) -> None:
     """Members are killed while they make keys, and come back. Each key that was acknowledged works with either of them
@@ -146,6 +147,7 @@ async def test_no_acknowledged_key_is_lost_by_kills(tmp_path: Path) -> None:
     print(f"{KEYS} keys, {kills} kills, {KIND} tokens")
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_a_member_that_hangs_holds_up_nobody_for_long(tmp_path: Path) -> None:
     """Keys stay usable. Operations that need the other member fail until it responds again."""

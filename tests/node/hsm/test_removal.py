@@ -21,6 +21,7 @@ pytestmark = pytest.mark.usefixtures("quick_polls")
 NAME = b"0123456789abcdef"
 
 
+@pytest.mark.slow
 async def test_a_removal_waits_for_every_kind_of_record(tmp_path: Path) -> None:
     """b lags, and the only other holder is lost. Once b has caught up, the same removal succeeds."""
     async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:

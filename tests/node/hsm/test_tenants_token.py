@@ -38,6 +38,7 @@ async def initialise(config: HsmConfig) -> None:
     await tool(config, "--keygen", "--key-type", "AES:32", "--label", "the tenant's")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", [TokenKind.PKCS11])
 async def test_a_token_of_the_tenants(tmp_path: Path, kind: TokenKind) -> None:
     async with hsm_cluster(tmp_path, azs=(), token_kind=kind) as cluster:

@@ -32,6 +32,7 @@ async def set_password(cluster: HsmCluster, place: int, password: str) -> Spread
         return await officer.ask(SetPassword(KMS_USER, password), Spread)
 
 
+@pytest.mark.slow
 async def test_wrong_passwords_lock_the_user_at_all_members(tmp_path: Path) -> None:
     """Five wrong attempts lock the user. Open sessions continue, and the officer can unlock the user."""
     async with hsm_cluster(tmp_path) as cluster, cluster.link(1) as open_session:

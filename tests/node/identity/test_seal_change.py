@@ -61,6 +61,7 @@ def starts(disk: CrashDisk, passphrase: bytes, config: NodeConfig | None = None)
     return False
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("wanted", [KEY_FILE, PASSPHRASE], ids=["to key file", "to passphrase"])
 @pytest.mark.parametrize("table", [BY_KEY_FILE, BY_PASSPHRASE], ids=["key file", "passphrase"])
 def test_power_may_fail_at_any_step(table: str, wanted: SealConfig) -> None:

@@ -148,6 +148,7 @@ def test_pending_join_is_opened_by_the_same_passphrase(tmp_path: Path) -> None:
     os.close(again)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("encoding", ["utf-8", "utf-16-le", "utf-16-be"])
 def test_passphrase_with_a_byte_order_mark(encoding: str, tmp_path: Path) -> None:
     """It opens a seal that was made from the same bytes, and also one whose passphrase was typed."""

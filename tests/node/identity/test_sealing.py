@@ -164,6 +164,7 @@ def test_sealed_file_parser_takes_no_garbage(content: bytes) -> None:
         open_bytes(content, Seal(SealTag.KEY_FILE, b"s" * 32))
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(
     st.binary(max_size=300)

@@ -86,6 +86,7 @@ CAUSES: dict[str | None, Callable[[TenantRegion], Awaitable[str]]] = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("code", CAUSES, ids=str)
 async def test_connecting_fails_with_the_code_of_its_cause(code: str | None, tmp_path: Path) -> None:
     async with tenant_region(tmp_path) as region:
@@ -93,6 +94,7 @@ async def test_connecting_fails_with_the_code_of_its_cause(code: str | None, tmp
         assert await region.connect(store) == (("CONNECTED", None) if code is None else ("FAILED", code))
 
 
+@pytest.mark.slow
 async def test_connecting_fails_while_somebody_else_is_kmsuser(tmp_path: Path) -> None:
     """USER_LOGGED_IN. After the other client has left, the store can be connected."""
     async with tenant_region(tmp_path) as region:
@@ -103,6 +105,7 @@ async def test_connecting_fails_while_somebody_else_is_kmsuser(tmp_path: Path) -
         assert await region.connect(store) == ("CONNECTED", None)
 
 
+@pytest.mark.slow
 async def test_region_alone_knows_the_password_afterwards(tmp_path: Path) -> None:
     """Connect rotates it, also at a member that was away."""
     async with tenant_region(tmp_path) as region:
@@ -157,6 +160,7 @@ class CutNetwork:
             await stream.aclose()
 
 
+@pytest.mark.slow
 async def test_hsms_that_lost_each_other_all_get_the_new_password(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -176,6 +180,7 @@ async def test_hsms_that_lost_each_other_all_get_the_new_password(
                 await link.log_in(KMS_USER, password)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("last", ["ChooseKeyStorePassword", "EndConnecting"])
 async def test_next_leader_goes_on_where_one_was_lost(last: str, tmp_path: Path) -> None:
     """Lost before any HSM has heard of the new password, and lost when all have it and the region doesn't know."""

@@ -43,6 +43,7 @@ async def keys_of(region: TenantRegion, place: int) -> set[bytes]:
         return set((await link.ask(ListKeys(), Keys)).keys)
 
 
+@pytest.mark.slow
 async def test_deletion_reaches_an_hsm_that_was_away(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(deletions, "AGAIN_AFTER_S", 0.0)
     async with tenant_region(tmp_path) as region, trio.open_nursery() as nursery:

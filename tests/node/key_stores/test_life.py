@@ -82,6 +82,7 @@ async def hsm_keys(cluster: HsmCluster) -> list[int]:
     return found
 
 
+@pytest.mark.slow
 async def test_boto3_takes_a_store_through_its_life(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Creates, connects, uses, disconnects, reconnects, empties and deletes a store. Both nodes see each step."""
     for module in (maintenance, deletions):

@@ -16,6 +16,7 @@ from tests.support.node.key_stores.relay import Relay
 ROUNDS = 8  # trio wakes two tasks in either order.
 
 
+@pytest.mark.slow
 async def test_silent_link_that_ends_is_only_lost(tmp_path: Path) -> None:
     """The caller that awaits a response learns of the loss in the same step as the task that maintains the link."""
     async with hsm_cluster(tmp_path) as cluster, trio.open_nursery() as nursery:

@@ -57,6 +57,7 @@ async def monitored(folder: Path):
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_the_region_follows_removals_joins_and_moves(tmp_path: Path) -> None:
     async with monitored(tmp_path) as watched:
         cluster = watched.cluster
@@ -90,6 +91,7 @@ async def test_the_region_follows_removals_joins_and_moves(tmp_path: Path) -> No
         assert [member.node for member in member_changes(watched.record, [signed])[0]] == ["x"]
 
 
+@pytest.mark.slow
 async def test_state_and_status_show_an_outage_until_it_ends(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keycluster.node.key_stores.member_link.PAUSE_S_MAX", 0.2)
     async with monitored(tmp_path) as watched:

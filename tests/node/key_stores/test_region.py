@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 import trio
 
 from keycluster import KeyClient, errors
@@ -63,6 +64,7 @@ class User:
             self.successes += 1
 
 
+@pytest.mark.slow
 async def test_store_is_connected_though_its_leader_is_lost_and_disconnected_at_all_nodes_at_once(
     tmp_path: Path,
 ) -> None:

@@ -217,6 +217,7 @@ class CutDisk(RealDisk):
         return cut
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("after", [False, True])
 def test_interrupted_founding_can_be_repeated(tmp_path: Path, environment: Environment, after: bool) -> None:
     """After a crash at any disk operation, the region is either complete or can be founded again."""

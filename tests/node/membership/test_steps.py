@@ -262,6 +262,7 @@ def test_every_small_region_gets_to_where_its_rows_point(count: int) -> None:
     assert regions >= count
 
 
+@pytest.mark.slow
 @given(st.data())
 def test_steps_end_where_the_rows_point(data: st.DataObject) -> None:
     """Checks the same for larger regions, with learners, joining nodes, four AZs, and newcomers that never arrive."""

@@ -78,6 +78,7 @@ async def monitored(folder: Path, *, looks: Callable[[], None] = lambda: None) -
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_a_node_is_alive_and_ready_or_says_why_not(tmp_path: Path) -> None:
     """Load balancers go by the status; a node without a lease is alive all the same."""
     async with monitored(tmp_path) as region:
@@ -91,6 +92,7 @@ async def test_a_node_is_alive_and_ready_or_says_why_not(tmp_path: Path) -> None
         assert (await region.get("/health"))[0] == 200
 
 
+@pytest.mark.slow
 async def test_metrics_are_what_the_catalogue_says(tmp_path: Path) -> None:
     """Prometheus' own parsers read both formats, and find the types and labels in the manual."""
     async with monitored(tmp_path) as region:
@@ -130,6 +132,7 @@ async def test_metrics_are_read_once_a_second_however_many_ask(tmp_path: Path) -
         assert len(looked) <= 1 + (trio.current_time() - began) / listener.KEPT_S
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("request_", "status"),
     [
@@ -150,6 +153,7 @@ async def test_bad_requests_get_an_answer(tmp_path: Path, request_: bytes, statu
         assert (await region.ask(b"HEAD /health HTTP/1.1\r\nHost: x\r\n\r\n"))[::2] == (200, "")
 
 
+@pytest.mark.slow
 async def test_silent_clients_cannot_keep_others_out(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Connections are few, and none lasts."""
     monkeypatch.setattr(listener, "CONNECTION_S_MAX", 0.5)

@@ -32,6 +32,7 @@ def growth(work: Callable[[], object]) -> int:
         tracemalloc.stop()
 
 
+@pytest.mark.slow
 def test_compiled_policies() -> None:
     cache, statements = PolicyCache(4 * LIMIT), largest("wildcards in resources")
 
@@ -60,6 +61,7 @@ def encrypt_with_many_names(region: PolicyRegion, caller: object, key: str, **al
         assert region.may(caller, wire.EncryptRequest(key_id=key, plaintext=b"x", encryption_context=context))
 
 
+@pytest.mark.slow
 def test_kept_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(authoriser, "VERDICT_BYTES_MAX", LIMIT)
     region = PolicyRegion()
@@ -67,6 +69,7 @@ def test_kept_verdicts(monkeypatch: pytest.MonkeyPatch) -> None:
     assert growth(lambda: encrypt_with_many_names(region, region.root, key)) <= LIMIT
 
 
+@pytest.mark.slow
 def test_answers_of_grants(monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(grant_cache, "ANSWER_BYTES_MAX", LIMIT)
     region = PolicyRegion()
@@ -77,6 +80,7 @@ def test_answers_of_grants(monkeypatch: pytest.MonkeyPatch) -> None:
     assert growth(lambda: encrypt_with_many_names(region, alice, key, a="b")) <= LIMIT
 
 
+@pytest.mark.slow
 def test_rows_weigh_at_least_what_they_take() -> None:
     """Many short tags, and many forms of grants, take far more memory than their rows' lengths suggest."""
     region, names = PolicyRegion(), list(islice(MANY_NAMES, 50))

@@ -130,6 +130,7 @@ def statements(draw, kind):
     return statement | {"Condition": draw(st.just({}) | CONDITIONS)}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", PolicyKind)
 @settings(max_examples=120, derandomize=True)
 @given(data=st.data())

@@ -57,6 +57,7 @@ def material(keyring, key):
     return open_backing_key(keyring, key.current.token, token_meta(key, key.current.id))
 
 
+@pytest.mark.slow
 async def test_node_comes_back_that_missed_two_domain_keys_and_two_authorities(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr(certificates, "STILL_HEARD_NS", 0)
     async with region_in_process(tmp_path) as region:
@@ -86,6 +87,7 @@ async def test_node_comes_back_that_missed_two_domain_keys_and_two_authorities(t
             await stream.aclose()
 
 
+@pytest.mark.slow
 async def test_stolen_machine_opens_nothing_later_and_passes_for_no_node(tmp_path: Path) -> None:
     async with region_in_process(tmp_path) as region:
         await three_nodes(region)
@@ -126,6 +128,7 @@ async def test_stolen_machine_opens_nothing_later_and_passes_for_no_node(tmp_pat
         assert material(on_disk(region, "n3").keyring(), later)
 
 
+@pytest.mark.slow
 async def test_retired_domain_key_stays_while_the_log_needs_it(tmp_path: Path, monkeypatch) -> None:
     """This happens if a leader keeps old entries for a follower, and then crashes."""
     async with region_in_process(tmp_path) as region:
@@ -142,6 +145,7 @@ async def test_retired_domain_key_stays_while_the_log_needs_it(tmp_path: Path, m
         await all_keep_only(region, 2)
 
 
+@pytest.mark.slow
 async def test_change_that_a_new_domain_key_overtakes_is_made_anew(tmp_path: Path, monkeypatch) -> None:
     async with region_in_process(tmp_path) as region:
         await region.found("n0")

@@ -136,6 +136,7 @@ def test_other_causes_are_found_in_the_text(source: str, reason: str) -> None:
     assert reason in reason_of(OSError(f"Generic S3 error\nHttpError {{\n kind: Connect,\n source: {source} }}"))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("does", "reason"),
     [

@@ -13,6 +13,7 @@ from tests.support.node.system.s3_server import CREDENTIALS, without_proxies
 OVERLAP_WAIT_S = 0.3
 
 
+@pytest.mark.slow
 async def test_parts_do_not_share_the_link(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Each part has a deadline, which concurrent parts would all miss on a slow link."""
     without_proxies(monkeypatch)

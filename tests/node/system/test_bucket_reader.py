@@ -57,6 +57,7 @@ async def test_missing_bucket_is_named(moto: str) -> None:
             await listing
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("does", "reason", "requests"),
     [

@@ -1,8 +1,11 @@
 """Tests the benchmark that compares client throughput."""
 
+import pytest
+
 from keycluster.simulations.benchmarks.client_yardstick import measure
 
 
+@pytest.mark.slow
 async def test_both_clients_are_measured_on_one_server() -> None:
     """A run gives a rate for each client and their ratio. It lasts long enough for a client to attempt node discovery,
     which the server doesn't support."""

@@ -23,6 +23,7 @@ def jobs(spec: RunSpec, *seeds: int) -> list[Job]:
     return [Job(replace(spec, seed=seed)) for seed in seeds]
 
 
+@pytest.mark.slow
 def test_every_seed_comes_out_once_whatever_its_run_does(toy: str, spec: RunSpec) -> None:
     """A run that dies, hangs or raises is a failure of its own seed, and affects no other."""
     seeds = [*range(1_010, 1_022), 3, 4]

@@ -29,6 +29,7 @@ def reports() -> list[SeedReport]:
     return [run(spec(seed)) for seed in FIXED_SEEDS]
 
 
+@pytest.mark.slow
 def test_fixed_seeds_find_nothing(reports: list[SeedReport]) -> None:
     """No checker reports anything, and the runs did enough work to be checked."""
     assert [(report.spec.seed, report.failures) for report in reports if report.failures] == []
@@ -50,6 +51,7 @@ def test_fixed_seeds_reach_rare_ways(reports: list[SeedReport]) -> None:
     } <= set(seen)
 
 
+@pytest.mark.slow
 def test_fresh_seeds_find_nothing() -> None:
     """The seeds differ each time. A failure's message gives the seed that reproduces it."""
     first = int.from_bytes(os.urandom(4), "big")
@@ -57,6 +59,7 @@ def test_fresh_seeds_find_nothing() -> None:
         assert run(spec(seed)).failures == [], f"keycluster simulate --core --seed {seed} --time {TIME_NS // SECOND}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", SUPPORTED)
 def test_kind_of_fault_happens(kind: FaultKind) -> None:
     """Each kind must take effect on its own for some seed, or it tests nothing."""
@@ -134,6 +137,7 @@ def test_seed_gives_the_same_trace_after_other_runs_in_the_process(reports: list
     assert len({report.trace_sha256 for report in reports}) == len(reports)
 
 
+@pytest.mark.slow
 def test_seed_gives_the_same_trace_in_any_process() -> None:
     """No set or hash order reaches the trace, for any PYTHONHASHSEED."""
     program = (

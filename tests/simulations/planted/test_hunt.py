@@ -126,6 +126,7 @@ def test_unknown_name_is_refused(capsys: pytest.CaptureFixture[str]) -> None:
     assert "l2-not-noted" in capsys.readouterr().err
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", QUICK)
 def test_quick_bug_is_found(name: str, capsys: pytest.CaptureFixture[str]) -> None:
     """It is found within its seed limit, by a checker that the patch names."""

@@ -23,6 +23,7 @@ def _report(seed: int) -> SeedReport:
     return run(RunSpec(Simulator.REGION, seed, SECOND, kinds=(), nodes=3, operations_per_s=5.0))
 
 
+@pytest.mark.slow
 def test_node_that_knows_no_leader_must_not_hold_clients_up(monkeypatch: pytest.MonkeyPatch) -> None:
     """Clients can still reach a node that is cut off from its peers, and must make progress anyway."""
     monkeypatch.setattr(finish, "WAYS_TO_LOSE", ("strand",))

@@ -84,6 +84,7 @@ async def ask_in_vain(caller: Caller, late: SimNode, key: str, seconds: float) -
         raise AssertionError("the suspended node answered")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("leave", "remembered_s"),
     [
@@ -158,6 +159,7 @@ async def suspend(region: SimRegion) -> None:
     await region.until(lambda: region.leader() is led and led.serves)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("aws", [False, True])
 @pytest.mark.parametrize("pass_over", [leap, suspend])
 def test_retry_after_half_an_hour_that_was_none_is_the_same_request(

@@ -39,6 +39,7 @@ async def replace(region: SimRegion, old: Sequence[NodeId], new: Sequence[NodeId
         await join()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("old", "new", "down", "joins_first"),
     [("n0 n1 n2", "n7 n8 n9", "", True), ("n0 n1", "n8 n9", "n2", True), ("n0 n1", "n8 n9", "n2", False)],

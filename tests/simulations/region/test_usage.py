@@ -231,6 +231,7 @@ class Later(datetime):
         return cls(2027, 6, 1, tzinfo=tz)
 
 
+@pytest.mark.slow
 def test_a_month_is_what_clients_counted(
     tmp_path: Path, monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -3,6 +3,8 @@
 import re
 from html.parser import HTMLParser
 
+import pytest
+
 from keycluster.cluster.types import MILLISECOND, SECOND
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport, Simulator
 from keycluster.simulations.timeline.model import make_timeline
@@ -98,6 +100,7 @@ def test_what_a_trace_says_is_text() -> None:
     assert any(nasty in data for data in page.texts["title"])
 
 
+@pytest.mark.slow
 def test_fifty_thousand_records_are_thinned() -> None:
     """Merged records are counted. Findings and their surroundings are never merged."""
     calls = 24_000
@@ -123,6 +126,7 @@ def test_fifty_thousand_records_are_thinned() -> None:
     assert "more</title>" in text
 
 
+@pytest.mark.slow
 def test_calls_of_any_finding_stay_apart() -> None:
     """That includes the tenth finding, around which the drawing is as coarse as elsewhere."""
     records: list[tuple[int, str, str, tuple[Detail, ...]]] = [

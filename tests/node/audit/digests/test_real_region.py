@@ -4,6 +4,7 @@ from dataclasses import replace
 from datetime import UTC, datetime, timedelta
 from pathlib import Path
 
+import pytest
 import trio
 
 from keycluster.cluster.schema.commands import Caller
@@ -47,6 +48,7 @@ async def sign(region: RegionInProcess, *, after: int) -> int:
             await trio.sleep(0.1)
 
 
+@pytest.mark.slow
 async def test_trail_is_sound_after_the_leader_was_killed(tmp_path: Path) -> None:
     """The next one goes on with the chain, and signs by the same key."""
     async with region_in_process(tmp_path) as region:

@@ -44,6 +44,7 @@ def verify_with_head(folder: Path, *more: str, capsys: Any) -> tuple[int, list[s
     return verify(folder, "--head", folder.parent / "head.json", *more, capsys=capsys)
 
 
+@pytest.mark.slow
 def test_trail_is_sound_whatever_retention_removes(copy: Path, made: SmallTrail, capsys: Any) -> None:
     """Retention removes from one file to nearly all. `--since` still requires the removed files."""
 
@@ -126,6 +127,7 @@ def test_files_whose_digest_was_removed_are_not_called_checked(copy: Path, made:
     assert (status, lines[-1]) == (0, "not checked: 2 files from a period whose digests were removed")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("line", [b"\xff", b"{}", b'{"last":"99991231T2359"}', b'{"last":5}', b"[" * 100_000])
 def test_unreadable_note_excuses_nothing(line: bytes, copy: Path, capsys: Any) -> None:
     (copy / "removed").mkdir()

@@ -34,6 +34,7 @@ def validate(environment: dict[str, str]) -> tuple[int, str]:
     return validate_logs(environment, ARN, start="2027-01-01", end="2027-02-01")
 
 
+@pytest.mark.slow
 def test_aws_cli_validates_the_trail(folder: Path, environment: dict[str, str]) -> None:
     """The intact trail is valid. A modified file and a missing digest are reported as invalid."""
     status, said = validate(environment)

@@ -169,6 +169,7 @@ def names_in(folder: Path) -> dict[str, str]:
     return found | {str(path.relative_to(folder)): f"DIGEST{number}" for number, path in enumerate(digests(folder))}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", [*TAMPERINGS, *UNSEEN_BY_OTHERS])
 def test_tampering_is_found(what: str, copy: Path, made: SmallTrail, capsys: pytest.CaptureFixture[str]) -> None:
     """The exit status is 1, and one line names the file and the problem."""

@@ -86,6 +86,7 @@ def ask_as_nobody(files: Files, port: int) -> Item | None:
         return None
 
 
+@pytest.mark.slow
 async def test_each_fault_gets_its_own_answer(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr(server, "MESSAGE_S_MAX", 0.5)
     async with kmip_cluster(tmp_path) as cluster:

@@ -122,6 +122,7 @@ def some_request(random: Random) -> Item:
     return changed(random, message) if random.random() < 0.1 else message
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)
 async def test_any_request_is_answered(tmp_path: Path) -> None:
     random = Random(1)

@@ -50,6 +50,7 @@ async def test_a_destroyed_object_stays_so(tmp_path: Path) -> None:
                 assert [await state(cluster, place, uid) for place in (0, 1)] == [destroyed] * 2
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TokenKind)
 async def test_objects_outlive_restarts(tmp_path: Path, kind: TokenKind) -> None:
     """A member that was down catches up before it serves again."""

@@ -70,6 +70,7 @@ def empty_token(tmp_path: Path) -> Callable[[str], Path]:
     return make
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("attack", "weakness"), ATTACKS, ids=lambda function: function.__name__)
 def test_the_tokens_user_reads_no_key(
     empty_token: Callable[[str], Path], attack: crypto_user.Attack, weakness: Callable[[], None]

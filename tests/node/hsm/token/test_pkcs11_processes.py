@@ -49,6 +49,7 @@ async def test_a_process_killed_while_it_makes_a_key(softhsm_token: Path, faults
         assert isinstance((await token.use([ENCRYPT]))[0], bytes)
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(1_200 if FULL else 120)
 async def test_no_acknowledged_key_is_lost_by_kills(softhsm_token: Path) -> None:
     """SoftHSM stores a key in steps. Killed between them it leaves half a key, which never counts as one."""
@@ -129,6 +130,7 @@ async def test_a_process_killed_while_it_uses_a_key(softhsm_token: Path, faults:
         assert [type(answer) for answer in answers] == [bytes]
 
 
+@pytest.mark.slow
 async def test_a_hanging_module_holds_up_only_its_own_calls(
     softhsm_token: Path, faults: Faults, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -160,6 +162,7 @@ async def test_a_hanging_module_holds_up_only_its_own_calls(
         await token.make_key()
 
 
+@pytest.mark.slow
 async def test_a_stopped_process_is_replaced(softhsm_token: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """A process that hangs outside of the module, where it can't end itself, is ended too."""
     monkeypatch.setattr(MakeKey, "seconds", 1.0)
@@ -277,6 +280,7 @@ async def test_a_fault_at_the_start_is_outlived(softhsm_token: Path, faults: Fau
         assert await token.has_masking_key()
 
 
+@pytest.mark.slow
 async def test_what_is_no_token_is_said_in_one_line(softhsm_token: Path, tmp_path: Path) -> None:
     good = settings(softhsm_token)
     for bad, why in (
@@ -316,6 +320,7 @@ async def test_processes_show_no_secrets(softhsm_token: Path) -> None:
     assert SECRETS.user_pin.decode() not in repr((token.__dict__, SECRETS))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("fault", ["hang", None])
 def test_no_process_outlives_its_node(softhsm_token: Path, faults: Faults, fault: str | None) -> None:
     """It exits when its input closes. If it hangs in the module, a kernel timer kills it."""

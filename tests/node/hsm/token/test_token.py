@@ -21,6 +21,7 @@ from tests.support.node.hsm.token.tokens import new_token, opened
 NAME, OTHER = bytes(16), bytes(15) + b"1"
 
 
+@pytest.mark.slow
 async def test_a_key_made_in_one_token_works_in_another(kind: TokenKind, members: list[Path]) -> None:
     """Each member decrypts the other's ciphertexts, also after a restart."""
     first, second = [await new_token(kind, folder) for folder in members]
@@ -99,6 +100,7 @@ async def test_a_key_of_another_cluster_is_not_accepted(kind: TokenKind, members
         await token.take_key(NAME, own)
 
 
+@pytest.mark.slow
 async def test_a_transport_pair_serves_once(kind: TokenKind, members: list[Path]) -> None:
     """A wrapped masking key opens only in the token that waits for it, and only one time."""
     first, second = [await new_token(kind, folder) for folder in members]

@@ -74,6 +74,7 @@ def test_large_cache_keeps_what_is_in_use() -> None:
     assert cache.get((1, b"1")) is None
 
 
+@pytest.mark.slow
 @pytest.mark.skipif(sys.version_info >= (3, 14), reason="its collector visits all dictionaries")
 def test_garbage_collector_does_not_visit_cached_keys(region: ContextOnMemory) -> None:
     """It would stop the node for longer than an election with 100,000 of them."""

@@ -68,6 +68,7 @@ def refuses(region, error, key, material, parameters=None, **members) -> None:
     assert region.machine.key(key) == before
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("algorithm", WRAPPING_ALGORITHMS)
 @pytest.mark.parametrize("spec", [name for name, spec in KEY_SPECS.items() if spec.is_importable])
 def test_each_kind_is_imported_by_each_wrapping_that_has_room_for_it(region, spec, algorithm) -> None:
@@ -284,12 +285,14 @@ UNFIT = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("case", UNFIT)
 def test_unfit_material_is_refused(region, case) -> None:
     spec, make = UNFIT[case]
     refuses(region, errors.IncorrectKeyMaterialException, region.key(spec, origin="EXTERNAL"), make())
 
 
+@pytest.mark.slow
 async def test_the_real_process_tells_a_sound_key_from_an_inconsistent_one() -> None:
     sound = rsa_of(*primes())
     for material, expected in ((sound, sound), (rsa_of(*primes(), off=2), b"")):

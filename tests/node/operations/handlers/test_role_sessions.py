@@ -70,6 +70,7 @@ def new_region() -> Region:
     return region
 
 
+@pytest.mark.slow
 async def test_revoked_session_loses_its_connection_while_its_row_is_still_there() -> None:
     region = new_region()
     connections = region.native_server.connections

@@ -102,6 +102,7 @@ def simulated(
     return answer
 
 
+@pytest.mark.slow
 @pytest.mark.timeout(600)  # The full number of examples takes two minutes on a slow machine.
 @settings(max_examples=EXAMPLES, derandomize=True, deadline=None)
 @given(

@@ -79,6 +79,7 @@ FELT_LATER = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FELT_LATER)
 def test_fault_counts_once_it_is_felt(core: CoreRun, kind: FaultKind) -> None:
     """A fault isn't counted when it is merely set up, and is never counted twice."""

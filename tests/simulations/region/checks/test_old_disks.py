@@ -69,6 +69,7 @@ def test_node_that_does_not_listen_is_found(monkeypatch: pytest.MonkeyPatch) -> 
     assert findings_of(is_older=True) == ["witness"]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", [3, 4])
 def test_roll_back_puts_in_what_peers_can_tell(seed: int) -> None:
     """The nemesis uses copies that are old enough to detect. The node stops and is replaced."""

@@ -76,6 +76,7 @@ def test_every_patch_has_a_part_of_the_program() -> None:
     assert SHOWN_BY.keys() == EVERY_PATCH
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("patch", "part"), SHOWN_BY.items())
 def test_each_patch_is_needed(patch: str, part: Callable[[busy_program.Note], object]) -> None:
     """Each part of the program is reproducible with all patches, and isn't without its own."""

@@ -66,6 +66,7 @@ def test_nobody_is_lost_where_all_who_are_whole_are_needed() -> None:
     in_region(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(6))
 def test_region_goes_on_amid_a_change_of_members(seed: int) -> None:
     """The change is at whatever stage the faults ended. The survivors serve, and a write succeeds."""

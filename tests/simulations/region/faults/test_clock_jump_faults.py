@@ -57,6 +57,7 @@ def leapt() -> Leapt:
     return Leapt()
 
 
+@pytest.mark.slow
 def test_leap_with_a_client_has_one_change_asked_for_again(leapt: Leapt) -> None:
     """The retries use the same id, at chosen nodes. Some writes were acknowledged before the jump."""
     assert leapt.counted == LEAPS

@@ -58,6 +58,7 @@ def lagged() -> Lagged:
     return Lagged()
 
 
+@pytest.mark.slow
 def test_lag_has_one_change_asked_for_again_under_its_id(lagged: Lagged) -> None:
     """It is retried at the leader while the member may lack it, and then sent again as a separate write."""
     assert lagged.counted == FAULTS

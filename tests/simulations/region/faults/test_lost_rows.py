@@ -38,6 +38,7 @@ def leader_of(region: SimRegion) -> SimNode:
     return leader
 
 
+@pytest.mark.slow
 def test_leader_that_lost_a_row_is_replaced_and_the_others_go_on() -> None:
     """It supplies no snapshot, a restart reveals the damage, and the rest of the region has every row."""
 

@@ -50,6 +50,7 @@ def test_all_that_a_region_can_suffer_is_supported() -> None:
     assert set(FaultKind) - set(SUPPORTED) == NOT_HERE
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     "kind", [kind for kind in SUPPORTED if kind not in {FaultKind.REMOVE, *CLIENT_STRIKES, *LAG_STRIKES}]
 )
