@@ -111,6 +111,7 @@ def test_a_damaged_file_is_named(trail: Path, tmp_path: Path, capsys: pytest.Cap
         assert str(path) in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_a_place_that_cannot_be_listed(trail: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The status is 2, as for a place without a trail, because a partial result would mislead."""
     wrong = trail / "AWSLogs" / "444455556666" / "CloudTrail"
@@ -165,6 +166,7 @@ def test_usage_as_json(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixtur
     assert answer["unreadable"] == []
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "status", "said"),
     [

@@ -50,6 +50,7 @@ def change(path: Path, old: str, new: str) -> None:
     path.write_text(text.replace(old, new))
 
 
+@pytest.mark.slow
 def test_good_file_has_nothing_wrong(file: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """The status is 0, with --json too, and nothing is created."""
     assert main(["config", "check", str(file)]) == 0

@@ -72,6 +72,7 @@ def test_one_hsm_node_is_refused(tmp_path: Path) -> None:
     assert not (tmp_path / FILE_NAME).exists()
 
 
+@pytest.mark.slow
 def test_place_of_audit_records_is_remembered(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Otherwise a start without the option would split the trail. A relative path is resolved when it is given."""
     monkeypatch.chdir(tmp_path)
@@ -136,6 +137,7 @@ def test_wrong_options_write_nothing(tmp_path: Path, options: list[str], reason:
     assert not (tmp_path / FILE_NAME).exists()
 
 
+@pytest.mark.slow
 def test_secrets_are_not_in_the_repr(tmp_path: Path) -> None:
     """A failed assertion wouldn't print them either."""
     settings = settled(tmp_path)

@@ -39,6 +39,7 @@ def init(folder: Path, endpoints: str) -> list[str]:
     return [sys.executable, "-m", "keycluster", "init", "--config", str(folder / "node.toml"), "--endpoints", endpoints]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("endpoints", "redirection", "said"),
     [(".", "</dev/null", "is a directory"), ("region.json", "<&-", "standard input is closed")],

@@ -51,6 +51,7 @@ def test_from_a_key_file_by_two_passphrases_to_another(typed: list[str], capsys:
     assert opens(load_config(FILE), b"", disk=DISK)
 
 
+@pytest.mark.slow
 def test_mistakes_are_one_line(
     typed: list[str], capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch
 ) -> None:

@@ -50,6 +50,7 @@ def test_a_line_a_seed(capsys: pytest.CaptureFixture[str]) -> None:
     assert all(isinstance(line["faults"], dict) for line in lines)
 
 
+@pytest.mark.slow
 def test_the_same_seed_is_the_same_line_again(capsys: pytest.CaptureFixture[str]) -> None:
     """Only the duration differs, whichever other seeds ran."""
     main(["simulate", "--seeds", "3..6", "--json"])
@@ -59,6 +60,7 @@ def test_the_same_seed_is_the_same_line_again(capsys: pytest.CaptureFixture[str]
     assert first[5] == alone["trace_sha256"]
 
 
+@pytest.mark.slow
 def test_a_failure_is_shrunk_and_replayed(capsys: pytest.CaptureFixture[str]) -> None:
     """A finding gives status 1, and the printed command reproduces it with the same trace."""
     assert main(["simulate", "--seeds", "1..4"]) == 1
@@ -200,6 +202,7 @@ def test_a_time_line_of_a_run_that_found_nothing(capsys: pytest.CaptureFixture[s
     assert {path.name for path in Path("drawn").iterdir()} == {"core-5.txt", "core-5.html"}
 
 
+@pytest.mark.slow
 def test_a_time_line_that_cannot_be_drawn_is_told(capsys: pytest.CaptureFixture[str]) -> None:
     """No path is printed for a missing file. A failing run that isn't shrunk is drawn too."""
     assert main(["simulate", "--seed", "5", "--timeline", "--out", "/proc/drawn"]) == 2
@@ -288,6 +291,7 @@ def test_what_cannot_be_done_is_one_line(arguments: list[str], error: str, capsy
     assert error in complaints[0]
 
 
+@pytest.mark.slow
 def test_ctrl_c_ends_it_with_what_is_done(tmp_path: Path) -> None:
     """Runs on a terminal with a progress bar. No process is left behind."""
     bar, terminal = pty.openpty()

@@ -36,6 +36,7 @@ def test_number_out_of_range_is_refused(
     assert not (tmp_path / "region").exists()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kinds", "named"), [("flood", "flood"), ("", "''"), ("crash,,", "'', ''"), ("bit-rot,crash", "bit-rot")]
 )

@@ -145,6 +145,7 @@ def test_arguments_that_cannot_be_said_fail_at_their_caller(run: Run, region_of:
 # Time.
 
 
+@pytest.mark.slow
 def test_call_ends_at_its_deadline(run: Run, region_of: RegionOf) -> None:
     """A call without a response times out, and a write reports that it may have been applied."""
 
@@ -289,6 +290,7 @@ def test_given_up_calls_count_as_in_flight_until_answered(run: Run, region_of: R
     run(body)
 
 
+@pytest.mark.slow
 def test_refusal_is_not_hidden_by_the_deadline(run: Run, region_of: RegionOf) -> None:
     """A read that was rejected and then timed out raises the rejection. A write reports an unknown outcome."""
 

@@ -154,6 +154,7 @@ def test_the_address_that_works_is_kept(run: Run, region_of: RegionOf) -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_a_node_that_moved_is_found(run: Run, region_of: RegionOf) -> None:
     """The region knows its new address; the file has the old one."""
 

@@ -143,6 +143,7 @@ def test_certificate_of_another_authority_is_not_trusted(
     run(body)
 
 
+@pytest.mark.slow
 def test_older_tls_is_refused(run: Run, region_of: RegionOf) -> None:
     """A server without TLS 1.3 is rejected."""
 
@@ -185,6 +186,7 @@ def test_a_withdrawn_key_is_told_by_slow_nodes_too(run: Run, region_of: RegionOf
     run(body)
 
 
+@pytest.mark.slow
 def test_no_node_at_all_is_told_on_entry(run: Run, region_of: RegionOf) -> None:
     """If nothing listens, the client reports each node's failure within its timeout."""
 
@@ -336,6 +338,7 @@ def test_throttled_call_is_tried_later(run: Run, region_of: RegionOf) -> None:
     run(body)
 
 
+@pytest.mark.slow
 def test_change_whose_fate_a_node_does_not_know_is_not_called_throttled(run: Run, region_of: RegionOf) -> None:
     """One node reports an unknown outcome and the next is overloaded. The caller gets the unknown outcome."""
 
@@ -351,6 +354,7 @@ def test_change_whose_fate_a_node_does_not_know_is_not_called_throttled(run: Run
     run(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("asleep", "timeout"), [(3600.0, None), (121.0, 3600.0)])
 def test_change_is_not_repeated_after_its_machine_slept(
     run: Run, region_of: RegionOf, asleep: float, timeout: float | None
@@ -462,6 +466,7 @@ def test_whole_region_without_leases_is_asked_again(run: Run, region_of: RegionO
     run(body)
 
 
+@pytest.mark.slow
 def test_garbage_from_a_node_ends_that_connection_only(run: Run, region_of: RegionOf) -> None:
     """Invalid frames close that connection only, and another node serves the call."""
 

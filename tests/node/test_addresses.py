@@ -16,6 +16,7 @@ def test_address_survives_both_ways(host: str, port: int) -> None:
     assert split_address(join_address(host, port)) == (host, port)
 
 
+@pytest.mark.slow
 @given(text=st.text(max_size=40) | st.text("[]:.0123456789ab-%", max_size=20))
 def test_address_has_one_text(text: str) -> None:
     """Only the canonical form is accepted."""

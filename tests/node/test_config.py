@@ -237,6 +237,7 @@ def configs(draw: st.DrawFn) -> NodeConfig:
     )
 
 
+@pytest.mark.slow
 @given(configs())
 def test_written_configuration_reads_as_itself(config: NodeConfig) -> None:
     """Nodes read back the configuration that `dev` writes, whatever names it contains."""

@@ -118,6 +118,7 @@ async def test_joiner_of_an_older_release_is_refused(tmp_path: Path, monkeypatch
                 await region.join("n1", az="b")
 
 
+@pytest.mark.slow
 async def test_node_joins_while_the_version_rises(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """Its admission command was built for the older version, and is rebuilt."""
     monkeypatch.setattr(version_raiser, "LOOK_EVERY_S", 1e6)

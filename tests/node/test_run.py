@@ -195,6 +195,7 @@ async def test_a_lone_node_that_moved_says_so_too(tmp_path: Path) -> None:
         await region.all_serve(voters=2)
 
 
+@pytest.mark.slow
 async def test_clients_trust_a_node_that_moved_to_another_host(tmp_path: Path) -> None:
     """They check the names in its certificate, which was issued for the old one."""
     async with region_in_process(tmp_path) as region:
@@ -271,6 +272,7 @@ class NotedNetwork(RealNetwork):
         await super().serve_plain(*arguments, limits=limits, **named)
 
 
+@pytest.mark.slow
 async def test_each_port_takes_as_many_connections_as_configured(tmp_path: Path) -> None:
     """The limit is each section's `connections_max`. The servers themselves reject the last connections."""
     async with region_in_process(tmp_path) as region:

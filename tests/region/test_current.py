@@ -52,7 +52,6 @@ async def test_a_disabled_key_works_nowhere(region: DevRegion) -> None:
     assert enabled == {"success": 3 * count}
 
 
-@pytest.mark.smoke
 @pytest.mark.skipif(not FULL, reason="the same with five nodes: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(600)
 async def test_a_disabled_key_works_nowhere_with_learners(tmp_path: Path) -> None:

@@ -99,6 +99,7 @@ def test_sdk_reads_our_message(run: Run, keys: LocalKeys, master_key: KMSMasterK
     run(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("frame_bytes", [FRAME, 0], ids=["framed", "single"])
 @pytest.mark.parametrize("suite", SUITES)
 @pytest.mark.parametrize("size", SIZES)

@@ -303,6 +303,7 @@ async def test_gate_counts_what_passes(region: Region) -> None:
     assert [(record.number, record.error) for record in region.spool.records] == [(1, ""), (2, "DisabledException")]
 
 
+@pytest.mark.slow
 async def test_answers_wait_at_the_gate() -> None:
     """Contract 6: no response is sent before its audit record is durable."""
     spool = KeptByHand()

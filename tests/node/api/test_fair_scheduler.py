@@ -58,6 +58,7 @@ async def test_work_that_is_ready_at_once_is_spread_over_turns(bench: Bench) -> 
     assert bench.meter.longest <= TURN + WORK
 
 
+@pytest.mark.slow
 async def test_quick_work_shares_turns(bench: Bench) -> None:
     """A turn isn't spent on one small piece."""
     began = len(bench.meter.by_turn)

@@ -85,6 +85,7 @@ GREETINGS: Seeds = [
 ]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(2))
 async def test_native_api_before_log_in(seed: int) -> None:
     """Garbage from clients that haven't logged in."""

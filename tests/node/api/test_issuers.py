@@ -80,6 +80,7 @@ async def test_issuers_are_listed_by_pages() -> None:
     assert found == urls
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("members", "code"),
     [

@@ -61,6 +61,7 @@ async def test_unfinished_body_goes_with_its_connection() -> None:
                 await wait_all_tasks_blocked()
 
 
+@pytest.mark.slow
 async def test_unfinished_frame_goes_with_its_connection() -> None:
     region = Region()
     with memory_stays_flat():

@@ -193,6 +193,7 @@ async def test_nothing_is_lost_or_told_apart_by_a_crash_at_any_step(autojump_clo
     assert crashes > 20
 
 
+@pytest.mark.slow
 async def test_other_process_gives_the_same(autojump_clock: Any) -> None:
     """Production runs the same packing code in a separate process."""
 

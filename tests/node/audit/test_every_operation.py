@@ -50,6 +50,7 @@ def test_every_operation_has_a_call() -> None:
     assert CALLS.keys() == OPERATIONS.keys()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_allowed_in_its_own_account(node, name: str) -> None:
     operation = OPERATIONS[name]
@@ -67,6 +68,7 @@ def test_allowed_in_its_own_account(node, name: str) -> None:
         assert record["responseElements"], f"add {name} to OPERATOR_RESPONSES: {sorted(OPERATOR_RESPONSES)}"
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("name", [name for name, operation in OPERATIONS.items() if operation.clearances])
 def test_denied_in_its_own_account(node, name: str) -> None:
     """The two operations that are left out need no permission."""
@@ -84,6 +86,7 @@ def test_denied_in_its_own_account(node, name: str) -> None:
     check_form(name, prepared, call)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_shared", [True, False], ids=["shared", "not shared"])
 @pytest.mark.parametrize("name", OPERATIONS)
 def test_called_by_another_account(node, name: str, is_shared: bool) -> None:

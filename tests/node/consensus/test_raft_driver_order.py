@@ -396,6 +396,7 @@ async def test_former_leaders_snapshot_goes_while_another_comes_in(bench: Bench)
     assert "remove in" not in bench.events
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("has_done", [True, False])
 async def test_member_that_can_use_no_snapshot_takes_none_from_others(
     bench: Bench, autojump_clock: trio.testing.MockClock, has_done: bool
@@ -446,6 +447,7 @@ async def test_a_log_is_compacted_at_last_whoever_lags(bench: Bench) -> None:
     assert bench.events[-1] == "compact 20"
 
 
+@pytest.mark.slow
 async def test_the_tick_comes_when_the_replica_wants_it(bench: Bench, autojump_clock: trio.testing.MockClock) -> None:
     """Timed actions, such as a lease's expiry or a heartbeat, happen on time whatever the loop was waiting for."""
     await trio.testing.wait_all_tasks_blocked()

@@ -30,6 +30,7 @@ async def code_of(link: HsmLink, request: Encrypt | Decrypt | MakeKey) -> HsmCod
     return refused.value.code
 
 
+@pytest.mark.slow
 async def test_a_key_counts_once_two_azs_have_it(tmp_path: Path) -> None:
     """Creation fails if only one AZ can store the key. The same request succeeds once another AZ is available."""
     async with hsm_cluster(tmp_path) as cluster:
@@ -82,6 +83,7 @@ async def test_keys_made_apart_under_one_name_both_open_what_they_encrypted(tmp_
                     assert (await link.ask(Decrypt(NAME, content, b""), Content)).content == b"plain"
 
 
+@pytest.mark.slow
 async def test_a_deleted_key_is_gone_everywhere_for_ever(tmp_path: Path) -> None:
     """Members that were down learn of the deletion before they serve. The name is never reused."""
     async with hsm_cluster(tmp_path) as cluster:
@@ -124,6 +126,7 @@ async def test_members_together_never_exceed_a_keys_encryptions(tmp_path: Path) 
             assert (await link.ask(Decrypt(NAME, sealed, b""), Content)).content == b"plain"
 
 
+@pytest.mark.slow
 async def test_uses_are_limited_in_their_rate(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path, azs=()) as cluster:
         await cluster.add("a", uses_per_second=10)

@@ -61,6 +61,7 @@ async def test_a_password_changes_at_all_members(tmp_path: Path) -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_many_long_uses_at_once(tmp_path: Path) -> None:
     """Responses that don't fit into one frame are split over several, and each matches its request."""
     async with hsm_cluster(tmp_path) as cluster, cluster.link(0) as link:

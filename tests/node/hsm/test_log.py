@@ -115,6 +115,7 @@ async def test_no_answer_leaves_without_its_entry(tmp_path: Path) -> None:
     assert check(tmp_path).entries == 2
 
 
+@pytest.mark.slow
 async def test_the_log_has_the_kms_request(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path) as cluster:
         async with cluster.link(0) as link:

@@ -112,6 +112,7 @@ async def test_the_officer_destroys_all_keys(tmp_path: Path) -> None:
             assert not await node.token.has_masking_key()
 
 
+@pytest.mark.slow
 async def test_strangers_stay_outside(tmp_path: Path) -> None:
     """A client of another CA, a server with another key, and a member of another cluster."""
     async with hsm_cluster(tmp_path / "1", azs=("a",)) as cluster, hsm_cluster(tmp_path / "2", azs=("a",)) as other:
@@ -140,6 +141,7 @@ async def test_strangers_stay_outside(tmp_path: Path) -> None:
             assert [member.node for member in status.members] == [NodeId("hsm-a")]
 
 
+@pytest.mark.slow
 async def test_malformed_requests_end_one_connection_at_most(tmp_path: Path) -> None:
     """An invalid frame closes its connection with an error. An invalid request is only rejected."""
     async with hsm_cluster(tmp_path, azs=("a",)) as cluster, cluster.link(0) as witness:
@@ -164,6 +166,7 @@ async def test_malformed_requests_end_one_connection_at_most(tmp_path: Path) -> 
         await witness.ask(GenerateRandom(1), Content)
 
 
+@pytest.mark.slow
 async def test_a_member_with_a_full_disk_refuses_changes_and_goes_on(tmp_path: Path) -> None:
     """It doesn't acknowledge writes that it can't store. Its existing keys still work."""
     async with hsm_cluster(tmp_path) as cluster, cluster.link(0) as link:
@@ -184,6 +187,7 @@ async def test_a_member_with_a_full_disk_refuses_changes_and_goes_on(tmp_path: P
         await link.ask(MakeKey(bytes(16)), KeyMade)
 
 
+@pytest.mark.slow
 async def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
     """The others find it there, and it finds them."""
     async with hsm_cluster(tmp_path) as cluster:
@@ -200,6 +204,7 @@ async def test_a_member_moves_to_another_address(tmp_path: Path) -> None:
             await join_cluster(cluster.configs[1], cluster.officer, environment=cluster.environment)
 
 
+@pytest.mark.slow
 async def test_what_was_cut_off_while_a_member_was_made_goes_on(tmp_path: Path) -> None:
     """Creation can be retried: for the first member until the officer records it, for others until they have the
     masking key."""

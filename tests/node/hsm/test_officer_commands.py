@@ -152,6 +152,7 @@ def test_a_secret_is_read_as_editors_save_it(tmp_path: Path, encoding: str, end:
     assert read_secret(tmp_path / "secret", "") == "pass wörd"
 
 
+@pytest.mark.slow
 def test_the_tenants_directory(tmp_path: Path) -> None:
     """It opens if release 0.2.0 took a BOM for part of its passphrase. A foreign ca.pem isn't replaced."""
     environment = real_environment()

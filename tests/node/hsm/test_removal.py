@@ -97,6 +97,7 @@ async def test_a_member_that_missed_a_join_accepts_the_new_one(tmp_path: Path) -
         await cluster.until_all_serve()
 
 
+@pytest.mark.slow
 async def test_the_officers_deletion_outlasts_changes_at_a_member_that_lags(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path) as cluster:
         await cluster.cut(0, 1)

@@ -67,6 +67,7 @@ async def test_a_user_belongs_to_one_client_at_a_time(tmp_path: Path) -> None:
             pass
 
 
+@pytest.mark.slow
 async def test_a_changed_password_reaches_a_member_that_was_away(tmp_path: Path) -> None:
     async with hsm_cluster(tmp_path) as cluster:
         await cluster.stop(1)

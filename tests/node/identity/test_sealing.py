@@ -145,6 +145,7 @@ def test_every_altered_byte_is_found() -> None:
             open_bytes(attempt, seal)
 
 
+@pytest.mark.slow
 def test_passphrase_file_with_an_altered_salt_does_not_open(data: Path) -> None:
     """Every header byte of a passphrase's file is bound too (each try costs an Argon2id, so a few)."""
     seal = new_passphrase_seal(PASSPHRASE, entropy=ENTROPY)

@@ -122,6 +122,7 @@ async def test_region_alone_knows_the_password_afterwards(tmp_path: Path) -> Non
                 await link.log_in(KMS_USER, password)
 
 
+@pytest.mark.slow
 async def test_hsm_that_missed_the_new_password_refuses_none(tmp_path: Path) -> None:
     """It was down and can't catch up. If it rejected the password, nodes would lock `kmsuser` everywhere."""
     async with tenant_region(tmp_path) as region:
@@ -211,6 +212,7 @@ async def first_password_works(region: TenantRegion) -> bool:
     return False
 
 
+@pytest.mark.slow
 async def test_disconnect_ends_an_attempt_at_once(tmp_path: Path) -> None:
     """No HSM is asked any more, so the password stays as it was."""
     async with tenant_region(tmp_path) as region:

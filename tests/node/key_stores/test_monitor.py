@@ -117,6 +117,7 @@ async def test_state_and_status_show_an_outage_until_it_ends(tmp_path: Path, mon
         assert not watched.monitor.warning()
 
 
+@pytest.mark.slow
 async def test_a_region_of_version_2_stores_nothing_new(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     monkeypatch.setattr("keycluster.node.key_stores.monitor.region_version", lambda _view: 2)
     async with monitored(tmp_path) as watched:

@@ -240,6 +240,7 @@ def every_region(count: int) -> Iterator[tuple[Membership, dict[NodeId, MemberRe
             yield Membership(voters, learners=tuple(sorted(nodes.keys() - set(voters)))), rows, ready
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("count", range(1, 6))
 def test_every_small_region_gets_to_where_its_rows_point(count: int) -> None:
     """It takes only a few steps, never drops below three voters if the target has three, and gives no AZ a majority.

@@ -115,6 +115,7 @@ async def test_metrics_are_what_the_catalogue_says(tmp_path: Path) -> None:
     assert values["keycluster_disk_free_bytes"] > 0
 
 
+@pytest.mark.slow
 async def test_who_reaches_the_port_learns_no_names(tmp_path: Path) -> None:
     """Metrics contain neither accounts nor access keys."""
     async with monitored(tmp_path) as region:
@@ -123,6 +124,7 @@ async def test_who_reaches_the_port_learns_no_names(tmp_path: Path) -> None:
     assert ACCESS_KEY.access_key_id not in answers
 
 
+@pytest.mark.slow
 async def test_metrics_are_read_once_a_second_however_many_ask(tmp_path: Path) -> None:
     looked = []
     async with monitored(tmp_path, looks=lambda: looked.append(trio.current_time())) as region:
@@ -165,6 +167,7 @@ async def test_silent_clients_cannot_keep_others_out(tmp_path: Path, monkeypatch
         assert (await region.get("/health"))[0] == 200
 
 
+@pytest.mark.slow
 async def test_a_taken_port_keeps_no_node_from_running(tmp_path: Path) -> None:
     """The second node of a machine finds the default port taken by the first."""
     async with region_in_process(tmp_path) as region:

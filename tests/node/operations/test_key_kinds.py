@@ -44,6 +44,7 @@ def damaged(content: bytes) -> list[bytes]:
     return [content[:-1], content[1:], content[:1], content + b"\0", b"\0" + content, bytes(len(content)), *flipped]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "usage"), KINDS)
 def test_a_key_refuses_every_algorithm_that_its_description_does_not_promise(region, spec, usage) -> None:
     key = region.key(spec, usage)
@@ -80,6 +81,7 @@ def test_a_region_with_nodes_of_the_first_release_makes_no_key_pair() -> None:
         ApplyingContext().create_key(key_spec="RSA_4096", key_usage="SIGN_VERIFY")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(("spec", "algorithm"), pairs_for("SIGN_VERIFY"))
 def test_only_the_keys_own_whole_signature_verifies(region, spec, algorithm) -> None:
     key, other, asked = region.key(spec), region.key(spec), {"message": b"x", "signing_algorithm": algorithm}

@@ -5,6 +5,7 @@ from statistics import median
 from time import process_time
 from typing import Any
 
+import pytest
 from msgspec.structs import replace
 
 from keycluster.cluster.policies import Principal, root
@@ -76,6 +77,7 @@ def grant(key_id: KeyId, number: int, grantee: str, *, equals: Any = None) -> Cr
     return CreateGrant(key_id, grantee, None, ("Encrypt", "Decrypt"), None, equals, None, None, None, None, drawn)
 
 
+@pytest.mark.slow
 def test_an_encrypt_costs_the_same_beside_10000_grants() -> None:
     """Whether they are others' or the caller's own."""
     region = GrantedRegion()

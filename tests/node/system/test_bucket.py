@@ -48,6 +48,7 @@ def moto() -> Iterator[str]:
         yield address
 
 
+@pytest.mark.slow
 async def test_objects_arrive_in_s3(moto: str) -> None:
     """Under the prefix, with their metadata; the same again is fine, and another is refused."""
     store = bucket_at(moto)
@@ -91,6 +92,7 @@ async def test_store_that_overwrites_is_told_loudly() -> None:
     assert [(one["log_level"], one["event"]) for one in logs] == [("warning", store.warning)]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("may_list", [True, False])
 @pytest.mark.parametrize("refusal", [None, (501, b""), (400, b"<Error><Code>NotImplemented</Code></Error>")])
 async def test_store_without_conditional_puts_needs_only_put_and_get(refusal: Any, may_list: bool) -> None:

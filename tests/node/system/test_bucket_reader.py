@@ -29,6 +29,7 @@ def reader_at(endpoint: str, bucket: Bucket = BUCKET, request_s_max: float = 5.0
     return S3Reader(bucket, {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": endpoint}, request_s_max=request_s_max)
 
 
+@pytest.mark.slow
 async def test_what_was_created_is_found(moto: str) -> None:
     """Without the prefix that is the bucket's, and with its metadata."""
     store = S3Bucket(BUCKET, {**CREDENTIALS, "AWS_ENDPOINT_URL_S3": moto})

@@ -327,6 +327,7 @@ class _Region:
         return rng.choice(rng.choice([changes, reads, uses]))
 
 
+@pytest.mark.slow
 @settings(max_examples=15, deadline=None)
 @given(st.randoms(use_true_random=False))
 def test_product_s_own_answers_are_all_right(rng: random.Random) -> None:

@@ -289,6 +289,7 @@ _CALL = st.tuples(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=400, deadline=None)
 @given(st.lists(_CALL, min_size=1, max_size=6), st.randoms(use_true_random=False))
 @example([("Write", OutcomeKind.UNKNOWN, 1, 0)] * 3, random.Random(0))

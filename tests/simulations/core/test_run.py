@@ -119,6 +119,7 @@ def test_trace_given_changes_nothing() -> None:
     } <= seen
 
 
+@pytest.mark.slow
 def test_run_leaves_nothing_behind() -> None:
     """A worker does thousands of runs, so any leak would exhaust its memory."""
 
@@ -131,6 +132,7 @@ def test_run_leaves_nothing_behind() -> None:
     assert core_runs() == before
 
 
+@pytest.mark.slow
 def test_seed_gives_the_same_trace_after_other_runs_in_the_process(reports: list[SeedReport]) -> None:
     """Nothing is carried over from one run to the next."""
     assert [run(spec(seed)).trace_sha256 for seed in (0, 11, 23)] == [reports[s].trace_sha256 for s in (0, 11, 23)]

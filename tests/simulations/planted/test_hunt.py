@@ -62,6 +62,7 @@ def stand_in() -> Iterator[Controls]:
         yield Controls(folder)
 
 
+@pytest.mark.slow
 def test_hunt_counts_seeds_until_found(bug: PlantedBug, stand_in: Controls) -> None:
     """Only a seed that fails with the patch and passes without it counts. One that gives no result doesn't."""
     found = hunt(bug, stand_in)
@@ -70,11 +71,13 @@ def test_hunt_counts_seeds_until_found(bug: PlantedBug, stand_in: Controls) -> N
     assert "short-second" in as_text(found)
 
 
+@pytest.mark.slow
 def test_hunt_names_the_expected_checker_where_several_find(bug: PlantedBug, stand_in: Controls) -> None:
     """Another checker's earlier finding is only a consequence of the bug."""
     assert hunt(bug, stand_in).checker == "time"
 
 
+@pytest.mark.slow
 def test_bug_found_by_a_checker_that_is_not_expected_is_told_apart(bug: PlantedBug, stand_in: Controls) -> None:
     """A find by an unexpected checker isn't a success, and both counts show that."""
     found = hunt(replace(bug, checkers=("currency", "digests")), stand_in)
@@ -83,6 +86,7 @@ def test_bug_found_by_a_checker_that_is_not_expected_is_told_apart(bug: PlantedB
     assert as_text(found).endswith("other, not currency or digests")
 
 
+@pytest.mark.slow
 def test_main_ends_with_1_unless_all_are_found_as_expected(
     bug: PlantedBug, stand_in: Controls, monkeypatch: pytest.MonkeyPatch
 ) -> None:
@@ -95,6 +99,7 @@ def test_main_ends_with_1_unless_all_are_found_as_expected(
         assert main([]) == status
 
 
+@pytest.mark.slow
 def test_a_seed_is_run_once_without_a_bug_for_all_hunts(bug: PlantedBug, stand_in: Controls) -> None:
     """A failed control run is cached too, so a later hunt gets the same result and doesn't hang."""
     first = hunt(bug, stand_in)

@@ -71,6 +71,7 @@ def test_peace_waits_for_a_restart_that_has_just_begun() -> None:
     in_region(body)
 
 
+@pytest.mark.slow
 def test_another_comes_first_where_the_placement_keeps_a_broken_node() -> None:
     """With 2, 3 and 1 voters per AZ, one in the first can't leave: the second AZ would hold a majority."""
 

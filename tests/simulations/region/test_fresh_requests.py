@@ -83,6 +83,7 @@ if FULL:
     TROUBLES += [idle, all_suspended, follower_cut_off, all_restarted]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suffer", TROUBLES)
 def test_first_request_afterwards_is_carried_out_at_every_node(
     suffer: Callable[[SimRegion], Awaitable[None]], monkeypatch: pytest.MonkeyPatch

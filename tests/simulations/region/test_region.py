@@ -43,6 +43,7 @@ def test_template_is_made_once_and_copied() -> None:
     assert min(took_s) < 0.1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("shape", [RegionShape(1), RegionShape(5, azs=3), RegionShape(3, learners=2, azs=1)])
 def test_members_are_spread_over_the_azs(shape: RegionShape) -> None:
     """They have the roles that the shape specifies."""

@@ -82,6 +82,7 @@ def test_voters_stay_three_while_one_is_replaced() -> None:
     assert counts == {3}
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("setback_days", [0, 1])
 def test_newcomer_that_died_holds_up_no_removal_for_long(setback_days: int) -> None:
     """That holds even if clocks ran ahead and were corrected, which stops cluster time until they catch up."""

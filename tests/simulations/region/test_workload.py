@@ -145,6 +145,7 @@ def test_change_without_an_id_is_never_repeated() -> None:
     assert check_all(ran.history) == []
 
 
+@pytest.mark.slow
 def test_crowd_at_the_end_is_answered() -> None:
     """With more concurrent calls than a node accepts per connection, the client queues them and none is throttled."""
     ran = Ran(replace(PLAN, weights={**STEPS, "crowd": 0.001}), seconds=1.0)

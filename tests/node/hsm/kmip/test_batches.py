@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from keycluster.node.hsm.kmip.spec import (
     ErrorContinuation,
     KeyFormat,
@@ -93,6 +95,7 @@ def keep_promises(files: Files, port: int) -> None:
         assert answers(client.ask(request((Operation.LOCATE, (state,))))) == [(None, (uid,))]
 
 
+@pytest.mark.slow
 async def test_clients_that_are_only_known_by_their_requests(tmp_path: Path) -> None:
     async with kmip_cluster(tmp_path) as cluster:
         await in_thread(be_vsphere, cluster.certify("kmip/vcenter"), cluster.port(0))

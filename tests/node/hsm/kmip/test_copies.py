@@ -56,6 +56,7 @@ async def test_without_a_second_az_nothing_changes(tmp_path: Path) -> None:
         assert (await call(cluster.hsm.running[1], *create(name("master")))).refusal is None
 
 
+@pytest.mark.slow
 async def test_an_object_stays_hidden_if_the_second_az_fails_during_the_write(tmp_path: Path) -> None:
     """It stays hidden after a restart and at another member of the same AZ. The retry gets that object."""
     async with kmip_cluster(tmp_path, azs=("a", "a2", "b")) as cluster:

@@ -15,6 +15,7 @@ def encrypt_and_decrypt(files: Files, port: int, master_key: dict[str, Any]) -> 
     driver.encrypt_and_decrypt("kmip", settings, driver.make_data_key("kmip", settings, master_key))
 
 
+@pytest.mark.slow
 async def test_as_key_provider(tmp_path: Path) -> None:
     """With a secret that it gets from the node, and with a key that encrypts in the node alone (`delegated`)."""
     async with kmip_cluster(tmp_path) as cluster:

@@ -101,6 +101,7 @@ def ask_what_there_is(files: Files, port: int) -> None:
         assert answer.vendor_identification == "Keycluster"
 
 
+@pytest.mark.slow
 async def test_objects_and_attributes(tmp_path: Path) -> None:
     async with kmip_cluster(tmp_path) as cluster:
         files, port = cluster.certify("kmip/nas"), cluster.port(0)

@@ -176,6 +176,7 @@ async def test_a_stopped_process_is_replaced(softhsm_token: Path, monkeypatch: p
         assert stopped not in token.keeper.pids()
 
 
+@pytest.mark.slow
 async def test_a_module_that_crashes_again_and_again(softhsm_token: Path, faults: Faults) -> None:
     """A call that crashes several processes fails. While no process can start, callers get the cause immediately."""
     token = Pkcs11Token(faults.settings(softhsm_token), SECRETS)

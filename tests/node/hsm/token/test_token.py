@@ -85,6 +85,7 @@ async def test_a_deleted_key_is_gone_and_its_name_is_free(kind: TokenKind, membe
             assert isinstance((await token.use([Use(NAME, False, sealed, b"")]))[0], CiphertextRefused)
 
 
+@pytest.mark.slow
 async def test_a_key_of_another_cluster_is_not_accepted(kind: TokenKind, members: list[Path], tmp_path: Path) -> None:
     """Neither a tenant key nor a masking key comes in from elsewhere, and nothing of it stays."""
     token, stranger = await new_token(kind, members[0]), await new_token(kind, tmp_path / "stranger")

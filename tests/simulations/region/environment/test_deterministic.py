@@ -35,6 +35,7 @@ from tests.support.simulations.region import busy_program
 ROOT = Path(__file__).parents[4]
 
 
+@pytest.mark.slow
 def test_busy_program_gives_one_trace_in_processes_of_different_hash_seeds() -> None:
     """Hundreds of tasks run in the same order, regardless of PYTHONHASHSEED and object addresses."""
     programs = [

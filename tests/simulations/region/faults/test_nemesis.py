@@ -216,6 +216,7 @@ def test_trap_that_has_not_sprung_when_faults_end_never_does(kind: FaultKind) ->
     in_region(body)
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", TRAPS)
 def test_trap_counts_when_it_springs(kind: FaultKind) -> None:
     """It counts once. A fault without an effect provides no coverage."""
@@ -288,6 +289,7 @@ FELT_LATER = (
 )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("kind", FELT_LATER)
 def test_fault_that_is_over_before_anybody_feels_it_never_counts(kind: FaultKind) -> None:
     """Setting it up doesn't count either, and later events aren't attributed to it."""
