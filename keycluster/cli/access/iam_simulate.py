@@ -83,7 +83,7 @@ def _whose(answer: "SimulateAccessResponse") -> str:
 
 
 def _missing(answer: "SimulateAccessResponse", action: str) -> dict[str, Any]:
-    """A statement that would allow the call."""
+    """Builds the policy statement that would allow the denied request."""
     if answer.subject is not None:
         of_token = {"StringEquals": {f"{answer.principal.partition('/')[2]}:sub": answer.subject}}
         issuer = {"Federated": answer.principal}

@@ -115,7 +115,7 @@ def _query(options: argparse.Namespace, output: Output) -> int:
 
 
 def _question(options: argparse.Namespace) -> "Query":
-    """Raises CommandFailed for filters that no record can match."""
+    """Builds the query from the options. Raises CommandFailed for a filter that no record can match."""
     from keycluster.node.audit_tools.reading.catalogue import WRITES
     from keycluster.node.audit_tools.reading.filters import (
         NeverMatches,
@@ -156,7 +156,10 @@ def _check_key(name: str) -> None:
 
 
 def _with_sessions(question: "Query", sources: "Sequence[Source]", unreadable: dict[str, str]) -> "Query":
-    """Adds the sessions that the caller started, if it is an access key. Records damaged files in `unreadable`."""
+    """If the query's caller is an access key, extends the query to the role sessions that this key started.
+
+    Damaged files are recorded in `unreadable`.
+    """
     from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
     from keycluster.node.audit_tools.reading.filters import caller_named
     from keycluster.node.audit_tools.reading.sessions import sessions_started_by

@@ -198,7 +198,7 @@ def _public_keys(
 
 @contextmanager
 def _progress(output: Output) -> Iterator[Callable[[int, int], object]]:
-    """A progress bar on stderr if that is a terminal."""
+    """Shows a progress bar on stderr if that is a terminal."""
     if output.json or not sys.stderr.isatty():
         yield lambda done, total: None
         return

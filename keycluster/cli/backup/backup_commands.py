@@ -191,7 +191,10 @@ async def _fetch(client: "KeyClient", path: Path, options: argparse.Namespace, o
     head: BackupHead | None = None
 
     def check_origin(old: Path) -> None:
-        """The writer calls this again just before it replaces the file. By then the new backup's head is known."""
+        """Refuses to replace another region's backup, unless --force is given.
+
+        `written` calls this again just before it replaces the file. Only then is the new backup's header known.
+        """
         if head is not None and not options.force and old.stat().st_size:
             _check_same_region(old, head)
 

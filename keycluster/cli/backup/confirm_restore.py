@@ -1,4 +1,4 @@
-"""`keycluster confirm-restore`: replays the revocations that a backup lacks, and lifts a restored region's hold."""
+"""`keycluster confirm-restore`: replays the revocations made since the backup, and confirms a region's restore."""
 
 import argparse
 import sys
@@ -119,7 +119,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
 
 
 def _review(options: argparse.Namespace) -> "Review":
-    """Reads the writes since the backup, and plans the replay."""
+    """Reads the writes since the backup from the audit trail, and plans which revocations to replay."""
     from keycluster.cli.backup.replay_report import Review
     from keycluster.node.audit_tools.checking.coverage import check_coverage
     from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
@@ -162,7 +162,7 @@ def _review(options: argparse.Namespace) -> "Review":
 
 
 def _times(restore: "DescribeRestoreResponse", since: datetime | None) -> tuple[datetime, datetime]:
-    """The times of the backup and of the restore."""
+    """Returns the time of the backup and the time of the restore."""
     if restore.restore_time is None:
         raise CommandFailed(f"region {restore.region} has no restore that waits for a confirmation")
     restore_time = datetime.fromtimestamp(restore.restore_time, UTC)
@@ -180,7 +180,10 @@ def _times(restore: "DescribeRestoreResponse", since: datetime | None) -> tuple[
 
 
 def _public_keys(options: argparse.Namespace, restore: "DescribeRestoreResponse") -> "dict[str, RSAPublicKey]":
-    """Loads the trusted signing keys. Ignores the trail's own key: anyone with write access could replace it."""
+    """Loads the public keys that verify the audit trail.
+
+    The copy stored in the trail is ignored, because anyone with write access could replace it.
+    """
     from keycluster.cli.common.text_files import read_text_file
     from keycluster.node.audit.digests.signing_key import to_pem
     from keycluster.node.audit_tools.checking.digest_files import InvalidPublicKey, load_public_keys
@@ -195,7 +198,7 @@ def _public_keys(options: argparse.Namespace, restore: "DescribeRestoreResponse"
 
 
 def _ask(count: int, *, will_confirm: bool) -> None:
-    """Raises CommandFailed unless the operator agrees."""
+    """Asks the operator to confirm. Raises CommandFailed if they don't."""
     then = " and confirm the restore" if will_confirm else ""
     sys.stdout.flush()
     print(f"replay {count:,} revocations{then}? [y/N] ", end="", file=sys.stderr, flush=True)
@@ -205,7 +208,7 @@ def _ask(count: int, *, will_confirm: bool) -> None:
 
 
 def _send(options: argparse.Namespace, tasks: "Sequence[Task]", *, dry_run: bool) -> None:
-    """Sends the tasks to the region, and updates their status."""
+    """Sends each planned revocation to the region, and updates its task's status."""
     import trio
 
     from keycluster import errors

@@ -1,7 +1,7 @@
 """Stores a region's backups in a directory or a bucket on a schedule, and deletes the oldest.
 
-A file is deleted only if its name has this command's format, its head shows that it belongs to this region, and a newer
-backup is stored and verified. The file name alone proves nothing, because two regions may have the same name.
+A file is deleted only if its name has this command's format, its header shows that it belongs to this region, and a
+newer backup is stored and verified. The file name alone proves nothing, because two regions may have the same name.
 """
 
 import os
@@ -31,7 +31,7 @@ VERSIONS_REMAIN: Final = (
     "expire them with a lifecycle rule"
 )
 QUIET: Final = Output(json=True)
-"""Shows no progress bar."""
+"""An `Output` that shows no progress bar."""
 
 Make = Callable[[Path], None]
 """Writes a new backup to the file and verifies it. Raises CommandFailed or OSError."""
@@ -79,7 +79,7 @@ class BucketDestination:
     """Stores backups in an S3 bucket. Each is staged in the temporary directory."""
 
     def __init__(self, bucket: "Bucket", output: Output = QUIET) -> None:
-        """Raises CommandFailed."""
+        """Raises CommandFailed if obstore isn't installed, or the bucket is unusable."""
         from keycluster.cluster.environment import ObjectStoreUnfit
 
         try:
@@ -112,7 +112,7 @@ class BucketDestination:
         return bytes(self._ask(self._files.read, name, 0, length))
 
     def download(self, name: str, path: Path) -> bool:
-        """Returns False if there is no such object."""
+        """Downloads a backup from the bucket. Returns False if the object doesn't exist."""
         size = self._ask(self._files.size, name)
         if size is None:
             return False
@@ -234,7 +234,7 @@ def _add(
 
 
 def _store(place: Destination, name: str, make: Make) -> BackupHead | str:
-    """Adds a backup and returns its head, read from the local file because the credentials may be write-only."""
+    """Stores a new backup and returns its header. That is read locally, as the credentials may be write-only."""
     heads: list[BackupHead | str] = []
 
     def make_and_read(path: Path) -> None:
@@ -248,7 +248,10 @@ def _store(place: Destination, name: str, make: Make) -> BackupHead | str:
 def _remove_oldest(
     place: Destination, names: list[str], origin: BackupOrigin, *, keep: int
 ) -> tuple[list[str], dict[str, str]]:
-    """Returns the deleted names, and the reason for each file that was skipped because its origin is unproven."""
+    """Deletes all but the newest `keep` of this region's backups.
+
+    Returns the deleted names, and the reason for skipping each file that is unreadable or from another region.
+    """
     own: list[tuple[int, str]] = []
     skipped: dict[str, str] = {}
     for name in names:
@@ -266,7 +269,7 @@ def _remove_oldest(
 
 
 def _head(place: Destination, name: str) -> BackupHead | str:
-    """The backup's head, or why it can't be read."""
+    """Returns the backup's header, or an error message if it can't be read."""
     try:
         return head_at_start(place.read_start(name, START_BYTES_MAX))
     except (BackupRefused, CommandFailed) as error:

@@ -28,15 +28,15 @@ OBSTACLES: Final = {
 
 @dataclass(frozen=True, slots=True)
 class Review:
-    """The writes since a backup, and how far the trail can be trusted."""
+    """The writes that the audit trail shows since a backup, and the gaps and damage found in the trail."""
 
     writes: Sequence[Write]
     backup_time: datetime
     gaps: Sequence[Gap]
     problems: Sequence[str]
-    """Files that are changed, missing or unreadable."""
+    """Descriptions of the audit files that are modified, missing or unreadable."""
     warnings: Sequence[str]
-    """Records or signatures that the old region lost. They don't stop the confirmation."""
+    """Audit records or signatures that were lost before the restore. They don't prevent its confirmation."""
 
     def tasks(self, *statuses: Status) -> list[Task]:
         return [task for write in self.writes for task in write.tasks if task.status in statuses]
@@ -74,7 +74,7 @@ class Review:
             yield f"not covered: {_time(gap.begin)} to {_time(gap.end)}: {gap.reason}"
 
     def outcome(self, tasks: Sequence[Task]) -> Iterator[str]:
-        """Yields the human-readable result of sending these tasks."""
+        """Yields a line for each revocation that failed to replay, then the number that were replayed."""
         for task in tasks:
             if task.status is Status.FAILED:
                 yield printable(f"failed: {task.event_id}: {task.note}")

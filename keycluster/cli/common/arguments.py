@@ -19,7 +19,7 @@ def pair(text: str) -> tuple[str, str]:
 
 
 def context_of(texts: list[str]) -> dict[str, str] | None:
-    """The encryption context of KEY=VALUE options, None without any. Raises CommandFailed."""
+    """Parses KEY=VALUE options into an encryption context, or None if there are none. Raises CommandFailed."""
     return dict(map(pair, texts)) or None
 
 

@@ -53,7 +53,7 @@ def backup_warning(status: "NodeStatusResponse") -> str | None:
 
 
 def backup_age_s(status: "NodeStatusResponse") -> float | None:
-    """Measured in cluster time, so this machine's clock doesn't matter."""
+    """Returns the age of the newest backup, or None if unknown. It uses the region's clock, not this machine's."""
     if status.backups is None or status.backups.last_backup is None or status.cluster_time is None:
         return None
     return max(0.0, status.cluster_time - status.backups.last_backup)

@@ -50,7 +50,7 @@ EXPECTED: Final = (
 
 
 class _PartialEndpoints(msgspec.Struct):
-    """The fields of an endpoints file by which an interrupted `init` recognises its own."""
+    """The fields that a repeated `init` reads to recognise the endpoints file of an interrupted one."""
 
     regions: dict[str, dict[str, list[dict[str, str]]]]
     account: str

@@ -38,7 +38,7 @@ HINTS: Final = (
     ("The security token included in the request is expired", "assume the role again: `keycluster iam assume-role`"),
     ("Roles may not be assumed by root", "use --endpoints FILE with the access key of a user that the role trusts"),
 )
-"""Hints for error messages, by prefix."""
+"""Pairs of an error message's prefix and the hint to print with that error."""
 
 
 def add_connection_options(parser: argparse.ArgumentParser) -> None:

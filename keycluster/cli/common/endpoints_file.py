@@ -51,7 +51,7 @@ class EndpointNode:
 
 @dataclass(frozen=True, slots=True)
 class Endpoints:
-    """The file's content."""
+    """The content of an endpoints file."""
 
     regions: dict[str, list[EndpointNode]]
     account: str

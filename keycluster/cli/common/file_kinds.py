@@ -9,7 +9,7 @@ from typing import BinaryIO, Final
 from keycluster.cluster.text import read_text
 
 TEXT_BYTES_MAX: Final = 1 << 20
-"""Longer files are not checked for any of the text kinds."""
+"""The size limit for a file to be recognised as one of Keycluster's text files."""
 KEY_FILE_BYTES: Final = 32
 CONFIG_DIRECTORY: Final = Path("/etc/keycluster")
 BACKUP_MAGIC: Final = b"KCBACK\x00"
@@ -49,7 +49,7 @@ class FileKind(Enum):
 IRREPLACEABLE: Final = frozenset(
     {FileKind.ENDPOINTS, FileKind.VARIABLES, FileKind.SHARE, FileKind.SEAL_KEY, FileKind.NODE_DATA}
 )
-"""The kinds that may be the only copy of a secret."""
+"""The kinds of file that may hold the only copy of a secret."""
 
 
 def kind_of(path: Path) -> FileKind:
@@ -121,9 +121,10 @@ def _is_in_data_directory(path: Path) -> bool:
 
 
 def _is_named_as_seal(path: Path) -> bool:
-    """Whether a configuration next to the file, in the working directory or in /etc/keycluster mentions it.
+    """Whether a node configuration names this file, which suggests that it is the node's seal key file.
 
-    A key file is 32 random bytes, so it can't be recognised by its content.
+    A key file is 32 random bytes, so it can't be recognised by its content. Configurations are searched next to the
+    file, in the working directory and in /etc/keycluster.
     """
     named = re.compile(rf"""["'/]{re.escape(path.name)}["']""")
     for config in (file for place in (path.parent, Path(), CONFIG_DIRECTORY) for file in place.glob("*.toml")):

@@ -49,7 +49,7 @@ CLIENT_NAME: Final = "kms"
 async def tell_region(
     client: "KeyClient", tenant: Tenant, members: Sequence[HsmMember], environment: Environment, *, renew: bool = False
 ) -> None:
-    """Registers the cluster for the client's account."""
+    """Registers the HSM cluster with the region, in the client's account, and certifies the region's key if needed."""
     hsms = [
         Hsm(node_id=member.node, az=member.az, address=member.address, identity_key=member.identity_key)
         for member in members

@@ -1,4 +1,4 @@
-"""Opens the tenant directory for the HSM officer's commands, and runs them."""
+"""Runs the commands of the HSM cluster's administrator (the officer), after unlocking the tenant directory."""
 
 import argparse
 import codecs
@@ -30,7 +30,7 @@ from keycluster.node.system.environment import real_environment
 EXPECTED: Final = (OfficerFailed, TenantMissing, SealError, StoreError, TokenError, LinkLost, ConfigError)
 PASSPHRASE_QUESTION: Final = "Passphrase of the tenant's directory"  # noqa: S105
 NOT_REACHED: Final = 1
-"""The exit status if a member hasn't acknowledged an update, or isn't serving."""
+"""The exit status if an HSM node hasn't acknowledged an update, or isn't serving."""
 REGIONS_TEXT: Final = (
     "regions with a connected store learn of this within seconds. If a store is disconnected or FAILED, or a region or "
     "member runs release 0.2.0, run `keycluster hsm register` again"
@@ -95,7 +95,7 @@ def warn_of_missing(missing: Mapping[NodeId, str]) -> None:
 
 
 def unless_at(missing: Mapping[NodeId, str]) -> str:
-    """Returns a suffix for a "there is no ..." message that names the members that didn't respond."""
+    """Returns a suffix for a "not found" error, listing the HSM nodes that didn't respond and may have the item."""
     return f", unless at {', '.join(missing)}, which didn't respond" if missing else ""
 
 
@@ -121,7 +121,7 @@ class OfficerSession:
     """An unlocked tenant directory. The passphrase is read once, however often `run` is called."""
 
     def __init__(self, options: argparse.Namespace) -> None:
-        """Raises CommandFailed."""
+        """Reads the passphrase and unlocks the tenant directory. Raises CommandFailed."""
         self._folder: Path = options.tenant
         self._environment = real_environment()
         passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION)

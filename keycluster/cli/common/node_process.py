@@ -112,7 +112,7 @@ def default_cache_bytes(memory: int) -> int:
 
 
 def open_folder(config: NodeConfig, *, environment: Environment) -> OpenDataDirectory:
-    """Opens the node's data directory; the caller closes it. Blocking. Raises CommandFailed."""
+    """Opens, locks and unseals the node's data directory; the caller closes it. Blocking. Raises CommandFailed."""
     learn_struct_types()
     if not holds_node(config.data, environment.disk):
         raise CommandFailed(f"{config.data} holds no node yet", hint="run `keycluster init` or `keycluster join`")
@@ -155,7 +155,7 @@ async def run_node(node: Node) -> None:
 
 
 def failure_of(node: Node, group: BaseExceptionGroup[BaseException]) -> CommandFailed:
-    """The errors in `STOPPED_BY` as one CommandFailed. Raises the group itself if it has any other error."""
+    """Converts a node's expected fatal errors (`STOPPED_BY`) to one CommandFailed. Re-raises a group with others."""
     expected, others = group.split(STOPPED_BY)
     if others is not None or expected is None:
         raise group

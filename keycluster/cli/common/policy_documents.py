@@ -35,7 +35,7 @@ def allowing(actions: str, resources: list[str]) -> str:
 
 
 def trusting(principals: list[str]) -> str:
-    """The trust policy for users, roles and accounts, by ARN."""
+    """Builds a trust policy that lets these users, roles and accounts (given as ARNs) assume a role."""
     return document({"Effect": "Allow", "Principal": {"AWS": _one_or_all(principals)}, "Action": "sts:AssumeRole"})
 
 

@@ -24,7 +24,7 @@ DEFAULT_SHARES: Final = (3, 5)
 WORDS_IN_LINE: Final = 6
 INPUT_BYTES_MAX: Final = 262_144  # A share with its heading is about 1,200 bytes in UTF-16.
 CLEARED: Final = "\x1b[H\x1b[2J\x1b[3J"
-"""Clears a terminal and its scrollback."""
+"""The escape sequence that clears a terminal and its scrollback."""
 
 
 def add_share_options(parser: argparse.ArgumentParser) -> None:
@@ -127,7 +127,7 @@ def ask_for_recovery_key(files: "list[Path]", wanted: str) -> "OpenRecoveryKey":
 
 
 def _from_files(files: "list[Path]", problems: list[str]) -> Iterator[tuple[str, str]]:
-    """Each share's file and text. Adds files without a share to `problems`."""
+    """Reads recovery shares from files, each with its file's name. Adds files without a share to `problems`."""
     from keycluster.cli.common.share_input import ShareSplitter
 
     for path in files:
@@ -143,7 +143,7 @@ def _from_files(files: "list[Path]", problems: list[str]) -> Iterator[tuple[str,
 
 
 def _from_input(collector: "ShareCollector", *, at_terminal: bool) -> Iterator[tuple[str, str]]:
-    """Each share's number and text, from standard input."""
+    """Reads recovery shares from standard input, and numbers them."""
     from keycluster.cli.common.share_input import ShareSplitter
 
     splitter, lines = ShareSplitter(), input_lines(bytes_max=INPUT_BYTES_MAX)

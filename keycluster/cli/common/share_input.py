@@ -20,9 +20,9 @@ from keycluster.node.identity.recovery_shares import (
 )
 
 PROSE_WORDS_MIN: Final = 3
-"""A shorter line with unknown words is taken for a typing mistake, not for a heading."""
+"""The fewest words in a line that is skipped as a note. In a shorter line, unknown words count as typos."""
 _LINE_BREAK: Final = re.compile(r"\n|(?=share \d+ of \d+ of recovery key)")
-"""A heading also begins a line: `cat` joins it to the last word of a file that has no final newline."""
+"""Splits at newlines and before a share's heading, which `cat` may join to the previous file's last line."""
 _FIRST_WORD: Final = re.compile(r"\W*1\W+[^\W\d_]+\W+2\W")
 """The start of a share whose words are numbered."""
 
@@ -39,11 +39,11 @@ class ShareSplitter:
 
     @property
     def word_count(self) -> int:
-        """The words read of the current share."""
+        """The number of words read so far of the current share."""
         return len(self._pending)
 
     def split(self, lines: Iterable[str]) -> Iterator[str]:
-        """Reads no line beyond the one that completes a share."""
+        """Yields each candidate share as soon as it is complete, without reading further lines."""
         for line in (part for whole in lines for part in _LINE_BREAK.split(whole)):
             words = words_in(line)
             is_prose = len(words) >= PROSE_WORDS_MIN and not _mostly_share_words(words)
@@ -72,7 +72,7 @@ def _mostly_share_words(words: list[str]) -> bool:
 
 
 class ShareCollector:
-    """Collects shares until those of one set give the recovery key with the id `wanted`."""
+    """Collects recovery shares until they reconstruct the recovery key with the id `wanted`."""
 
     def __init__(self, wanted: str) -> None:
         self._wanted = wanted
@@ -80,7 +80,7 @@ class ShareCollector:
 
     @property
     def largest(self) -> ShareSet:
-        """The set with the most shares so far."""
+        """The largest set of matching shares collected so far."""
         return max(reversed(self._sets), key=lambda shares: shares.count, default=ShareSet())
 
     def add(self, text: str) -> OpenRecoveryKey | None:

@@ -90,7 +90,7 @@ def _has_access_key(endpoints: Path, settings: DevSettings) -> bool:
 
 
 def _has_authorities(ca_file: Path, settings: DevSettings) -> bool:
-    """Whether all certificates in the file are named for this directory's regions. They may be outdated."""
+    """Whether each certificate in the file has the subject of one of this directory's client CAs, even an old one."""
     try:
         certificates = x509.load_pem_x509_certificates(read_text(ca_file.read_bytes()).encode())
     except (OSError, ValueError):

@@ -140,7 +140,7 @@ class DevHsms:
         return [member for node in self._settings.nodes if (member := self._member(node)) is not None]
 
     def _member(self, node: DevHsm) -> HsmMember | None:
-        """Returns None if the node hasn't joined the cluster yet."""
+        """Returns the node's identity as a member of the HSM cluster, or None if it hasn't joined yet."""
         config, disk = self._config(node), self._environment.disk
         if not disk.size(config.data / SEALED_NAME):
             return None

@@ -21,7 +21,7 @@ STORES_MAX = 1_000
 LOOK_AGAIN_S = 0.02
 TRY_AGAIN_S = 0.2  # Each attempt is audited.
 ATTEMPTS = 2
-"""Connection attempts. An earlier run's attempt may have failed because its HSM nodes exited."""
+"""The most attempts that one run makes to connect the store. An earlier run's may have failed as its HSMs exited."""
 USABLE_S_MAX = 15.0
 
 

@@ -79,7 +79,7 @@ START_S_MAX = 60.0
 LOOK_AGAIN_S = 0.05
 PATIENCE_S_MIN, PATIENCE_S_MAX = 0.3, 5.0  # The timeout per attempt to reach a starting node; grows each time.
 RISE_S_MAX = 5.0
-"""The longest wait for a region to reach the newest version before it is announced. A node that is down blocks that."""
+"""The longest wait for a region to upgrade to the newest version, which it can't do while a node is down."""
 DELIVER_SECONDS = 10
 """Short, so that the audit trail appears quickly during development."""
 DIGEST_SECONDS = 60  # The default of an hour is too long for development.
@@ -336,7 +336,7 @@ class Dev:
         return all(member.node_id != node.id or member.role is None for member in members)
 
     async def _connect_store(self, hsms: DevHsms) -> None:
-        """Called once the region and the HSM nodes serve."""
+        """Creates and connects the custom key store, if necessary. The region and the HSM nodes must be serving."""
         settings = self._settings.hsm
         assert settings is not None
         nodes = self._serving(settings.region)

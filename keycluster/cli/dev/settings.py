@@ -36,7 +36,7 @@ DEFAULT_REGION = "us-east-1"
 DEFAULT_NODES = 3
 NODES_MAX = 9
 HSMS_MIN = 2
-"""A new key must be stored in two AZs."""
+"""The fewest HSM nodes in a cluster, because a new key must be stored in two AZs."""
 HSMS_MAX = 9
 AZ_LETTERS = "abc"
 PORTS_FROM, PORTS_BELOW = 20_000, 32_768  # Below Linux's ephemeral port range.
@@ -79,7 +79,7 @@ class DevHsmCluster(Struct):
     region: str
     """The region whose custom key store uses the cluster."""
     token: TokenKind
-    """The token kind of all nodes. It can't change."""
+    """The kind of key storage (token) that all HSM nodes use. It can't change."""
     nodes: list[DevHsm]
     has_store: bool = False
     """Whether `dev` has created and connected a store. Afterwards the user manages it."""

@@ -54,7 +54,7 @@ def _pins(options: argparse.Namespace) -> TokenPins | None:
 
 
 def init(options: argparse.Namespace, output: Output) -> None:
-    """Raises CommandFailed."""
+    """Creates an HSM cluster's first member, and the tenant directory if it is missing. Raises CommandFailed."""
     config, pins, environment = _config(options), _pins(options), real_environment()
     folder, disk = options.tenant, environment.disk
     check_stdout()
@@ -94,7 +94,7 @@ def init(options: argparse.Namespace, output: Output) -> None:
 
 
 def join(options: argparse.Namespace, output: Output) -> None:
-    """Raises CommandFailed."""
+    """Adds the HSM node that --config describes to the cluster. Raises CommandFailed."""
     config, pins = _config(options), _pins(options)
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> HsmMember:
@@ -113,7 +113,10 @@ def join(options: argparse.Namespace, output: Output) -> None:
 
 
 def renew(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member hasn't acknowledged the new address. Raises CommandFailed."""
+    """Renews an HSM node's certificate. Raises CommandFailed.
+
+    Returns exit status 1 if another member hasn't acknowledged the node's new address.
+    """
     config, pins = _config(options), _pins(options)
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> Renewal:

@@ -42,7 +42,7 @@ UPGRADE_TEXT: Final = "the members must first run release 0.3.0 or later"
 
 
 def certify_client(options: argparse.Namespace, output: Output) -> None:
-    """Writes a directory with the files that the client is configured with. Raises CommandFailed."""
+    """Issues a KMIP client certificate, and writes the client's files to a directory. Raises CommandFailed."""
     name = KMIP_CLIENT + options.name
     owner = _checked_owner(name)
     request = getattr(options, "csr", None)
@@ -106,7 +106,7 @@ def list_certificates(options: argparse.Namespace, output: Output) -> None:
 
 
 def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member hasn't acknowledged the revocation."""
+    """Revokes a KMIP client certificate. Returns exit status 1 if an HSM node hasn't acknowledged that."""
     serial = options.serial.lower().removeprefix("serial=").replace(":", "").lstrip("0")  # As OpenSSL prints it.
     if not re.fullmatch("[0-9a-f]{1,40}", serial):
         raise CommandFailed(f"{options.serial!r} is not a serial number in hexadecimal", hint=LIST_HINT)
@@ -151,7 +151,10 @@ def shut_out(options: argparse.Namespace, output: Output) -> int:
 
 
 async def check_may_restore(name: str, link: HsmLink) -> None:
-    """Raises CommandFailed if the member runs an older release, which would accept the client's old certificates."""
+    """Checks that a deleted KMIP client can be readmitted safely.
+
+    Raises CommandFailed if the HSM node runs an older release, which would accept the client's old certificates again.
+    """
     if (await read_status(link)).link_version < REVOCATIONS_SINCE:
         raise CommandFailed(f"{name} can't be let in, because its old certificates would work again: {UPGRADE_TEXT}")
 
@@ -178,7 +181,10 @@ def _requested_key(path: Path) -> bytes:
 
 
 def _deliver(certificate: ClientCertificate, private_key: bytes, ca: bytes, *, tenant: Path, out: Path) -> None:
-    """Writes the officer's copy first, so that no certificate exists that can't be listed. Raises OSError."""
+    """Writes a KMIP client's files to `out`. Raises OSError.
+
+    The certificate is first copied to the tenant directory, so that every issued certificate can be listed.
+    """
     files = {CERTIFICATE: to_pem(certificate.der).encode(), CA: to_pem(ca).encode()}
     if private_key:
         files = client_files(TlsIdentity(certificate.der, private_key), ca)

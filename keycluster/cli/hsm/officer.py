@@ -1,4 +1,4 @@
-"""The officer's commands for a running HSM cluster: status, members, users, keys and zeroisation."""
+"""The commands of an HSM cluster's administrator (the officer): status, members, users, keys and zeroisation."""
 
 import argparse
 import sys
@@ -72,7 +72,7 @@ def _member_json(answer: HsmStatus, trouble: str) -> dict[str, Any]:
 
 
 def remove(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member hasn't acknowledged the removal."""
+    """Removes a member from the HSM cluster. Returns exit status 1 if a member hasn't acknowledged that."""
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         force = getattr(options, "force", False)
@@ -90,7 +90,7 @@ def remove(options: argparse.Namespace, output: Output) -> int:
 
 
 def zeroise(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member may still have its keys."""
+    """Destroys all keys in the HSM cluster. Returns exit status 1 if a member may still have its keys."""
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> dict[NodeId, bool]:
         if officer.tenant.cluster_id != options.cluster:
@@ -134,7 +134,7 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
 
 
 def set_user(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member hasn't acknowledged the new password."""
+    """Sets an HSM user's password. Returns exit status 1 if a member hasn't acknowledged it."""
     given = None if options.password_file is None else read_secret(options.password_file, "Password")
     if given is None:
         check_stdout()
@@ -162,7 +162,7 @@ def set_user(options: argparse.Namespace, output: Output) -> int:
 
 
 def delete_user(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member hasn't acknowledged the deletion."""
+    """Deletes an HSM user or KMIP client. Returns exit status 1 if a member hasn't acknowledged that."""
     if options.user.startswith(KMIP_CLIENT):
         return shut_out(options, output)
 
@@ -206,7 +206,7 @@ def list_keys(options: argparse.Namespace, output: Output) -> None:
 
 
 def delete_key(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member hasn't acknowledged the deletion."""
+    """Deletes a key from the HSM cluster. Returns exit status 1 if a member hasn't acknowledged that."""
     try:
         name = bytes.fromhex(options.key)
     except ValueError:

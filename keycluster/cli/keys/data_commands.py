@@ -275,7 +275,7 @@ def _encrypt_file(options: argparse.Namespace, output: Output) -> None:
 
 
 def _kind_in_place(options: argparse.Namespace) -> FileKind | None:
-    """The kind of FROM if TO is the same file. Replacing it loses nothing, whatever it is."""
+    """Returns the input file's kind if the output replaces that same file, which loses no data. Otherwise None."""
     with suppress(OSError):
         if options.sink.is_file() and options.sink.samefile(options.source):
             return kind_of(options.sink)

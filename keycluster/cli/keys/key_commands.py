@@ -22,7 +22,7 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.operations import KeyMetadata
 
 Act = Callable[["KeyClient", str, argparse.Namespace], Awaitable[Any]]
-"""Takes the client, the key's id or ARN, and the options."""
+"""The action of a key command. It takes the client, the key's id or ARN, and the options."""
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

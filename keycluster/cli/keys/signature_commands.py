@@ -45,7 +45,7 @@ class _Signing(NamedTuple):
     message: bytes
     message_type: str
     only_for: str | None
-    """The ARN of the key whose public key went into the message."""
+    """The ARN of the only key that the message is valid for, if it was hashed with that public key (ML-DSA)."""
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -197,7 +197,7 @@ def _check_mac(options: argparse.Namespace, output: Output) -> None:
 
 
 def _mac_input(options: argparse.Namespace, algorithm: str | None) -> tuple[bytes, str]:
-    """The message and the algorithm."""
+    """Reads the message for a MAC, and returns it with the algorithm, which defaults to the key's."""
     from keycluster.cli.keys.signature_inputs import whole_message
 
     with _source(options) as source, _reading(options.input):
@@ -295,7 +295,7 @@ def _reading(path: Path | None) -> Iterator[None]:
 
 
 Deliver = Callable[[Any, bytes, str], None]
-"""Takes the region's response, the bytes to write, and their description."""
+"""A callback that outputs a result. It takes the region's response, the bytes to write, and their description."""
 
 
 @contextmanager

@@ -109,7 +109,7 @@ def _token(options: argparse.Namespace, output: Output) -> None:
 
 
 def _remove(options: argparse.Namespace, output: Output) -> None:
-    """Returns once the node has left the membership: until then it may hold a lease."""
+    """Removes a node, and waits until it has left the Raft membership, because until then it may still serve."""
     import trio
 
     async def act(client: "KeyClient") -> bool | None:

@@ -13,12 +13,12 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.admin import NodeStatusResponse
 
 DRAINS_SINCE: Final = 3
-"""The version from which nodes deliver on request, and drain their spools before they leave."""
+"""The first region version in which nodes deliver audit records on request, and before they are removed."""
 ASK_S_MAX: Final = 10.0
 STALLED_MAX: Final = 6
 """After this many requests in a row that leave no fewer records in the spool, delivery counts as stuck."""
 DRAIN_S: Final = 30.0
-"""A removal may take this much longer than other commands."""
+"""The extra timeout for a removal, in which the node delivers its remaining audit records."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -31,9 +31,10 @@ class Loss:
 
 
 def check_records(options: argparse.Namespace, output: Output) -> None:
-    """Has the node deliver its spool. Raises CommandFailed if records would be lost and the operator doesn't agree.
+    """Asks the node to deliver its pending audit records before it is removed.
 
-    Without a terminal only an avoidable loss stops the removal: scripts must be able to replace a dead node.
+    Raises CommandFailed if records would be lost and the operator doesn't agree. Without a terminal, only an avoidable
+    loss stops the removal, because scripts must be able to replace a dead node.
     """
     if options.stolen:  # Don't wait for a stolen node.
         return
@@ -56,7 +57,7 @@ def check_records(options: argparse.Namespace, output: Output) -> None:
 
 
 def is_drained(status: "NodeStatusResponse", node: str) -> bool | None:
-    """Whether the node has drained its spool. None if the region's version doesn't track that."""
+    """Whether the node has delivered all its audit records. None if the region's version doesn't track that."""
     return node in status.audit_drained if (status.version or 0) >= DRAINS_SINCE else None
 
 

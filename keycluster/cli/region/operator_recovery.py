@@ -48,7 +48,7 @@ TRY_AGAIN_S: Final = 0.2
 
 
 def recover_access_key(options: argparse.Namespace, output: Output) -> None:
-    """Raises CommandFailed or OSError."""
+    """Creates an operator access key through the stopped node, and saves it. Raises CommandFailed or OSError."""
     hardening = hardened()
     set_up_logging("error", json=output.json)
     config, environment = config_and_environment(options)

@@ -64,7 +64,7 @@ def _bench(options: argparse.Namespace, output: Output) -> int | None:
 
 
 def _load(options: argparse.Namespace, output: Output) -> int:
-    """Returns the exit status: 1 if a call failed."""
+    """Sends a steady load to an existing region (--rate). Returns exit status 1 if a call failed."""
     from keycluster.simulations.benchmarks.steady_rate import SteadyOptions, load_steadily
 
     seconds = LOADED_SECONDS if options.seconds is None else options.seconds

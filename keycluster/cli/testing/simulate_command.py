@@ -28,7 +28,7 @@ SHRINK_S = 60.0
 SECONDS_MIN, SECONDS_MAX = 0.001, 1e7  # For all options that take seconds. `RunSpec` has the same bounds.
 JOBS_MAX = 1_000
 COVERAGE_SEEDS = {"core": 1_000, "region": 200}
-"""With fewer seeds some marks are usually missed."""
+"""The number of seeds that each simulator needs to reliably hit all coverage marks (cluster/marks.py)."""
 OUT = Path("simulation-failures")
 NOT_WITH_REPLAY: Final[dict[str, object]] = {
     **dict.fromkeys(
@@ -206,7 +206,7 @@ def _simulate(options: argparse.Namespace, output: Output) -> int:
 
 
 def _require_release(options: argparse.Namespace, simulator: "Simulator") -> None:
-    """Raises CommandFailed if upgrades can't begin at `--before`."""
+    """Raises CommandFailed unless `--before` names an older release that this simulation can upgrade from."""
     from keycluster.simulations.region.releases import older_release
     from keycluster.simulations.runs import Simulator, SpecMalformed
 

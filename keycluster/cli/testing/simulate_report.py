@@ -153,7 +153,7 @@ class Reporter:
     # Summary
 
     def _summarise(self, *, coverage: bool) -> list[str]:
-        """Prints the summary. Returns the gaps in coverage: marks and kinds of faults that were never seen."""
+        """Prints the summary. Returns the coverage gaps: rare events (marks) and fault kinds that never occurred."""
         totals = self._totals
         first = self._options.template.seed
         last = f"..{first + totals.seeds - 1}" if totals.seeds > 1 else ""
