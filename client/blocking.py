@@ -36,7 +36,7 @@ class BlockingCall:
 
     def __init__(self) -> None:
         self.task: asyncio.Task[Any] | None = None
-        """Used on the event loop only."""
+        """The task that executes this call. Access it only on the event loop."""
         self._inbox: queue.SimpleQueue[Callable[[], None] | asyncio.Task[Any]] = queue.SimpleQueue()
 
     def source(self, file: Source) -> AsyncSource:
@@ -49,7 +49,10 @@ class BlockingCall:
         return None if callback is None else lambda count: self._inbox.put(lambda: callback(count))
 
     async def in_calling_thread(self, work: Callable[[], R]) -> R:
-        """If `work` raises, the blocking method raises the same exception and this call is cancelled."""
+        """Runs `work` in the thread that called the blocking method, and returns its result.
+
+        If `work` raises, the blocking method raises that exception and this call is cancelled.
+        """
         loop = asyncio.get_running_loop()
         result: asyncio.Future[R] = loop.create_future()
 
@@ -212,7 +215,7 @@ class BlockingRunner:
 
 _runners: Final["weakref.WeakSet[BlockingRunner]"] = weakref.WeakSet()
 _inherited: Final[list[_LoopThread]] = []
-"""The parent's event loops. They are kept alive, because their finalizers would use the parent's connections."""
+"""Event loops inherited through a fork. They are kept alive: their finalizers would use the parent's connections."""
 
 
 def _reset_after_fork() -> None:

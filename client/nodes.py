@@ -58,7 +58,7 @@ class KnownNode:
         self.refused_at = 0.0
         """The time of that rejection. Meaningless without `refusal`."""
         self.is_well = True
-        """Whether the node is neither down nor resting."""
+        """Whether the node is reachable and isn't being avoided after a retryable error."""
         self.down_until = 0.0
         self._down_seconds = 0.0
         self._rests_until = 0.0
@@ -71,7 +71,7 @@ class KnownNode:
             self.other_address = told
 
     def is_usable(self, now: float) -> bool:
-        """Whether to send this node a call now. After a rest only one caller gets True: its call is the probe."""
+        """Whether to send this node a call now. When its backoff ends, only one caller gets True, as a probe."""
         if self.down_until > 0.0:
             return False
         if self._rests_until > 0.0:
@@ -96,13 +96,13 @@ class KnownNode:
         self.is_well = self._rests_until == 0.0
 
     def mark_refused(self, now: float, jitter: random.Random) -> None:
-        """Rests the node after a retryable error."""
+        """Makes calls avoid the node for a backoff period, after a retryable error."""
         self.is_well = False
         self._rest_seconds = decorrelated(self._rest_seconds, REST_SECONDS_MIN, REST_SECONDS_MAX, jitter)
         self._rests_until = now + self._rest_seconds
 
     def mark_answered(self) -> None:
-        """Ends the node's rest after a successful response."""
+        """Clears the backoff that `mark_refused` set, after a successful response."""
         if not self.is_well:
             self._rests_until = self._rest_seconds = 0.0
             self.is_well = self.down_until == 0.0

@@ -56,9 +56,9 @@ PAUSE_SECONDS_MAX = 0.25
 NODES_FIRST_ASKED_SECONDS = 10.0
 """The delay before the first ListNodes request. A short-lived client never sends one."""
 NODES_SOON_ASKED_SECONDS = 1.0
-"""That delay for a client that knows only one node, or can't reach one."""
+"""The delay before the first ListNodes request if the client knows only one node, or a node is unreachable."""
 NODES_ASKED_SECONDS = 300.0
-"""The longest interval between ListNodes requests. It also beats a node's idle timeout of 600 s."""
+"""The longest interval between ListNodes requests. It is below a node's idle timeout of 600 s."""
 NODES_ASKED_AGAIN_SECONDS = 5.0
 """The shortest interval between ListNodes requests, however many nodes are lost."""
 NODES_ANSWER_SECONDS = 10.0
@@ -245,8 +245,10 @@ class Region:
             await self._before_next(tries, operation)
 
     def _check_attempt(self, tries: _RetryState, operation: Operation[R]) -> None:
-        """Raises if it is too late for another attempt at a write. Uses the machine's clock, because the event
-        loop's doesn't count suspend."""
+        """Raises if it is too late for another attempt at a write.
+
+        Uses the machine's clock, because the event loop's clock stops while the machine is suspended.
+        """
         now = self._environment.machine_seconds()
         if now > min(tries.machine_deadline, tries.repeated_until):
             self._raise_outcome(tries, operation)
@@ -259,7 +261,7 @@ class Region:
         return self._runtime.now()
 
     def _choose(self, tries: _RetryState) -> KnownNode:
-        """Returns the most preferred usable node that this call hasn't tried, or else the next one to reconnect."""
+        """Returns the most preferred usable node that this call hasn't tried, or else the soonest to reconnect."""
         for node in tries.nodes:
             if node not in tries.failed_at and (node.is_well or node.is_usable(self._clock())):
                 return node

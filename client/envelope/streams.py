@@ -313,8 +313,10 @@ async def _new_data_key(
 
 
 def _unwritten(header: Header, required: Mapping[str, str] | None) -> dict[str, str]:
-    """Returns the required context pairs that the message doesn't store. They may still be needed to decrypt its
-    data key. Raises `EnvelopeError` if the message stores a different value."""
+    """Returns the pairs of the required encryption context that the message's header doesn't store.
+
+    They may still be needed to decrypt the data key. Raises `EnvelopeError` if the header has a different value.
+    """
     unwritten = {}
     for name, value in (required or {}).items():
         found = header.context.get(name)
