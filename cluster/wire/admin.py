@@ -90,7 +90,7 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     """The end time of the newest digest of any account's audit trail. Absent until there is one."""
     request_servers: tuple[RequestServerStatus, ...] = ()
     answered_by: int | None = None
-    """The number of the request server that handles this connection."""
+    """The number of the node's process (request server) that handles this connection."""
     audit_drained: tuple[str, ...] = ()
     """The nodes that delivered all their audit records before they stopped or left."""
     region_id: str | None = None
@@ -261,7 +261,7 @@ class ConfirmTimeRequest(Shape, frozen=True, kw_only=True):
 
 
 class ConfirmTimeResponse(Shape, frozen=True, kw_only=True):
-    """The hold on destruction is lifted."""
+    """Destruction that was suspended after a clock jump resumes."""
 
 
 class CreateBackupRequest(Shape, frozen=True, kw_only=True):
@@ -323,7 +323,7 @@ class DescribeRestoreResponse(Shape, frozen=True, kw_only=True):
     restore_time: UnixSeconds | None = None
     """The time of the restore. Absent unless the region was restored and the restore isn't confirmed."""
     backup_time: UnixSeconds | None = None
-    """The time of the backup's last write. Also absent if the backup was in version 2."""
+    """The time of the backup's last write. Absent if `restore_time` is, or if the backup is of region version 2."""
     public_key: bytes | None = None
     """The key that signs the audit trail's digests (PKCS #1, DER). Absent until there is one."""
 
@@ -348,7 +348,7 @@ class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):
 
 class ReplayRevocationResponse(Shape, frozen=True, kw_only=True):
     changed: bool
-    """Whether the region changed, or would in a dry run. False if it has nothing that this would revoke."""
+    """Whether the request revoked anything or, in a dry run, would have."""
     resource: str | None = None
     """The ARN of the key, alias, user, role or root that changed."""
 

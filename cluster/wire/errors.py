@@ -324,7 +324,8 @@ class DependencyTimeoutException(KmsError):
 
 
 class KMSInternalException(KmsError):
-    """Like DependencyTimeoutException, for operations whose model lists neither of the other two. Also for our bugs."""
+    """An internal error. It also replaces KeyUnavailableException and DependencyTimeoutException in operations for
+    which AWS lists neither."""
 
     code = "KMSInternalException"
     status = 500

@@ -88,12 +88,13 @@ class UserFact(Struct, frozen=True, array_like=True):
 
 
 class RevocationFact(Struct, frozen=True, array_like=True):
-    """A KMIP revocation: of one certificate if named `serial/HEX`, of a client's older ones if `kmip/CLIENT`."""
+    """Revokes KMIP client certificates. A record named `serial/HEX` revokes one certificate, and one named
+    `kmip/CLIENT` all that were issued to that client up to `until_s`."""
 
     until_s: int
     """Certificates issued up to this time, in seconds since 1970, are revoked."""
     user_version: int = 0
-    """The version of the `USER` record that shut the client out."""
+    """The version of the `USER` record that revoked the client's access."""
 
 
 class KeyFact(Struct, frozen=True, array_like=True):

@@ -156,7 +156,8 @@ class KeyDescribed(HsmMessage, frozen=True, gc=False):
     made_at: int
     request_id: bytes
     encryptions: int
-    """An upper bound on the responding member's encryptions with this key, counted in blocks. 0 means none."""
+    """An upper bound on the responding member's encryptions with this key, which are counted in batches. 0 means none.
+    """
     is_in_two_azs: bool
 
 
@@ -190,9 +191,9 @@ class LogPart(HsmMessage, frozen=True, gc=False):
 
 
 class Introduce(HsmRequest, frozen=True, gc=False):
-    """Presents the officer's record of the caller, which the other member may have missed. Link version 2.
+    """Sends the caller's membership record, signed by the officer, to a member that may have missed it. Link version 2.
 
-    The signature authorises it, so the caller needs no role. The response is a `Done`.
+    The signature authorises the request, so the caller needs no role. The response is a `Done`.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = ()
@@ -215,7 +216,7 @@ class ReadFacts(HsmRequest, frozen=True, gc=False):
 
 class Facts(HsmMessage, frozen=True, gc=False):
     members: tuple[Fact, ...]
-    """All member records, which are needed to verify the others. A removed member gets nothing else."""
+    """All membership records, which are needed to verify `facts`. A caller that was removed gets only these."""
     facts: tuple[Fact, ...]
     last: int
     """The position of the last record in `facts`. It equals the request's `after` if there are no more."""

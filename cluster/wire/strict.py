@@ -45,7 +45,10 @@ VALUES_MAX: Final = 4_096
 TOO_LARGE_TEXT: Final = f"A request has at most {BYTES_MAX:,} bytes"
 TOO_MANY_TEXT: Final = f"A request has at most {VALUES_MAX:,} entries in its lists and maps"
 _UNCOUNTED_BYTES_MAX: Final = 2 * VALUES_MAX
-"""A smaller request can exceed `VALUES_MAX` only with empty values, and those are counted by the search."""
+"""The size up to which entries aren't counted before decoding.
+
+A request this small can exceed `VALUES_MAX` only with empty values, which `_search` counts.
+"""
 _MALFORMED = (msgspec.MsgspecError, RecursionError, UnicodeDecodeError)
 _BACKSLASH: Final = ord("\\")
 
@@ -248,7 +251,7 @@ def _walk_msgpack(content: bytes) -> Any:
 
 
 def _walk_nothing(_: bytes) -> Any:
-    """Stands in for a walk that was done already."""
+    """A no-op parser for `_search`, used if the input was already checked for duplicates."""
     return None
 
 
