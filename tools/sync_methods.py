@@ -36,7 +36,7 @@ _MIRRORED: Final = (
     ("iam", "IamOperations", "iam"),
     ("sts", "StsOperations", "sts"),
 )
-"""Module, class, and the name under which the generated module imports its request and response types."""
+"""The async classes to mirror: each one's module, its name, and the import name of its request and response types."""
 _FORWARDED: Final = ("source", "sink", "progress")
 """Arguments that are used in the calling thread. `BlockingCall` has a method of each name."""
 _LIFECYCLE: Final = ("open", "aclose")
