@@ -23,7 +23,7 @@ APPENDED_BYTES: Final = 10_240
 APPENDS: Final = 200
 CALLS: Final = 64
 TURNS: Final = 4
-"""The number of turns per round. On a shared CPU, speed varies from one second to the next."""
+"""The number of times per round that the two nodes alternate. A shared CPU's speed varies by the second."""
 WARM_UP_S: Final = 0.1
 LEFT_BYTES: Final = 1 << 20
 DELIVERED_S_MAX: Final = 60.0

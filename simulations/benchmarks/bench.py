@@ -44,7 +44,7 @@ AWS_SHAPE = LoadShape("16x1", 16, 1)
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    """One comparison: the median rates, and the median ratio of adjacent measurements."""
+    """Compares a measurement with its baseline: both median rates, and the median ratio of back-to-back runs."""
 
     what: str
     yardstick_per_s: float | None

@@ -36,17 +36,16 @@ NOBODY: Final = "no-such-app"
 
 @dataclass(frozen=True, slots=True)
 class PolicyRow:
-    """One comparison, from short alternating turns."""
+    """Compares one policy setup with its baseline, measured in short alternating runs."""
 
     what: str
     default_per_s: float
     measured_per_s: float
     ratio: float
-    """The median of the turns' ratios."""
+    """The median of the rate ratios, each from one pair of back-to-back runs."""
     default_us: float
     measured_us: float
-    """The event loop's CPU time per call. It is the lower quartile of the turns, since other programs can only add to
-    it."""
+    """The event loop's CPU time per call: the lower quartile of the runs, since other programs can only add to it."""
     processor_ratio: float
     aim: float | None
 
@@ -98,7 +97,7 @@ def _row(case: _Case, pairs: list[tuple["_Loaded", "_Loaded"]]) -> PolicyRow:
 
 
 def _good(times: list[float]) -> float:
-    """Returns the lower quartile."""
+    """Returns the lower quartile of the measurements."""
     return statistics.quantiles(times, n=4)[0]
 
 
@@ -223,7 +222,7 @@ def _context(number: int) -> dict[str, str]:
 
 
 def _load(one: Region, case: _Case) -> _Loaded:
-    """Runs one turn of load."""
+    """Runs the load once, for one short measurement."""
     node = one.first_node()
     load = Load(
         _frames(case.key), count_frame_replies, CONTEXTS, in_flight=UNITS_IN_FLIGHT, seconds=TURN_S, warm_up_seconds=0.0

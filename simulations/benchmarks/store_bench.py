@@ -36,7 +36,7 @@ SETTLE_S: Final = 1.0
 
 @dataclass(frozen=True, slots=True)
 class StoreRow:
-    """One comparison: the two medians, and the median ratio of adjacent measurements."""
+    """Compares a measurement with its baseline: both medians, and the median ratio of back-to-back runs."""
 
     what: str
     yardstick: float

@@ -36,7 +36,7 @@ ACCOUNT: Final = "111122223333"
 REGION: Final = "us-east-1"
 BEGIN: Final = datetime(2026, 12, 1, tzinfo=UTC)
 RECORDS_PER_FILE: Final = 50_000
-"""About the size of a full segment."""
+"""The number of records per generated file: about as many as a node's full audit segment holds."""
 KEYS: Final = 1_000
 
 

@@ -20,13 +20,13 @@ COMMIT = os.environ.get("KEYCLUSTER_BESIDE")
 pytestmark = pytest.mark.skipif(not COMMIT, reason="a measurement: KEYCLUSTER_BESIDE=COMMIT")
 ROUNDS = 40
 SECONDS = 0.35
-"""Many short rounds, because a shared machine changes its speed within seconds."""
+"""The duration of one measurement. It is short, because a shared machine's speed changes within seconds."""
 NOISE = 1.1
 
 
 @pytest.fixture
 def nodes(tmp_path: Path) -> Iterator[list[Region]]:
-    """The commit's node, interpreted, and this checkout's. Each is one process."""
+    """Starts two single-process nodes: one from the earlier commit (not compiled), and one from this checkout."""
     unpack(COMMIT, tmp_path / "source")
     with ExitStack() as stack:
         with chdir(tmp_path / "source"), patch.dict(os.environ, PYTHONPATH=str(tmp_path / "source")):

@@ -13,7 +13,7 @@ from tests.support.region.dev_region import dev_region
 
 LOOP_MS_MAX = 20.0
 ROUNDS = 3
-"""The fastest round counts. The others include the node's other work, and noise from a busy machine."""
+"""The number of times that each request is measured. Only the fastest counts, because the others include noise."""
 ONLY = os.environ.get("KEYCLUSTER_ONLY", "")
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")

@@ -45,7 +45,7 @@ def slowest(taken: list[float]) -> float:
 
 @pytest.mark.timeout(SECONDS + QUIET_SECONDS + 120)
 async def test_others_hardly_notice_a_greedy_account(region: DevRegion, tmp_path: Path) -> None:
-    """Their p99 write latency at most triples, no node stops serving, and no disk fills up."""
+    """Other accounts' p99 write latency at most triples, no node stops serving, and no disk fills up."""
     files = {account: tmp_path / f"{account}.json" for account in (GREEDY, OTHER)}
     at_region = ("--endpoints", str(region.endpoints_file))
     for account, file in files.items():
