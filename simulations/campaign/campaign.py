@@ -1,4 +1,4 @@
-"""Runs many seeds, on this machine or on several, and counts each once."""
+"""Runs a simulation for many seeds (a campaign), on one or several machines, and counts each seed's result once."""
 
 import contextlib
 import time

@@ -45,7 +45,7 @@ HOT: Final = (
     "simulations/core/faults/*.py",
     "simulations/trace.py",
 )
-"""The modules in which a core run spends its time."""
+"""The modules in which a run of the core simulator spends most of its time."""
 
 INTERPRETED: Final = (
     *("__init__.py", "messages.py"),  # msgspec builds the message classes, which conflicts with mypyc's own.

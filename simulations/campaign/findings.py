@@ -86,8 +86,8 @@ class Findings:
         return path
 
     def to_shrink(self) -> list[Finding]:
-        """Returns the shortest failure of each checker. Skips runs that timed out, because each attempt to shrink them
-        would time out too."""
+        """Returns the shortest failed run for each checker that failed. Skips runs that timed out, because each attempt
+        to shrink them would time out too."""
         first: dict[str, Finding] = {}
         for finding in sorted(self.all, key=lambda one: (one.report.events, one.report.spec.seed)):
             if finding.checker != NO_END:

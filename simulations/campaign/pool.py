@@ -48,7 +48,7 @@ class JobResult:
     job: Job
     report: SeedReport
     marks: dict[str, list[str]] = field(default_factory=dict)
-    """All marks that the worker knows, hit or not, with the simulators that can reach them."""
+    """All coverage marks (cluster/marks.py), hit or not, each with the simulators that can reach it."""
 
     def to_line(self) -> str:
         """Returns the result as a line of JSON, in the form that workers write and remote workers forward."""

@@ -31,7 +31,7 @@ class ShrinkResult:
     """The best result of the search for a smaller failing run."""
 
     report: SeedReport
-    """The report of the smallest run that fails so far. Its `drawn` is that run."""
+    """The report of the smallest failing run so far. `report.drawn` is that run's specification."""
     checker: str
     tried: int = 0
     is_minimal: bool = False
@@ -95,7 +95,7 @@ class _Search:
         return new != old and all(fewer <= more for fewer, more in zip(new, old, strict=True))
 
     def _cut_time(self) -> bool:
-        """Ends the run just after the finding, or as early as halfway. Faults after the new end are removed."""
+        """Tries ending the run just after its failure, or as early as halfway. Faults after the new end are removed."""
         changed = False
         while self._take_first(_shorter(self.best.spec, self._found_at())):
             changed = True

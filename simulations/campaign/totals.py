@@ -16,9 +16,9 @@ EFFECT_NS_MIN = 60 * SECOND
 """If no fault has an effect in this much simulated time, the fault rates are wrong: it can't be bad luck."""
 
 WRITES: Final = CHANGES | {"Write", "CompareAndSet"}
-"""The write operations of both simulators."""
+"""The names of the write operations, in the core simulator and the region simulator."""
 USES: Final = frozenset(JUDGES) | {"Use"}
-"""The data-plane operations of both simulators."""
+"""The names of the data-plane operations, in the core simulator and the region simulator."""
 
 
 class Load(NamedTuple):
@@ -54,7 +54,7 @@ class Totals:
     failed: list[SeedReport] = field(default_factory=list)
 
     def add(self, report: SeedReport, marks: Mapping[str, Iterable[str]]) -> None:
-        """Adds a run. `marks` maps all known marks to the simulators that can reach them."""
+        """Adds a run. `marks` maps each coverage mark (cluster/marks.py) to the simulators that can reach it."""
         self.seeds += 1
         self.simulated_ns += report.simulated_ns
         self.wall_s += report.wall_s
