@@ -218,7 +218,7 @@ class _Drawing:
         self._close(lane, SpanKind.SERVES, record.at_ns)
 
     def _offends(self, lane: Lane, record: Record) -> None:
-        """Marks the lane as involved in a finding. The findings are listed separately."""
+        """Flags the lane as involved in a checker's failure. The failures are listed separately."""
         lane.offends = True
 
     def _cut(self, lane: Lane, record: Record) -> None:
@@ -227,7 +227,7 @@ class _Drawing:
         self._cuts.setdefault(span.text, []).append(span)
 
     def _heal(self, lane: Lane, record: Record) -> None:
-        """Ends the cuts that the record names, or all cuts if it names no open one."""
+        """Ends the network partitions that the record names, or all of them if it names no current one."""
         text = in_words(record.detail)
         healed = [text] if text in self._cuts else list(self._cuts)
         for name in healed:

@@ -201,7 +201,7 @@ def _moment_marks(lane: Lane, top: int, height: int) -> list[_Mark]:
 
 
 def _near(timeline: Timeline) -> list[tuple[int, int]]:
-    """Returns the time ranges around the first few findings and the calls that they name."""
+    """Returns the time ranges around the first few checker failures, and around the calls that they name."""
     reach = timeline.ends_ns // NEAR_PART
     found = timeline.offences[:NEAR_FINDINGS]
     times = [offence.at_ns for offence in found]
@@ -211,7 +211,7 @@ def _near(timeline: Timeline) -> list[tuple[int, int]]:
 
 
 def _thinned(marks: Sequence[_Mark], everywhere_ns: int, near: Sequence[tuple[int, int]]) -> list[_Mark]:
-    """Merges short marks of one kind in a row that are less than a point apart."""
+    """Merges short rectangles of the same kind and row that are closer together than the time axis can resolve."""
     kept: list[_Mark] = []
     last: dict[tuple[str, int], _Mark] = {}
     for mark in marks:
@@ -275,7 +275,7 @@ def _svg(timeline: Timeline, bands: Sequence[_Band], thinned: Sequence[Sequence[
 
 
 def _shades(timeline: Timeline, bands: Sequence[_Band], percent: Callable[[int], str]) -> Iterator[str]:
-    """Shades all node lanes while links are cut."""
+    """Shades all node lanes for the duration of each network partition."""
     nodes = [band for band in bands if band.css.startswith(LaneKind.NODE.value)]
     if not nodes:
         return
