@@ -117,8 +117,8 @@ async def renew_member(
 ) -> Renewal:
     """Issues a stopped member a new certificate for its configured addresses, and announces any change of address.
 
-    Works without other members, so that all can move together. Pass `pins` if the tenant has changed the token's PINs.
-    Raises `OfficerFailed`, `SealError`, `StoreError` or `TokenError`.
+    Needs no other running member, so the whole cluster can change addresses while it is stopped. Pass `pins` if the
+    tenant has changed the token's PINs. Raises `OfficerFailed`, `SealError`, `StoreError` or `TokenError`.
     """
     disk = environment.disk
     if not disk.size(config.data / SEALED_NAME):
@@ -173,7 +173,8 @@ async def _prepare_token(
 
 
 def _next_version(config: HsmConfig, secrets: HsmSecrets, known: Sequence[Fact]) -> int:
-    """Returns the version for the record that admits this node. Raises `OfficerFailed` if it can't be admitted."""
+    """Returns the version number for this node's new membership record. Raises `OfficerFailed` if the node may not
+    join."""
     members = {fact.name.decode(): (fact.version, content_of(fact, MemberFact)) for fact in known}
     kinds = {member.token for _, member in members.values() if not member.is_removed}
     if kinds - {config.token.kind.value}:

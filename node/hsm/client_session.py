@@ -16,4 +16,4 @@ class ClientSession:
     """The client's role, or None before login."""
     user: str = ""
     epoch: int = 0
-    """The user's password epoch at login. The session is revoked when the epoch changes."""
+    """The version of the user's password at login. The session is revoked when the user's `epoch` changes."""

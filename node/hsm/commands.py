@@ -68,9 +68,10 @@ BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
     RevokeCertificate, Introduce, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions,
 )  # fmt: skip
-"""Requests that a member serves before it has caught up: those that members need to catch up, and the officer's.
+"""Requests that a member serves after startup, before it has fetched the records that it missed from its peers.
 
-Users must wait. A password may have changed, and a client with the new one must not get the user locked.
+These are the peers' replication requests and the officer's commands. Users must wait: a password may have changed, and
+checking the new password against the old hash could lock the user out.
 """
 UNLOGGED: Final = (Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers)
 """Requests that aren't logged. They also work while the log can't be written, so that the officer can see why."""

@@ -24,7 +24,7 @@ from keycluster.node.hsm.replicated_state import ReplicatedState
 
 BLOCK: Final = 65_536
 ASK_AGAIN_S: Final = 10.0
-"""Time for which an exhausted key is rejected without asking the other members for more budget."""
+"""After a key's encryption budget runs out, the time to wait before asking other members for more again."""
 
 
 class EncryptionBudget:

@@ -75,10 +75,11 @@ class StoreUpdate:
     keys: Mapping[bytes, LocalKeyState] = field(default_factory=dict)
     """New key states, by material name."""
     forgotten: Sequence[bytes] = ()
-    """Names of the materials whose state is deleted."""
+    """Names of the key materials whose `LocalKeyState` rows are to be deleted."""
     places: Mapping[NodeId, int] = field(default_factory=dict)
     withheld: Sequence[bytes] = ()
-    """Names of the new objects in `facts` that only this member has. Writing such a name again releases it."""
+    """Names of the new KMIP objects in `facts` that clients must not see until another AZ has a copy. A later update
+    that writes the record without listing it here makes it visible."""
 
 
 class FactStore:
@@ -90,7 +91,8 @@ class FactStore:
         self._entropy = entropy
         self._facts: dict[FactId, tuple[int, Fact]] = {}
         self._order: list[tuple[int, FactId]] = []
-        """Every place assigned so far, ascending. Readers skip entries whose record has moved to a later place."""
+        """Each local sequence number assigned so far, with its record's id, in ascending order. A rewritten record gets
+        a new number, and readers skip its old entry."""
         self.keys: dict[bytes, LocalKeyState] = {}
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
@@ -130,7 +132,7 @@ class FactStore:
         return self._order[-1][0] if self._order else 0
 
     def after(self, place: int) -> Iterator[tuple[int, Fact]]:
-        """Yields the place and record of everything stored after `place`, in order."""
+        """Yields each record whose local sequence number is above `place`, with that number, in order."""
         for position in range(bisect_right(self._order, place, key=lambda entry: entry[0]), len(self._order)):
             came, name = self._order[position]
             known = self._facts.get(name)

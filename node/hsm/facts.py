@@ -104,7 +104,7 @@ def supersedes(new: Fact, old: Fact | None) -> bool:
 
 
 def merge(known: dict[FactId, Fact], facts: Iterable[Fact]) -> None:
-    """Adds to `known` the records that are new or supersede its own."""
+    """Adds each of `facts` to `known`, unless `known` has a version of that record that it doesn't supersede."""
     for fact in facts:
         if supersedes(fact, known.get((fact.kind, fact.name))):
             known[fact.kind, fact.name] = fact

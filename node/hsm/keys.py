@@ -82,7 +82,7 @@ class TenantKeys:
         return KeyMade(azs)
 
     async def _spread(self, key: bytes) -> tuple[str, ...]:
-        """Sends the key to all members. Returns the AZs that have its most widely replicated material."""
+        """Sends each of the key's materials to all members. Returns the AZs of the material that the most AZs have."""
         found: tuple[str, ...] = ()
         for material, fact in list(self._sharing.keys.get(key, {}).items()):
             members = self._sharing.others()

@@ -14,7 +14,7 @@ from keycluster.node.hsm.facts import FactId, is_kmip_object, merge, supersedes
 from keycluster.node.hsm_link import HsmLink
 
 PAGE_S_MAX: Final = 60.0
-"""Timeout per page. A member with link version 1 sends 512 KiB pages, and the officer's connection may be slow."""
+"""Timeout for fetching one page of records. Older members send 512 KiB pages, and the connection may be slow."""
 _NOUNS: Final = {
     FactKind.MEMBER: "member records",
     FactKind.USER: "user records",

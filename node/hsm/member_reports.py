@@ -1,6 +1,7 @@
-"""Each member's report of its link version, which tells the others which features it enforces, even while it is down.
+"""The record in which each member publishes its version of the HSM link protocol.
 
-The record is of kind `OBJECT`, so members with link version 1 store it without parsing it.
+From it, the other members know which features that member enforces, even while it is down. The record is of kind
+`OBJECT`, so members with protocol version 1 store it without parsing it.
 """
 
 from typing import Final
@@ -24,7 +25,7 @@ class MemberReport(Struct, frozen=True, array_like=True):
 
 
 async def write_report(sharing: ReplicatedState) -> Fact:
-    """Stores a new version of this member's report. Raises `HsmRefusal` if the disk is full."""
+    """Stores a new record of this member's link protocol version. Raises `HsmRefusal` if the disk is full."""
     content = msgspec.msgpack.encode(MemberReport(HSM_LINK_VERSION))
     return await sharing.say(FactKind.OBJECT, PREFIX + sharing.me.node.encode(), content)
 

@@ -131,10 +131,11 @@ class MembershipCommands:
             raise HsmRefusal(HsmCode.INVALID, f"the cluster has had {MEMBERS_EVER_MAX:,} members and can admit no more")
 
     async def wrap_masking_key(self, node: NodeId) -> HsmMessage:
-        """Wraps the masking key for a new member.
+        """Wraps the masking key for the joining member `node`.
 
-        A member that hasn't caught up does this only if `node` is its only peer, whose join was interrupted. Otherwise
-        it could catch up from the new member, and then serve without the older members' records.
+        If this member hasn't synchronised with a peer since startup, it refuses, unless `node` is its only peer (an
+        interrupted join). Otherwise it could synchronise with the new member alone, and then serve without the older
+        members' records.
         """
         if not self._others.has_caught_up and self._sharing.others().keys() != {node}:
             raise HsmRefusal(HsmCode.NOT_READY, self.trouble())
@@ -149,9 +150,10 @@ class MembershipCommands:
     # Requests from other members.
 
     async def introduce(self, public_key: bytes, record: Fact) -> Done:
-        """Accepts a member's own officer-signed record.
+        """Stores the officer-signed membership record that a connecting member presents about itself.
 
-        Without this, a member that was down during a join would never accept the new member if the rest were lost.
+        Without this, a member that was down during a join would never accept the new member if all other members were
+        lost.
         """
         if record.kind is not FactKind.MEMBER or content_of(record, MemberFact).identity_key != public_key:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "this is not the caller's own record")

@@ -30,10 +30,12 @@ from keycluster.node.identity.pki import public_key_of
 
 STATUS_S_MAX: Final = 5.0
 PATIENCE_S: Final = 20.0
-"""Time that a removal waits without progress. Members poll each other every 5 s, with a timeout of 10 s."""
+"""Time without replication progress after which removing a member fails. Members poll each other every 5 s, with a
+timeout of 10 s."""
 POLL_S: Final = 0.25
 REMOVAL_LEAP: Final = 1 << 20
-"""Version increment of a removal, so that it supersedes address changes that the responding members have missed."""
+"""Amount by which a removal raises the version of a member's record. It is large so that the removal also supersedes
+address changes that the officer hasn't seen."""
 
 T = TypeVar("T")
 
@@ -219,9 +221,10 @@ class Officer:
         return {member.node: await self._tell_removed(member, self._removal(member)) for member in self.members}
 
     async def _comes_back(self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float) -> bool:
-        """Waits until an unresponsive member responds (True), or no other member reaches it either (False).
+        """Waits until `removed` responds to the officer (returns True), or no survivor reaches it either (False).
 
-        Raises `OfficerFailed` if only the officer can't reach it: it isn't lost, and removal would destroy its data.
+        Raises `OfficerFailed` if survivors still reach it but the officer can't: the member isn't lost, and removing it
+        would destroy its data.
         """
         until = trio.current_time() + patience_s
         while True:
@@ -246,9 +249,11 @@ class Officer:
     async def _until_copied(
         self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float, progress: Callable[[str], None]
     ) -> None:
-        """Waits until each survivor has all of the member's records. Raises `OfficerFailed` if one makes no progress.
+        """Waits until each survivor has all records of `removed`. Raises `OfficerFailed` if a survivor makes no
+        progress.
 
-        A key or object that is acknowledged after the member was read is already on another member's disk.
+        The records of `removed` are read only once. Any key or object acknowledged later is already on a second
+        member's disk.
         """
         source, reading = MemberRecords(), removed
         try:
@@ -309,7 +314,8 @@ async def _lacking(link: HsmLink, facts: Sequence[Fact], patience_s: float) -> S
 
 
 async def _until_budgeted(link: HsmLink, patience_s: float) -> None:
-    """Gives a new member time to get its share of each key's encryptions: a removed member's share is lost."""
+    """Waits up to `patience_s` until the member has an encryption budget for every key. A new member gets its budget
+    from its peers, and a removed peer's budget is lost."""
     until = trio.current_time() + patience_s
     while (await read_status(link)).unbudgeted and trio.current_time() < until:  # noqa: ASYNC110
         await trio.sleep(POLL_S)

@@ -207,7 +207,7 @@ class PeerConnections:
             self._lacking[node] = lacking
 
     async def _get_encryptions(self, link: HsmLink) -> None:
-        """Requests a share of the encryption budget for older keys, so that a new member can continue alone."""
+        """Asks a peer for part of its encryption budget for the keys that were created before this node joined."""
         missing = self._sharing.without_encryptions()
         for start in range(0, len(missing), MATERIALS_MAX):
             materials = tuple(missing[start : start + MATERIALS_MAX])

@@ -95,7 +95,7 @@ class ReplicatedState:
             self._note_key(fact)
         kept = {material for materials in self.keys.values() for material in materials}
         self._ended = set(store.keys) - kept
-        """Materials of deleted keys that must still be removed from the token."""
+        """Names of the key materials that belong to deleted keys but haven't been removed from the token yet."""
 
     async def begin(self) -> None:
         """Reconciles the token's keys with the records on disk. Call it once the token is open. Raises `TokenError`."""
@@ -173,16 +173,17 @@ class ReplicatedState:
         return fact
 
     async def say_withheld(self, name: bytes, content: bytes) -> Fact:
-        """Stores a new object, withheld until `release`."""
+        """Signs and stores a new KMIP object's record. Clients can't see the object until `release` is called."""
         fact = self._signer.say(FactKind.OBJECT, name, content)
         async with self._writing:
             await self._write(StoreUpdate([fact], withheld=[name]))
         return fact
 
     async def release(self, facts: Iterable[Fact]) -> None:
-        """Notes that another member has these records, and releases those that are withheld.
+        """Makes the hidden (withheld) KMIP objects among `facts` visible. Call it once another member has them.
 
-        Released records get a new place, because members in this AZ have already read past the old one.
+        Their records get new sequence numbers, because the replication cursors of members in this AZ have passed the
+        old ones.
         """
         withheld = [fact for fact in facts if self.store.is_withheld(fact)]
         if not withheld:
@@ -242,7 +243,7 @@ class ReplicatedState:
             self.members_changed = trio.Event()
 
     async def note_place(self, node: NodeId, place: int) -> None:
-        """Saves the replication cursor: this node has all of the member's records up to `place`."""
+        """Saves the replication cursor: this node has all of the member's records up to sequence number `place`."""
         async with self._writing:
             await self._write(StoreUpdate(places={node: place}))
 
@@ -318,7 +319,8 @@ class ReplicatedState:
         return True
 
     async def _take_out_deleted(self, learnt: MergeResult | None = None) -> None:
-        """Removes deleted keys from the token. Adds a `TokenError` to `learnt` if that is given, or else raises it."""
+        """Removes deleted keys from the token. A `TokenError` is added to `learnt.postponed`, or raised if `learnt` is
+        None."""
         for material in sorted(self._ended):
             try:
                 await self.materials.remove(material)

@@ -56,8 +56,8 @@ class HsmSecrets(Struct, frozen=True, array_like=True, tag="hsm-1"):
     is_joined: bool = False
     """Whether the token has the cluster's masking key. Until then the node can't start."""
     token_label: str = ""
-    """Label of the PKCS #11 token that the PINs are for. Empty if there is none yet, or release 0.2.0 initialised it.
-    """
+    """Label of the PKCS #11 token that the PINs are for. Empty if the node has no token yet, or if release 0.2.0
+    initialised the token."""
     token_pins: TokenPins | None = None
     """Set if the tenant initialised the token. Otherwise the PINs are derived from `token_secret`."""
 

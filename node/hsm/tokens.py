@@ -27,10 +27,11 @@ async def prepare_token(
     pins: TokenPins | None = None,
     save: Callable[[HsmSecrets], Awaitable[None]] | None = None,
 ) -> HsmSecrets:
-    """Initialises a new node's PKCS #11 token, or adopts the tenant's. Idempotent. Raises `TokenFailed`.
+    """Initialises a new node's PKCS #11 token, or adopts one that the tenant has initialised. Idempotent.
 
-    Tokens lock or erase themselves after a few wrong PINs. So the node's own PINs are tried only on a token that it has
-    initialised, which `save` records beforehand. Returns the secrets with that record.
+    Tokens lock or erase themselves after a few wrong PINs, so the node tries its derived PINs only on a token that it
+    initialised itself. To remember which, it adds the token's label to the secrets and calls `save` before
+    initialising. Returns the updated secrets. Raises `TokenFailed`.
     """
     settings = _module(config.token)
     if pins is not None:

@@ -32,11 +32,11 @@ WAITING_MAX: Final = 64
 """Maximum queued logins per user."""
 PROOF_KEY_BYTES: Final = 32
 OFFICER_LEAP: Final = 1 << 24
-"""Minimum version increment of an update by the officer, which also raises the version to at least the time in seconds
-multiplied by this.
+"""Minimum amount by which an update by the officer raises the version of a user's record. The new version is also at
+least the Unix time in seconds times `OFFICER_LEAP`.
 
-So the update supersedes a lockout, a password change or an earlier officer's update, even if it is made on a member
-that lags.
+So the update supersedes a lockout, a password change or an earlier update by the officer, even if it is made on a
+member that lags.
 """
 
 
@@ -67,9 +67,9 @@ class Users:
         return None if user is None or user.is_deleted else user
 
     def is_shut_out(self, name: str) -> bool:
-        """Whether the officer has deleted this name.
+        """Whether the officer has deleted the user or KMIP client with this name.
 
-        This blocks KMIP clients, which authenticate only by certificate.
+        KMIP clients authenticate only by certificate, so deleting a client's name is the way to block it.
         """
         fact = self._sharing.store.get(FactKind.USER, name.encode())
         return fact is not None and content_of(fact, UserFact).is_deleted

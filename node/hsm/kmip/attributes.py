@@ -32,7 +32,7 @@ class ClientPermission(Enum):
     SCHEDULES = auto()
     """The client may set and modify it while the object is in one of the states in `SCHEDULED_IN`."""
     TIGHTENS = auto()
-    """The client may set it at creation, and later change it only to the stricter value."""
+    """The client may set the attribute at creation, and later change it only to its more restrictive value."""
     READS = auto()
 
 

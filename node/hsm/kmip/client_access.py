@@ -1,9 +1,9 @@
 """Access control for KMIP clients, and the officer's commands that block clients and revoke certificates.
 
 Deleting a client's name blocks the client (it is "shut out") and revokes all its existing certificates, so restoring
-the name admits only newer ones. Members with link version 1 enforce the block but don't understand revocations. So no
-revocation is written while the cluster has such a member, and the name can't be restored until the revocation has been
-written.
+the name admits only newer ones. Members that speak version 1 of the HSM link protocol enforce the block but don't
+understand revocations. So no revocation is written while any member speaks only version 1, and the name can't be
+restored until the revocation has been written.
 """
 
 from contextlib import suppress
@@ -125,7 +125,8 @@ class ClientAccess:
         return known or await self._sharing.say(FactKind.OBJECT, certificate.record_name, certificate.der)
 
     async def _outdated(self) -> list[NodeId]:
-        """Lists the members that might ignore a revocation. Once a revocation exists, such members get no records."""
+        """Lists the members whose release may be too old to enforce a certificate revocation. Once a revocation exists,
+        members that old get no records."""
         if self._store.has_revocations:
             return []
         return await members_older_than(REVOCATIONS_SINCE, self._sharing, self._others)

@@ -23,7 +23,7 @@ class KeyUser:
             self._token.forget(name.hex())
 
     def use_all(self, call: UseKeys) -> Answer:
-        """Returns one result for each use. Raises `Pkcs11Error` if the token fails."""
+        """Performs the encryptions and decryptions, with one result each. Raises `Pkcs11Error` if the token fails."""
         return [self._answer(use) for use in call.uses]
 
     def _answer(self, use: Use) -> bytes | Refusal:

@@ -21,7 +21,7 @@ from keycluster.node.hsm.token.interface import (
 )
 
 FRAME_BYTES_MAX: Final = 16 << 20
-"""Maximum frame size. The names of 100,000 keys take 2 MB, and a batch of uses takes 1 MB."""
+"""Maximum frame size. The names of 100,000 keys take 2 MB, and a batch of encryptions takes 1 MB."""
 
 
 class PinRefused(TokenFailed):
@@ -117,7 +117,7 @@ class Open(Call, frozen=True):
 
 
 class UseKeys(Call, frozen=True):
-    """Encrypts and decrypts. The response has one result for each use."""
+    """Encrypts and decrypts with tenant keys. The response has one result for each operation."""
 
     uses: tuple[Use, ...]
 

@@ -123,7 +123,7 @@ class OpenToken:
         return nonce + tag
 
     def is_proved(self, key: int, proof: bytes) -> bool:
-        """Whether this key generated the proof. Also false if the token fails."""
+        """Whether `proof` (a nonce and an empty message's GCM tag) is valid for `key`. False on any error."""
         try:
             self.module.decrypt(self.session, key, proof[:NONCE_BYTES], proof[NONCE_BYTES:], PROOF_AAD)
         except Pkcs11Error:
@@ -140,7 +140,7 @@ class OpenToken:
         self.module.destroy_object(self.session, key)
 
     def mark(self, name: bytes, proof: bytes) -> bytes:
-        """Returns the HMAC that follows the proof in the ID of the node's own objects."""
+        """Returns the HMAC that identifies a key in the token as this node's. It ends the key's CKA_ID."""
         return hmac.digest(self._opening.mark_key, name + proof, "sha256")[:MARK_BYTES]
 
     # Objects.
@@ -188,7 +188,7 @@ class OpenToken:
         return {name for name, found in names.items() if any(self._verified(key, name) for key in found)}
 
     def own_keys(self) -> list[int]:
-        """Returns the handles of all secret keys that carry this node's mark, whether or not they work."""
+        """Returns the handles of all secret keys whose CKA_ID ends in this node's HMAC, even of unusable keys."""
         self._forget_all()
         self.look()
         return [

@@ -55,7 +55,7 @@ KEYS_MAX: Final = 20_000
 KEY_USERS: Final = 2
 """Worker processes that encrypt and decrypt. One keeps up with SoftHSM; the second serves while the first restarts."""
 USES_AT_ONCE: Final = 64
-"""Maximum uses in one call to a worker. Larger batches are split across workers."""
+"""Maximum encryptions and decryptions in one call to a worker. Larger batches are split across workers."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -65,7 +65,8 @@ class ModuleSettings:
     path: str
     label: str
     variables: Mapping[str, str] = field(default_factory=dict)
-    """Environment variables for the module, such as SOFTHSM2_CONF. The node passes on only its search paths."""
+    """Environment variables for the module, such as SOFTHSM2_CONF. Workers inherit only the search paths from the
+    node's own environment."""
 
 
 @dataclass(frozen=True, slots=True)

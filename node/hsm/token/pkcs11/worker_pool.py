@@ -28,14 +28,15 @@ from keycluster.node.hsm.token.pkcs11.process import (
 BATCH_BYTES_MAX: Final = 256 << 10
 """Size limit of a batch with more than one call. Larger batches would leave the other workers idle."""
 USE_BYTES_MIN: Final = 1 << 10
-"""Minimum size charged for a use. It limits a batch to 256 uses, which slow hardware completes in a second."""
+"""Minimum bytes that one encryption or decryption counts towards `BATCH_BYTES_MAX`. This limits a batch to 256
+operations, which slow hardware completes in a second."""
 WAITING_MAX: Final = 4_096
 """Maximum queue length. A token that is this far behind can't respond in time."""
 WAITING_SECONDS: Final = 5.0
 """Time allowed for waiting in the queue, in addition to the call's own timeout."""
 TRIES: Final = 3
-"""Attempts per call. A call that sees this many workers die may be the cause; two can die together for another reason.
-"""
+"""Attempts per call. A call during which this many workers die is probably the cause. Two deaths aren't enough
+evidence, because two workers can die together for another reason."""
 OPENING_TRIES: Final = 5
 """Attempts to open the token at startup. SoftHSM doesn't see its token while another program is logging in."""
 
@@ -161,7 +162,7 @@ class WorkerPool:
             pause = min(pause * 2, RESTART_LONGEST_S)
 
     async def _wake_at_end(self, process: WorkerProcess) -> None:
-        """Wakes the idle tasks when the process exits, so that its own task notices."""
+        """Waits for the worker process to exit, then wakes all idle tasks so that the one supervising it notices."""
         await process.wait()
         self._idle.unpark_all()
 
