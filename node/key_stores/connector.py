@@ -44,7 +44,8 @@ PROPOSAL_S: Final = 10.0
 HSM_S_MAX: Final = 30.0
 """Timeout per HSM for TCP, TLS, login and the password change, which hashes passwords and contacts the other HSMs."""
 MISSING_S_MAX: Final = 10.0
-"""Timeout for updating the HSMs that their peers couldn't reach. Usually the region can't reach them either."""
+"""Timeout for changing the password directly on HSMs that their peers couldn't reach. Usually the region can't reach
+those HSMs either."""
 PASSWORD_BYTES: Final = 16
 """Random bytes per password. They give 32 hexadecimal digits, the longest password that CloudHSM allows."""
 
@@ -127,7 +128,8 @@ class KeyStoreConnector:
             self._follow(store_id)
 
     def _follow(self, store_id: str) -> None:
-        """Tracks a store's state, and cancels an obsolete attempt in the same step that makes the update visible."""
+        """Notes whether a store is CONNECTING after its record changed, and cancels a connection attempt that is
+        obsolete. No other task runs between the change and the cancellation."""
         store = load_key_store(self._consensus.view, store_id)
         is_connecting = store is not None and store.state is ConnectionState.CONNECTING
         attempt = self._attempts.get(store_id)

@@ -85,7 +85,7 @@ class MemberLink:
         self.asked = 0
         """Number of requests in flight."""
         self.trouble = ""
-        """A one-line reason why the HSM is away."""
+        """A one-line reason why the connection to the HSM is down."""
         self.refusal: HsmCode | None = None
         """The error code of the last login, or None if the HSM accepted it or didn't respond."""
         self.scope = trio.CancelScope()
@@ -97,7 +97,7 @@ class MemberLink:
         self._pause_s = PAUSE_S_MIN
         self._was_steady = False
         self._silent_since: float | None = None
-        """Time of the first request since the member's last response."""
+        """Time at which the first request after the HSM's last response was sent, or None if none has been sent."""
 
     async def ask_all(
         self, requests: Sequence[HsmRequest], *, request_ids: Sequence[bytes], deadline: float

@@ -55,7 +55,7 @@ log = structlog.get_logger(__name__)
 
 @dataclass(slots=True)
 class _Watched:
-    """The leader's polling state for one connection of a store."""
+    """The leader's polling state for one custom key store. It starts afresh each time the store is connected."""
 
     usable_at: float
     polls: int = 0

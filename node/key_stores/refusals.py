@@ -31,7 +31,7 @@ _CODES: Final[Mapping[str, type[KmsError]]] = {
     "CreateKey": CloudHsmClusterInvalidConfigurationException,
     "GenerateRandom": CustomKeyStoreInvalidStateException,
 }
-"""Error types for the operations whose model doesn't list KMSInvalidStateException."""
+"""The error for an unusable store, by operation, where AWS's API model doesn't list KMSInvalidStateException."""
 
 
 def may_succeed_elsewhere(refusal: HsmRefusal) -> bool:

@@ -96,7 +96,7 @@ class StoreSession:
         return link.access.member.az != self._az, link.asked
 
     async def until_ready(self, avoided: Collection[NodeId], *, deadline: float) -> None:
-        """Waits until an HSM is ready or the deadline passes. Raises `NoHsmReady` if all of them are away."""
+        """Waits until an HSM is ready or the deadline passes. Raises `NoHsmReady` if all connections are down."""
         with trio.move_on_at(deadline):
             while self.ready(avoided) is None:
                 links = [link for member, link in self._links.items() if member not in avoided]
