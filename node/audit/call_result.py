@@ -35,13 +35,13 @@ class CallDetails(msgspec.Struct, gc=False):
     denied_key_id: str = ""
     """The id of the key to which access was denied, if only a ciphertext identifies it."""
     command: CommandBody | None = None
-    """A write's command. None for operator calls."""
+    """The Raft command that a write request proposed. None for operator calls."""
     receipt: Receipt | None = None
     """The receipt of a write that has been applied."""
     web_identity: WebIdentity | None = None
     """The claims of the caller's identity token, once it is verified."""
     operation: str = ""
-    """The operation's name, if the result has none because the request's credentials were rejected."""
+    """The operation's name, for when `CallResult.operation` is empty because the credentials were rejected."""
 
 
 class CallResult(msgspec.Struct, frozen=True):
@@ -54,7 +54,7 @@ class CallResult(msgspec.Struct, frozen=True):
     number: int
     """The request's number on its connection. The native API's client chooses it; the AWS API counts requests."""
     operation: str
-    """The operation that the request named, which may not exist. Empty if it was rejected before the name was read."""
+    """The operation name in the request, possibly an unknown one. Empty if the request was rejected before that."""
     caller: Caller | None
     """The authenticated caller, or None if authentication failed."""
     response: msgspec.Struct | None

@@ -65,7 +65,7 @@ _ENCODER: Final = msgspec.json.Encoder(order="sorted")
 
 @dataclass(frozen=True, slots=True)
 class CloudTrailWriter:
-    """Identifies the spool that a record came from."""
+    """The region, node and process run (incarnation) that wrote an audit record."""
 
     region: str
     node: str
@@ -160,7 +160,7 @@ def _kind(name: str, version: int) -> tuple[str, str, bool]:
 
 
 def is_read_only(operation: Operation) -> bool:
-    """Returns CloudTrail's `readOnly`. It follows the operation's plane, except for three where AWS differs."""
+    """Returns CloudTrail's `readOnly`: true for reads and cryptographic operations, with AWS's three exceptions."""
     if operation.plane is Plane.OPERATOR:
         return operation.name.startswith(_READING)
     is_exception = operation.name in ("GetParametersForImport", "ReplicateKey", "UpdatePrimaryRegion")

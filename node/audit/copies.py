@@ -1,4 +1,4 @@
-"""Rate limit on the copies of rejected calls that one account can put into another's trail.
+"""Rate limit on the records of one account's rejected calls that are copied to the resource owner's audit trail.
 
 Anyone who knows a key's ARN or a role's name can be denied access to it. Without a limit they could flood its owner's
 trail, and push the owner's own records out of retention.
@@ -11,11 +11,11 @@ COPIES_MAX: Final = 100
 """Maximum copies per calling account, owner, process and `RefusalCounter` period (a minute). The rest are only counted.
 """
 KINDS_MAX: Final = 4_096
-"""Beyond this many counters, calls are counted without their resources."""
+"""Maximum number of `OmittedCopy` counters. Beyond it, omitted copies are no longer counted per key or role."""
 
 
 class OmittedCopy(NamedTuple):
-    """The key under which omitted copies are counted."""
+    """Identifies a counter of rejected calls whose records weren't copied to the resource owner's trail."""
 
     owner: str
     guest: str
@@ -25,14 +25,14 @@ class OmittedCopy(NamedTuple):
 
 
 class CopyLimit:
-    """Counts and limits the copies in the current period."""
+    """Limits how many records of rejected calls are copied to resource owners per period, and counts the rest."""
 
     def __init__(self) -> None:
         self._copies = Counter[tuple[str, str]]()
         self._omitted = Counter[OmittedCopy]()
 
     def admit(self, copy: OmittedCopy) -> bool:
-        """Returns whether the owner gets this copy. If not, the call is counted."""
+        """Returns whether to copy a rejected call's record to the resource's owner. If not, the call is counted."""
         pair = copy.owner, copy.guest
         if self._copies[pair] < COPIES_MAX:
             self._copies[pair] += 1

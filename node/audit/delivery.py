@@ -65,7 +65,7 @@ Announce = Callable[[Sequence[PackedFile]], Awaitable[None]]
 """A callback that announces stored files to the region. It returns once the announcement is durable."""
 
 Segment = tuple[str, int]
-"""Identifies a segment by its incarnation and number."""
+"""Identifies a spool segment by the process run (incarnation) that wrote it, and its number."""
 
 log = structlog.get_logger(__name__)
 
@@ -122,7 +122,7 @@ class Delivery:
         """
         self._others = others
         self._others_delivered = others()
-        """The result of `others` at the start of the last round."""
+        """The open segment of each of the node's other processes, as of the start of the last delivery attempt."""
         self._cut_at = 0, inf
         """The spool's open segment, and the time at which to close it."""
         self._spool = spool
@@ -135,12 +135,12 @@ class Delivery:
         self._every_s = every_s
         self._turn = trio.Lock()
         self._hurry, self._round_ended = trio.Event(), trio.Event()
-        """`flush` sets `_hurry` to request a round; `_round_ended` is set when that round ends."""
+        """`flush` sets `_hurry` to request an immediate delivery; `_round_ended` is set when that attempt ends."""
         self._is_hurried = False
         self._trouble: str | None = None
         self._spooled_bytes = self._minimal_records = 0
         self._begins: dict[Segment, int] = {}
-        """Time of the first record in each incarnation's oldest segment."""
+        """Time of the first record in the oldest segment of each process run (incarnation)."""
         self._packed: dict[str, PackResult] = {}
         """Packed files by segment name, cached while uploads fail, because repacking costs more than retrying."""
 
@@ -184,7 +184,7 @@ class Delivery:
 
     @property
     def failure(self) -> str | None:
-        """The reason why the last round failed, or None if it succeeded."""
+        """The reason why the last delivery attempt failed, or None if it succeeded."""
         return self._trouble
 
     async def count_records(self) -> int:
@@ -219,9 +219,9 @@ class Delivery:
                 await self._scan_spool()
 
     async def _deliver_before(self, opened: int) -> bool:
-        """Delivers this spool's segments before `opened`, and all other closed segments.
+        """Delivers this process's segments numbered below `opened`, and the closed segments of all other processes.
 
-        Returns whether all succeeded.
+        Returns whether all were delivered.
         """
         async with self._turn:
             self._others_delivered = self._others()
@@ -316,7 +316,7 @@ class Delivery:
         self._spool.room.give_back(segment.name)
 
     def _forget_ended(self, living: set[str]) -> None:
-        """Deletes the chain heads of earlier incarnations that have no segments left."""
+        """Deletes the `.heads` files (hash chain positions) of exited processes whose segments are all delivered."""
         names = self._disk.list(self._folder)
         go_on = living | {place[0] for place in map(parse_segment_name, names) if place is not None}
         for name in names:

@@ -55,7 +55,8 @@ class SpoolDrain:
         return await self._until(lambda: self.is_requested, stop)
 
     async def until_released(self, stop: trio.Event) -> bool:
-        """Waits until the drain request is cancelled and records are expected again. False if `stop` is set first."""
+        """Waits until the region neither asks this node to drain nor considers it drained. False if `stop` is set
+        first."""
         self._is_draining = stop.is_set()
         self._stale.ring()
         return await self._until(lambda: load_spool(self._consensus.view, self._node) == SpoolRecord(), stop)
@@ -73,7 +74,8 @@ class SpoolDrain:
         return not stop.is_set()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Retracts the report of an earlier drain, including one that is committed late."""
+        """Runs until cancelled. If the region considers this spool drained while the node serves, reports that it
+        isn't. This also corrects a "drained" report that is committed late."""
         task_status.started()
         while True:
             spool = load_spool(self._consensus.view, self._node)
@@ -121,9 +123,9 @@ class SpoolDrain:
         return version < SINCE
 
     async def _cancel_without_quorum(self, scope: trio.CancelScope) -> None:
-        """Cancels the report once there is no quorum, as when the whole region stops.
+        """Cancels `scope` once no quorum is reachable, as when the whole region stops.
 
-        The node then announces its files at its next start.
+        The node then announces its delivered files at its next start.
         """
         voters = {member.node for member in load_members(self._consensus.view) if member.role is MemberRole.VOTER}
         while 2 * len(voters & self._consensus.status().versions.keys()) > len(voters):  # noqa: ASYNC110

@@ -121,9 +121,9 @@ class Gate:
             then(Released(answers))
 
     def _is_only_counted(self, answer: CallResult, caller: Caller, error: KmsError) -> bool:
-        """Whether a rejection is counted instead of recorded.
+        """Whether a rejected call is only counted, without an audit record of its own.
 
-        An admitted call that reached a key is always recorded.
+        True if the call was throttled, or if its account is out of spool space and the call reached no key or role.
         """
         if error.code == _THROTTLED:
             return True

@@ -23,10 +23,10 @@ class KeyUses:
     """The key uses of this process that the region may not know about yet."""
 
     def __init__(self, incarnation: str = "") -> None:
-        """`incarnation` is the one in this process's audit records."""
+        """`incarnation` identifies this run of the process, as in its audit records. Event ids depend on it."""
         self._incarnation = incarnation
         self.noted: dict[str, Use] = {}
-        """The last uses by key ARN. `AuditRecorder.note` adds them; `KeyUseReporter` removes those the region knows."""
+        """Each key's last use, by ARN. `AuditRecorder.note` adds entries; `KeyUseReporter` removes reported ones."""
 
     def last(self, arn: str) -> KeyUseRecord | None:
         """Returns the key's last use, or None if this node hasn't used it since its last report."""

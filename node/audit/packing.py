@@ -35,7 +35,7 @@ _BIN_32: Final = b"\xc6"
 
 
 class ChainHead(Struct, frozen=True, array_like=True):
-    """The number and hash of an account's last packed record, within one incarnation."""
+    """The number and hash of an account's last packed record. Each process run has its own chain per account."""
 
     number: int = 0
     link: str = FIRST_LINK

@@ -22,7 +22,7 @@ VERSION: Final = 2
 LOG_IN: Final = "LogIn"
 JOIN: Final = "JoinRegion"
 REFUSALS: Final = "RefusedRequests"
-"""Event names that AWS doesn't have, in addition to the operator-only operations."""
+"""The `eventName` of a record that counts rejected requests. Like the names above, it doesn't exist in AWS."""
 MADE_UP: Final = "?"
 """Prefix for the name of an unsupported operation, so that a caller can't pass it off as a real event."""
 DESCRIBE_TRAILS: Final = "DescribeTrails"
@@ -65,7 +65,7 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     account: str
     """The account whose trail gets the record. Empty for unauthenticated requests and region-wide events."""
     number: int
-    """Sequence number, counted from 1 for each account and incarnation."""
+    """Sequence number, counted from 1 for each account and each run of the writing process."""
     time: int
     """Cluster time in nanoseconds, or 0 if the node didn't know it."""
     operation: str
@@ -92,7 +92,8 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     caller: RecordedCaller | None = None
     """The caller, or None for the account's root."""
     shared_by: str = ""
-    """The caller's account, if this is the resource owner's copy. The caller's own record has `shared_number`."""
+    """In the resource owner's copy of a record, the caller's account; otherwise empty. `shared_number` is then the
+    `number` of the original record in the caller's trail."""
     shared_number: int = 0
     version: int = 1
     """The record's format version.
@@ -103,7 +104,7 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     other_resources: tuple[str, ...] = ()
     """ARNs of keys and roles besides `resource`."""
     is_applied: bool = False
-    """Whether `time` is that of the write's log entry."""
+    """Whether `time` is the timestamp of the write's Raft log entry, rather than the time of the response."""
     repeat_of: bytes = b""
     """The event id of another caller's write, whose result this request received by reusing its request id."""
     truncated: tuple[str, ...] = ()

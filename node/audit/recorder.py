@@ -175,7 +175,7 @@ class AuditRecorder:
         self._put(self._new(account, name, origin=RequestOrigin(source), error=_code(code), count=count), account)
 
     def note_omitted_copies(self) -> None:
-        """Records, for each owner, how many rejected calls it got no copy of, and resets that limit."""
+        """Records for each resource owner how many rejected calls weren't copied to its trail. Resets `CopyLimit`."""
         for (owner, guest, resource, code), count in self._copy_limit.end_period():
             record = self._new(
                 owner, REFUSALS, resource=resource, error=code, count=count, shared_by=guest or _NO_ACCOUNT
@@ -264,7 +264,7 @@ def _failed(record: AuditRecord, error: KmsError, details: CallDetails) -> Audit
 
 
 def _written(record: AuditRecord, answer: CallResult, caller: Caller, details: CallDetails) -> AuditRecord:
-    """Completes the record of a successful write or operator call."""
+    """Adds the response fields, implied parameters and event id to a successful write's or operator call's record."""
     operation, body, parameters = OPERATIONS[record.operation], details.command, record.parameters
     if body is not None:
         parameters = writes.with_implied(operation, parameters, body)

@@ -40,7 +40,7 @@ _ON_EXISTING_ALIAS: Final = frozenset({"UpdateAlias", "DeleteAlias"})
 
 
 class _KeyOwner(msgspec.Struct, frozen=True, array_like=True):
-    """The first fields of `KeyRecord`."""
+    """The leading fields of `KeyRecord`, enough to find a key's account without decoding the whole record."""
 
     key_id: KeyId
     account: AccountId
@@ -49,7 +49,7 @@ class _KeyOwner(msgspec.Struct, frozen=True, array_like=True):
 def find_resources(
     state: StateReader, operation: Operation, caller: Caller, request: Any, details: CallDetails
 ) -> None:
-    """Completes `details.resources`."""
+    """Adds to `details.resources` the keys and roles that a failed request named or was denied access to."""
     region = load_region(state)
     if region is None:
         return

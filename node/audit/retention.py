@@ -271,7 +271,10 @@ def fair_size(sizes: Collection[int], total: int) -> int:
 
 
 def _trimmed(lines: Sequence[bytes]) -> list[bytes]:
-    """Returns the last `LINES_MAX` lines, plus each older one that marks the extent of an account's deleted files."""
+    """Shortens the removal notes to the last `LINES_MAX` lines.
+
+    Also keeps the line that names each account's newest deleted file, unless a note for all accounts covers it.
+    """
     furthest: dict[str, tuple[str, int]] = {}
     for place, line in enumerate(lines):
         with suppress(msgspec.MsgspecError, UnicodeDecodeError):

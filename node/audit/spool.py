@@ -71,7 +71,7 @@ class _Batch:
 
 
 class Spool:
-    """Writes the spool segments of one incarnation."""
+    """Writes the spool segments of one run of one process."""
 
     def __init__(
         self,

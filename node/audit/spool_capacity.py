@@ -38,7 +38,7 @@ class SpoolCapacity:
         self.trouble = ""
         """The reason why no record can be written for any account, or ""."""
         self.is_tight = False
-        """Whether any limit may apply. If not, callers can skip `refusal`."""
+        """Whether the spool may be too full or unwritable for some request. If not, callers can skip `refusal`."""
 
     @property
     def data_max(self) -> int:

@@ -24,13 +24,15 @@ from keycluster.node.consensus.proposing import carry_out
 
 LOOKS_PER_PERIOD: Final = 60
 PAUSE_S: Final = 0.5
-"""Pause after each full command. It limits a node to 128 keys a second, a few percent of each node's store capacity."""
+"""Pause after each full batch of key uses. It limits a node to reporting 128 keys a second, a few percent of the writes
+that a node's store can handle."""
 LAST_REPORT_S: Final = 0.5
 """Time limit for the final report of a stopping node."""
 AT_ONCE_MAX: Final = 16
 """Maximum concurrent commands from a stopping node. They share one sync of the Raft log."""
 HELD_MAX: Final = 100_000
-"""Maximum uses kept after a poll, about 400 bytes each. The region already has a recent time for those keys."""
+"""Maximum unreported key uses kept in memory after a poll, about 400 bytes each. Dropping more is harmless, because the
+region already has a recent time for those keys."""
 KEYS_A_STEP: Final = 64
 """Number of keys to check before yielding to other tasks. Each may need a row read."""
 
@@ -73,7 +75,8 @@ class KeyUseReporter:
                 await self._report(tell_soon, older_than_s=0)
 
     async def _report(self, tell: Callable[[dict[str, Use]], Awaitable[bool]], *, older_than_s: int) -> None:
-        """Reports the keys whose rows are older than `older_than_s`, until `tell` returns False."""
+        """Passes to `tell`, in batches, the uses of keys whose last-use time in the region is older than
+        `older_than_s`. Stops if `tell` returns False."""
         noted = self._uses.noted.copy()
         if not noted:
             return
@@ -123,7 +126,7 @@ class KeyUseReporter:
         return True
 
     def _is_known(self, arn: str, use: Use, time: int) -> None:
-        """Notes that the region knows of this use, or of a newer one at `time`."""
+        """Notes that the region has stored `time` as the key's last use, which is at least as recent as `use`."""
         if self._uses.noted.get(arn) is use:
             self._forget(arn)
         else:

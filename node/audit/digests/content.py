@@ -46,7 +46,7 @@ class TrailPlace:
 
 
 FOLDERS: Final = TrailPlace("keycluster")
-"""The nominal location of a trail stored in directories. CloudTrail's digest format requires a bucket name."""
+"""A placeholder bucket name for trails stored in directories. CloudTrail's digest format requires one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -78,7 +78,7 @@ def make_digest(
     previous: DigestRecord | None,
     key: DigestKey,
 ) -> Digest:
-    """Builds and signs the digest that the record `digest` specifies."""
+    """Builds and signs a digest file that lists `files`. `digest` is its entry in the region's state."""
     content = msgspec.json.encode(_members(region, account, digest, files, previous=previous, key=key))
     name, end = digest_name(region, account, digest), iso_time(digest.end)
     before = None if previous is None else previous.signature.hex()

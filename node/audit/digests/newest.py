@@ -40,7 +40,8 @@ class NewestDigest:
     def waiting_since(self) -> ClusterTime | None:
         """Returns the announcement time of the oldest file that awaits a digest, or None if there is none.
 
-        Reads only the first rows. Accounts are signed in row order, so these have waited as long as any.
+        Samples only the first rows of `Table.AUDIT_FILES`. Digests are written in row order, so later rows haven't
+        waited longer.
         """
         rows = self._view.scan(Table.AUDIT_FILES, limit=SAMPLED)
         return min((decode_record(file, AuditFileRecord).announced for _, file in rows), default=None)

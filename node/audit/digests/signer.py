@@ -28,7 +28,7 @@ class TrailSigner:
         environment: Environment,
         every_s: int,
     ) -> None:
-        """`folder` is the spool's directory. `store` is the store that `place` refers to."""
+        """`folder` is the spool's directory. `store` holds the trail, and `place` is its bucket name and prefix."""
         disk = environment.audit_disk
         self.announcements = FileAnnouncer(folder=folder, disk=disk, place=place, node=node, consensus=consensus)
         self.digests = DigestWriter(
@@ -43,7 +43,7 @@ class TrailSigner:
         )
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs both until cancelled, in separate tasks because the store may hang."""
+        """Runs the announcer and the digest writer until cancelled, in separate tasks because the store may hang."""
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.announcements.run)
             nursery.start_soon(self.digests.run)

@@ -74,7 +74,7 @@ class DigestWriter:
         place: TrailPlace,
         every_s: int = EVERY_S,
     ) -> None:
-        """`store` is the store that `place` refers to. Slow work runs in `disk`'s threads."""
+        """`store` holds the trail, and `place` is its bucket name and prefix. Slow work runs in `disk`'s threads."""
         self._node = node
         self._consensus = consensus
         self._keyring = keyring
@@ -88,7 +88,7 @@ class DigestWriter:
         self._turn = trio.Lock()
         self._key_turn = trio.Lock()
         self._heads_copied_to: bytes | None = None
-        """The last account whose newest digest is known to have a signature object."""
+        """Progress of `_copy_head_signatures`: the last account whose newest digest has its signature stored."""
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Writes due digests periodically until cancelled."""
