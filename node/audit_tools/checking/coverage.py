@@ -16,7 +16,8 @@ from keycluster.node.audit_tools.reading.sources import Source
 from keycluster.node.config import DELIVER_SECONDS_DEFAULT
 
 SPOOLED: Final = timedelta(seconds=DELIVER_SECONDS_DEFAULT)
-"""Maximum age of another node's undelivered records at the time when one node delivers its last file."""
+"""Allowance for records still in spools: when the last file was delivered, other nodes may have held undelivered
+records up to this old."""
 
 
 @dataclass(frozen=True, slots=True, order=True)

@@ -132,7 +132,8 @@ def _signature_problem(
 
 
 def _link_problem(actual: tuple[str, str | None], followers: Sequence[_Follower], noted: NotedDigest | None) -> str:
-    """Returns "" if the head and the successors agree with this hash and signature, or else the problem."""
+    """Compares a digest's hash and signature with those in its successors and in the saved `audit head` output. Returns
+    the mismatch, or "" if there is none."""
     if noted is not None and (noted.sha256, noted.signature) != actual:
         return "was signed anew: it isn't the digest that was noted as head"
     for follower in followers:

@@ -41,9 +41,9 @@ class Incidents:
         return self.confirmed_until is not None and restore <= self.confirmed_until
 
     def read(self, name: str, content: bytes, *, is_signed: bool) -> None:
-        """Adds the incidents in an uncompressed log file.
+        """Adds the lost nodes and restores that an uncompressed log file records.
 
-        Restores excuse findings, so they count only if it is signed.
+        A restore makes verification accept some gaps, so restores count only if the file is listed in a signed digest.
         """
         if _WANTED.search(content) is None:
             return

@@ -49,7 +49,8 @@ class Removals:
     signed: dict[tuple[str, str], datetime] = field(default_factory=dict)
     """The time before which retention has removed files, by region and account (or `ALL_ACCOUNTS`)."""
     unsigned: dict[str, Note] = field(default_factory=dict)
-    """The furthest-reaching note without a valid signature, by region, unless a signed note covers it."""
+    """Per region, the note without a valid signature that claims the latest files were removed. Omitted if a signed
+    note covers those files."""
     fingerprints: set[str] = field(default_factory=set)
 
     def signed_until(self, region: str, account: str) -> datetime:
@@ -61,7 +62,7 @@ class Removals:
 
 
 def notes_in(source: Source) -> Iterator[Note]:
-    """Yields a source's removal notes. Skips unreadable lines, which excuse nothing. Raises OSError."""
+    """Yields the notes in which retention lists the files that it deleted. Skips unreadable lines. Raises OSError."""
     for name in source.names([Span(f"{REMOVED}/")]):
         if not name.endswith(".jsonl"):
             continue

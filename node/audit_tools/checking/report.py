@@ -11,7 +11,7 @@ class Finding:
     file: str
     problem: str
     is_damage: bool = True
-    """False if no file contradicts a signature, but records or their proof are missing."""
+    """True if a file contradicts a signature. False if records, or the digests that prove them, are only missing."""
 
     def __str__(self) -> str:
         return f"{self.file}: {self.problem}"
@@ -30,7 +30,7 @@ class LostNode:
 
 @dataclass(slots=True)
 class ConfirmedRestore:
-    """A confirmed restore, and the traces that it left in the trail."""
+    """A restore that an operator has confirmed, and the irregularities in the trail that it explains."""
 
     region: str
     time: datetime

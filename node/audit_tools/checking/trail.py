@@ -42,7 +42,8 @@ from keycluster.node.audit_tools.reading.sources import FileTooLarge
 __all__ = ["AFTER_RESTORE", "DELIVERED_WITHIN", "EARLIEST", "SIGNED_WITHIN", "Finding", "Report", "check_trail"]
 
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
-"""A digest lists every file whose records are at least this old, unless the file's node was partitioned."""
+"""Maximum expected delay from a record's creation until its file is delivered and can be listed in a digest. A
+partitioned node may take longer."""
 SIGNED_WITHIN: Final = timedelta(hours=2)
 """Time within which a file must get a digest. Digests are written hourly."""
 
@@ -227,7 +228,8 @@ class _Check:
         return pieces
 
     def judge_chain(self, chain: _Chain, times: Sequence[datetime]) -> None:
-        """Classifies a chain's forks and unlisted files. `times` are the sorted times in all the trail's file names."""
+        """Decides whether a confirmed restore or recent delivery explains each digest without a successor and each file
+        without a digest, and reports the rest. `times` are the sorted times in all the trail's file names."""
         incidents = self._incidents[chain.region]
         for name, later in chain.dead_ends:
             end, following = time_of(name) or EARLIEST, time_of(later) or EARLIEST

@@ -36,7 +36,7 @@ OTHER_EVENTS: Final = frozenset(
         "Unknown",
     }
 )
-"""Events that are neither operations of the catalogue nor writes."""
+"""Names of the events that are neither API operations nor writes by the region itself, such as logins."""
 
 UNLOGGED_WRITES: Final = frozenset({"TransferLeadership", "CreateBackup"})
 """Operator actions that have no command in the Raft log, so their request ids aren't deduplicated."""

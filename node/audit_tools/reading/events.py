@@ -189,7 +189,8 @@ _NO_REQUEST_ID: Final = "00000000-0000-0000-0000-000000000000"
 _WITH_REQUEST_ID: Final = REGION_WRITES | {
     operation.title for operation in OPERATIONS.values() if operation.plane in (Plane.WRITE, Plane.OPERATOR)
 }
-"""Events whose ids may repeat. All other ids are hashes of the record's position in its chain."""
+"""Names of the events for which different records may share an event id. Every other event's id is a hash of the
+record's position in its hash chain, and so is unique."""
 
 _EVENTS: Final = msgspec.json.Decoder(_Events)
 _TEXTS: Final = msgspec.json.Decoder(_Texts)
@@ -244,7 +245,7 @@ class SeenEvents:
         self._write_times_today: dict[str, list[datetime]] = {}
 
     def turn_to(self, file: TrailFile) -> None:
-        """Call this before passing a file's records."""
+        """Selects the set of seen ids for this file's day, and drops the oldest day. Call it before each file."""
         self._today = self._days.setdefault(file.newest.date(), set())
         self._write_times_today = self._write_times.setdefault(file.newest.date(), {})
         if len(self._days) > self.DAYS:

@@ -21,7 +21,7 @@ from keycluster.node.audit_tools.reading.files import Period
 from keycluster.node.audit_tools.reading.restores import Restore, history_after, is_after
 
 ROTATIONS_MAX: Final = 2
-"""Further rotations of a key are free."""
+"""Number of a key's rotations that are billed. Further rotations are free."""
 
 YEAR_MIN: Final = 1971
 """Records dated 1970 come from nodes that didn't know the time."""
@@ -109,8 +109,11 @@ class Lifecycle:
                 self._note_replay(event)
 
     def _note_replay(self, event: Event) -> None:
-        """Adds a replay, which must follow the key's earlier records: it may only move the date of a pending
-        deletion."""
+        """Adds a ReplayRevocation record, which schedules or cancels a deletion again after a restore.
+
+        Add the key's earlier records first: if deletion is already pending, the replay only moves its date and is
+        ignored.
+        """
         asked, shown = event.request_parameters, event.response_elements
         if asked is None or asked.dry_run or (shown is not None and shown.changed is False):
             return

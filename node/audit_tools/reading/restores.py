@@ -13,7 +13,7 @@ from keycluster.node.audit_tools.reading.sources import Source
 REGION_ACCOUNT: Final = "000000000000"
 """The account whose directory holds the region's own events."""
 RESPONSE_DELAY: Final = timedelta(milliseconds=100)
-"""Allowance for a record that lacks its write's time, and has the slightly later time of the response."""
+"""Assumed delay between a write and its response, for records that have only the time of the response."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,7 +53,7 @@ def _last_backup(sources: Sequence[Source], restore: Event, reporter: Reporter) 
 
 
 def history_after(restores: Sequence[Restore], events: Sequence[Event]) -> list[Event]:
-    """Returns the writes that are in the region's state between the last of `restores` and the next restore."""
+    """Returns the writes among `events` that none of `restores` undid."""
     if not restores:
         return list(events)
     last = restores[-1]
@@ -63,7 +63,7 @@ def history_after(restores: Sequence[Restore], events: Sequence[Event]) -> list[
 
 
 def is_after(event: Event, restore: Restore) -> bool:
-    """Whether the restored region made the write. A record without `appliedAt` is accurate only to the second."""
+    """Whether the write happened after the restore. A record without `appliedAt` is accurate only to the second."""
     return event.write_time >= (restore.time if event.chain.applied_at else restore.time.replace(microsecond=0))
 
 

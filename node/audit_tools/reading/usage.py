@@ -25,7 +25,8 @@ NO_OPERATION: Final = "Unknown"
 """The name under which all unknown operations are counted, since callers can invent any number of names."""
 
 OF_KEYS_THAT_EXIST: Final = frozenset({"", DisabledException.code, KMSInvalidStateException.code})
-"""The outcomes that prove that a key exists. Other rejected calls may name any number of nonexistent keys."""
+"""The error codes ("" for success) that prove that a call's key exists. Calls with other errors may name any number of
+nonexistent keys."""
 
 AWS_ALIAS: Final = "alias/aws/"
 """The alias prefix that is reserved for AWS managed keys."""
@@ -156,7 +157,8 @@ class _Counter:
                     self._lives.setdefault(key, KeyHistory()).note(event)
 
     def _is_own(self, event: Event) -> bool:
-        """Whether the event's key belongs to the account. An operator's trail has replays on other accounts' keys."""
+        """Whether the event's key belongs to the account. An operator's trail also has ReplayRevocation records for
+        other accounts' keys."""
         return self._own in event.key or ":key/" not in event.key
 
     def _count_call(self, event: Event, key: Key) -> None:

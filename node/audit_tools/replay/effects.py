@@ -139,12 +139,13 @@ def _delete_key(record: WriteRecord) -> Iterable[Step]:
 
 
 def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
-    """Cancelling a deletion leaves the key disabled, even if it is enabled in the backup."""
+    """Returns the steps for CancelKeyDeletion: cancel, then disable, since the backup may have the key enabled."""
     return [Step(Revocation.CANCEL_KEY_DELETION, _key(record)), Step(Revocation.DISABLE_KEY, _key(record))]
 
 
 def _import_material(record: WriteRecord) -> Iterable[Step]:
-    """Importing the same material again can bring its expiry forward."""
+    """Returns the steps for ImportKeyMaterial, which supersedes an earlier deletion of the material or sets its expiry.
+    Reimporting can shorten the expiry, which counts as a revocation."""
     if record.parameters.get("validTo") is None:
         return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), is_undo=True)]
     try:
@@ -159,7 +160,7 @@ def _put_key_policy(record: WriteRecord) -> Iterable[Step]:
 
 
 def _create_grant(record: WriteRecord) -> Iterable[Step]:
-    """A grant with a name gets the same id when it is created again."""
+    """Returns a step that supersedes an earlier revocation of the grant: a named grant keeps its id if recreated."""
     grant_id = record.response.get("grantId")
     return [Step(Revocation.REVOKE_GRANT, _key(record), grant_id, is_undo=True)] if isinstance(grant_id, str) else []
 
@@ -192,7 +193,10 @@ def _delete_alias(record: WriteRecord) -> Iterable[Step]:
 
 
 def _on_identity(kind: Revocation, owner: str, *, name: str = "", value: str = "") -> Steps:
-    """Returns a `Steps` function. `owner`, `name` and `value` are the parameters with the target, name and value."""
+    """Returns a `Steps` function for a write to a user or role.
+
+    `owner`, `name` and `value` name the request parameters that supply the step's target, name and value.
+    """
 
     def steps(record: WriteRecord) -> Iterable[Step]:
         asked = record.parameters
@@ -250,7 +254,8 @@ def _replace_authorities_if(parameter: str) -> Steps:
 
 
 def _replayed(record: WriteRecord) -> Iterable[Step]:
-    """Repeats a replay that followed an earlier restore, since the trail may have lost its original record."""
+    """Returns the step for a ReplayRevocation record from an earlier restore. It is replayed again, because the trail
+    may have lost the record of the original revocation."""
     asked = record.parameters
     try:
         kind = Revocation(_text(asked, "kind"))

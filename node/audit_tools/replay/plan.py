@@ -21,12 +21,13 @@ SAME_TIME: Final = timedelta(milliseconds=1)
 
 _DELETIONS: Final = (Revocation.DELETE_USER, Revocation.DELETE_ROLE)
 _EXCLUSIVE: Final = (Revocation.SET_TAG, Revocation.SET_ALIAS, Revocation.SCHEDULE_KEY_DELETION)
-"""Slots whose steps overwrite each other. In the others, each step only narrows access further."""
+"""Revocations that overwrite a single value, so that only the last one counts. All other kinds accumulate: each only
+narrows access further."""
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 
 
 class Status(StrEnum):
-    """The replay's outcome for a write. A write with several steps gets the first status that any of them has."""
+    """The outcome of replaying a write. If its steps have different statuses, the one listed first here applies."""
 
     FAILED = "failed"
     INCOMPLETE = "incomplete"
@@ -47,13 +48,14 @@ OPEN: Final = (Status.FAILED, Status.INCOMPLETE, Status.UNSIGNED)
 
 @dataclass(slots=True)
 class Task:
-    """One step of one write."""
+    """One revocation to replay, with the event id of the write that it comes from and its status."""
 
     step: Step
     event_id: str
     status: Status
     contradicts: bool = False
-    """Whether this unsigned step would overwrite a signed one. That matters even if the backup agrees with it."""
+    """Whether this step, which no digest proves, would overwrite the value that a signed step sets. That must be
+    reported even if the backup already has the unproven value."""
     note: str = ""
 
     @property
@@ -74,7 +76,7 @@ class Write:
     """The name of the field that its record lacks, or ""."""
     first: Moment
     last: Moment
-    """Later than `first` if the request was retried. A retry may or may not have executed again."""
+    """Time of the write's last record. Later than `first` if the request was retried, possibly executing again."""
     is_signed: bool
     is_ignored: bool = False
     is_in_backup: bool = False
@@ -158,7 +160,7 @@ def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:
 
 
 def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool) -> None:
-    """Creates a task for each revocation in one slot. `entries` are in time order."""
+    """Creates a task for each revocation among `entries`: steps that set one part of the state, in time order."""
 
     def is_trusted(write: Write) -> bool:
         return write.is_signed or accepts_unsigned
@@ -192,7 +194,10 @@ def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool)
 
 
 def _keep_one(tasks: Sequence[Task]) -> None:
-    """Chooses among writes whose order is unknown: the probable last one, but never one that destroys a key."""
+    """Marks all but one of these conflicting tasks, whose order is unknown, as superseded.
+
+    Keeps one that cancels a key deletion if there is one, so that no key is destroyed; otherwise the probable last one.
+    """
     kept = next((task for task in tasks if task.step.kind is Revocation.CANCEL_KEY_DELETION), tasks[-1])
     for task in tasks:
         if task is not kept:

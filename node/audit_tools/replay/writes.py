@@ -26,11 +26,11 @@ _DETAILS = msgspec.json.Decoder(_Details)
 
 
 class Moment(NamedTuple):
-    """A write's position in time. It sorts by best guess; `is_after` returns whether the order is certain."""
+    """The time of a write. Sorting gives the probable order; `is_after` is true only if the order is certain."""
 
     time: datetime
     writer: str
-    """Identifies the record's chain. Empty if the record's number doesn't reflect the order of writes."""
+    """Identifies the hash chain that `number` counts in. Empty if `number` doesn't reflect the order of writes."""
     number: int
     is_exact: bool
     """Whether `time` comes from the Raft log. Otherwise it is the response's time, to the second."""
@@ -77,7 +77,7 @@ def read_writes(
 
 
 def _is_write(event: Event, since: datetime) -> bool:
-    """Whether the event is an effective write since `since`. Unknown operations are treated as writes."""
+    """Whether the event is a write that took effect at or after `since`. Unknown operations count as writes."""
     operation, asked = event.operation, event.request_parameters
     if event.error_code or (operation not in WRITES and operation in EVENT_NAMES):
         return False
