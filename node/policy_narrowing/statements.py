@@ -133,7 +133,10 @@ def _common_principals(first: Principals, second: Principals) -> Principals:
 
 
 def _members(first: Principals, second: Principals, common: Principals) -> dict[str, set[str]]:
-    """Returns the users and roles that one side names while the other names their account, by the root's ARN."""
+    """Returns the users and roles that one statement names directly and the other only through their account.
+
+    The result maps the ARN of each account's root to their ARNs.
+    """
     members: dict[str, set[str]] = {}
     if EVERYBODY in first or EVERYBODY in second:
         return members
@@ -208,7 +211,8 @@ def _both(first: Conditions, second: Conditions) -> Conditions | None:
 
 
 def _may_overlap(operator: str) -> bool:
-    """Whether different values, such as two networks, can match one request, and an IfExists form is available."""
+    """Whether one request can match two different values of this condition operator, as with overlapping networks.
+    False if the operator has no separate IfExists form."""
     return operator not in ("StringEquals", "Bool", "Null") and not operator.endswith(IF_EXISTS)
 
 
