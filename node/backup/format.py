@@ -88,7 +88,8 @@ class BackupOrigin:
     def made(self, head: BackupHead) -> bool:
         """Whether the backup provably belongs to this region.
 
-        If either side has no region id, the recovery key decides: it is also random, and generated for one region.
+        If the backup or the region has no region id, their recovery keys are compared instead: each is generated for
+        one region.
         """
         if head.region != self.region:
             return False
