@@ -26,8 +26,8 @@ UNDECIDED: Final = "linearizability-undecided"
 """The checker name reported when a search gives up. This counts as a failure, because the history wasn't checked."""
 
 WHOLE_PART: Final = 10
-"""The search over a whole key gets a tenth of the step limit before the key is checked aspect by aspect. Most searches
-that finish need few steps."""
+"""Divides the step limit for the first search, which covers all of a key's attributes together. If that search gives
+up, the key is checked one attribute at a time. Most searches that finish need few steps."""
 
 FAILURES_SHOWN: Final = 20
 """The most failures reported per checker. One bug can affect thousands of calls."""
@@ -68,7 +68,8 @@ def check_linearizability(
 
 
 def _check_key(key: str, calls: list[Call], steps_max: int) -> list[Failure]:
-    """Checks a key as a whole, and falls back to one aspect at a time if that search is too long."""
+    """Checks that a key's calls are linearizable. If searching all its attributes together takes too long, checks one
+    aspect (such as the policy or a tag) at a time."""
     whole = _check(f"key {key}", calls, KeyModel(), max(1, steps_max // WHOLE_PART))
     if not any(failure.checker == UNDECIDED for failure in whole):
         return whole

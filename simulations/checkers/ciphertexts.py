@@ -95,7 +95,7 @@ class _Ciphertexts:
         self._known[blob] = IssuedBlob(blob, key, _context(call, context), content, call)
 
     def _fresh(self, call: Call, what: str, random: bytes, *, bytes_min: int = _RANDOM_BYTES_MIN) -> Iterable[str]:
-        """Yields a problem if these random bytes already appeared in another response."""
+        """Yields a problem if `random`, a value that must be unique, already appeared in another response."""
         if len(random) < bytes_min:
             return
         earlier = self._random.setdefault((what, random), call)

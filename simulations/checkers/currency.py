@@ -46,7 +46,7 @@ Judge = Callable[[Call, View], Complaint]
 
 
 def check_currency(history: History) -> list[Failure]:
-    """Checks each call that succeeded or was rejected."""
+    """Checks that no response is based on stale state. Skips calls that neither succeeded nor were rejected."""
     view = View(history.calls)
     failures = []
     for call in history.calls:
@@ -182,7 +182,7 @@ def _shown(held: object) -> str:
 
 
 def _used(call: Call) -> Iterable[str]:
-    """The keys that a successful call used."""
+    """Returns the keys that a successful call used."""
     yield name_of(call.value["KeyId"])
     if call.operation == "ReEncrypt":
         yield name_of(call.value["SourceKeyId"])

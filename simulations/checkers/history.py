@@ -120,11 +120,11 @@ class Call:
     ended: int = NEVER
     outcome: Outcome | None = None
     made: int = NEVER
-    """The event by which all nodes had applied a write of unknown outcome, or `NOT_MADE`. Set only if the nodes'
-    applied entries reveal it."""
+    """For a write of unknown outcome: the event number by which all nodes had applied it, or `NOT_MADE` if none did.
+    Stays `NEVER` unless the nodes' applied log entries reveal the outcome."""
     place: int = NEVER
-    """A write's position among all writes, if the nodes' applied entries reveal it. The search tries this order first;
-    the result doesn't depend on it."""
+    """A write's position among all writes, if the nodes' applied log entries reveal it. The linearizability search
+    tries this order first, which affects only its speed."""
     node: str | None = None
     """The node that responded, if known."""
     access_key_id: str | None = None

@@ -15,7 +15,8 @@ CHECKER: Final = "idempotency"
 
 
 def check_idempotency(history: History, *, known_keys: Collection[str] = ()) -> list[Failure]:
-    """Runs the checks. `known_keys` are the ids of keys created before the history began."""
+    """Checks that retries have one effect and that each key is created and listed once. `known_keys` are the ids of
+    keys created before the history began."""
     return [
         *_check_repeats(history.calls),
         *_check_made_once(merge_repeats(history.calls)),

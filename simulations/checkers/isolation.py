@@ -94,7 +94,7 @@ class _Owners:
         return ACCESS_DENIED if self._blobs.get(blob or b"", call.account) != call.account else None
 
     def has_used_id(self, call: Call) -> bool:
-        """Whether the caller's account has sent another request under the same id."""
+        """Whether the caller's account has used this call's request id for a different request."""
         asked = self._requests.get((call.account, call.request_id or ""), ())
         return any((other.operation, other.arguments) != (call.operation, call.arguments) for other in asked)
 

@@ -46,7 +46,7 @@ _ABOUT: Final[dict[str, str]] = {
     "UntagResource": "tags",
     "UpdateKeyDescription": "description",
 }
-"""The operations that write a single aspect, with that aspect."""
+"""Maps each operation that writes only one aspect of a key to that aspect."""
 
 
 STATE: Final = "state"
@@ -61,7 +61,7 @@ _SHOWN_BY: Final[dict[str, frozenset[str]]] = {
 
 
 def parts_of(calls: Sequence[Call]) -> Iterator[tuple[str, "KeyAspect", Sequence[Call]]]:
-    """Yields each part of a key with its name, its model and its view of the calls. Each tag is a separate part."""
+    """Splits a key's check into smaller ones, by aspect and by tag. Yields the name, model and calls of each."""
     for aspect in ASPECTS:
         if aspect != "tags":
             yield aspect, KeyAspect(aspect), calls

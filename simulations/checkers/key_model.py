@@ -45,11 +45,11 @@ DECIDED_BY_REQUEST: Final = frozenset(
         "ValidationException",
     }
 )
-"""Errors that reveal nothing about the state."""
+"""Error codes that depend only on the request, and so reveal nothing about the key's state."""
 
 DECIDED_BY_STATE: Final = frozenset({NOT_FOUND, KEY_DISABLED, INVALID_STATE, LIMIT_EXCEEDED, ALREADY_EXISTS})
-"""Errors that a model must explain. Errors caused by the caller or by overload may hide an effect: if a request was
-sent twice, the first attempt may have succeeded."""
+"""Error codes that depend on the state, so the model must predict them. Errors caused by the caller or by overload
+aren't included: if the request was sent twice, its first attempt may have succeeded."""
 
 
 class Key(NamedTuple):

@@ -165,8 +165,8 @@ class _Search(Generic[S]):
         return False
 
     def _is_new(self, place: _Place[S]) -> bool:
-        """Whether this place is worth searching: no earlier visit had at least the same unknown calls left. Records the
-        visit."""
+        """Whether this search state is worth exploring, and records the visit. It isn't if an earlier visit differed
+        only in having used no more calls of unknown outcome."""
         seen = self._seen.setdefault((place.first, place.ahead, place.state), [])
         if any(all(map(le, taken, place.taken)) for taken in seen):
             return False
@@ -174,8 +174,8 @@ class _Search(Generic[S]):
         return True
 
     def _keep_best(self, place: _Place[S]) -> None:
-        """Remembers the longest valid order. Unknown calls don't count towards its length, since any number of them can
-        be linearized to no purpose."""
+        """Remembers the longest valid order, for the failure report. Calls of unknown outcome don't count towards its
+        length, since any number of them can be linearized to no purpose."""
         if _reach(place) > _reach(self._best_place):
             self._best, self._best_place = tuple(self._placed), place
 
@@ -192,10 +192,11 @@ class _Search(Generic[S]):
                 return place
 
     def _ways(self, place: _Place[S], origin: S | None = None) -> Iterator[tuple[Call, _Place[S]]]:
-        """Yields the calls that fit here, each with the place that it leads to. If the order of writes is unknown,
-        required calls come first.
+        """Yields each call that can be linearized next, with the search state that it leads to. If the order of writes
+        is unknown, calls that must be linearized come first.
 
-        If an unknown call led here and no call has depended on it yet, `origin` is the state before it.
+        If a call of unknown outcome led to `place` and no call has depended on it yet, `origin` is the model's state
+        before that call.
         """
         indices, end = self._next(place)
         must = [(self._place_of(index), index, -1) for index in indices]
@@ -255,7 +256,7 @@ class _Search(Generic[S]):
 
 
 def _after(place: _Place[S], index: int, state: S) -> _Place[S]:
-    """Returns the place after the call at `index` is linearized."""
+    """Returns the search state after the call at `index` is linearized."""
     first, ahead = place.first, place.ahead | 1 << (index - place.first)
     while ahead & 1:
         first, ahead = first + 1, ahead >> 1
@@ -279,7 +280,7 @@ def _that_must_happen(call: Call) -> Call | None:
 
 
 def _groups(calls: Sequence[Call]) -> list[list[Call]]:
-    """Groups identical unknown calls, each group in the order in which its calls began."""
+    """Groups identical calls of unknown outcome. Each group is ordered by the start of its calls."""
     groups: dict[str, list[Call]] = {}
     for call in calls:
         groups.setdefault(f"{call.operation} {call.arguments!r}", []).append(call)

@@ -133,7 +133,7 @@ class Partitions:
                 yield described
 
     def _is_ambiguous(self, call: Call) -> bool:
-        """Whether UpdateAlias may have found either the alias or the key missing."""
+        """Whether the call is an UpdateAlias whose NotFoundException could refer to the alias or to the key."""
         if call.operation != "UpdateAlias" or call.code != NOT_FOUND:
             return False
         target = key_named(call, "TargetKeyId")

@@ -32,7 +32,8 @@ _COMES_LATER: Final = frozenset({KEY_DISABLED, INVALID_STATE})
 """Errors that are returned only after authorisation has succeeded."""
 
 GIVEN, NOT_GIVEN = "given", "not given"
-"""The values of a source. A date is also a value, and means that only sessions that began later have the permission."""
+"""The states of a policy or grant: it gives the permission or it doesn't. The state can also be a date, which means
+that only sessions that began later have the permission."""
 ANY_KEY: Final = "*"
 
 
@@ -101,7 +102,8 @@ class _Rights:
         return View(self._history.calls)
 
     def _may_hold(self, holder: str, key: str, call: Call) -> list[list[str]]:
-        """Returns, for each source, the values (GIVEN, NOT_GIVEN) that it may have had during the call."""
+        """Returns, for each policy or grant that could let `holder` use `key`, the states (GIVEN, NOT_GIVEN) that it
+        may have had during the call."""
         sources = self._found.get((holder, key))
         if sources is None:
             sources = self._found[holder, key] = self._sources(holder, key)

@@ -38,11 +38,12 @@ _OF_A_KEY_STORE: Final = frozenset(
     {"CustomKeyStoreInvalidStateException", "CloudHsmClusterInvalidConfigurationException"}
 )
 _OF_ROTATIONS: Final = frozenset({"UnsupportedOperationException"})
-"""Keys in a custom key store can't be rotated."""
+"""The error code expected from a rotation operation on a key in a custom key store, since those keys can't be rotated.
+"""
 
 
 def check_refusals(history: History) -> list[Failure]:
-    """Checks a history in which all requests are well-formed."""
+    """Reports error responses that nothing explains. All requests in the history must be well-formed."""
     in_stores, ending = stores_of_keys(history.calls).keys(), sessions_that_leaps_may_end(history.calls)
     meanings: dict[str, list[Call]] = {}
     for call in history.calls:

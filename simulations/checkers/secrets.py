@@ -103,7 +103,7 @@ class SecretSearch:
         self._tails.pop(stream, None)
 
     def look_in(self, place: str, content: bytes) -> list[Leak]:
-        """Searches a complete content, and returns the new findings."""
+        """Searches `content` as a whole rather than as a chunk of a stream, and returns the new findings."""
         return self._note(place, content)
 
     @property

@@ -77,8 +77,8 @@ class Write:
     value: str
     began: int
     ended: int
-    """NEVER if the outcome is unknown. Such a write never definitely overwrites another, nor is it definitely
-    overwritten."""
+    """The event number at which the write ended, or NEVER if its outcome is unknown. A write of unknown outcome never
+    definitely overwrites another, and is never definitely overwritten."""
 
 
 class _Ended:
