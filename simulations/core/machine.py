@@ -48,7 +48,7 @@ class Trap:
     """Called after the trap has fired."""
 
     def springs(self) -> bool:
-        """Counts a step, and returns whether the trap fires now."""
+        """Counts one step or disk write, and returns whether the fault fires now."""
         self.steps_left -= 1
         return self.steps_left < 0
 

@@ -84,7 +84,7 @@ class Network:
         return self.delay_ns_min + int(rng.random() * self.delay_ns_spread)
 
     def _look_at(self, delays: list[int], link: Link, t: int) -> None:
-        """Reports the effects that these delays show."""
+        """Records whether a frame with these delivery delays is duplicated or overtakes an earlier frame."""
         if len(delays) > 1:
             self.had(Effect.DOUBLED)
         for delay in delays:
@@ -117,8 +117,8 @@ class Network:
         self.slow_ns_max = max((conditions.slow_ns_max for conditions in present), default=0)
 
     def had(self, effect: Effect) -> None:
-        """Records an effect on a frame or client message. It is attributed to the conditions that aren't masked by
-        worse ones."""
+        """Records that a frame or client message suffered `effect`. If several faults' link conditions are active, only
+        the worst are credited with it."""
         if self._unfelt_conditions:
             for number, awaited in list(self._unfelt_conditions.items()):
                 if awaited.effect is effect and self._rules(awaited.conditions, effect):

@@ -45,7 +45,8 @@ WRITE: Final = 0
 USE: Final = 1
 READ: Final = 2
 CONFIRM: Final = 3
-"""The kinds of request: a write, a data-plane call, a control-plane read under the lease, and one by ReadIndex."""
+"""The kinds of request: a write, a data-plane call, a control-plane read under the lease, and a control-plane read that
+uses Raft's ReadIndex."""
 
 
 @dataclass(slots=True, eq=False)
@@ -115,7 +116,7 @@ class SimRequestServer:
         self._safety = safety
         self._acknowledged = acknowledged
         self.answers: list[Response] = []
-        """Responses waiting to be sent by the code that stepped this node."""
+        """Responses that the simulator sends after this node's current step."""
         self.in_log: PendingProposals[Request, bool] = PendingProposals()
         self.unsettled: PendingReads[list[Response]] = PendingReads(list)
         # Pending ReadIndex reads, each with the commit index and the time at which it began.

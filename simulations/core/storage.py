@@ -241,5 +241,5 @@ def _require_bounded(node: NodeId, member: ReplicaProcess) -> None:
 
 
 def _nothing(_meta: SnapshotMeta) -> AppliedState | None:
-    """The lookup for a corrupted snapshot, which fails verification."""
+    """Replaces the snapshot lookup for a corrupt snapshot. It finds no state, so the snapshot is rejected."""
     return None

@@ -130,8 +130,8 @@ class World:
         self._hand_on(machine, now)
 
     def greet(self, knowing: Machine, known: Machine) -> bool:
-        """Simulates the hello on a new connection, in which `knowing` reports the last acknowledgement that it knows
-        from `known`.
+        """Simulates the handshake of a new connection, in which `knowing` tells `known` the last acknowledgement that
+        it has recorded from `known`. This lets `known` detect that its disk was rolled back.
 
         Returns False if either machine is down.
         """
@@ -211,7 +211,7 @@ class World:
     def push(  # noqa: PLR0917  # The arguments are an event's fields, in order.
         self, t: int, machine: Machine | None, life: int, give: Callable[..., None], a: Any, b: Any
     ) -> None:
-        """Schedules an input for one life of a machine, or a global event if `machine` is None."""
+        """Schedules an input for one incarnation of a machine's process, or a global event if `machine` is None."""
         self._events += 1
         heappush(self._heap, (t if t > self.t else self.t, self._events, machine, life, give, a, b))
 
@@ -285,7 +285,8 @@ class World:
         """A hook called after each input of a machine whose request server has pending work."""
 
     def _spring(self, machine: Machine, trap: Trap, now: Instant) -> None:
-        """Fires a trap, either between an input and its outputs or partway through the outputs."""
+        """Injects the pause or crash that `trap` describes, either between an input and its outputs or partway through
+        the outputs."""
         machine.trap = None
         if trap.what is TrapKind.PAUSE_BEFORE_OUTPUT:
             machine.drain_waits = True
@@ -485,7 +486,8 @@ class World:
 
     @property
     def settled(self) -> LogIndex:
-        """The highest index that any replica has considered settled."""
+        """The highest log index that any replica has considered settled, that is, applied by every member that may
+        serve."""
         return self.contract.settled
 
     @property

@@ -1,1 +1,1 @@
-"""Invariants of a group of replicas: Raft's safety properties, leases, contract 2, and quiescence at the end."""
+"""Invariants of a group of replicas: Raft's safety properties, leases, no stale responses, and final quiescence."""

@@ -16,7 +16,7 @@ SOON_NS: Final = 400 * MILLISECOND
 
 
 def require_success(world: ServedWorld) -> None:
-    """Runs the clients for `CALM_NS` and checks the results. Raises `HuntResult`."""
+    """Runs the clients for `CALM_NS`, and checks that members serve and calls succeed. Raises `Violation`."""
     world.callers.know_members = True
     begun, ends, looks, serving = len(world.callers.history.calls), world.t + CALM_NS, 0, 0
     while world.t < ends:

@@ -70,10 +70,10 @@ def require_quorum_bound(leader: Machine, machines: Mapping[NodeId, Machine], t:
 
 
 def _sticks_until(voter: Machine, term: Term, election_ns: int, t: int) -> int:
-    """Returns the real time until which the voter sticks to the leader of `term`, or 0 if that isn't the newest leader
-    that it heard.
+    """Returns the real time until which the voter refuses to vote because it recently heard the leader of `term`.
+    Returns 0 if that isn't the newest leader that it heard.
 
-    A member that is down won't vote until it has run for the election timeout E, regardless of its disk.
+    A member that is down won't vote until it has run for one election timeout, regardless of its disk.
     """
     if voter.member is None:
         return voter.real(Instant(voter.now(t) + election_ns))
@@ -81,7 +81,7 @@ def _sticks_until(voter: Machine, term: Term, election_ns: int, t: int) -> int:
 
 
 def require_counted(holder: Machine, leader: Machine, t: int) -> None:
-    """Checks that the newest `leader` counts `holder`'s lease, if it has one, until it expires."""
+    """Checks that the newest `leader` treats `holder` as a lease holder until its lease, if any, expires."""
     if holder.member is None or leader.member is None or holder is leader or holder.leads_in is not None:
         return
     until = holder.member.replica._holder.serve_until

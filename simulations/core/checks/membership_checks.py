@@ -24,7 +24,8 @@ class MembershipChecks:
         self._machines = machines
 
     def committed(self, entries: Sequence[Entry], t: int) -> None:
-        """Checks newly committed entries, which must be passed in order and only once. Raises `HuntResult`."""
+        """Checks the membership changes among newly committed entries. Each entry must be passed once, in log order.
+        Raises `Violation`."""
         for entry in entries:
             if entry.kind is EntryKind.MEMBERSHIP:
                 before, self._newest = self._newest, decode_membership_entry(entry.payload).membership

@@ -36,7 +36,8 @@ LEASES: Final = "lease-granted-too-soon"
 
 
 def require_kept(machine: Machine, messages: Sequence[tuple[NodeId, ReplicaMessage]]) -> None:
-    """Checks the messages that the machine is about to send. Raises `Violation`."""
+    """Checks the messages that the machine is about to send: for example, a vote or acknowledgement must already be on
+    its disk. Raises `Violation`."""
     gives_up_in = machine.gave_up_in
     for receiver, message in messages:
         look = _LOOKS.get(type(message))

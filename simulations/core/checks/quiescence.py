@@ -36,11 +36,13 @@ QUIET_NS: Final = 3 * SECOND
 """The observation period. It is longer than all periodic work: leases, timeouts and repeated reports."""
 STEP_NS: Final = 50 * MILLISECOND
 WAYS: Final = 5
-"""The message delays in one write: entry, acknowledgement, commit index, applied report and settled notice."""
+"""The number of sequential messages in one write: the entry, its acknowledgement, the commit index, the report that it
+is applied, and the notice that all members have applied it."""
 ATTEMPTS: Final = 4
 LATE_MAX: Final = 2
-"""The number of attempts that may settle late. If the network reorders messages, a heartbeat is needed after all.
-Conversely, a heartbeat may by chance rescue a write that would have been late."""
+"""The most test writes, out of `ATTEMPTS`, that may settle late. Some tolerance is needed because a write must wait for
+a heartbeat if the network reorders its messages. Several writes are tried because a heartbeat may by chance hide a
+delay."""
 WORK_NS_MAX: Final = 10 * MILLISECOND
 """The time allowed for writing and applying at both ends."""
 DUE_TOLERANCE: Final = 0.25
@@ -251,8 +253,8 @@ def _require_windows_closed(leader: ReplicaProcess) -> None:
 
 
 def _require_told(members: list[tuple[Machine, ReplicaProcess]]) -> None:
-    """Checks that each member knows an acknowledgement of the current term from every member. Witness tables travel
-    with entries, and some were written in this term."""
+    """Checks that each member has recorded an acknowledgement of the current term from every member. These records
+    (witness tables) are replicated with log entries, and this term has had some entries."""
     for machine, member in members:
         for other, _ in members:
             for where, known in (

@@ -27,7 +27,7 @@ class VoterState(NamedTuple):
     vote: NodeId | None
     log_end: tuple[Term, LogIndex]
     leads_until: Instant | None = None
-    """The expiry of its quorum lease, if it is the leader."""
+    """The expiry of the voter's quorum lease, if the voter is the leader."""
 
 
 LEADERS_OWN: Final = frozenset({AppendEntries, InstallSnapshot})

@@ -31,7 +31,8 @@ class MemberChange:
         return f"{self.leader}: voters {' '.join(self.target.voters)} learners {' '.join(self.target.learners)}"
 
     def has(self, kind: FaultKind) -> bool:
-        """Whether the step includes a change of this kind. A later draw may have undone an earlier one."""
+        """Whether `before` and `target` differ by a change of this kind. When several random changes are combined, one
+        may undo another."""
         before, target = self.before, self.target
         match kind:
             case FaultKind.ADD_VOTER:

@@ -408,8 +408,8 @@ class Nemesis:
         return str(victim.node)
 
     def _put_in(self, fault: Fault, machine: Machine, copy: Disk, rng: random.Random, until: int) -> None:
-        """Swaps the copy in once the node has acknowledged more than the copy holds. Before that, no peer could detect
-        it."""
+        """Restarts the machine on the old `copy` of its disk, once the node has acknowledged more than the copy holds.
+        Before that, no peer could detect the rollback."""
         if self.rollbacks.put_in(machine, copy, rng):
             self.took_effect(fault)
         elif self._world.t < until:

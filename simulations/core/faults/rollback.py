@@ -37,8 +37,8 @@ class RollBacks:
         return node in self._newest
 
     def put_in(self, machine: Machine, copy: Disk, rng: random.Random) -> bool:
-        """Crashes the machine and starts it on the copy. Returns False if no peer could detect that, or the copy is up
-        to date."""
+        """Crashes the machine and restarts it on `copy`, an old copy of its disk. Returns False if no peer could detect
+        the rollback, or the copy is up to date."""
         node = machine.node
         if machine.replica is None or self.keeps_out(node) or not self._would_be_noticed(machine, copy):
             return False
@@ -83,8 +83,8 @@ class RollBacks:
             self._restart_later(machine.node, 0)
 
     def _remove(self, machine: Machine) -> None:
-        """Retries until the removal has started. There may be no leader at the moment, or another change may be in
-        progress."""
+        """Retries removing the node until a leader starts the removal. There may be no leader at the moment, or another
+        membership change may be in progress."""
         if not self._ended and not changes.remove(self._world, machine.node) and self._is_member(machine.node):
             self._world.after(TRY_AGAIN_NS, partial(self._remove, machine))
 

@@ -127,10 +127,10 @@ class TriggeredFaults:
         return f"{links.describe(deaf)}, and in wait for its candidate: {links.describe(cut)}"
 
     def until_successor(self, fault: Fault, rng: random.Random) -> str | None:
-        """Isolates the leader, and brings it back with entries that only it has just after the next leader has started.
+        """Isolates the leader while it appends entries, and reconnects it just after the next leader has started.
 
-        By then the new leader has either compacted its log or been isolated too, so that the two histories meet on
-        other members.
+        By then the new leader has either compacted its log or been isolated too, so that the two conflicting logs meet
+        on other members.
         """
         leads = self._leads_in()
         if leads is None:
@@ -391,7 +391,8 @@ class TriggeredFaults:
         self._when(lambda: term is not None and leader.gave_up_in == term, cuts, look_ns=CLOSE_LOOK_NS)
 
     def again(self, fault: Fault, leader: Machine, target: Machine, rng: random.Random) -> None:
-        """Makes the target transfer leadership again, while one voter hears only of the second transfer."""
+        """Makes the target of a leadership transfer pass leadership on again, while one voter hears only of the second
+        transfer."""
         voters = self._voters_beside(leader, target)
         if not voters:
             return
