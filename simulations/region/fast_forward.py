@@ -27,13 +27,14 @@ from keycluster.simulations.workload.workload import Workload
 
 CHECKER: Final = "time"
 UNTIL_S: Final = 3_600.0
-"""A margin after a jump within which further work may become due. A run's final reads finish long before it ends."""
+"""Deletions and rotations that fall due up to this long after a clock jump are expected too. A run's final reads finish
+well within this margin."""
 UNDER_WAY_SECONDS: Final = HELD_S_MAX + FORWARD_AGAIN_S
-"""The longest that a paused node may still work on an attempt. This must pass before a jump, since a region forgets
-request ids after minutes."""
+"""The longest that a paused node may still work on a request. This much time must pass before a clock jump, since a
+region forgets request ids after minutes."""
 TIME_MOVES_SECONDS: Final = 30.0
-"""The time limit for cluster time to follow a jump. This is generous, since clocks are compared in each round of
-leases."""
+"""The time limit for cluster time to follow a clock jump. This is generous, since clocks are compared at every lease
+renewal."""
 LOOK_AGAIN_SECONDS: Final = 0.2
 ASK_SECONDS: Final = 10.0
 
@@ -56,10 +57,10 @@ class FastForward:
         period."""
         self._own_since = 0
         self._blobs: list[bytes] = []
-        """One ciphertext under that key from each period."""
+        """One ciphertext under the key `_own` from each rotation period."""
         self._overdue: set[KeyId] = set()
-        """Keys that weren't enabled when their rotation was due. One call stays open for each, since the region rotates
-        the key if it is enabled later."""
+        """Keys that weren't enabled when their rotation was due. Each keeps an open rotation call in the history, since
+        the region rotates the key if it is enabled later."""
         self._token: JoinToken | None = None
         self._token_expires = 0.0
 
@@ -207,7 +208,8 @@ class FastForward:
 
 
 async def _until(condition: Callable[[], bool]) -> None:
-    """Polls the condition. Checking it after each step of a node would cost more than the nodes' own work."""
+    """Waits until `condition` holds, by polling. Checking it after each step of a node would cost more than the nodes'
+    own work."""
     while not condition():  # noqa: ASYNC110
         await trio.sleep(LOOK_AGAIN_SECONDS)
 

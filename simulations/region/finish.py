@@ -43,15 +43,17 @@ QUIESCENCE_S_MAX: Final = 90.0
 
 PROOF_S_MAX: Final = 5.0
 PROOF_S_MAX_EACH: Final = 4.0
-"""Extra time per lost node. Clients may try lost nodes first, and wait three seconds for each that knows no leader."""
+"""Extra time for the test write, per node that is kept out of the majority. Clients may try those nodes first, and wait
+three seconds for each that knows no leader."""
 WAYS_TO_LOSE: Final = ("crash", "cut", "pause", "strand")
-"""A stranded node is cut off from the other nodes, but not from clients."""
+"""The ways to keep a node out of the healed majority. "strand" cuts it off from the other nodes, but not from clients.
+"""
 PROVE_AGAIN_S: Final = 0.2
 JOIN_AGAIN_S: Final = 1.0  # There may be no leader at first.
 LOOK_AGAIN_S: Final = 1.0
 
 Prove = Callable[[], Awaitable[bool]]
-"""Returns whether a write succeeds."""
+"""A function that attempts a test write and returns whether it succeeded."""
 
 
 async def demand_liveness(

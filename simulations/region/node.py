@@ -88,7 +88,7 @@ _WAL = "-wal"
 
 @dataclass(frozen=True, slots=True)
 class NodeExit:
-    """The error with which a node exited, and whether a fault excuses it."""
+    """The error with which a node exited, and whether an injected fault explains it."""
 
     text: str
     excused: bool
@@ -169,7 +169,7 @@ class WatchedNode(Node):
 
 @dataclass(slots=True, eq=False)
 class NodeIncarnation:
-    """One process of a node."""
+    """One run of a node's process, from its start to its exit or crash."""
 
     number: int
     process: Process
@@ -293,10 +293,11 @@ class SimNode:
         return SimChildren(life, machine, network=self._network.of(self.name), rng=rng)
 
     def has_served(self, *, may_be_told: bool = False) -> None:
-        """Clears the excuses for faults that the node would have detected at startup, now that it serves.
+        """Records that the node serves, so that faults that it would have detected at startup no longer explain an
+        exit.
 
         Sealed files and write-ahead logs are read at each start, but database pages only on demand. A peer that the
-        node hasn't reached yet may still report that its disk is an old copy (`may_be_told`).
+        node hasn't reached yet may still report that the node's disk is an old copy (`may_be_told`).
         """
         if not may_be_told:
             self.excuses.discard(ExpectedExit.OLD_DISK)
@@ -353,7 +354,7 @@ class SimNode:
         self._wire.after(0, then)
 
     def kill_life(self, life: NodeIncarnation) -> None:
-        """Kills the process if it still belongs to this life."""
+        """Kills the node's process, unless it has been restarted since the incarnation `life`."""
         if self.life is life:
             self.kill("it did not stop")
 
@@ -379,7 +380,7 @@ class SimNode:
             self._watch.resumed(self)
 
     async def is_gone(self) -> None:
-        """Waits until all tasks and open files of all its lives are gone."""
+        """Waits until every process that ran on this machine has finished its tasks and closed its files."""
         while self._remains:
             await self._remains[0].wait()
 

@@ -255,7 +255,7 @@ class SimRegion:
         return list(self._voters)
 
     async def found(self, name: NodeId, *, az: str) -> None:
-        """Founds the region at its first node. Returns once that serves."""
+        """Creates the region on its first node, and waits until that node serves."""
         node = self.add_machine(name, az=az, role=MemberRole.VOTER)
         environment = node.environment("founding")
         founded = found_region(node.config, account=ACCOUNT, access_key=ACCESS_KEY, environment=environment)

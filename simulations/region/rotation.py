@@ -27,7 +27,8 @@ PAUSE_S: Final = 0.1, 4.0
 """The range of the pause between two requests. It is so short that generations pile up and are retired during the
 faults."""
 NEW_KEYS_MAX: Final = 3
-"""The most CA renewals with new keys. A client that misses many more trusts no node."""
+"""The most CA renewals that also replace the CA's key. A client that missed many more of them would no longer trust any
+node."""
 DONE_S_MAX: Final = 30.0
 LOOK_AGAIN_S: Final = 0.5
 

@@ -94,12 +94,12 @@ AMID_CHANGE_CHANCE: Final = 0.5
 PROOF_S: Final = 15.0
 BLOBS_MAX: Final = 200  # The most ciphertexts that are decrypted again at the end of a run.
 TIME_CONFIRMED_CHANCE: Final = 0.7
-"""Chance that an operator confirms the time at the start. A region is built long before it runs, so its clock has
-jumped, and nothing is destroyed until then."""
+"""Chance that an operator confirms the region's time at the start of a run. A prebuilt region sees a clock jump when it
+starts, and destroys nothing until the time is confirmed."""
 RIGHTS_CHANCE: Final = 0.3
 """Chance that clients create users, roles, policies and grants."""
 SERVICES_CHANCE: Final = 0.5
-"""Chance that those clients also grant access to services."""
+"""Chance that clients also grant access to services, in a run in which they create users and roles."""
 KEY_KINDS_CHANCE: Final = 0.3
 """Chance that clients have key pairs, HMAC keys and imported material."""
 HSMS_CHANCE: Final = 0.3
@@ -220,8 +220,8 @@ async def _within(scope: trio.CancelScope, work: Callable[[], Awaitable[None]]) 
 
 
 async def _set_quota(region: SimRegion, account: AccountId, *, keys_max: int) -> None:
-    """Sets an account's key quota once the region counts keys. Skips it on timeout, since the account could then exceed
-    it."""
+    """Sets an account's key quota once the region has counted its existing keys. Sets none if counting doesn't finish
+    in time, since the account could then exceed the quota."""
 
     def counts() -> bool:
         view = region.view()

@@ -86,7 +86,7 @@ class SimWorkload:
 
     @property
     def account(self) -> str:
-        """The account as whose operator `one_off` acts."""
+        """The account that `one_off` steps use, with its operator's credentials."""
         return self._worlds[0].account
 
     async def run(self) -> None:

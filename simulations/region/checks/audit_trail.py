@@ -117,7 +117,7 @@ class AuditWatch:
                 self._changes[event] = type(command.body).__name__
 
     def intact(self, nodes: Iterable[SimNode]) -> Collection[str]:
-        """The names of those nodes whose disks have kept everything that was synced."""
+        """Returns the names of the `nodes` whose disks have never lost synced data."""
         return {node.name for node in nodes if not _is_lossy(node)} - self._lossy
 
     def look(self, nodes: Iterable[SimNode], objects: Mapping[str, StoredObject], state: StateReader) -> None:

@@ -18,13 +18,14 @@ from keycluster.simulations.region.node import ExpectedExit, SimNode
 
 @dataclass(frozen=True, slots=True)
 class _Old:
-    """The situation of a node when it started on an old disk."""
+    """The node's and its peers' knowledge of its acknowledgements when it started on an old copy of its disk."""
 
     life: int
     has: Acknowledged
     knowers: Mapping[NodeId, Acknowledged]
     unheard: bool
-    """Whether a node that may know of more is down. It will report that when it is back."""
+    """Whether a peer is down that may know of acknowledgements that the old disk lacks. The peer will report them when
+    it is back."""
 
 
 class OldDisks:
@@ -52,7 +53,7 @@ class OldDisks:
         self._old[node.name] = _Old(node.lives, has, knowers, unheard)
 
     def may_be_told(self, node: SimNode) -> bool:
-        """Whether a peer knows, or may know, of more than the node's disk had."""
+        """Whether a peer knows, or may know, of acknowledgements that the node's old disk lacks."""
         old = self._old.get(node.name)
         return old is not None and (old.unheard or bool(old.knowers))
 

@@ -11,7 +11,8 @@ CHECKER: Final = "withdrawals"
 
 
 def look_at_connections(server: RequestServer, state: StateReader, found: Callable[[str, str], None]) -> None:
-    """Runs the check, in the same step in which a node applied a change to access keys."""
+    """Reports revoked access keys that still have connections counted at `server`. Called in the step in which its node
+    applied a change to access keys."""
     for api in (server.native, server.aws):
         for access_key_id in api.connections.access_keys:
             record = load_access_key(state, access_key_id)

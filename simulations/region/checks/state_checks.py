@@ -59,14 +59,14 @@ _MALFORMED = "SerializationException"
 
 
 class Machine(Protocol):
-    """Anything with a lane in the trace."""
+    """A named machine whose events appear in the trace."""
 
     @property
     def name(self) -> NodeId: ...
 
 
 class StateChecks:
-    """A region's `NodeWatch`, which runs the checks and writes trace records."""
+    """Observes all nodes of a region (`NodeWatch`), checks the invariants at each step, and writes trace records."""
 
     def __init__(self, *, now_ns: Callable[[], int], trace: Trace) -> None:
         self.nodes: Mapping[NodeId, SimNode] = {}
@@ -81,7 +81,7 @@ class StateChecks:
         self.on_applied: Callable[[Sequence[Entry], Sequence[Outcome | None]], None] = _not_looked_at
         """Called when a node has applied entries."""
         self.on_settled: Callable[[LogIndex], None] = _not_noted
-        """Called when the settled index has risen."""
+        """Called when the settled index rises: the index up to which every node that may serve has applied the log."""
         self.secrecy = SecrecyWatch(found=self.found)
         self.old_disks = OldDisks(self.found)
         self.failed_disks = FailedDisks(self.found)
@@ -326,13 +326,13 @@ class StateChecks:
         self._serves.discard(node.name)
 
     def note(self, node: Machine, what: str, *detail: int | str | bytes | None) -> None:
-        """Adds a record to the node's lane of the trace."""
+        """Adds a record about the node to the trace."""
         self._trace.note(self._now_ns(), node.name, what, *detail)
 
 
 def _borrowers(node: SimNode) -> list[ConsensusProxy]:
-    """Returns the node's other request servers that may serve now. It reads shared memory, because asking them would
-    keep the node from going idle."""
+    """Returns the consensus proxies of the node's child request servers that may serve now. Reads their shared memory
+    directly, because calling the proxies would keep the node from going idle."""
     lent = [cast(ConsensusProxy, server.context.consensus) for server in node.servers[1:]]
     return [consensus for consensus in lent if node.clock.now() < consensus._words[SERVE_UNTIL]]
 

@@ -11,8 +11,8 @@ from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.types import Instant, NodeId, Term
 
 BEHIND_ENTRIES_MAX: Final = 128
-"""The most entries that a voter may lag. It exceeds those committed in the one second of lag that the product allows,
-plus its polling interval."""
+"""The most log entries that a voter may lag. The product allows a lag of one second, and fewer entries than this are
+committed in that second plus one polling interval."""
 
 _Led = tuple[Term, tuple[NodeId, ...]]
 

@@ -165,7 +165,7 @@ class Links:
         self.tap: Callable[[str, str, bytes], object] | None = None
         """Called with sender, receiver and bytes of everything that is sent, whether it arrives or not."""
         self.felt: Callable[[Effect, Link], object] = _no_matter
-        """Called when an effect begins on a link, and while it lasts."""
+        """Called when a link loses, delays or otherwise affects traffic, and again while the effect lasts."""
         self._late: tuple[LinkUser | None, int] = (
             None,
             0,
@@ -255,7 +255,7 @@ class Links:
             self._set_down(name)
 
     def tell(self, effect: Effect, link: Link, times: int = 1) -> None:
-        """Counts the effect and reports it."""
+        """Counts the effect and reports it to the `felt` callback."""
         self.counts[effect] += times
         self.felt(effect, link)
 

@@ -66,7 +66,7 @@ class _Listener:
     context: Context | None = None
     """The serving task's context, so that connections belong to its process."""
     takes: Callable[[], bool] | None = None
-    """Set for a child's listener. Returns whether the listening process currently hands it connections."""
+    """Set only for a child process's listener. Returns whether the parent currently hands connections to that child."""
 
 
 @dataclass(eq=False, slots=True)

@@ -44,9 +44,10 @@ class Process:
         self.name = name
         self.killed = False
         self.resumed_at = -inf
-        """The time at which its last pause ended, on trio's clock."""
+        """The time at which the process's last pause ended, on trio's clock."""
         self.steps = 0
-        """The number of steps that its tasks took. Steps are counted only while an `at_step` callback is pending."""
+        """The number of scheduler steps that the process's tasks took. Steps are counted only while an `at_step`
+        callback is pending."""
         self._table = _table_of(current_loop())
         self._scope = trio.CancelScope()
         self._started = False

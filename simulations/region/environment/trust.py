@@ -47,7 +47,8 @@ def why_refused(shown: TlsIdentity, trusted: tuple[bytes, ...]) -> str | None:
 
 @lru_cache(maxsize=1024)
 def names_host(certificate: bytes, host: str) -> bool:
-    """Whether the certificate names that host (RFC 6125; the product issues none with wildcards)."""
+    """Whether the certificate is valid for `host` (RFC 6125). Wildcards aren't supported, since the product issues
+    none."""
     try:
         names = x509.load_der_x509_certificate(certificate).extensions.get_extension_for_class(
             x509.SubjectAlternativeName

@@ -32,8 +32,8 @@ WHOLE_S_MAX: Final = 12.0  # The time limit for the dedicated client.
 
 
 def crash_of_some_kind(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Injects either this double crash or a plain one. The choice uses its own generator, so that plain crashes aren't
-    affected."""
+    """Injects either a plain crash or the scenario in this module's docstring. The choice uses its own random
+    generator, so that it doesn't change a plain crash's draws."""
     own = random.Random(f"former process/{fault.seed}")
     done = _crash_twice(nemesis, fault, own) if own.random() < CHANCE else None
     return crash(nemesis, fault, rng) if done is None else done

@@ -113,7 +113,8 @@ class LinkFaults:
 
 
 def _rules(conditions: LinkConditions, effect: Effect, now: LinkConditions) -> bool:
-    """Whether these conditions aren't masked by worse ones."""
+    """Whether `conditions` are at least as likely or severe for `effect` as `now`, the combined conditions of all
+    active faults."""
     match effect:
         case Effect.LOST:
             return conditions.loss >= now.loss

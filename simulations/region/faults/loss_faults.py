@@ -41,7 +41,7 @@ def bit_rot(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def rolled_back(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Restores an older backup of the machine."""
+    """Rolls a node's disk back to an older copy, as restoring a backup of the machine would."""
     node = nemesis.victim(rng)
     if node is None or not can_be_spared(nemesis, node):
         return None
@@ -151,7 +151,8 @@ def _others_have_what_is_committed(nemesis: Nemesis, node: SimNode) -> bool:
 
 
 def can_be_spared(nemesis: Nemesis, node: SimNode) -> bool:
-    """Whether the region can spare the node: all voters are up, enough remain, and no other disk is in doubt."""
+    """Whether the region can survive losing the node's data: all voters are up, enough would remain, and no other disk
+    has lost data."""
     members = nemesis.region.membership()
     if nemesis.doubtful is not None or members is None or not _enough_stay(nemesis.region, members):
         return False

@@ -25,8 +25,8 @@ REBUILT_AFTER_S = (0.0, 0.0, 2.0, 6.0)
 """Delays before a removed node's machine is rebuilt: none, or long enough that the region runs with one voter fewer."""
 ANOTHER_IS_OFF_CHANCE = 0.3
 OFF_NS = 1 * SECOND, 8 * SECOND
-"""The range of the downtime of another node during a replacement. Fewer members are then available than it seems, for
-longer than a removal takes."""
+"""The range of the time for which a second node is kept down during a replacement. It outlasts a removal, so the
+removal happens while fewer members are available than the membership suggests."""
 MEMBERS_MAX = 8
 TRANSFER_S_MAX = 1.0  # If the target takes longer to become leader, it won by an ordinary election.
 VOTERS_MIN = 3  # Nothing is promised for smaller regions.

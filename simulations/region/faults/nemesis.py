@@ -63,7 +63,8 @@ class Nemesis:
         """Runs one step in a new client program, on a machine with the given name."""
         self.is_over = False
         self.doubtful: SimNode | None = None
-        """The node whose disk has lost data. No other fault fires until it serves or is broken."""
+        """The node whose disk has lost data, if any. No other fault fires until that node either serves again or
+        refuses to run."""
         self.far_off: Fault | None = None
         """The active fault that has set one node's wall clock off by hours or more, if any."""
         self.attack = LinkFaults(region.network.links)
@@ -92,7 +93,8 @@ class Nemesis:
 
     @property
     def outvotes_a_clock(self) -> bool:
-        """Whether at least two voters will remain. A sole voter's clock is the region's time, however wrong it is."""
+        """Whether at least two voters will remain, so that one wrong clock can't set cluster time. A sole voter's clock
+        is the region's time, however wrong it is."""
         return len(set(self.region.known_voters()) - self.region.removed) > 1
 
     def strike(self, fault: Fault) -> None:
@@ -125,11 +127,12 @@ class Nemesis:
         self._effective.add(fault)
 
     def arm(self, fault: Fault, disarm: Callable[[], None]) -> None:
-        """Registers a trap. `disarm` is called if it hasn't fired when all faults are ended."""
+        """Registers a fault that waits for a trigger. `disarm` is called if the fault still hasn't fired when all
+        faults are ended."""
         self._armed[fault.number] = disarm
 
     def springs(self, fault: Fault) -> bool:
-        """Fires a fault's trap and counts the fault. Returns False if the trap is no longer armed."""
+        """Counts a fault registered with `arm` as fired. Returns False if it is no longer armed."""
         if self._armed.pop(fault.number, None) is None:
             return False
         self.took_effect(fault)

@@ -237,9 +237,9 @@ def disk_error(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None
 
 
 def _excuse(node: SimNode) -> int | None:
-    """Allows the node to exit because of disk errors.
+    """Marks an exit of the node because of disk errors as expected, so that it isn't a finding.
 
-    Returns the number of errors so far, or None if the node was already excused and may be about to exit.
+    Returns the number of disk errors so far, or None if the node was already marked and may be about to exit.
     """
     refused = None if ExpectedExit.DISK_FAILS in node.excuses else node.disk.counts.refused
     node.excuses.add(ExpectedExit.DISK_FAILS)
@@ -247,14 +247,14 @@ def _excuse(node: SimNode) -> int | None:
 
 
 def _excuse_no_more(node: SimNode, refused: int | None) -> None:
-    """Removes the excuse if the fault had no effect. Otherwise the node may be about to exit, and stays excused until
-    its next start."""
+    """Undoes `_excuse` if the disk fault had no effect. Otherwise the node may be about to exit, and its exit stays
+    expected until its next start."""
     if node.disk.is_well and node.disk.counts.refused == refused:
         node.excuses.discard(ExpectedExit.DISK_FAILS)
 
 
 def compact(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Makes nodes keep only as much of their logs as their state needs for a second, so that lagging members need a
+    """For one second, makes nodes compact their logs as far as their state allows, so that lagging members need a
     snapshot."""
     nodes = [node for node in nemesis.victims(rng, fault.strength) if node.running is not None]
     began: list[tuple[WatchedNode, LogIndex]] = []

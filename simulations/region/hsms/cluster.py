@@ -50,8 +50,8 @@ CONNECTED, CONNECTING, FAILED = "CONNECTED", "CONNECTING", "FAILED"
 
 
 class TenantCluster:
-    """A tenant's HSM cluster. The officer has the tenant's directory available on every machine that becomes a
-    member."""
+    """A tenant's HSM cluster, with the operations of its security officer. The tenant's credentials are assumed to be
+    available on every machine that becomes a member."""
 
     def __init__(self, region: SimRegion, azs: Sequence[str]) -> None:
         self.azs = azs

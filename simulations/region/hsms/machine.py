@@ -66,7 +66,7 @@ class SimHsm:
         self.disk = disk
         self.clock = clock
         self.is_lost = False
-        """Whether its disk is permanently gone."""
+        """Whether the machine's disk is permanently gone."""
         self.kept: dict[bytes, int] = {}
         """The time at which each key first reached the disk, by key name."""
         self.running: HsmNode | None = None
@@ -89,7 +89,7 @@ class SimHsm:
 
     @property
     def serves(self) -> bool:
-        """Whether it has caught up with the other members and can reach them all."""
+        """Whether this HSM node has caught up with the other members and can reach them all."""
         if self.running is None:
             return False
         others, sharing = self.running.others, self.running.sharing
@@ -145,7 +145,7 @@ class SimHsm:
             self._checks.note(self, EventKind.RESUMES)
 
     async def is_gone(self) -> None:
-        """Waits until all tasks of all its processes have finished."""
+        """Waits until all tasks of every process that ran on this machine have finished."""
         while self._remains:
             await self._remains[0].wait()
 
