@@ -106,8 +106,8 @@ class ReceivedResponses:
 
 
 def _used(operation: str, key: str) -> str:
-    """Returns the key id for a data-plane operation, and otherwise "". Other records name keys the way their callers
-    did."""
+    """Returns the key id by which a response is matched with its audit record, or "" if the operation isn't on the data
+    plane. Other operations' records name the key as the caller did, so they aren't matched by key."""
     known = OPERATIONS.get(operation)
     return key.rpartition("/")[2] if known is not None and known.plane is Plane.DATA else ""
 

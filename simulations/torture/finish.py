@@ -19,7 +19,7 @@ LIVENESS_S_MAX: Final = 60.0
 """The time limit for recovery. Elections, leases and starts take seconds; the rest allows for a busy machine."""
 
 Prove = Callable[[], Awaitable[bool]]
-"""Returns whether a write succeeds."""
+"""A function that attempts a test write and returns whether it succeeded."""
 
 
 async def demand_liveness(

@@ -23,7 +23,7 @@ from keycluster.simulations.torture.status_poller import StatusPoller
 from keycluster.simulations.trace import EventKind
 
 LEADER_CHANCE: Final = 0.5
-"""Half of the faults hit the leader."""
+"""Chance that a fault targets the leader."""
 CLIENTS_TOO_CHANCE: Final = 0.3
 AZ_CRASH_CHANCE: Final = 0.5
 LOSS_MAX: Final = 0.3
@@ -31,7 +31,8 @@ DELAYED_MAX: Final = 0.3
 DELAY_NS_MIN, DELAY_NS_MAX = 10 * MILLISECOND, 2 * SECOND
 TRANSFER_S_MAX: Final = 5.0
 REFUSES_S_MAX: Final = 20.0
-"""The time limit for a node without its seal to exit. It should do so as soon as Python has started."""
+"""The time limit for a node to exit when its seal key file is missing. It should do so as soon as Python has started.
+"""
 
 Strike = Callable[["Nemesis", Fault, random.Random], str | None]
 """Injects a fault and returns a description, or None if it had no effect."""
@@ -148,7 +149,7 @@ def restart(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
 
 
 def sealed_restart(nemesis: Nemesis, fault: Fault, rng: random.Random) -> str | None:
-    """Restarts a node without its seal, which it must refuse, and later restarts it with the seal."""
+    """Restarts a node without its seal key file and checks that it refuses to run. Later restarts it with the file."""
     node = nemesis.victim(rng)
     if node is None:
         return None

@@ -34,7 +34,8 @@ class NodeProcess:
     """The source address of the node's outgoing connections."""
     config: Path
     sealed_config: Path
-    """The same configuration with a seal that doesn't exist."""
+    """A copy of the node's configuration that points to a missing seal key file, so that the node must refuse to start.
+    """
     log: Path
     told: Callable[["NodeProcess", str, str], None]
     process: "subprocess.Popen[bytes] | None" = None
