@@ -26,8 +26,8 @@ ON_A_KEY_BY_ITSELF: Final[tuple[Callable[[str], Shape], ...]] = (
     lambda key: wire.ListAliasesRequest(key_id=key),
     lambda key: wire.CreateAliasRequest(alias_name="alias/theirs", target_key_id=key),
 )
-"""Requests that take no alias. Deletion isn't among them, since even a rejected request would make the checkers expect
-it."""
+"""Requests that take a key's id or ARN but no alias. ScheduleKeyDeletion is left out, since even a rejected request
+would make the checkers expect a deletion."""
 
 
 async def trespass(step: StepContext) -> None:

@@ -40,7 +40,8 @@ TURNS: Final = 2
 
 
 class _Life:
-    """The state of one step. `root` performs the writes, and other principals use `key`."""
+    """The state of one scenario that grants and revokes a permission. `root` performs the writes, and other principals
+    use `key`."""
 
     def __init__(self, step: StepContext, key: KnownKey) -> None:
         self.step = step
@@ -143,10 +144,11 @@ async def _of_a_user(life: _Life) -> None:
 
 
 async def _of_a_role(life: _Life) -> None:
-    """Grants and revokes a role's permission, then revokes its sessions as on AWS, with a policy that applies only to
-    later ones.
+    """Grants and revokes a role's permission. Then revokes the role's existing sessions as on AWS, with a policy that
+    allows only sessions that begin later.
 
-    The next session has the same name. Finally the role is deleted while that session's credentials are still in use.
+    The next session has the same name as the revoked one. Finally the role is deleted while that session's credentials
+    are still in use.
     """
     user = await life.new_user()
     takes_roles = _policy(_allowing("sts:AssumeRole"))

@@ -12,9 +12,10 @@ CLIENTS_MIN, CLIENTS_MAX = 3, 12
 RATES_PER_S: Final = (5.0, 10.0, 20.0, 20.0, 40.0)
 HIGH_RATES_PER_S: Final = (80.0, 120.0)
 HIGH_RATE_CHANCE: Final = 0.02
-"""Low, because simulating calls is expensive: a run at a high rate takes as long as several others."""
+"""Chance that a run uses a high call rate. It is low because such a run takes as long as several others."""
 IN_FLIGHT_AT_HIGH_RATES: Final = 64
-"""Enough for many calls to wait together while there is no leader."""
+"""The most concurrent steps per client at a high call rate: enough for many calls to wait together while there is no
+leader."""
 ACCOUNTS: Final = (1, 2, 2, 2, 3)
 CROWD_CHANCE: Final = 0.1
 WITHOUT_IDS: Final = (0.0, 0.5, 1.0)
@@ -72,17 +73,17 @@ STEPS: Final[dict[str, float]] = {
 """The default weight of each step."""
 
 KEY_STORE: Final = "key_store"
-"""The step for accounts with a custom key store. It is excluded from the swarm, so it doesn't affect other seeds'
-draws."""
+"""The step for accounts with a custom key store. It isn't part of the random mix of steps, so it doesn't affect other
+seeds' draws."""
 
 RIGHT: Final = "right"
-"""The step that creates users, roles, policies and grants. Excluded from the swarm."""
+"""The step that creates users, roles, policies and grants. It isn't part of the random mix of steps."""
 
 SERVICE: Final = "service"
-"""The step that grants and revokes services' access. Excluded from the swarm."""
+"""The step that grants and revokes services' access. It isn't part of the random mix of steps."""
 
 KEY_KIND: Final = "key_kind"
-"""The step that creates key pairs and HMAC keys, and imports material. Excluded from the swarm."""
+"""The step that creates key pairs and HMAC keys, and imports material. It isn't part of the random mix of steps."""
 
 ALWAYS: Final = ("encrypt", "decrypt", "create_key", "enable_key", "describe")
 """Steps that no seed omits, because the others depend on them."""

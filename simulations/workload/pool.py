@@ -65,7 +65,7 @@ class Change:
     request: Shape
     request_id: bytes
     is_made: bool = False
-    """Whether a response has confirmed it."""
+    """Whether a response has confirmed the write."""
 
 
 class Pool:
@@ -97,7 +97,7 @@ class Pool:
 
 
 class AccountPool:
-    """The pool of one account."""
+    """The keys, ciphertexts and aliases that one account's clients share."""
 
     def __init__(self, aliases: tuple[str, ...]) -> None:
         self.aliases = aliases
@@ -153,7 +153,8 @@ class AccountPool:
 
     @contextmanager
     def expecting(self, request: Shape) -> Iterator[None]:
-        """Wraps a call, so that a key that is still being created counts towards the limit."""
+        """A context manager around a call. It counts a CreateKey in flight, so that the new key already counts towards
+        the workload's key limit."""
         is_creation = isinstance(request, wire.CreateKeyRequest)
         self.creating += is_creation
         try:
