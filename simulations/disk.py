@@ -246,7 +246,7 @@ class CrashDisk:
 
     @property
     def is_well(self) -> bool:
-        """Whether it accepts all writes and syncs."""
+        """Whether the disk accepts all writes and syncs."""
         return self.bytes_max is None and not self.fails and not self.syncs_fail_next
 
     def crash_after(self, operations: int) -> None:

@@ -175,7 +175,8 @@ class SeedReport:
     faults: Counter[str] = field(default_factory=Counter)
     """The number of faults of each kind that had an effect. More may have been drawn."""
     drawn: RunSpec | None = None
-    """The same run with all drawn values filled in, from which shrinking starts. It produces an identical trace."""
+    """The run's spec with all drawn values filled in, from which shrinking starts. Running it produces an identical
+    trace."""
     operations: Counter[str] = field(default_factory=Counter)
     """Client operations by outcome. A run in which nothing succeeds has tested nothing."""
     marks: Counter[str] = field(default_factory=Counter)

@@ -41,8 +41,8 @@ class HuntResult:
 
     @property
     def as_expected(self) -> bool:
-        """Whether a checker named in the patch found the bug. Another checker's finding may be an unintended side
-        effect."""
+        """Whether one of the checkers named in the patch's header found the bug. A finding by any other checker may be
+        an unintended side effect of the patch."""
         return self.seed is not None and self.checker in self.bug.checkers
 
     def to_json(self) -> dict[str, Any]:
