@@ -92,8 +92,8 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     caller: RecordedCaller | None = None
     """The caller, or None for the account's root."""
     shared_by: str = ""
-    """In the resource owner's copy of a record, the caller's account; otherwise empty. `shared_number` is then the
-    `number` of the original record in the caller's trail."""
+    """The caller's account if this is the resource owner's copy of a record, or else empty. In a copy, `shared_number`
+    is the `number` of the original in the caller's trail."""
     shared_number: int = 0
     version: int = 1
     """The record's format version.
