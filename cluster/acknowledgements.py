@@ -42,7 +42,7 @@ class Acknowledgements:
         self._own.check(told, holds=(self._core.term, self._core.last_index))
 
     def take(self, sender: NodeId, witness: Witness) -> None:
-        """Merges the leader's table into this one. Tables from any other sender or term are ignored."""
+        """Merges the leader's witness table into this member's. Tables from any other sender or term are ignored."""
         if witness.term == self._core.term and sender == self._core.leader:
             self._members_told = frozenset(member for member, _, _ in witness.table)
             self._learn(witness.table)
@@ -71,7 +71,7 @@ class Acknowledgements:
         return [(peer, witness) for peer in behind]
 
     def to_store(self) -> dict[NodeId, Acknowledged] | None:
-        """Returns the whole table, to be stored with the next write, or None if it hasn't changed since the last."""
+        """Returns the witness table to store with the next log write, or None if the stored table is up to date."""
         self._learn_progress()
         if self._is_stored:
             return None

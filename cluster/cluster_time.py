@@ -108,7 +108,7 @@ class ClusterClock:
         self._running_ns = max(self.running_ns(now), reading.running_ns)
 
     def stamp_applied(self, time: ClusterTime, running_ns: int, now: Instant) -> None:
-        """Records the newest timestamp in the applied state. A new leader continues from its predecessors'."""
+        """Records the newest timestamp in the applied state, so that a new leader's times never fall behind it."""
         self._latest = max(self._latest, time)
         self._running_ns = max(self.running_ns(now), running_ns)
         self._stamped_ns = max(self._stamped_ns, running_ns)
@@ -157,7 +157,7 @@ class ClusterClock:
 
     @property
     def stamped(self) -> RunningTime:
-        """The running time of the newest applied timestamp. It depends only on committed entries, not on a clock."""
+        """The running time in the newest applied log entry. It depends only on committed entries, not on a clock."""
         return RunningTime(self._stamped_ns)
 
     def offset_ns(self, membership: Membership, now: Instant) -> int | None:

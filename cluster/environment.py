@@ -258,7 +258,7 @@ class ByteStream(Protocol):
     async def receive_each(self, receiver: Receiver, count_max: int) -> bool:
         """Repeatedly passes received bytes to `receiver`. Errors of `receive_some` and of `receiver` propagate.
 
-        Returns False at the end of the stream. After True, call it again once `receiver` isn't busy.
+        Returns False at the end of the stream. If it returns True, call it again once `receiver` isn't busy.
         """
         ...
 
@@ -444,7 +444,7 @@ class HelperFailed(Exception):
 
 
 class Child(Protocol):
-    """The member process's handle on a request server's process, which is killed when the member's exits."""
+    """A handle on a child process that serves requests. The child is killed when the node's main process exits."""
 
     @property
     def pid(self) -> int: ...
@@ -498,7 +498,7 @@ class Children(Protocol):
 
 @dataclass(frozen=True, slots=True)
 class Parent:
-    """A request server's link to the member's process: a stream and shared memory."""
+    """A child process's link to the node's main process: a stream and shared memory."""
 
     stream: ByteStream
     memory: memoryview
@@ -590,7 +590,7 @@ def no_buckets(bucket: Bucket) -> NoReturn:
 
 @dataclass(frozen=True, slots=True)
 class Environment:
-    """All these interfaces together, as the function that wires a node passes them down."""
+    """Bundles a node's interfaces to the outside world, such as its clock, entropy, disk and network."""
 
     clock: Clock
     entropy: Entropy

@@ -41,10 +41,10 @@ class Forward(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_field
 
 
 class ForwardReply(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=65):
-    """The leader's reply to a `Forward`. Without an `outcome`, the command may not have been executed.
+    """The leader's reply to a `Forward`. Without an `outcome`, it is unknown whether the command was executed.
 
-    In that case the receiver is no longer the leader, has too many commands in flight (`throttled`), or is rejecting
-    writes that need more disk space (`no_room`).
+    In that case the replying node is no longer the leader, has too many commands in flight (`throttled`), or is
+    rejecting writes that need more disk space (`no_room`).
     """
 
     number: int

@@ -79,10 +79,10 @@ class PendingProposals(Generic[W, R]):
 
 
 class PendingReads(Generic[W]):
-    """The reads that wait for the index that they saw to be settled.
+    """Reads that wait until every serving member has applied the log index that they read at.
 
-    Reads of the same index share a waiter. So there are never more waiters than batches applied since the settled
-    index, however many callers arrive and give up.
+    Reads at one index share a waiter. So there is at most one waiter per applied batch that some member still lacks,
+    however many callers arrive and give up.
     """
 
     def __init__(self, new_waiter: Callable[[], W]) -> None:
@@ -97,7 +97,7 @@ class PendingReads(Generic[W]):
         return waiter
 
     def release(self, settled: LogIndex) -> list[W]:
-        """Removes and returns the waiters of all reads at or below the settled index (L10)."""
+        """Removes and returns the waiters of reads at indexes that every serving member has applied (L10)."""
         released: list[W] = []
         for index in list(self.by_index):
             if index <= settled:

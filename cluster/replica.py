@@ -347,7 +347,7 @@ class Replica:
 
     @property
     def running_time(self) -> RunningTime:
-        """The running time of the newest applied timestamp, which dates requests (state_machine/requests.py)."""
+        """The region's total time under a leader, as of the newest applied entry. It timestamps requests."""
         return self._clock.stamped
 
     @property
@@ -401,7 +401,7 @@ class Replica:
         self._settle(now)
 
     def _follow_core(self, now: Instant) -> None:
-        """Begins or ends `LeaderLeases` when the core has gained or lost leadership."""
+        """Creates `LeaderLeases` when the Raft core has become leader, and discards it when the core steps down."""
         core = self._core
         leads = core.is_leader
         if self._leadership is not None and not (leads and self._leadership.term == core.term):
@@ -411,7 +411,7 @@ class Replica:
             self._become_leader(now)
 
     def _become_leader(self, now: Instant) -> None:
-        """Drops this member's own leases (L4) and counts the others' (L6)."""
+        """Drops this member's own leases (L4), and assumes that the other members may still hold theirs (L6)."""
         self._holder.drop()
         self._followership.reset()
         self._leadership = LeaderLeases(self._core, lease_ns=self._config.lease_ns, now=now)
@@ -419,7 +419,7 @@ class Replica:
         self._acknowledgements.lead()
 
     def _settle(self, now: Instant) -> None:
-        """Updates the leader's settled index (L5). It never falls: `leases/__init__.py` says why it stays valid."""
+        """Raises the index that every serving member has applied (L5). It never falls (`leases/__init__.py`)."""
         if self._leadership is not None:
             self._learn_settled(self._leadership.book.settled(self._applied, now))
 
@@ -447,7 +447,7 @@ class Replica:
         raise reason
 
     def _take(self, sender: NodeId, message: ReplicaMessage, now: Instant) -> None:
-        """Handles a message of `_NOT_RAFTS`."""
+        """Handles a message about leases, applied indexes or the witness table, which the Raft core doesn't see."""
         match message:
             case LeaseAsk():
                 self._take_ask(sender, message, now)
@@ -524,7 +524,7 @@ class Replica:
             self._outbox.append((sender, SettledNotice(self._core.term, self._settled)))
 
     def _settled_messages(self) -> list[tuple[NodeId, ReplicaMessage]]:
-        """Returns a notice for each member if the settled index has risen since the last notices (L10)."""
+        """Returns a notice for each member if the index that all serving members have applied has risen (L10)."""
         if self._leadership is None or self._settled <= self._settled_told:
             return []
         self._settled_told = self._settled

@@ -18,7 +18,7 @@ class ReplicaConfig:
     renew_ns: int = 250 * MILLISECOND
     """The interval between a member's lease requests. With L/4, a lease survives two lost requests."""
     report_ns: int = 60 * MILLISECOND
-    """The interval at which a member repeats its report of an unsettled applied index, in case it was lost."""
+    """The interval at which a member repeats its applied index until the leader confirms it, in case it was lost."""
     tick_ns: int = 250 * MILLISECOND
     """The maximum interval between ticks. A jump of the node's clock is detected within it, even when idle."""
 

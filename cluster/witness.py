@@ -74,7 +74,7 @@ class OwnRecord:
 
     @property
     def has_acknowledged(self) -> bool:
-        """Whether this process has acknowledged anything."""
+        """Whether this node has acknowledged any log entry to a leader since its process started."""
         return self._first_acknowledged is not None
 
     def acknowledges_in(self, term: Term) -> None:

@@ -84,7 +84,10 @@ def authorise_on_key(
 
 
 def judge_on(subject: Subject, action: str, resource: str, context: Context) -> tuple[AccessRequest, Decision]:
-    """Evaluates `action` on a resource without a policy in the caller's account. `resource` is an ARN or `*`."""
+    """Evaluates `action` on a resource that has no policy of its own and belongs to the caller's account.
+
+    `resource` is an ARN or `*`.
+    """
     question = AccessRequest(subject.principal, action, resource, subject.principal.account, context, subject.steps_max)
     return question, decide(question, resource_policy=None, identity_policies=subject.policies)
 

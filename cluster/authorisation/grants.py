@@ -58,9 +58,10 @@ class GrantQuery:
         self._by_name: dict[str, list[str]] | None = None  # Few grants have a constraint, so it is built on demand.
 
     def values_for(self, form: GrantForm) -> tuple[str, ...] | None:
-        """Returns the constraint values that a matching grant of this form would have, or None if none can match.
+        """Returns the constraint values that a grant needs to match this query, or None if no values can match.
 
-        Two names that differ only in case are separate pairs. A constraint on one of them doesn't match both.
+        `form` has the grant's operations and the names in its constraint. Two names that differ only in case are
+        separate pairs. A constraint on one of them doesn't match both.
         """
         if self._by_name is None:
             self._by_name = {}
@@ -132,7 +133,7 @@ class Grantee:
 
 
 def _is_limited(form: GrantForm) -> bool:
-    """Whether a grant of this form has a constraint."""
+    """Whether the grants that `form` describes have an encryption context constraint."""
     return form.exact or bool(form.names)
 
 
@@ -152,7 +153,7 @@ def grantee_names(principal: Principal) -> tuple[str, ...]:
 
 
 def allowing_grant(grantees: Grantees, key_id: KeyId, principal: Principal, wanted: GrantQuery) -> str:
-    """Returns the id of a grant that allows the principal `wanted` on the key, or "" if there is none.
+    """Returns the id of the principal's grant on the key that satisfies `wanted`, or "" if there is none.
 
     A role's grants apply to all its sessions. An account's grants apply to its root.
     """

@@ -151,7 +151,7 @@ def _names_root(principal: Any, account: AccountId, partition: str) -> bool:
 
 
 def _only(value: Any) -> Any:
-    """Unpacks the grammar's "value or list of one". None for any other list."""
+    """Unwraps a one-element list. Returns None for any other list, and a value that isn't a list unchanged."""
     if isinstance(value, list):
         return value[0] if len(value) == 1 else None
     return value

@@ -39,7 +39,7 @@ class Subject:
     policies: tuple[Policy, ...] = ()
     """The inline policies of the user, or of the session's role."""
     steps_max: int = DECISION_STEPS_MAX
-    """The step budget of each decision."""
+    """The limit on the work of each policy decision, in steps (`policies/budget.py`)."""
 
 
 def subject_of(
@@ -88,7 +88,7 @@ def request_context(
 
 
 def token_context(shown: WebIdentity, otherwise: Context) -> Context:
-    """Extends the context `otherwise` with the claims of an identity token."""
+    """Returns a lookup of condition keys: `oidc:` keys come from the token's claims, and others from `otherwise`."""
     issuer = fold(issuer_name(shown.issuer))
 
     def context(key: str, part: str) -> tuple[str, ...]:

@@ -106,7 +106,7 @@ describe a key. All others derive from the key or the region, except `SAME_KEY` 
 """
 
 SAME_KEY: Final = "kms:ReEncryptOnSameKey"
-"""This condition key depends on the state, because an alias can be moved to another key."""
+"""A condition key that the request alone doesn't determine, because an alias can be moved to another KMS key."""
 
 
 def session_begin(access_key: AccessKeyRecord | None) -> ClusterTime | None:

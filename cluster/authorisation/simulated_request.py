@@ -70,7 +70,7 @@ _ASSUME_AS_BEARER: Final = "sts:AssumeRoleWithWebIdentity"
 _NO_KEY_POLICY: Final = frozenset({"kms:ListAliases"})
 """Actions that only identity policies decide, although their requests may name a key."""
 _LISTS: Final = {"iam:ListUsers": "user/", "iam:ListRoles": "role/"}
-"""The end of the resource ARN on which each list action is authorised."""
+"""Maps each IAM list action to the last part of the resource ARN that it is authorised against."""
 _PLAIN: Final[dict[str, Body]] = {
     "kms:CreateKey": commands.CreateKey(NO_KEY, NewBackingKey(b"", b""), "", None, ()),
     "kms:PutKeyPolicy": commands.PutKeyPolicy("", ""),
@@ -111,7 +111,7 @@ class SimulationResult:
     role: str = ""
     """The ARN of the role, for a request to assume a role."""
     is_hidden: bool = False
-    """Whether another account's key was denied. The response must not reveal why, or whether the key exists."""
+    """Whether access to another account's key was denied. The response must not say why, or whether the key exists."""
 
     @property
     def near_misses(self) -> tuple[Decision, ...]:

@@ -63,7 +63,7 @@ def identity_policies(records: Iterable[PolicyRecord]) -> tuple[Policy, ...]:
 
 
 def is_over_budget(*policies: Policy) -> bool:
-    """Whether these policies, as one side of a decision, exceed the step budget for stored policies."""
+    """Whether these policies together cost more to parse or evaluate than is allowed (`policies/budget.py`)."""
     steps, read_steps = _totals(policies)
     return steps > budget.POLICY_STEPS_MAX or read_steps > budget.READ_STEPS_MAX
 

@@ -46,10 +46,11 @@ class FollowerLeases:
     def message(
         self, *, applied: LogIndex, settled: LogIndex, now: Instant
     ) -> tuple[NodeId, LeaseAsk | AppliedReport] | None:
-        """Returns the receiver and the message to send now, or None if none is due.
+        """Returns the recipient and the message to send now, or None if none is due.
 
         A lease request also carries the applied index. So a separate report is sent only if the index has risen since
-        the last message, or if the last reported index still isn't settled after `report_ns`.
+        the last message, or if after `report_ns` the leader still hasn't confirmed that all serving members have
+        applied it.
         """
         leader = self._core.leader
         if leader is None or leader == self._node:
@@ -64,7 +65,7 @@ class FollowerLeases:
         return leader, AppliedReport(self._core.term, applied, settled)
 
     def _ask(self, leader: NodeId, applied: LogIndex, now: Instant) -> tuple[NodeId, LeaseAsk] | None:
-        """Builds a lease request (L1). The holder stores `now`, read before sending, as t0 under the nonce."""
+        """Builds a lease request and records `now`, read before sending, as the start of the lease (L1)."""
         wall = self._own_wall(now)
         if wall is None:
             return None  # No input has supplied this node's wall clock yet.

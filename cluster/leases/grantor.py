@@ -33,7 +33,7 @@ class AssumedHolder(msgspec.Struct, frozen=True, gc=False):
 
 
 class _Hold(msgspec.Struct, frozen=True, gc=False):
-    """The cached settled index for one value of the leader's applied index (see `_compute_hold`)."""
+    """A cached result of `_compute_hold`: the index that the leader and all lease holders have applied."""
 
     own_applied: LogIndex
     settled: LogIndex
@@ -109,7 +109,7 @@ class LeaseGrantor:
         return lags
 
     def note(self, member: NodeId, *, commit: LogIndex, now: Instant) -> None:
-        """Counts the member as a holder until `now` + L (L2).
+        """Counts the member as a lease holder for one lease duration from `now` (L2).
 
         Call this before the grant is sent, with a `now` that was read after the request arrived.
         """
@@ -130,15 +130,15 @@ class LeaseGrantor:
         return counted.until if counted is not None and counted.until > now else None
 
     def settled(self, own_applied: LogIndex, now: Instant) -> LogIndex:
-        """The index that this leader and every counted member have applied (L5)."""
+        """The highest index that this leader and every possible lease holder have applied (L5)."""
         return self._hold(own_applied, now).settled
 
     def next_end(self, own_applied: LogIndex, now: Instant) -> Instant | None:
-        """Returns the earliest expiry of a lease that holds back the settled index, or None if none does."""
+        """Returns the earliest lease expiry among the lagging members that delay `settled`, or None if none does."""
         return self._hold(own_applied, now).until
 
     def _hold(self, own_applied: LogIndex, now: Instant) -> "_Hold":
-        """Returns the settled index, cached until a lease or an applied index changes: every input needs it."""
+        """Returns the index that all lease holders have applied, cached until a lease or an applied index changes."""
         if self._counted_all_until is not None and now >= self._counted_all_until:
             self._counted = {m: c for m, c in self._counted.items() if c.until > now}
             self._counted_all_until = min((c.until for c in self._counted.values()), default=None)

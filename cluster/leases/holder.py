@@ -19,13 +19,14 @@ PPM: Final = 1_000_000
 def serve_ns(lease_ns: int, drift_ppm: int) -> int:
     """Returns the time for which a holder may use a lease of `lease_ns`: `lease_ns` · (1-r)/(1+r), rounded down.
 
-    The worst case is a leader whose clock is fast by r and a holder whose clock is slow by r.
+    r is the maximum clock drift. The worst case is a leader whose clock is fast by r and a holder whose clock is slow
+    by r.
     """
     return lease_ns * (PPM - drift_ppm) // (PPM + drift_ppm)
 
 
 class PendingLease(msgspec.Struct, frozen=True, gc=False):
-    """An outstanding lease request. `asked_at` (t0) is only kept in memory, so no response can change it."""
+    """An outstanding lease request. The lease counts from `asked_at`, which is never sent, so no peer can alter it."""
 
     leader: NodeId
     term: Term

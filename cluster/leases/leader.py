@@ -27,7 +27,7 @@ _STEPS_ASIDE = Mark("a leader whose apply hangs steps aside", within=("core",))
 # already hands over because of the disk.
 
 APPLY_STALL_NS: Final = 2 * SECOND
-"""Timeout for the leader's apply. It equals the disk timeout (`RaftConfig.disk_stall_ns`) and is longer than L."""
+"""Timeout for the leader's apply. It equals the disk timeout (`RaftConfig.disk_stall_ns`) and exceeds a lease."""
 
 
 class LeaderLeases:
@@ -56,7 +56,7 @@ class LeaderLeases:
         return own_entry is not None and applied >= own_entry and self._quorum_lease_lives(now)
 
     def _quorum_lease_lives(self, now: Instant) -> bool:
-        """Whether no other leader can exist at `now` (L2, L4). Once TimeoutNow is sent, one may (L8)."""
+        """Whether this leader is surely the only one at `now` (L2, L4). False once it has sent TimeoutNow (L8)."""
         until = self._core.quorum_lease_until
         return until is not None and now < until and not self._core.hand_over_sent
 
@@ -137,7 +137,10 @@ class LeaderLeases:
     # After every input
 
     def keep_up(self, applied: LogIndex, now: Instant) -> None:
-        """Call after every input: records the applied index, continues a membership change, steps aside if needed."""
+        """Call after every input. Records the applied index and continues any membership change.
+
+        If this leader's own apply hangs, it also transfers leadership.
+        """
         self.book.advanced(applied, now)
         if self._change is not None or self._core.membership.outgoing:
             self.step_change(now)

@@ -1,4 +1,4 @@
-"""The input of `decide`: a request for access, and its context."""
+"""The input of `decide`: a request for access, and the values of its condition keys."""
 
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -32,4 +32,4 @@ class AccessRequest:
     """The resource's account. For an action on no resource it is the principal's."""
     context: Context
     steps_max: int = DECISION_STEPS_MAX
-    """The step budget of the decision. `apply` takes it from `decision_steps_max`."""
+    """The limit on the decision's work, in steps (`budget.py`). `apply` takes it from `decision_steps_max`."""

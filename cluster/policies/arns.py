@@ -69,7 +69,7 @@ def check_arn(template: Template) -> None:
 
 
 def _as_written(template: Template) -> str | None:
-    """Returns the string of a template that is a single token without a variable, and None for any other."""
+    """Returns a parsed policy string's text if it is one token and not a variable. Returns None otherwise."""
     token = template[0] if len(template) == 1 else None
     return token.text if isinstance(token, Glob) else token if isinstance(token, str) else None
 

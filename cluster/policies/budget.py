@@ -11,19 +11,24 @@ SINCE: Final = 3
 """The region version from which `apply` enforces the limits."""
 
 DECISION_STEPS_MAX: Final = 3_000_000
-"""The step budget of one decision. A request that needs more is denied."""
+"""The limit on the work of one policy decision. A request that needs more is denied."""
 POLICY_STEPS_MAX: Final = DECISION_STEPS_MAX // 2
-"""The most steps that one side of a decision may need for an ordinary request. The two sides are the resource's policy,
-and all of the caller's identity policies together."""
+"""The most steps that a stored policy may need for a request within the `ORDINARY_…` sizes below.
+
+It applies separately to the resource's policy, and to all of the caller's identity policies together.
+"""
 READ_STEPS_MAX: Final = 5_000_000
-"""The most steps that parsing and compiling one side may take. A request pays this when the policy is not cached."""
+"""The most steps for parsing and compiling a resource's policy, or all of a caller's identity policies.
+
+A request pays this when the policy is not cached.
+"""
 UNLIMITED: Final = 1 << 62
 
 ORDINARY_CHARACTERS: Final = 256
-"""The maximum length of the resource's ARN, and of each single-valued condition key, in an ordinary request."""
+"""The length assumed for the resource's ARN and each single-valued condition key, to estimate a policy's cost."""
 ORDINARY_LIST_VALUES: Final = 20
 ORDINARY_LIST_CHARACTERS: Final = 64
-"""The most values that a multi-valued condition key has in an ordinary request, and the maximum length of each."""
+"""The number and length of values assumed for a multi-valued condition key, to estimate a policy's cost."""
 
 
 class OverBudget(Exception):

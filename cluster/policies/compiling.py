@@ -33,7 +33,7 @@ class Rule(Struct, frozen=True, gc=False):
     verdict: Decision
     """The decision that results if this rule decides the request."""
     steps: int
-    """The most steps that the tests take for an ordinary request."""
+    """The worst-case cost of `tests`, in steps, for a request of the size that `budget.py` assumes."""
 
     def holds(self, question: AccessRequest, meter: Meter) -> bool:
         """Whether the resource and all conditions match. Raises OverBudget."""
@@ -53,7 +53,7 @@ class _ByAction(dict[str, Rules]):
     def __init__(self, statements: list[tuple[Statement, Rule]]) -> None:
         super().__init__()
         self._lists = list(dict.fromkeys(statement.actions.matches for statement, _ in statements))
-        """The distinct action lists, however many statements share each."""
+        """One matcher for each distinct Action list among the statements."""
         self._statements = [
             (statement.actions.matches, statement.are_actions_excluded, rule) for statement, rule in statements
         ]

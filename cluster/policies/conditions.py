@@ -87,7 +87,10 @@ class Operands(Struct, frozen=True, gc=False):
         return self._substituted(lambda variable: variable.value(question), meter)
 
     def ordinary_steps(self, values: int, characters: int, reading: Meter) -> int:
-        """Returns the steps of testing this many values, assuming variables no longer than in an ordinary request."""
+        """Returns the cost, in steps, of testing `values` request values with a total length of `characters`.
+
+        Policy variables are assumed to have the length that `budget.py` sets.
+        """
         before = reading.used
         matcher = self._substituted(_ordinary_value, reading) if self.variable else self.fixed
         return TEST_STEPS + reading.used - before + matcher.cost(values, characters)
@@ -167,11 +170,11 @@ class ConditionReader:
         self._reading = reading
         self._find_key = partial(find_key, issuers=issuers)
         self.find_variable = self._find_key if has_variables else None
-        """The argument for `parse`. None if the policy's language version has no variables."""
+        """Looks up a policy variable's condition key. None if the policy's language version has no variables."""
         self._searches = 0
 
     def read(self, block: Mapping[str, Mapping[str, Sequence[str]]]) -> tuple[list[Test], int]:
-        """Returns the tests of a Condition block, and their steps for an ordinary request.
+        """Returns the tests of a Condition block, and their estimated cost in steps (`budget.py`).
 
         Raises ValueError for a syntax error, or UnknownKey, IneffectiveCondition or OverBudget.
         """

@@ -108,7 +108,7 @@ def decide(
 
 
 def _needs_repair(question: AccessRequest, policy: Policy) -> bool:
-    """Whether the caller is the root of the key's account, and the policy may be too costly for anybody to replace."""
+    """Whether the caller is the root of the key's account, and the policy's PutKeyPolicy rules are too costly."""
     principal = question.principal
     if not principal.is_root or principal.account != question.account or question.steps_max == UNLIMITED:
         return False

@@ -41,7 +41,7 @@ from keycluster.cluster.wire.errors import LimitExceededException, MalformedPoli
 
 MESSAGE_CHARACTERS_MAX: Final = 1_000
 SYNTAX: Final = "Syntax errors in policy."
-"""IAM's entire message for most errors."""
+"""The error message that AWS IAM returns, without details, for most malformed policies."""
 
 CURRENT: Final = "2012-10-17"
 """The version of the policy language that supports variables."""
@@ -85,9 +85,12 @@ class PolicyKind(Enum):
 
 
 BYTES_MAX: Final = {PolicyKind.KEY: 32_768, PolicyKind.IDENTITY: 32_768, PolicyKind.TRUST: 8_192}
-"""The maximum size of a document. For key policies it is AWS's limit. For trust policies AWS allows 2,048, and our
-limit on request. The limit for one identity policy also applies to all of a user's or role's together
-(`schema/identities.py`)."""
+"""The maximum size of a policy document, by kind.
+
+For key policies it is AWS's limit. For trust policies it is the most that AWS allows after a quota increase (its
+default is 2,048). The limit for one identity policy also applies to all of a user's or role's together
+(`schema/identities.py`).
+"""
 _TOO_LONG: Final = {
     PolicyKind.KEY: "A key policy has at most {} bytes",
     PolicyKind.IDENTITY: "An identity policy has at most {} bytes",
@@ -110,7 +113,7 @@ class Statement(Struct, frozen=True, gc=False):
     tests: tuple[Test, ...]
     """The tests that must all pass: the resources first, then the conditions."""
     steps: int
-    """The most steps that the tests take for an ordinary request."""
+    """The worst-case cost of `tests`, in steps, for a request of the size that `budget.py` assumes."""
     is_static: bool
     """Whether it has neither conditions nor variables."""
 
@@ -125,7 +128,7 @@ class Document:
     """The users and roles named as principals, sorted by ARN and without duplicates. The caller looks up their unique
     ids, and raises `unknown_principal` for any that doesn't exist."""
     steps: int
-    """The most steps that all statements together take for an ordinary request."""
+    """The worst-case cost of all statements, in steps, for a request of the size that `budget.py` assumes."""
     read_steps: int
     characters: int
 
@@ -218,7 +221,7 @@ class _Reader:
 
     @property
     def location(self) -> str:
-        """The current statement and element. Unlike `place`, this never appears in a replicated message."""
+        """The statement and element being parsed. Unlike `place`, it never appears in a replicated error."""
         return f"{self.place}, element {self._element!r}" if self._element else self.place
 
     def read(self, policy: Any, characters: int) -> Document:
@@ -351,7 +354,7 @@ class _Reader:
         return matcher
 
     def _read_resources(self, written: tuple[str, ...], reader: ConditionReader) -> tuple[Operands | None, int]:
-        """Returns the compiled resources (None if they include `*`), and their test's steps for an ordinary request."""
+        """Returns the compiled resources (None if they include `*`), and the estimated cost of matching them."""
         self._reading.spend(READ_LIST_STEPS + READ_RESOURCE_STEPS * len(written) + pattern_read_steps(written))
         templates = read_resources(written, reader.find_variable)
         resources = None

@@ -30,11 +30,13 @@ PATTERN_STEPS: Final = 600
 PIECE_STEPS: Final = 250
 LETTER_STEPS: Final = 700
 POSITION_STEPS: Final = 100
-"""LETTER_STEPS and POSITION_STEPS apply to a piece with `?` between two `*`: per letter of the piece, and per character
-of the value."""
+"""The cost, per character of the value, of searching for a part of a pattern that has a `?` and lies between two `*`.
+
+`LETTER_STEPS` is added for each letter of that part.
+"""
 TOKEN_STEPS: Final = 1_500
 SUBSTITUTED_CHARACTER_STEPS: Final = 2
-"""TOKEN_STEPS and this apply to a string with variables, which is recompiled for each request."""
+"""The cost per character of substituting a string's variables, in addition to `TOKEN_STEPS` per token."""
 READ_STAR_STEPS: Final = 1_000
 READ_MARK_STEPS: Final = 5_000
 READ_VARIABLE_STEPS: Final = 3_000
@@ -128,7 +130,7 @@ def _variable(text: str, find_variable: FindKey) -> Variable:
 
 
 def joined(tokens: Iterable[Token]) -> Template:
-    """Joins neighbouring strings, so that a template without variables and wildcards is one string or nothing."""
+    """Merges adjacent literal tokens, so that a string without variables or wildcards has at most one token."""
     result: list[Token] = []
     texts: list[str] = []
     for token in (*tokens, None):
@@ -166,14 +168,14 @@ def resolve(template: Template, value_of: ValueOf, meter: Meter) -> Template | N
 
 
 def literal(template: Template) -> str | None:
-    """Returns the only string that the template matches, or None if it has wildcards or variables."""
+    """Returns the only string that a parsed policy string matches, or None if it has wildcards or variables."""
     if not template:
         return ""
     return template[0] if len(template) == 1 and isinstance(template[0], str) else None
 
 
 class _Gapped:
-    """A piece of a pattern with `?` in it."""
+    """A part of a pattern that contains `?` wildcards but no `*`."""
 
     __slots__ = ("_length", "texts")
 
@@ -217,11 +219,11 @@ def _positions(value: str, letter: str) -> int:
 
 
 Pattern = Sequence[str | _Gapped]
-"""The pieces before, between and after the `*` wildcards of a template."""
+"""A wildcard pattern, split into the parts before, between and after its `*` wildcards."""
 
 
 def pattern_of(template: Template) -> Pattern:
-    """Splits a template, which must have no variables, at its `*` wildcards."""
+    """Splits a parsed policy string, which must have no variables, at its `*` wildcards."""
     if len(template) == 1 and isinstance(template[0], Glob) and "?" not in template[0].text:
         return template[0].text.split("*")
     pieces = [[""]]
@@ -268,12 +270,12 @@ def matches(pattern: Pattern, value: str) -> bool:
 
 
 def matcher(template: Template) -> Matcher:
-    """Matches one template, which has no variables."""
+    """Returns a matcher for one parsed policy string, which must have no variables."""
     return matches_any([template])
 
 
 def matches_any(templates: Sequence[Template]) -> Matcher:
-    """Matches any of these templates, which have no variables."""
+    """Returns a matcher that accepts a value if any of the parsed policy strings does. They must have no variables."""
     exact: set[str] = set()
     prefixes: list[str] = []
     patterns: list[Pattern] = []

@@ -26,8 +26,10 @@ class RaftConfigInvalid(ValueError):
 @dataclass(frozen=True, slots=True)
 class RaftConfig:
     election_ns: int = 300 * MILLISECOND
-    """E: the minimum election timeout (each is drawn from E to 2E). Also the time for which a voter sticks to its
-    leader after hearing from it."""
+    """The minimum election timeout, called E in comments. Each timeout is drawn from E to 2E.
+
+    For this long after hearing from its leader, a voter also refuses to vote for another.
+    """
     heartbeat_ns: int = 60 * MILLISECOND
     drift_ppm: int = 1_000
     """r: the maximum drift of a clock's rate, in parts per million."""
@@ -54,12 +56,16 @@ class RaftConfig:
 
     @property
     def lease_ns(self) -> int:
-        """The length of the leader's quorum lease, E·(1-r)/(1+r), from the start of a round that a quorum echoed."""
+        """The time for which no other leader can be elected, from the sending of a heartbeat that a quorum
+        acknowledged.
+
+        It is the minimum election timeout, shortened by the maximum clock drift.
+        """
         return self.election_ns * (PPM - self.drift_ppm) // (PPM + self.drift_ppm)
 
     @property
     def patience_ns(self) -> int:
-        """2E, the maximum election timeout. After it, a leader without a quorum steps down and a read fails."""
+        """The maximum election timeout. After this long, a leader without a quorum steps down and a read fails."""
         return 2 * self.election_ns
 
     def validate(self) -> None:

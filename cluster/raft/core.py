@@ -451,15 +451,15 @@ class RaftCore(RaftStatus):
             self._hand_over.begin(successor.peer, forced=True)
 
     def _quorum_since(self) -> Instant:
-        """Returns the latest instant after which a quorum is known to have heard from this leader.
+        """Returns the send time of the newest heartbeat that a quorum has acknowledged.
 
-        Until a quorum has acknowledged a round, this is the time of the election.
+        Until there is one, this is the time of the election.
         """
         sent_at = self._replication.rounds.quorum_sent_at
         return self._replication.began_at if sent_at is None else sent_at
 
     def _leads_surely(self) -> bool:
-        """Whether this member leads and a quorum has heard from it within the last E."""
+        """Whether this member is the leader and a quorum has heard from it within the minimum election timeout."""
         m = self._member
         return m.role is LEADER and m.now - self._quorum_since() < m.config.election_ns
 

@@ -93,7 +93,8 @@ class Election:
     def on_request(self, sender: NodeId, message: VoteRequest, *, leads_surely: bool) -> None:
         """Replies to a vote or pre-vote request, or ignores it (L7).
 
-        `leads_surely` says that this member leads and a quorum has heard from it within the last E.
+        `leads_surely` says that this member is the leader and a quorum has heard from it within the minimum election
+        timeout.
         """
         m = self._member
         is_handed_over = message.hand_over and message.term == m.heard_term + 1

@@ -88,7 +88,7 @@ class LeaderReads:
 
     @property
     def round_wanted(self) -> int:
-        """The newest round that a read waits for; 0 if none does."""
+        """The number of the newest heartbeat broadcast that a pending read needs acknowledged; 0 if no read waits."""
         return self._waiting[-1].round if self._waiting else 0
 
     @property
@@ -106,7 +106,10 @@ class LeaderReads:
         self._waiting.append(LeaderRead(asker, number, deadline, index, next_round))
 
     def own_term_committed(self, *, index: LogIndex, next_round: int) -> None:
-        """Gives the early reads their index and round, now that an entry of this leader's term is committed."""
+        """Starts confirming the reads that arrived before this leader had committed an entry of its term.
+
+        They get the read index `index`, and wait until a quorum acknowledges heartbeat number `next_round`.
+        """
         while self._early:
             read = self._early.popleft()
             self._waiting.append(LeaderRead(read.asker, read.number, read.deadline, index, next_round))

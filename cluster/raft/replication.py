@@ -110,9 +110,10 @@ class Replication:
             self.begin_round(probes_again=True)
 
     def begin_round(self, *, probes_again: bool) -> None:
-        """Starts a heartbeat round. A reply to it proves that the member has heard from this leader since now.
+        """Sends a newly numbered heartbeat to all members. A reply that echoes the number proves that it arrived.
 
-        Regular heartbeats set `probes_again`, which repeats probes that may be lost. Rounds for reads don't.
+        Regular heartbeats set `probes_again`, which repeats probes that may be lost. Heartbeats that confirm reads
+        don't.
         """
         m = self._member
         if probes_again:  # Rounds for reads don't postpone the next heartbeat, because reads may come all the time.
@@ -147,7 +148,7 @@ class Replication:
     # Sending
 
     def flush(self) -> None:
-        """Sends each member its missing entries, within its window, and starts a round if reads are waiting for one."""
+        """Sends each member its missing entries, within its flow-control window, and a heartbeat if reads need one."""
         if self.reads.round_wanted > self.rounds.newest:
             self.begin_round(probes_again=False)
         if not self._has_news:

@@ -22,7 +22,7 @@ class Rounds:
         self.quorum_sent_at: Instant | None = None  # When `quorum_round` began.
 
     def reset(self) -> None:
-        """Starts a new leadership. Round numbers restart, which is safe because older replies have another term."""
+        """Restarts heartbeat numbering for a new leadership. That is safe because older replies have another term."""
         self._sent.clear()
         self._echoed = {self._node: 0}
         self.newest = self.quorum_round = 0
@@ -36,14 +36,14 @@ class Rounds:
             self.recount(membership)
 
     def echoed(self, peer: NodeId, number: int, membership: Membership) -> bool:
-        """Records the round that a member's reply echoed. Returns whether `quorum_round` rose."""
+        """Records the heartbeat number that a member's reply echoed. Returns whether `quorum_round` rose."""
         if number <= self._echoed.get(peer, 0) or number > self.newest:
             return False
         self._echoed[peer] = number
         return number > self.quorum_round and self.recount(membership)
 
     def recount(self, membership: Membership) -> bool:
-        """Updates `quorum_round`, which never falls. Call it after a change of membership too."""
+        """Raises `quorum_round` to the newest heartbeat that a quorum has echoed. Also call when members change."""
         number = membership.quorum_value(self._echoed)
         if number <= self.quorum_round:
             return False

@@ -179,7 +179,7 @@ class RaftState:
 
     @property
     def is_sticky(self) -> bool:
-        """Whether this non-leader heard from a leader less than E ago (L7).
+        """Whether this non-leader heard from a leader within the minimum election timeout (L7).
 
         If so, it helps no candidate to replace that leader.
         """

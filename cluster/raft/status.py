@@ -123,9 +123,9 @@ class RaftStatus:
 
     @property
     def quorum_lease_until(self) -> Instant | None:
-        """The expiry of this leader's quorum lease: no other leader can exist before this instant (L4).
+        """The instant before which no other leader can exist, because a quorum acknowledged a heartbeat (L4).
 
-        None when not leading, until a quorum has acknowledged a round, and once TimeoutNow was sent (L8).
+        None when not leading, before the first acknowledgement by a quorum, and once TimeoutNow was sent (L8).
         """
         sent_at = self._replication.rounds.quorum_sent_at
         if not self.is_leader or self._hand_over.is_sent or sent_at is None:

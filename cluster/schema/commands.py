@@ -243,7 +243,7 @@ class CountKeys(Body, frozen=True, tag=35):
 
 
 class ForgetChanges(Body, frozen=True, tag=36):
-    """Internal: deletes these writes from the journal, because their audit records are on a node's disk."""
+    """Internal: deletes the journal rows of the writes in `events`, whose audit records are now on a node's disk."""
 
     since: ClassVar[int] = 2
 
@@ -408,9 +408,9 @@ class CreateDigestKey(Body, frozen=True, tag=81):
 
 
 class BeginDigest(Body, frozen=True, tag=82):
-    """Internal: fixes the content of an account's next digest, so that any leader would build the same one.
+    """Internal: fixes the content of an account's next audit digest, so that any leader would build the same one.
 
-    To replace a begun digest that can't be uploaded, `instead_of` is that digest's end time. Otherwise it is 0.
+    If it replaces an unfinished digest that can't be uploaded, `instead_of` is that digest's end time, and otherwise 0.
     """
 
     since: ClassVar[int] = 2
@@ -422,7 +422,7 @@ class BeginDigest(Body, frozen=True, tag=82):
 
 
 class EndDigest(Body, frozen=True, tag=83):
-    """Internal: reports that the begun digest with this end time has been uploaded."""
+    """Internal: reports that an audit digest started by `BeginDigest`, identified by its end time, is uploaded."""
 
     since: ClassVar[int] = 2
 

@@ -37,7 +37,10 @@ SINCE: Final = 2
 
 GRANTS_MAX: Final = 50_000  # Per key.
 FORMS_MAX: Final = 100
-"""Per principal and key. AWS has no such limit; it bounds the work per request. Applications use one or two forms."""
+"""The most combinations of operations and constraint names among one principal's grants on a key.
+
+AWS has no such limit; it bounds the work per request. Applications use one or two.
+"""
 CONTEXT_PAIRS_MAX: Final = 8  # This limit and the next are per constraint.
 CONTEXT_CHARACTERS_MAX: Final = 384
 GRANTS_PAGE_DEFAULT, GRANTS_PAGE_MAX = 50, 100
@@ -166,14 +169,14 @@ class GrantForm(Record, frozen=True):
 
 
 class GranteeRecord(Record, frozen=True):
-    """The forms of the grants that one principal has on one key, oldest first. Never empty."""
+    """Lists the distinct `GrantForm`s of one principal's grants on one key, oldest first. Never empty."""
 
     account: AccountId  # The key's account.
     forms: tuple[GrantForm, ...]
 
 
 class KeyGrantsRecord(Record, frozen=True):
-    """The number and size of a key's grants. After the key is deleted, the row stays until its grants are too."""
+    """The number and size of a key's grants. The row outlives a deleted key until all its grants are deleted."""
 
     grants: int
     bytes_used: int  # The bytes charged to the quota of the key's account.
@@ -251,7 +254,7 @@ def key_grants_row(key_id: KeyId, *, is_gone: bool = False) -> bytes:
 
 
 GONE: Final = b"\x00"
-"""The first byte of the row of a key that was deleted and still has grants."""
+"""The prefix in `Table.KEY_GRANTS` for a deleted KMS key whose grants still await cleanup."""
 
 
 def load_grant(state: StateReader, key_id: KeyId, grant_id: bytes) -> GrantRecord | None:

@@ -37,7 +37,10 @@ ROLES_MAX: Final = 5_000  # AWS allows 1,000 by default, and this many on reques
 SESSIONS_MAX: Final = 50_000  # Our own limit, per account. One twelve-hour session per second comes to 43,200.
 USER_ACCESS_KEYS_MAX: Final = 2
 POLICIES_BYTES_MAX: Final = 32_768
-"""The total size of a user's or role's policies. AWS allows 2,048 and 10,240 characters, plus managed policies."""
+"""The limit on the total size of a user's or role's inline policies.
+
+AWS allows 2,048 characters for a user and 10,240 for a role, plus managed policies.
+"""
 ISSUERS_MAX: Final = 1_000  # Our own limit, per region. AWS allows 100 per account.
 ISSUER_KEYS_MAX: Final = 32
 ISSUER_AUDIENCES_MAX: Final = 100

@@ -47,7 +47,7 @@ class Material(Part, frozen=True):
 
 
 class Flaw(IntEnum):
-    """The reason why the proposer has no material. `apply` reveals it only to a caller who may import."""
+    """The reason why a node couldn't unwrap imported key material. Only a caller who may import is told it."""
 
     NOT_TRIED = 0  # According to the proposer's state, the command will be rejected anyway.
     TOKEN = 1

@@ -94,7 +94,10 @@ class ChooseKeyStorePassword(Body, frozen=True, tag=97):
 
 
 class EndConnecting(Body, frozen=True, tag=98):
-    """Internal: reports the result of a connection attempt. On success, `kmsuser` has the next password."""
+    """Internal: reports the result of an attempt to connect a custom key store.
+
+    On success, the HSM user `kmsuser` has the password from `ChooseKeyStorePassword`.
+    """
 
     since: ClassVar[int] = SINCE
 
@@ -113,9 +116,10 @@ class ForgetHsmKeys(Body, frozen=True, tag=99):
 
 
 class UpdateHsmMembers(Body, frozen=True, tag=100):
-    """Internal: reports the HSMs that joined, moved or left a store's cluster, according to the officer's records.
+    """Internal: reports the HSMs that joined, moved or left a custom key store's cluster.
 
-    The leader has verified the records' signatures against the cluster's trust anchor.
+    The HSM cluster's administrator (its officer) signed these changes, and the leader has verified the signatures
+    against the cluster's trust anchor.
     """
 
     since: ClassVar[int] = 3

@@ -255,7 +255,7 @@ class RequestOrderRecord(Record, frozen=True):
 
 
 class PrincipalRecord(Record, frozen=True):
-    """The range of sequence numbers of a principal's stored outcomes. There are `next - first` of them."""
+    """The sequence numbers, `first` to `next` - 1, of the write outcomes that are stored for a principal's retries."""
 
     first: int  # The sequence number of the oldest stored outcome.
     next: int  # The sequence number for the next outcome.

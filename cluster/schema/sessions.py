@@ -18,13 +18,16 @@ ROLE_SESSIONS_MAX: Final = 25_000
 CALLER_SESSIONS_MAX: Final = 12_500
 """The limit per caller, across all roles of an account: a quarter of the account's limit, and half of a role's."""
 SOURCES_MAX: Final = 32
-"""The limit on a session's sources: enough for a chain of 16 roles, or a session that renews every two minutes."""
+"""The most credentials, roles and sessions that one session may descend from.
+
+That is enough for a chain of 16 roles, or a session that renews every two minutes.
+"""
 
 SOURCE_BYTES: Final = 16
 
 
 class RevocationRecord(Record, frozen=True):
-    """Revokes the sessions with one source that started before the log entry `index`."""
+    """Revokes the sessions that descend from one credential, issuer or role and started before log entry `index`."""
 
     index: LogIndex
 
@@ -81,7 +84,7 @@ def sources_of(access_key: AccessKeyRecord) -> tuple[str, ...]:
 
 
 def is_revoked(state: StateReader, access_key: AccessKeyRecord) -> bool:
-    """Whether the access key is a session, and one of its sources was revoked after it started."""
+    """Whether the access key is a session, and a credential, issuer or role that it descends from was revoked since."""
     if not access_key.expires:
         return False
     started = 0 if access_key.origin is None else access_key.origin.index

@@ -41,7 +41,7 @@ from keycluster.cluster.wire.errors import ValidationException
 
 FILES_PER_COMMAND_MAX: Final = 64
 FILES_PER_DIGEST_MAX: Final = 256
-"""Further files go into another digest, which the leader builds immediately. Also bounds the work of `EndDigest`."""
+"""The most audit files in one digest, which bounds the work of `EndDigest`. The rest go into the next digest."""
 NAME_BYTES_MAX: Final = 1_024  # S3's limit on object keys.
 HASH_BYTES: Final = 32
 PUBLIC_KEY_BYTES_MAX: Final = 1_024

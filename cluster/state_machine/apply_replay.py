@@ -72,7 +72,7 @@ from keycluster.cluster.wire.errors import (
 )
 
 DELETION_DAYS_MIN: Final = 7
-"""A key that was in use in the backup gets AWS's shortest waiting period, even if its deletion date has passed."""
+"""The minimum waiting period of a key deletion that is repeated after a restore, even if its date has passed."""
 SAME_DATE_NS: Final = 60 * SECOND
 """A deletion date computed from an audit record may be this much later than the stored one, and still count as equal.
 """

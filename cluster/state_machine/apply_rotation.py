@@ -91,9 +91,10 @@ def activate_domain_key(transition: Transition, body: commands.ActivateDomainKey
 
 
 def reseal_secrets(transition: Transition, body: commands.ResealSecrets) -> None:
-    """Replaces sealed secrets row by row, and stops at the first row that the command doesn't cover.
+    """Replaces stored secrets with the command's copies, which are sealed under the active domain key.
 
-    Rows may have been added or deleted since the proposer read them.
+    It stops at the first row for which the command lacks a copy: rows may have been added or deleted since the proposer
+    read them.
     """
     state, offered = transition.state, dict(body.secrets)
     place = load_rotation(state).resealed

@@ -143,7 +143,7 @@ def remember(
 
 
 def forget_some(state: StateWriter, after: bytes, now: RunningTime) -> bytes:
-    """Drops old requests of the principals whose rows follow `after`. Returns `after` for the next Tick."""
+    """Drops some old stored outcomes of the principals after the cursor `after`. Returns the next Tick's cursor."""
     rows = state.scan(Table.PRINCIPALS, after=after or None, limit=PRINCIPALS_PER_TICK)
     most = DROPPED_PER_TICK
     for hashed, row in rows:

@@ -35,20 +35,20 @@ from keycluster.cluster.types import AccountId
 SINCE: Final = 3
 SURVEYED_ROWS_MAX: Final = 32
 SURVEYED_BYTES_MAX: Final = 32_768
-"""One batch of the survey ends at either limit, so that it compiles at most one or two long policies."""
+"""The size limit of one batch of the background scan, so that it compiles at most one or two long policies."""
 
 ACCESS_KEY_BYTES: Final = BLOCK_BYTES
 KEY_STORE_BYTES: Final = 4 * BLOCK_BYTES
-"""Fixed charges, so that a full quota never prevents deactivating an access key or disconnecting a store."""
+"""Key stores and access keys have fixed charges, so that a full quota never blocks disconnecting or deactivating."""
 SHARED_KEY_BYTES: Final = 128
 
 _ACCOUNT_BYTES: Final = 12
 _DONE: Final = 256
-"""A table number above all real ones, which marks the survey as complete."""
+"""A table number above all real ones, which marks the background scan as complete."""
 
 
 class SurveyRecord(Record, frozen=True):
-    """The survey's progress: the last row that it has processed."""
+    """The last row processed by the background scan that charges rows from before version 3 to quotas."""
 
     table: int = 0
     key: bytes = b""
@@ -85,7 +85,7 @@ def charge_for(table: int, key: bytes, row: bytes) -> tuple[AccountId, int]:
 
 
 def is_surveyed(state: StateReader, table: int = _DONE, key: bytes = b"") -> bool:
-    """Whether the survey has passed this row or, if no row is given, is complete."""
+    """Whether the scan that charges older rows to quotas has passed this row or, without a row, is complete."""
     last = load(state, Table.SURVEY, ONLY_ROW, SurveyRecord)
     return last is not None and (table, key) <= (last.table, last.key)
 
@@ -153,7 +153,7 @@ def survey(state: StateWriter, region: RegionRecord) -> None:
 
 
 def _next_rows(state: StateReader, last: SurveyRecord) -> tuple[list[tuple[int, bytes, bytes]], SurveyRecord]:
-    """Returns the rows of the survey's next batch, and its position afterwards."""
+    """Returns the next batch of rows for the background scan, and the scan's position after them."""
     rows, size = [], 0
     for table in CHARGED_TABLES:
         if table < last.table:
@@ -186,5 +186,5 @@ def _costly_arn(region: RegionRecord, table: int, row: bytes) -> str:
 
 
 def costly_policies(state: StateReader, *, limit: int) -> list[str]:
-    """Returns the ARNs of the keys, users and roles surveyed so far whose policies exceed the step budget."""
+    """Returns the ARNs of the keys, users and roles found so far whose policies are too costly to evaluate."""
     return [decode_record(row, CostlyPolicyRecord).arn for _, row in state.scan(Table.COSTLY_POLICIES, limit=limit)]

@@ -32,7 +32,7 @@ from keycluster.cluster.schema.rotation import Place
 BEGINNING: Final[Place] = (0, b"")
 STEP_ROWS: Final = 64
 STEP_BYTES: Final = 32 << 10
-"""A batch ends at either limit, so that it blocks the leader's event loop for only a few milliseconds."""
+"""The size limit of one batch to reseal. With `STEP_ROWS`, it keeps the leader's work to a few milliseconds."""
 SCANNED: Final = 8  # Rows read per scan. One row can be 180 kB.
 
 

@@ -42,9 +42,10 @@ def origin_of_access_key(transition: Transition, role: RoleRecord, caller: Acces
 
 
 def _live_sources(transition: Transition, session: AccessKeyRecord) -> tuple[str, ...]:
-    """Returns the session's sources, except expired sessions.
+    """Returns the ids of the credentials, roles and sessions that a session descends from, except expired sessions.
 
-    Those can no longer be revoked, and a chain that keeps renewing itself would accumulate them without bound.
+    Expired sessions can no longer be revoked, and a chain that keeps renewing itself would accumulate them without
+    bound.
     """
     return tuple(source for source in sources_of(session) if not _is_expired_session(transition, source))
 

@@ -92,7 +92,7 @@ def make_room(transition: Transition, new: AccessKeyRecord) -> None:
 
 
 def clean_up(transition: Transition) -> None:
-    """Does one Tick's batch of work."""
+    """Indexes a batch of sessions from before version 3, and deletes a batch of expired or revoked ones."""
     migration = load_migration(transition.state)
     if migration is not None:
         _migrate(transition, migration)
@@ -117,7 +117,7 @@ def begin_migration(state: StateWriter) -> None:
 
 
 def _migrate(transition: Transition, migration: SessionMigrationRecord) -> None:
-    """Adds a batch of older sessions to the indexes. Their only known source is their role."""
+    """Indexes a batch of sessions from before version 3. They don't record which credential started them."""
     state = transition.state
     rows = state.scan(Table.SESSION_ENDS, after=migration.after or None, limit=BATCH)
     for row, _ in rows:
@@ -137,7 +137,7 @@ def _migrate(transition: Transition, migration: SessionMigrationRecord) -> None:
 
 
 def _drop_dead(transition: Transition, budget: int) -> None:
-    """Deletes expired sessions, and then revoked ones, until their weights add up to `budget`."""
+    """Deletes expired sessions, and then revoked ones, until the work done (`_weight`) reaches `budget`."""
     state = transition.state
     while budget > 0 and (session := _first_expired(state, transition.now)) is not None:
         drop_session(transition, session)

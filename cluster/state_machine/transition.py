@@ -90,7 +90,7 @@ class Transition:
 
     @property
     def steps_max(self) -> int:
-        """The step budget of each policy decision."""
+        """The limit on the work of each policy decision, in steps (`policies/budget.py`)."""
         return decision_steps_max(self.version)
 
     @property

@@ -146,7 +146,7 @@ class LogStore:
 
     @property
     def moved_at(self) -> LogIndex:
-        """The last index chained under an older generation. Once it is compacted, the log needs only the newest."""
+        """The last index whose MAC uses an older domain key. After its compaction, only the newest key is needed."""
         return max((last for _, last in self._meta.older), default=LogIndex(0))
 
     @property
@@ -274,7 +274,7 @@ class LogStore:
                     self._meta = meta
 
     def move_to(self, generation: int) -> None:
-        """Chains future entries under a newer generation, which must be in the node's sealed file. Blocking."""
+        """Authenticates future entries under a newer domain key, which the node must have stored already. Blocking."""
         with self._database.writing:
             old, before = self._meta, self._authentication
             if generation <= before.generation:

@@ -33,7 +33,10 @@ SCHEMA = Schema(
 ALL_ROWS = -1
 
 SumElsewhere = Callable[[Path, StateKeys, int], int | None]
-"""An alternative to `sum_terms`, given the database's path, keys and row count. It returns None to decline."""
+"""A function that computes `sum_terms` another way, from the database's path, keys and row count.
+
+If it returns None, the caller uses `sum_terms`.
+"""
 
 # Errors for a row that this code didn't write. The last two come from values of another type or out of range.
 _NOT_OURS = (NotAuthentic, TypeError, struct.error)

@@ -267,7 +267,7 @@ class StateStore:
     def _move(
         self, authentication: StateAuthentication, start: tuple[int, bytes], *, then: tuple[int, bytes] | None
     ) -> None:
-        """Runs one transaction of a migration. `then` is the cursor to store if no row is left."""
+        """Re-authenticates a batch of rows under a new domain key. `then` is the cursor to store after the last row."""
         self.checkpoint_if_large()
         with self._database.transaction() as connection:
             tx = StateTx(connection, self._path, authentication, self._total)
@@ -421,7 +421,7 @@ def _put_meta(connection: apsw.Connection, meta: StateMeta, authentication: Stat
 
 
 def _digest(authentication: StateAuthentication, meta: StateMeta, total: int, index: LogIndex) -> bytes:
-    """Returns the state's digest. It is empty during a migration, when no other node has the same mix of terms."""
+    """Returns the state's digest, or b"" while rows are migrating to a new domain key and peers can't compare it."""
     return authentication.set_digest(total, index) if meta.unmoved is None else b""
 
 

@@ -91,7 +91,7 @@ class StateTx:
             self._replace((table, key), self._absent)
 
     def rewrite_from(self, start: Place) -> Place | None:
-        """Rewrites a batch of rows under this transaction's generation. Returns the next row, or None at the end."""
+        """Re-authenticates a batch of rows under the transaction's domain key. Returns the next row, if any."""
         written = 0
         while written < MOVED_BYTES:
             self.flush()
