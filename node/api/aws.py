@@ -69,8 +69,8 @@ READ_REST_PAUSE_SECONDS: Final = 0.5
 _INVOCATION_LABEL: Final = b"keycluster/aws/request-id/1"
 
 _Manner = tuple[AwsService, bool, bool]
-"""The form of a response: the service whose protocol it uses, whether to keep the connection alive, and whether the
-request was a HEAD."""
+"""Options for encoding a response: the service whose protocol it uses, whether to keep the connection alive, and
+whether the request was a HEAD."""
 
 
 class AwsServer:
@@ -148,7 +148,8 @@ class _Connection(ConnectionHandler):
         self._operator = ""
         """The access key id of the first validly signed request, if it is an operator's."""
         self._waits_for = ""
-        """The quota holder charged for the current request in flight, or "" if the request doesn't have to wait."""
+        """The quota holder (an account or an operator) that the request in flight counts against, or "" if no request
+        is waiting."""
         self._proved: tuple[Credential, Caller] | None = None
         """The credential and caller of the latest request with a valid signature."""
         self._idle_seconds = server.limits.log_in_seconds
@@ -215,8 +216,9 @@ class _Connection(ConnectionHandler):
     def _answer(self, requests: list[HttpRequest], asked: RunningTime, came: float) -> None:
         """Executes and responds to all requests from one socket read.
 
-        All are dated with the time of the read, however long earlier ones take. They share one deadline, which bounds
-        how long the connection's next requests stay unread, and therefore how late those are dated.
+        Each request is timestamped with the time of the read, however long earlier requests take. They share one
+        deadline, which bounds how long the connection's next requests stay unread, and therefore how late their
+        timestamps can be.
         """
         service = self._server.services.of(requests[0].headers)
         begun = self._begin(requests[0], service)
@@ -249,8 +251,8 @@ class _Connection(ConnectionHandler):
         self._pass_out(answers, manners, came)
 
     def _manner(self, request: HttpRequest, service: AwsService) -> _Manner:
-        """Returns the form of the request's response, and records its User-Agent, which rarely changes on
-        a connection."""
+        """Returns the protocol and HTTP options for responding to `request`. Also records its User-Agent, which rarely
+        changes on a connection."""
         user_agent = request.headers.get(b"user-agent", b"")
         if user_agent != self._user_agent:
             self._user_agent = user_agent

@@ -50,7 +50,7 @@ class ConnectionBuffer:
     __slots__ = ("_account", "_all", "_end", "count")
 
     def __init__(self, buffer_budget: BufferBudget, end: Callable[[], None]) -> None:
-        """`end` closes the connection."""
+        """`end` is a callback that closes the connection."""
         self._all = buffer_budget
         self._end = end
         self._account: str | None = None
@@ -73,7 +73,8 @@ class ConnectionBuffer:
         self.count = count
 
     def recognise(self, account: str) -> None:
-        """Charges the buffer to the account from now on. Raises like `hold`, in which case nothing is charged."""
+        """Charges the buffer to the account once the client has authenticated. Raises ThrottlingException, and charges
+        nothing, if that exceeds a limit."""
         held = self.count
         self.hold(0)
         self._account = account

@@ -1,9 +1,11 @@
-"""The connection loop shared by both APIs: read, schedule the work, pass the audit gate, write, and read again.
+"""The connection loop shared by both APIs: read, schedule the work, wait for the audit records to reach the disk,
+write, and read again.
 
-None of these steps wakes the connection's task, which would cost more than most requests do. The port's task passes in
-the bytes that it has read, and the work runs either in that task or in the one that drives the scheduler. Responses are
-written by the task that synced their audit records. So a conversation's methods run in other tasks and must not wait.
-Their exceptions are re-raised by `listen` in the connection's task.
+None of these steps wakes the connection's task, which would cost more than most requests do. The task that polls the
+port's sockets passes in the bytes that it has read, and the work runs either in that task or in the one that is running
+the scheduler's queued work. Responses are written by the task that synced their audit records. So a
+`ConnectionHandler`'s methods run in other tasks and must not wait. Their exceptions are re-raised by `listen` in the
+connection's task.
 
 Nothing more is read until the requests already read have been responded to. This provides backpressure against a client
 that doesn't read its responses.
@@ -40,7 +42,7 @@ class ConnectionHandler(ABC):
         self._line = ""
         """The scheduler queue for this connection's requests: the account's, or a separate one for an operator."""
         self._work: Callable[[], None] | None = None
-        """Work that `take` has deferred to `proceed`."""
+        """Work that `take` has prepared, and that `proceed` will pass to the scheduler."""
         self._listening = trio.CancelScope()
         self._freed = trio.lowlevel.ParkingLot()
         self._is_over = False
@@ -80,12 +82,14 @@ class ConnectionHandler(ABC):
         self._listening.cancel()
 
     def _in_turn(self, work: Callable[[*Arguments], None], *arguments: *Arguments) -> None:
-        """Schedules `work` on behalf of `take`, and pauses reading. `_free` or `_end` must follow."""
+        """Sets the work that `proceed` will schedule, and pauses reading until `_free` or `_end` is called. Call it
+        from `take`."""
         self.is_busy = True
         self._work = partial(self._step, work, *arguments)
 
     def _later(self, send: Callable[[*Arguments, Released], None], *arguments: *Arguments) -> Leave:
-        """Returns a callback for the audit gate that calls `send` with `arguments` and the released responses."""
+        """Returns a callback for when the responses' audit records are on disk. It calls `send` with `arguments` and
+        the responses."""
         return lambda released: self._step(send, *arguments, released)
 
     def _step(self, work: Callable[[*Arguments], None], *arguments: *Arguments) -> None:

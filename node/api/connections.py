@@ -23,13 +23,14 @@ _OPEN: Final = "all connections"
 class InFlightCounter:
     """Counts one connection's requests in flight.
 
-    With a `quota`, they also count against their account's share or, for an operator, against the reserve.
+    With a `quota`, they also count against their account's share or, for an operator, against the capacity reserved for
+    operators.
     """
 
     __slots__ = ("_account", "_is_over", "_limit", "_operator", "_quota", "_reserved", "count")
 
     def __init__(self, limit: int, quota: AccountQuota | None = None, account: str = "", operator: str = "") -> None:
-        """`operator` is the client's access key id if it is an operator's."""
+        """`operator` is the client's access key id if the client is an operator, and otherwise empty."""
         self._limit = limit
         self._quota = quota
         self._account = account
@@ -116,7 +117,7 @@ class _Authenticated:
     """A connection whose client has authenticated."""
 
     holder: str
-    """The quota holder that the connection is charged to."""
+    """The account or operator whose quota the connection counts against."""
     access_key_id: str
     sources: tuple[bytes, ...]
     withdrawn: Callable[[], None]
@@ -189,7 +190,7 @@ class Connections:
 
         Raises ThrottlingException if the account already has its share of connections, in which case the connection
         still counts as unauthenticated. `withdrawn` is called when the access key is revoked. `sources` are the hashed
-        ids that the access key depends on (`Credential.sources`).
+        ids of the users, roles, access keys and token issuers whose revocation also revokes this access key.
         """
         holder = self._quota.enter(account, operator=access_key_id if is_operator else "")
         self._known[scope] = _Authenticated(holder, access_key_id, sources, withdrawn)
@@ -204,7 +205,8 @@ class Connections:
         return list(self._by_access_key)
 
     def access_keys_from(self, source: bytes) -> set[str]:
-        """The access keys of open connections that depend on `source`."""
+        """Returns the access keys of open connections that derive from `source`, the hashed id of a user, role, access
+        key or token issuer."""
         return {self._known[scope].access_key_id for scope in self._by_source.get(source, ())}
 
     def withdraw(self, access_key_id: str) -> None:

@@ -1,8 +1,8 @@
 """Rate limit on the CPU time that an account's expensive requests take from the event loop.
 
-Round-robin scheduling isn't enough for these: other accounts would wait for one of them in every round. So each one
-adds to the account's debt, and once the debt exceeds a burst allowance its work is delayed. Ordinary requests are free,
-and so are all requests while no other account uses the process.
+Round-robin scheduling isn't enough: other accounts would wait for an expensive request each time its account is served.
+So each expensive request adds to the account's debt, and once the debt exceeds a burst allowance its work is delayed.
+Ordinary requests are free, and so are all requests while no other account uses the process.
 
 The charge is CPU time, so that an account doesn't pay for a busy machine. Reading that clock is a system call, so it is
 read only for accounts that recently had a slow request.
@@ -14,7 +14,8 @@ from typing import Final
 import trio
 
 EXPENSIVE_SECONDS: Final = 0.001
-"""A request that takes longer is charged. An ordinary one takes a tenth of this or less."""
+"""A request that runs for longer than this adds to its account's CPU debt. An ordinary request takes a tenth of this or
+less."""
 SHARE: Final = 0.1
 """The fraction of the event loop's time that one account's expensive requests get while other accounts need it."""
 BURST_SECONDS: Final = 0.2

@@ -94,7 +94,8 @@ NODE_STOPS_ON = (StoreError, InvariantBroken, OSError, MemoryError)
 """Errors that never become a response: a damaged store, a broken invariant or a failing disk stops the node."""
 
 _WITH_ID: Final = frozenset({Plane.WRITE, Plane.OPERATOR})
-"""Planes whose requests get an id from the node if they have none. NO_REQUEST_ID marks the region's own commands."""
+"""Kinds of operation for which the node generates a request id if the client sent none. NO_REQUEST_ID is reserved for
+the region's internal commands."""
 
 HELD_BACK_NS: Final = 20_000_000
 """Fixed latency of an error that must not reveal whether a key exists (security.md, 10). It exceeds the time to read a
@@ -106,8 +107,8 @@ requires it, so the type checker enforces rule L3's order in both servers."""
 
 
 class SessionInvalid(Exception):
-    """No request from this session may be executed: since it began, the process was suspended or the client's access
-    key was temporarily deactivated."""
+    """A connection's requests must not be executed: since the connection was established, this process was suspended or
+    the client's access key was temporarily deactivated."""
 
 
 class Dispatch:
@@ -128,7 +129,7 @@ class Dispatch:
         """`operators` maps the names of operator-only operations to their handlers.
 
         `room` tracks the space for audit records, without which no request is served. `settles_seconds` must exceed the
-        time for which an election and a dead member's lease can delay a write from settling.
+        time for which an election and a dead member's lease can delay a write from being applied on every serving node.
         """
         self._context = context
         self._clock = clock
@@ -167,7 +168,8 @@ class Dispatch:
 
     @property
     def running_time(self) -> RunningTime:
-        """The running time with which servers date a request."""
+        """The timestamp for a request that is read now: the total time that the region has had a leader, as of the
+        newest applied command."""
         return self._context.consensus.running_time
 
     def enter(self, session: int) -> Serving:
@@ -290,8 +292,8 @@ class Dispatch:
     async def _hold_back(
         self, waiting: PendingRequest, held_back: DelayedRefusal, request_id: bytes = b""
     ) -> CallResult:
-        """Returns an error a fixed `HELD_BACK_NS` after the request, hiding the time to decide and to find
-        the owner."""
+        """Returns an error exactly `HELD_BACK_NS` after the request arrived. The fixed latency hides the time taken to
+        authorise the request and to look up the key's owner."""
         route, caller, request, details = waiting.route, waiting.caller, waiting.request, waiting.details
         find_resources(self._context.view, route.operation, caller, request, details)
         await self._pad_latency(held_back.since)
@@ -331,8 +333,8 @@ class Dispatch:
                     raise
 
     async def _use(self, waiting: PendingRequest) -> msgspec.Struct:
-        """Executes a data plane request that has to wait, for slow work or for the state that it depends on
-        to settle."""
+        """Executes a data plane request that has to wait, either for a worker thread or until every serving node has
+        applied the state that it depends on."""
         while True:
             try:
                 return await self._handle(waiting, partial(self._use_now, waiting))
@@ -340,7 +342,8 @@ class Dispatch:
                 await self._settled(waiting, early.index)
 
     async def _handle(self, waiting: PendingRequest, handler: Callable[[], T]) -> T:
-        """Runs a handler through the scheduler, and reruns it after each piece of slow work that it requests."""
+        """Runs a handler through the scheduler. Whenever the handler requests a slow computation, runs that in a worker
+        thread and then reruns the handler."""
         account = waiting.caller.account
         while True:
             try:
@@ -500,9 +503,9 @@ class Dispatch:
         return cast(msgspec.Struct, response)
 
     async def _settled(self, waiting: PendingRequest, index: LogIndex) -> None:
-        """Waits until `index` is settled, and raises a retryable error after `settles_seconds`.
+        """Waits until every serving node has applied `index`. Raises a retryable error after `settles_seconds`.
 
-        This node may be partitioned while its lease lasts, in which case the client should try another.
+        This node may be partitioned while its lease lasts, in which case the client should try another node.
         """
         with trio.move_on_after(self._settles_seconds):
             await self._context.consensus.settled(index)

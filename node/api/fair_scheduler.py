@@ -30,7 +30,8 @@ TURN_SECONDS: Final = 0.002
 """Handler time per event loop turn. This is a thirtieth of the heartbeat interval and thirty times the work of a
 typical socket read, so most requests never wait."""
 SHARED_SECONDS: Final = 1.0
-"""The loop counts as shared for this long after work for one account followed work for another."""
+"""Accounts count as competing for the event loop for this long after it has switched from one account's work to
+another's. Expensive requests are charged only then."""
 
 T = TypeVar("T")
 _Work = Callable[[], Any]
@@ -105,14 +106,16 @@ class FairScheduler:
         return debt is not None and (debt.delay(now) > 0 or debt.queue.locked())
 
     def bill(self, account: str) -> None:
-        """Sets the account that is charged for the rest of the running work."""
+        """Sets the account whose CPU debt grows if the work that is running now turns out to be expensive."""
         self._payer = account
         self._cpu_began = self._cpu_time() if account in self._debts else None
 
     def run_soon(self, account: str, work: Callable[[], None], nursery: trio.Nursery) -> None:
-        """Like `run`, but doesn't wait. `work` must not raise. If it has to drive, it gets a task in `nursery`.
+        """Like `run`, but doesn't wait. `work` must not raise. If it is delayed and no task is there to run the queue,
+        one is started in `nursery`.
 
-        Each nursery may have one piece of work at a time, and one per turn. Call `withdraw` before the nursery closes.
+        Each nursery may have one piece of work at a time, and one per event loop turn. Call `withdraw` before the
+        nursery closes.
         """
         if account in self._debts and self.is_delayed(account):
             nursery.start_soon(self.run, account, work)
@@ -139,7 +142,8 @@ class FairScheduler:
             del self._lines[account]
 
     async def _drive_in_task(self, account: str, work: _Work) -> None:
-        """Drives the scheduler from a new task. It never waits, so it runs even if the task was cancelled."""
+        """Runs `work` and then the queued work, in a new task. It never waits, so it runs even if the task was
+        cancelled."""
         self._drive_from(account, work)
 
     def _drive_from(self, account: str, work: Callable[[], T]) -> T:
@@ -196,8 +200,8 @@ class FairScheduler:
         return account, asker, work
 
     async def _wait_in_line(self, account: str, work: _Work) -> "outcome.Outcome[Any] | None":
-        """Queues the work and returns its outcome, or None if this task has become the driver and must run
-        it itself."""
+        """Queues the work and returns its outcome. Returns None if this task was chosen to run the queue, starting with
+        its own work."""
         task = trio.lowlevel.current_task()
         self._lines.setdefault(account, OrderedDict())[task] = work
 

@@ -40,7 +40,7 @@ _ONCE: Final = frozenset((b"host", b"authorization", b"content-type", b"expect")
 """Headers that, like every x-amz-* header, may occur only once, because a duplicate would be ambiguous."""
 
 _CAPITAL_MESSAGE: Final = (AccessDeniedException, SerializationException)
-"""AWS's common errors, which put their message in a `Message` field. All other errors use `message`."""
+"""The AWS error types whose message goes in a capitalised `Message` field. All other errors use `message`."""
 
 
 class HttpMalformed(SerializationException):

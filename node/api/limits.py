@@ -7,12 +7,13 @@ from keycluster.cluster.environment import ServeLimits
 from keycluster.cluster.wire.frames import FRAME_BYTES_MAX, GREETING_BYTES_MAX
 
 READ_BYTES: Final = 65_536
-"""Maximum size of one socket read, which bounds one piece of work. `fair_scheduler.py` bounds the total per turn."""
+"""Maximum size of one socket read, which bounds the requests that are handled in one go. `fair_scheduler.py` bounds the
+total per event loop iteration."""
 
 BATCH_SECONDS: Final = 0.005
 BATCH_REQUESTS_MAX: Final = 512
 """A native API batch ends at this many requests, at `BATCH_SECONDS`, or after an expensive request. The remaining
-requests wait for a later turn."""
+requests wait for a later iteration of the event loop."""
 
 
 @dataclass(frozen=True, slots=True)

@@ -142,7 +142,8 @@ class _Connection(ConnectionHandler):
         self._outbox: list[_Ready] = []
         self._is_sending = False
         self._after_sending: Callable[[], None] | None = None
-        """Callback that continues the current socket read's work once the outbox is empty."""
+        """Callback that executes the remaining requests of the current socket read, once all queued responses are sent.
+        """
 
     async def run(self) -> None:
         self.deadlines.read_within(self._limits.log_in_seconds)
@@ -279,8 +280,8 @@ class _Connection(ConnectionHandler):
             self._in_turn(self._answer, bodies, self._server.dispatch.running_time, came)
 
     def _answer(self, bodies: list[bytes], asked: RunningTime, came: float) -> None:
-        """Decodes and executes request frames. They were read at running time `rpc_server`, and at `came` on trio's
-        clock."""
+        """Decodes and executes request frames. `asked` and `came` are the time at which they were read, in the region's
+        running time and on trio's clock."""
         requests: list[Request[Raw]] = []
         try:
             for body in bodies:
@@ -407,7 +408,8 @@ class _Connection(ConnectionHandler):
             self._nursery.start_soon(self._ask_store, asked_together, came)
 
     async def _ask_store(self, calls: Sequence[StoreCall], came: float) -> None:
-        """Runs one round of HSM calls and sends the finished responses, without waiting for calls that need another."""
+        """Sends `calls` to one HSM and responds to those that complete. The others are retried separately, so they
+        delay no response."""
         await self._server.dispatch.stores.ask(calls)
         self._ask_stores([call for call in calls if call.result is None], came)
         answers = [answer_of(call) for call in calls if call.result is not None]
@@ -446,7 +448,7 @@ class _Connection(ConnectionHandler):
         self._write(content, self._send_next)
 
     def _count(self, released: Released, leaving: list[_Ready]) -> None:
-        """Updates the metrics. The audit gate keeps the responses in order, but may have turned some into errors."""
+        """Updates the response metrics. Auditing keeps the responses in order, but may turn some into errors."""
         now, counts = trio.current_time(), self._server.counts
         if len(leaving) == 1:  # The usual case.
             counts.count(released, now - leaving[0][1])

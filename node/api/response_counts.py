@@ -29,7 +29,8 @@ _KNOWN: Final = frozenset({*OPERATIONS, LOG_IN, JOIN, *(operation.name for opera
 
 
 class CountsReport(Struct, frozen=True, array_like=True):
-    """The counts of an `ResponseCounts`, in the form sent to the member process."""
+    """One API's response counts and latency histograms, as a request server process reports them to the node's main
+    process."""
 
     times: dict[str, list[float]]
     refused: list[tuple[str, str, int]]

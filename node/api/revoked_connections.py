@@ -38,8 +38,8 @@ class RevokedConnectionCloser:
             self._look_at(access_key_id)
 
     def _check_source(self, source: bytes) -> None:
-        """Rechecks only the connections that depend on `source`, so a write's cost doesn't grow with
-        other connections."""
+        """Rechecks only the connections whose credentials derive from `source` (a user, role, access key or token
+        issuer), so a write's cost doesn't grow with other connections."""
         found = {known for connections in self._connections for known in connections.access_keys_from(source)}
         for access_key_id in sorted(found):
             self._look_at(access_key_id)

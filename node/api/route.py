@@ -40,7 +40,8 @@ class Route:
 
 
 def _refusing(refused: tuple[str, ...], decode: Callable[[Any], Any]) -> Callable[[Any], Any]:
-    """Wraps `decode` to reject requests that set one of the `refused` fields. An empty list or zero counts as unset."""
+    """Wraps `decode` to reject requests that set a field of an unsupported feature (`refused`). An empty list or zero
+    counts as unset."""
 
     def decode_offered(content: Any) -> Any:
         request = decode(content)
@@ -69,11 +70,13 @@ class PendingRequest(msgspec.Struct, frozen=True, gc=False):
     request: Any
     number: int
     ask: KeyStoreRequest | None = None
-    """The handler's request to a custom key store's HSMs, or None if it is waiting for something else."""
+    """The HSM request that the handler returned for a key in a custom key store, or None if this request doesn't wait
+    for an HSM."""
     held_back: DelayedRefusal | None = None
     """Set if the request is already rejected and only has to wait out the fixed delay."""
     computed: dict[Hashable, Any] = {}
-    """Results of slow work for this request's handler (see `Invocation`). Each instance gets its own dict."""
+    """Results of the computations that ran in worker threads for this request's handler (see `Invocation`). Each
+    instance gets its own dict."""
     details: CallDetails = msgspec.field(default_factory=CallDetails)
 
     def __repr__(self) -> str:

@@ -44,7 +44,8 @@ SIGNING_KEYS_MAX: Final = 1_024
 """Maximum number of cached signing keys, one per access key. Each saves four HMACs per request."""
 FORMS_MAX: Final = 1_024
 FORM_BYTES_MAX: Final = 2_048
-"""A parsed Authorization header is cached only if it and the header names fit in this. An SDK's take 500 bytes."""
+"""Size limit for caching a parsed Authorization header, including the request's header names. An SDK's request needs
+about 500 bytes."""
 SIGNATURE_DIGITS: Final = 64
 
 _AUTHORIZATION = re.compile(
@@ -123,7 +124,7 @@ class Verifier(Generic[C]):
     """Verifies the signatures for one service. `decoy` is a random secret used in place of an unknown access key's.
 
     A client's Authorization headers on one day usually differ only in the signature, so their parsed forms are cached.
-    A form is cached only after a valid signature, so unauthenticated clients can't fill the cache.
+    A header is cached only after a valid signature, so unauthenticated clients can't fill the cache.
     """
 
     def __init__(self, region: str, *, decoy: bytes, service: bytes = SERVICE) -> None:

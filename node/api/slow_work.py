@@ -1,7 +1,9 @@
-"""Shares worker threads between accounts for slow work (`node/operations/framework/slow.py`).
+"""Shares worker threads between accounts for computations that would block the event loop
+(`node/operations/framework/slow.py`).
 
-Each cost class has as many threads as the machine has cores (2 to 16). One account may use all but one, so another
-account's work starts immediately and a core is left for the event loop. Several busy accounts take turns.
+Each class of job duration (`Cost`) has as many threads as the machine has cores (2 to 16). One account may use all but
+one, so another account's work starts immediately and a core is left for the event loop. Several busy accounts take
+turns.
 
 If an account has work in several of the node's processes, its threads are divided among them, with at least one in
 each.
@@ -29,7 +31,7 @@ finish after its caller has given up."""
 
 @dataclass(slots=True)
 class _Queue:
-    """One account's queue for one cost class."""
+    """One account's queue of jobs of one `Cost`."""
 
     threads: trio.CapacityLimiter
     length: int = 0

@@ -1,10 +1,10 @@
 """Executes requests that need the HSMs of a custom key store.
 
-Their handlers return an `KeyStoreRequest`. All requests for one store from one socket read are sent as a batch, by one
+Their handlers return a `KeyStoreRequest`. All requests for one store from one socket read are sent as a batch, by one
 task: a task per request would cost twice the CPU time.
 
-Requests proceed in rounds, each of which calls one HSM. A request without a result then restarts from its handler,
-which rereads the state, and goes to another HSM. So a key that was disabled in the meantime isn't used.
+Each attempt calls one HSM. A request that is left without a result restarts from its handler, which rereads the state,
+and goes to another HSM. So a key that was disabled in the meantime isn't used.
 
 Rule L3 holds for each HSM call: in the event loop step in which it is sent, this node may serve and the store is
 connected. The audit gate checks both again before the response is sent (`node/audit/gate.py`).
@@ -37,7 +37,8 @@ thousand may be queued ahead of it."""
 MAKE_S_MAX: Final = 10.0
 """Timeout for an HSM to generate a key, which other HSMs must also write to disk."""
 CALLS_MAX: Final = 64
-"""Maximum batch size. The largest call has 4 KiB of content and 8 KiB of context, and a frame holds 1 MiB."""
+"""Maximum batch size. The largest call has 4 KiB of content and 8 KiB of encryption context, and a frame holds 1 MiB.
+"""
 
 
 class StoreCall(Struct, eq=False):
@@ -89,12 +90,13 @@ class StoreCalls:
         return StoreCall(waiting, terms, ask, request_id, (ask.store,), MAKE_S_MAX if is_change else USE_S_MAX)
 
     async def finish(self, call: StoreCall) -> None:
-        """Runs rounds until the call has a result, which happens by its deadline at the latest."""
+        """Tries one HSM after another until the call has a result, which happens by its deadline at the latest."""
         while call.result is None:
             await self.ask([call])
 
     async def ask(self, calls: Sequence[StoreCall]) -> None:
-        """Runs one round for a batch from `together`. Calls that have no result afterwards need another round."""
+        """Makes one attempt to have an HSM execute a batch of calls (see `together`). Calls that have no result
+        afterwards need another attempt."""
         store, sessions = calls[0].ask.store, self._sessions
         avoided = [member for its_store, member in calls[0].avoided if its_store == store]
         deadline = min(trio.current_time() + calls[0].patience_s, *[call.terms.deadline for call in calls])
@@ -141,7 +143,7 @@ class StoreCalls:
             await self._start_again(slow)
 
     async def _scheduled(self, calls: Sequence[StoreCall], work: Callable[[], None]) -> None:
-        """Runs follow-up work through the scheduler, like the handlers themselves."""
+        """Runs work on the calls' behalf through the fair scheduler, so that it is limited like their handlers."""
         await self._scheduler.run(calls[0].waiting.caller.account, work)
 
     async def _start_again(self, calls: Sequence[StoreCall]) -> None:

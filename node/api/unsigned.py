@@ -20,7 +20,7 @@ principals are ARNs, and access key ids are longer."""
 
 
 def anonymous_caller(source: str, *, secure: bool = False) -> Caller:
-    """Returns the caller for an unsigned request. `apply` knows no such access key."""
+    """Returns the placeholder caller for an unsigned request. Its access key id matches no stored access key."""
     return Caller(
         account=AccountId(ANONYMOUS),
         principal=ANONYMOUS,
@@ -32,10 +32,10 @@ def anonymous_caller(source: str, *, secure: bool = False) -> Caller:
 
 
 def on_record(answer: CallResult) -> CallResult:
-    """Attributes an unsigned request's response for the audit trail.
+    """Sets the caller that the audit trail shows for an unsigned request.
 
-    An assumed role is attributed to the role's account, and an error to no caller. Responses to signed requests are
-    unchanged.
+    A successful AssumeRoleWithWebIdentity is recorded under the role's account, and a failed one without a caller.
+    Responses to signed requests are returned unchanged.
     """
     caller = answer.caller
     if caller is None or caller.access_key_id != ANONYMOUS:
