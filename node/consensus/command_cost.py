@@ -84,7 +84,8 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
 
 
 def _policy_units(text: str) -> int:
-    """Returns the cost of policy text. Each JSON escape counts as a wildcard, since it may encode one."""
+    """Returns a policy's cost units, from its length and its wildcards. Each JSON escape counts as a wildcard, since it
+    may encode one."""
     wildcards = sum(map(text.count, ("*", "?", "$", "\\u")))
     return len(text) // UNIT_POLICY_CHARACTERS + min(wildcards // UNIT_WILDCARDS, WILDCARD_UNITS_MAX)
 

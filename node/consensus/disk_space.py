@@ -65,7 +65,8 @@ class DiskSpaceMonitor:
             self._full.discard(member)
 
     def may_grow(self) -> bool:
-        """Whether a majority of the voters has enough free space. A member that hasn't reported is assumed to."""
+        """Whether a majority of the voters has enough free space. A voter that hasn't reported its free space counts as
+        having enough."""
         if not self._full or self._region_version() < RoomLeft.since:
             return True
         membership = self._membership()

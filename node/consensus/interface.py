@@ -22,7 +22,7 @@ from keycluster.cluster.wire.errors import DependencyTimeoutException
 class NotSettledYet(Exception):
     """The response would depend on entries that another serving node may not have applied yet.
 
-    Read the state again once `index` is settled.
+    Read the state again once every serving node has applied `index`.
     """
 
     def __init__(self, index: LogIndex) -> None:
@@ -38,7 +38,7 @@ class NoLeader(DependencyTimeoutException):
 
 
 class NoSpaceForCopy(Exception):
-    """A copy of the state would fill this node's disk."""
+    """Raised if a copy of the state would fill this node's disk."""
 
 
 class StateCache(Protocol):
@@ -98,11 +98,12 @@ class ServerConsensus(Protocol):
 
     @property
     def running_time(self) -> RunningTime:
-        """Running time of the newest applied command. Callers' commands are dated with it."""
+        """The total time that the region has had a leader, as of the newest applied command. Callers' commands carry it
+        as their timestamp."""
         ...
 
     async def propose(self, command: bytes) -> Outcome:
-        """Proposes a command and returns its outcome once that may be acknowledged (rule L5).
+        """Proposes a command and returns its outcome once every node that may serve has applied it (rule L5).
 
         While there is no leader, the command is held for a few seconds. After a leader change it is sent again. This is
         safe: a caller's command has a request id and is executed once, and the region's own commands are idempotent.

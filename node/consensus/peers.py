@@ -96,8 +96,8 @@ class MemberDirectory(Protocol):
         ...
 
     def farewell_to(self, certificate: bytes) -> str | None:
-        """Returns the `Rejection` message for a non-member with this certificate, or None if it may yet become a
-        member."""
+        """Returns the reason to send to a non-member that presents this certificate, or None if that node may still
+        become a member."""
         ...
 
 

@@ -60,8 +60,8 @@ HELD_S_MAX = 3.0  # Several times as long as an election and the first lease tak
 TRY_AGAIN_FIRST_S = 0.03  # First retry delay while leadership is being transferred or the new leader is unknown.
 TRY_AGAIN_LONGEST_S = 0.25  # All waiting commands retry at this interval, and must not keep the event loop busy.
 UNITS_A_COMMAND = 4
-"""The leader queues up to this many cost units (`command_cost.py`) times `WAITING_MAX`. Throttled clients retry, which
-costs more than queueing."""
+"""The leader's limit on the total cost of queued and in-flight commands is this many units (`command_cost.py`) times
+`WAITING_MAX`. It is generous because throttled clients retry, which costs more than queueing."""
 
 
 class ProposalFailure(Enum):
@@ -150,7 +150,7 @@ class Proposals:
         self._all_done = trio.Event()
         self._retires = False
         self.asked_at = clock.now()
-        """Time of the last call of `may_serve`."""
+        """Time of this process's last lease check (`may_serve`), which tells whether the node is idle."""
         self._leadership: tuple[NodeId | None, Term] = (replica.core.leader, replica.core.term)
         self._leadership_moved = trio.Event()
         self._serves_until = replica.serve_until
@@ -259,9 +259,10 @@ class Proposals:
                 self._all_done = trio.Event()
 
     def _enter(self, quota: AccountQuota, command: bytes, amount: int = 1) -> str:
-        """Charges a command to its account's quota, or to the reserve if that is full and the caller is an operator.
+        """Charges a command to its account's quota. If that quota is used up and the caller is an operator, charges the
+        capacity reserved for operators.
 
-        Returns the holder to pass to `quota.leave`.
+        Returns the quota holder to pass to `quota.leave`.
         """
         caller = caller_of(command)
         account = "" if caller is None else share_of(caller)
@@ -334,7 +335,7 @@ class Proposals:
             await self._all_done.wait()
 
     def resume(self) -> None:
-        """Undoes `retire`."""
+        """Lets this node serve again after `retire`."""
         self._retires = False
 
     def _enqueue(self, command: bytes, deliver: Deliver) -> None:
@@ -450,7 +451,7 @@ class Proposals:
         self._fail_all()
 
     def stepped(self) -> None:
-        """Called after each step of the replica: leader, term or settled index may have changed."""
+        """Called after the replica has handled an input: the leader, the term or `settled_index` may have changed."""
         leadership = (self._replica.core.leader, self._replica.core.term)
         if leadership != self._leadership:
             self._leadership = leadership

@@ -84,13 +84,15 @@ class StateListener(Protocol):
         ...
 
     def stepped(self) -> None:
-        """The replica handled an input: leader, term or settled index may have changed."""
+        """Called after the replica has handled an input: the leader, the term or the index that all serving nodes have
+        applied may have changed."""
         ...
 
 
 @dataclass(frozen=True, slots=True)
 class _Install:
-    """A snapshot to install once all entries before it are applied and all writes up to `after_ticket` are done."""
+    """A snapshot to install once all entries before it are applied and the log writes numbered up to `after_ticket` are
+    on disk."""
 
     meta: SnapshotMeta
     after_ticket: int
@@ -123,7 +125,8 @@ class RaftDriver:
         """
         self.replica = replica
         self.retention = retention
-        """Can be changed at any time. Takes effect after the next batch is applied."""
+        """The limits on applied entries in the log. They can be changed at any time, and take effect after the next
+        batch is applied."""
         self._stores = stores
         self._clock = clock
         self._work = work
@@ -162,7 +165,7 @@ class RaftDriver:
         self.pump()
 
     def pump(self) -> None:
-        """Processes all outputs of the replica. Call it after every input to the replica."""
+        """Carries out the I/O that the replica has requested. Call it after every input to the replica."""
         ready = self.replica.ready()
         if self._borrowers is not None:
             self._lend(self._borrowers)
@@ -183,10 +186,10 @@ class RaftDriver:
             self._until_tick.deadline = next_tick_at
 
     def _lend(self, borrowers: ServerProcesses) -> None:
-        """Updates the lease lent to the request servers. Must run before any message is sent.
+        """Passes this member's current lease to the request server processes. Must run before any message is sent.
 
-        That way a lease that this member has dropped (rule L4) or given up (L8) is recalled before another node can
-        rely on its being gone.
+        That way, if this member has dropped (rule L4) or given up (L8) its lease, they stop serving before another node
+        can rely on that.
         """
         replica, now = self.replica, self._clock.now()
         until = replica.serve_until if replica.may_serve(now) else None
@@ -362,6 +365,7 @@ class RaftDriver:
 
 
 def newest_stamp(view: StateView) -> tuple[ClusterTime, int]:
-    """Returns the cluster time and running time of the newest applied command, or zeros if there is none."""
+    """Returns the two timestamps of the newest applied command, in cluster time and in running time (design.md), or
+    zeros if there is none."""
     clock = load_clock(view)
     return (clock.time, clock.running_ns) if clock is not None else (NO_STAMP, 0)

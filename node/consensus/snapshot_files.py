@@ -47,7 +47,7 @@ class SnapshotFiles:
         work: StoreExecutor,
         pump: Callable[[], None],
     ) -> None:
-        """`pump` processes the replica's outputs after an input."""
+        """`pump` is called after each input to the replica, to carry out the I/O that the replica requests."""
         self.begun: LogIndex | None = None
         """A lower bound on the index of the snapshot being created, or None if there is none.
 
@@ -115,7 +115,7 @@ class SnapshotFiles:
         no other member is fetching this one. First this node verifies its own state and stops if that is damaged, since
         members would otherwise keep rejecting all its snapshots.
 
-        If nothing is offered, the core asks again.
+        If no snapshot is offered, the Raft core repeats its request.
         """
         was_of_no_use = peer in self._fetched_at
         if was_of_no_use:

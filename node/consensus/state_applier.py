@@ -1,4 +1,4 @@
-"""Writes the state, and keeps the views of all the node's processes at its latest commit.
+"""Writes the state, and keeps the read views of all the node's processes at its latest commit.
 
 Request servers in other processes read the same file. They advance to each commit before the next one is written, and
 before the member's own view advances. So anything that the member reports as applied is applied in every process that
@@ -63,7 +63,7 @@ class StateApplier:
         self._work = work
         self._borrowers = borrowers
         self._turn: AbstractAsyncContextManager[None] = nullcontext() if borrowers is None else trio.Lock()
-        """Held from a commit until all views have advanced to it."""
+        """Lock that is held from a commit until the views of all processes have advanced to that commit."""
 
     async def apply(
         self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], Outcome]
@@ -84,14 +84,16 @@ class StateApplier:
             self._state.refresh()
 
     async def move_to(self, generation: int) -> None:
-        """Runs `StateStore.move_to`. It changes no row's value, so `apply` doesn't have to wait for it."""
+        """Migrates one batch of rows to the domain key `generation`. No row's value changes, so `apply` doesn't have to
+        wait for the whole migration."""
         async with self._turn:
             await self._free_wal()
         await self._work.run(partial(self._state.move_to, generation))
         await self.renew()
 
     async def scrub(self) -> bool:
-        """Runs `StateStore.scrub`. If that fails, refreshes the other processes' views and tries once more."""
+        """Empties the WAL, so that no deleted row remains in it. If that fails, refreshes the other processes' views
+        and tries once more."""
         async with self._turn:
             is_scrubbed = await self._work.run(self._state.scrub)
             if is_scrubbed or self._borrowers is None:

@@ -26,7 +26,8 @@ UNITS_A_SECOND: Final = 256
 """Rate limit for one account, in cost units. The first unit of each command is free, so only large commands are
 limited.
 
-Each second this allows nine keys with the maximum tags and description, or 64 with a 4 kB policy. AWS allows five.
+Each second this allows writing nine keys with the maximum tags and description, or 64 with a 4 kB policy. AWS allows
+five.
 """
 BURST_S: Final = 4.0
 """Burst allowance: an account that has written little may get this far ahead of its rate limit."""
@@ -112,7 +113,8 @@ class AccountWriteQueues(Generic[Item]):
         self._advance(line)
 
     def hurry(self) -> None:
-        """Rechecks the rate-limited queues. Call it when `keeps_pace` becomes False."""
+        """Releases the items that only the rate limit was delaying. Call it when `keeps_pace` becomes False, which
+        turns the limit off."""
         for line in tuple(self._too_early):
             self._advance(line)
 
