@@ -45,7 +45,7 @@ log = structlog.get_logger(__name__)
 
 
 class Pump(Protocol):
-    """The signature of `RaftDriver.pump`, which processes the replica's outputs after an input."""
+    """The signature of `RaftDriver.pump`, which carries out the I/O that the replica requests after an input."""
 
     def __call__(self) -> None: ...
 
@@ -72,8 +72,8 @@ class CommitHistory:
 def is_awaited(*, known_ns: int, admitted_ns_ago: int, heard_ns_ago: int | None) -> bool:
     """Whether to keep waiting for a new node that was admitted as a voter and isn't ready yet.
 
-    `known_ns` is the time since this leader first saw the node. The time since its admission isn't enough, because
-    cluster time may stand still.
+    `known_ns` is the time since this leader first saw the node. The time since its admission isn't enough, because that
+    is measured in cluster time, which may stand still.
     """
     silent_ns = known_ns if heard_ns_ago is None else min(known_ns, heard_ns_ago)
     return max(known_ns, admitted_ns_ago) < CATCHES_UP_NS and silent_ns < ARRIVES_NS
@@ -108,7 +108,8 @@ class MembershipActor:
         until_leading: Callable[[], Awaitable[None]],
         may_leave: Callable[[MemberRecord, int | None], bool] = lambda member, silent_ns: True,
     ) -> None:
-        """`until_leading` returns once this node is the leader. For `may_leave`, see `Departures.may_leave`."""
+        """`until_leading` returns once this node is the leader. `may_leave` returns whether a node can be removed yet
+        (`Departures.may_leave`)."""
         self._may_leave = may_leave
         self._node = node
         self._until_leading = until_leading
@@ -185,7 +186,8 @@ class MembershipActor:
                 log.info("membership change proposed", voters=target.voters, learners=target.learners)
 
     def _may_all_leave(self, nodes: Set[NodeId], rows: Mapping[NodeId, MemberRecord], now: Instant) -> bool:
-        """Calls `may_leave` for every node, without short-circuiting, so that they drain their spools concurrently."""
+        """Whether all of `nodes` can be removed now. Checks every node, without short-circuiting, so that they all
+        start to deliver their remaining audit records."""
         allowed = []
         for node in sorted(nodes):
             progress = self._replica.core.progress.get(node)
@@ -213,9 +215,9 @@ class MembershipActor:
         )
 
     def _hand_over(self, fit: Set[NodeId], tenure: LeaderState, now: Instant) -> bool:
-        """Tries to transfer leadership to the voter in `fit` with the longest log.
+        """Tries to transfer leadership to the candidate in `fit` that has the longest log.
 
-        Returns whether a transfer is in progress. Doesn't start one if there is no such voter, or if the last attempt
+        Returns whether a transfer is in progress. Doesn't start one if there is no candidate, or if the last attempt
         was less than `HAND_OVER_AGAIN_NS` ago.
         """
         core = self._replica.core

@@ -85,7 +85,8 @@ class Admitter:
     timing: LeaseTiming
 
     async def admit(self, question: bytes, *, source: str) -> bytes:
-        """Admits the requesting node and returns the response once it may be acknowledged (L5). Raises KmsError.
+        """Admits the requesting node and returns the response once every serving node has applied the admission (rule
+        L5). Raises KmsError.
 
         The server must set the deadline. `source` is the request's source address, which is recorded in the command's
         caller.
@@ -181,7 +182,7 @@ def _check_token(
     secrets: NodeSecrets,
     now: ClusterTime,
 ) -> tuple[bytes, _TokenUse]:
-    """Returns the token's secret and whether this node has used the token before.
+    """Returns the token's secret and whether the joining node has used the token before.
 
     Every failure raises the same AccessDeniedException.
     """
@@ -222,7 +223,8 @@ def _is_admitted_so(member: MemberRecord, request: JoinRequest) -> bool:
 
 
 def _is_same_node(member: MemberRecord, request: JoinRequest) -> bool:
-    """Whether the request has the member's keys. Never true for a removed member, whose keys are erased."""
+    """Whether the join request has the same public keys as `member`. Never true for a removed member, whose keys are
+    erased."""
     same_identity = hmac.compare_digest(member.identity_key, request.peer_public_key)
     return same_identity and hmac.compare_digest(member.wrap_key, request.wrap_public_key)
 

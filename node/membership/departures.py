@@ -1,4 +1,5 @@
-"""Delays a node's removal until it has drained its audit spool, because a removed node can't announce audit files.
+"""Delays a node's removal until it has delivered the audit records on its disk (drained its spool), because a removed
+node can't announce audit files.
 
 The node stops serving in order to drain. If its removal is then blocked because another voter has failed, it resumes
 serving.
@@ -18,28 +19,31 @@ from keycluster.node.consensus.table_watcher import TableWatcher
 SILENT_NS_MAX: Final = 3 * SECOND
 """The leader treats a node as dead after this much silence. A busy node is silent for far less."""
 WAIT_S_MAX: Final = 20.0
-"""Longest wait for a drain. Exceeds the time a node takes to stop serving and give up on its spool
-(`node/audit/drain.py`)."""
+"""Longest time that a removal waits for the node to deliver its audit records. Exceeds the time that a node takes to
+stop serving and give up on delivery (`node/audit/drain.py`)."""
 BLOCKED_S: Final = 5.0
-"""A removal counts as blocked if it hasn't been the next membership change for this long. Completing one takes less."""
+"""If something other than the node's undelivered audit records holds up its removal for this long, the node is told to
+resume serving. An unobstructed removal takes less time."""
 POLL_S: Final = 0.5
 IDLE_S: Final = 3600.0
 
 
 class Departures:
-    """Asks departing nodes to drain their audit spools. Runs on every node, but acts only on the leader."""
+    """Asks nodes that are being removed to deliver their remaining audit records. Runs on every node, but acts only on
+    the leader."""
 
     def __init__(self, *, node: NodeId, consensus: Consensus) -> None:
         self._node = node
         self._consensus = consensus
         self._asked_at: dict[NodeId, float] = {}
         self._due_at: dict[NodeId, float] = {}
-        """When each node's removal first (`_asked_at`) and last (`_due_at`) came up as the next membership change."""
+        """By node: when the leader first decided to have it deliver its audit records (`_asked_at`), and when the
+        leader last found no other obstacle to removing it (`_due_at`)."""
         self._alarm = TableWatcher(Table.MEMBERS)
         consensus.subscribe(self._alarm)
 
     def may_leave(self, member: MemberRecord, silent_ns: int | None) -> bool:
-        """Whether the member can be removed now. If not, it is asked to drain its spool.
+        """Whether the member can be removed now. If not, it is asked to deliver its remaining audit records.
 
         Called when nothing else delays the removal. `silent_ns` is the time since this leader last heard from the node,
         or None if it never has.
@@ -57,7 +61,8 @@ class Departures:
         return now - self._asked_at[member.node] > WAIT_S_MAX
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Proposes drain requests, and cancels those of blocked removals. Runs until cancelled."""
+        """Asks departing nodes to stop serving and deliver their audit records, and cancels the request if a node's
+        removal is blocked. Runs until cancelled."""
         task_status.started()
         while True:
             leaving = [row.node for row in load_members(self._consensus.view) if row.state is MemberState.REMOVING]

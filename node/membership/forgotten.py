@@ -22,7 +22,8 @@ from keycluster.node.identity.sealing import NodeSecrets
 
 CALL_EVERY_S: Final = 10.0
 CALLED_FOR_NS: Final = 30 * 24 * 3600 * SECOND
-"""Calls to a dropped member stop after this time, because its address may have been reassigned."""
+"""The leader stops contacting a member this long after `keycluster recover` dropped it, because its address may have
+been reassigned."""
 
 
 def farewell(node: NodeId, forgotten: Sequence[ForgottenRecord]) -> str:
@@ -36,7 +37,8 @@ def farewell(node: NodeId, forgotten: Sequence[ForgottenRecord]) -> str:
 
 
 class ForgottenMembers:
-    """Calls dropped members to detect a split brain. Runs on every node, but calls only from the leader."""
+    """Contacts the members that `keycluster recover` dropped, to detect a split brain. Runs on every node, but acts
+    only on the leader."""
 
     def __init__(
         self,

@@ -61,7 +61,7 @@ class JoinMalformed(Exception):
 
 
 class Side(IntEnum):
-    """The side of a join that computes a proof."""
+    """The party that computes a proof in a join: the new node or the region."""
 
     JOINER = 1
     REGION = 2

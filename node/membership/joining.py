@@ -84,7 +84,7 @@ class _NotRead(JoinFailed):
 
 
 class _NotHere(Exception):
-    """This address can't admit the node right now, but another one may."""
+    """The contacted node can't admit the joiner right now, but a node at another address may."""
 
 
 class PendingKeys(Struct, frozen=True, array_like=True):
@@ -184,7 +184,7 @@ def new_request(
     version: int = KNOWN.newest,
     answer_key: bytes = b"",
 ) -> JoinRequest:
-    """Builds this node's join request in the format of `version`. The first version has no `answer_key`."""
+    """Builds this node's join request in the format of `version`. Version 1 has no `answer_key`."""
     return JoinRequest(
         version=version,
         token_id=token.token_id,

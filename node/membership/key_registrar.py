@@ -1,4 +1,4 @@
-"""Registers this node's hybrid public key, to which later domain key generations are wrapped.
+"""Registers this node's hybrid (ML-KEM and X25519) public key, to which later domain key generations are wrapped.
 
 The key pair is generated once the region has reached version 2: before that, an older release may have to read
 `node.sealed`. It is registered only when the node holds all existing domain keys, so a member with a registered key
@@ -42,7 +42,7 @@ class KeyRegistrar:
         self._hybrid_key = hybrid_key
         self._has_domain_keys = has_domain_keys
         self._registered: bytes | None = None
-        """The key last found in the node's row."""
+        """The public key that this node's member row held at the last check."""
         self.alarm = TableWatcher(Table.MEMBERS)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -76,9 +76,9 @@ class PeerDirectory:
     def farewell_to(self, certificate: bytes) -> str | None:
         """Returns the message for a node that was removed or dropped by `keycluster recover`, or None for any other.
 
-        The survivor of a lost majority may never have heard of a member that joined just before. While the survivor
-        serves, it knows every current member: an admission completes only once every serving node has the new row (L5).
-        So it can treat an unknown node as dropped.
+        The node on which `keycluster recover` ran (the survivor) may never have heard of a member that joined just
+        before. While the survivor serves, it knows every current member: an admission completes only once every serving
+        node has the new row (L5). So it can treat an unknown node as dropped.
         """
         names = x509.load_der_x509_certificate(certificate).subject.get_attributes_for_oid(NameOID.COMMON_NAME)
         if not names:

@@ -4,7 +4,8 @@ These functions are pure. They compute one step from the current membership, the
 `actor.py` determines which nodes are ready and proposes the step.
 
 Voters change by joint consensus, which can replace several voters in one step. So a three-voter region keeps three
-voters while a machine is replaced, and no AZ gets a forbidden majority in between.
+voters while a machine is replaced, and no AZ gets a majority of the voters in between (which is forbidden with three or
+more AZs).
 """
 
 from collections import Counter
@@ -36,7 +37,7 @@ def next_membership(
     it would stop until they catch up.
 
     `awaited` holds the future voters that will probably be ready soon. Until they are, no voter is removed if that
-    would leave the region fragile (see `_is_frail`).
+    would leave the region unable to tolerate another failure (see `_is_frail`).
     """
     learners = set(membership.learners)
     leaving = {node for node, row in rows.items() if row.state in LEAVING}
@@ -82,9 +83,9 @@ def _next_voters(
 
 
 def _with_newcomers(voters: Set[NodeId], newcomers: Set[NodeId], rows: Mapping[NodeId, MemberRecord]) -> set[NodeId]:
-    """Adds the newcomers to `voters`, except those that would give their AZ a forbidden majority.
+    """Adds the newcomers to `voters`, except those that would give one of three or more AZs a majority of the voters.
 
-    If an AZ already has such a majority, newcomers in other AZs are still added: each one reduces it.
+    If an AZ already has a majority, newcomers in other AZs are still added, because each one reduces that AZ's share.
     """
     chosen = {*voters, *newcomers}
     while not is_spread(rows[node].az for node in chosen):
@@ -99,7 +100,7 @@ def _with_newcomers(voters: Set[NodeId], newcomers: Set[NodeId], rows: Mapping[N
 def _is_frail(voters: Set[NodeId], rows: Mapping[NodeId, MemberRecord], ready: Set[NodeId]) -> bool:
     """Whether one more voter failure would cost these voters their quorum.
 
-    Also true if they would tolerate the loss of an AZ worse than the voters that the rows call for.
+    Also true if losing an AZ would hurt these voters more than it would hurt the intended voters in `rows`.
     """
     able = voters & ready
     if 2 * (len(able) - 1) <= len(voters):
