@@ -37,7 +37,8 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
     _keyring: Keyring
     _consensus: ServerConsensus
     number: int = msgspec.field(default_factory=_numbers.__next__)
-    """A number unique to this object. Entries cached under it are obsolete once another object represents the key."""
+    """A number that is never reused, for use in the keys of other caches. A reloaded KMS key gets a new number, which
+    makes the old entries obsolete."""
     store: str = ""
     """The id of the key's custom key store, or empty if its material is in the region."""
     _current: BlobKey | None = None  # The backing key that encrypts. Set once every node has it.
@@ -73,7 +74,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
 
     @property
     def values(self) -> Values:
-        """The condition values that derive from the key."""
+        """The values of the policy condition keys that describe this KMS key."""
         if self._values is None:
             self._values = values_of_key(self.record)
         return self._values
@@ -114,8 +115,8 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
     def current(self) -> BlobKey:
         """The backing key that encrypts.
 
-        Raises `NotSettledYet` until every node has it, because every node must be able to decrypt a new ciphertext.
-        Otherwise raises the same errors as `blob_key`.
+        Raises `NotSettledYet` until every serving node has applied its creation, because every node must be able to
+        decrypt a new ciphertext. Otherwise raises the same errors as `blob_key`.
         """
         if self._current is None:
             newest = self.record.current
@@ -144,7 +145,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
         return ready
 
     def open(self, token: bytes, meta: TokenMeta) -> bytes:
-        """Unwraps one of the key tokens in the key's record. Raises the same errors as `blob_key`."""
+        """Decrypts sealed key material from this key's record. Raises the same errors as `blob_key`."""
         try:
             return open_backing_key(self._keyring, token, meta)
         except (GenerationUnknown, TokenInvalid) as error:

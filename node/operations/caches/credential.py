@@ -21,12 +21,14 @@ class Credential:
 
     @property
     def operator(self) -> str:
-        """The access key's id if it is an operator's, else empty. Quotas use it to grant the operators' reserve."""
+        """The access key's id if it belongs to an operator, else empty. Operators may use reserved capacity beyond the
+        quotas."""
         return self.record.access_key_id if self.record.operator else ""
 
     @property
     def sources(self) -> tuple[bytes, ...]:
-        """The hashed ids of the user or role that the access key acts for, and of a session's other sources."""
+        """The hashed ids of the users, roles, access keys and token issuers whose deletion or revocation invalidates
+        this access key."""
         return tuple(map(source_row, sources_of(self.record)))
 
     @property

@@ -31,7 +31,8 @@ from keycluster.cluster.types import SECOND, ClusterTime
 
 Now = Callable[[], ClusterTime]
 Asked = Iterable[tuple[str, str]]
-"""The condition keys that were tested, each with its suffix, as passed to a `Context`."""
+"""The condition keys that a policy evaluation tested, as (name, suffix) pairs. The suffix is the part that the policy's
+author chose, such as a tag's name."""
 
 ASKED_MAX: Final = 16
 CHARACTERS_MAX: Final = 512
@@ -54,7 +55,8 @@ class DecisionCache:
         self._context = ""
         """The name of the request field that holds the encryption context, if a condition tests it."""
         self._asks_more = False
-        """Whether a condition tests anything besides the encryption context. The next three attributes specify it."""
+        """Whether a condition tests anything besides the encryption context: the caller, other request fields, or the
+        time."""
         self._of_caller: Callable[[Caller], Any] = _nothing
         self._of_request: tuple[str, ...] = ()
         self._asks_time = False
@@ -122,4 +124,4 @@ class DecisionCache:
 
 
 def _nothing(_: object) -> None:
-    """The getter for the case that no value is tested."""
+    """Returns None. Stands in for a getter of condition values when the policies test none."""

@@ -23,7 +23,8 @@ Row = tuple[int, bytes]
 _NAME: Final = b"%c%b"
 """The format that combines a row's table and key into one byte string."""
 _NEWEST_PART: Final = 8
-"""A hit doesn't move a row that is among the newest eighth, so the order is left alone while nothing is loaded."""
+"""A cache hit doesn't update the LRU position of a row that is among the newest eighth. So hits stop reordering the
+cache while no rows are being added."""
 _OLDEST_PART: Final = 2_048
 
 

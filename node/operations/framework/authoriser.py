@@ -249,7 +249,8 @@ class Authoriser:
 
 
 def _noting(context: Context, asked: set[tuple[str, str]]) -> Context:
-    """Wraps a context so that every condition key that is looked up is added to `asked`."""
+    """Wraps the function that looks up condition values, so that every condition key that it is asked for is added to
+    `asked`."""
 
     def noting(name: str, part: str) -> tuple[str, ...]:
         asked.add((name, part))

@@ -66,9 +66,9 @@ class Invocation:
         self.request = request
         """The request's wire type, which supplies condition values."""
         self.computed = computed
-        """The results of slow work that earlier runs of the handler requested (`slow.py`)."""
+        """The results of computations that earlier runs of the handler offloaded to worker threads (`slow.py`)."""
         self.details = CallDetails() if details is None else details
-        """Collects the keys and roles that the call is authorised for or denied on."""
+        """Collects the keys and roles on which the request was allowed or denied."""
 
     def authorise(self) -> None:
         """Raises AccessDeniedException unless the caller may perform an operation that targets no particular key."""

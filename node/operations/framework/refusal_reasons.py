@@ -1,8 +1,8 @@
 """Adds an explanation to an error from `apply`, for clients of the native API (`KmsError.reason`).
 
-`apply` stores only AWS's message, which often doesn't name the cause. The node that received the request still has it,
-and has applied the command, so it repeats the failed check. Reasons aren't replicated, and can be reworded in any
-release.
+`apply` stores only AWS's message, which often doesn't name the cause. The node that received the request still has the
+request, and has applied the command, so it repeats the failed check. Reasons aren't replicated, and can be reworded in
+any release.
 """
 
 from typing import Any

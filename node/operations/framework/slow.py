@@ -20,7 +20,7 @@ T = TypeVar("T")
 
 
 class Cost(Enum):
-    """The order of magnitude of a job's duration. Each has its own threads, so slow jobs never delay quick ones."""
+    """The order of magnitude of a job's duration. Each cost has its own threads, so slow jobs don't delay fast ones."""
 
     MILLISECONDS = "milliseconds"
     SECONDS = "seconds"
@@ -37,9 +37,11 @@ class NotComputedYet(Exception):
 
 
 def result_of(call: Invocation, name: Hashable, cost: Cost, work: Callable[[Helpers], Awaitable[T]]) -> T:
-    """Returns the result of `work` if an earlier run requested it, and otherwise raises `NotComputedYet`.
+    """Returns the result of `work` if an earlier run of the handler requested it, and otherwise raises
+    `NotComputedYet`.
 
-    `name` must include everything that the result depends on, besides the request. `work` must not read the state.
+    `name` is the result's cache key. It must include everything that the result depends on, besides the request. `work`
+    must not read the state.
     """
     if call.computed is None or name not in call.computed:
         raise NotComputedYet(name, cost, work)
@@ -51,15 +53,15 @@ def in_thread(call: Invocation, name: Hashable, cost: Cost, work: Callable[[], T
 
 
 def with_key(call: Invocation, key: CachedKey, work: Callable[[], T]) -> T:
-    """Runs the request's single operation with a key pair, in a thread if it is slow.
+    """Runs an operation with a key pair, in a thread if it is slow. Call it at most once per run of a handler.
 
-    If an alias has been moved to another key in the meantime, the work is repeated.
+    If the request's alias has been moved to another key in the meantime, the work is repeated.
     """
     return work() if key.spec.is_quick else in_thread(call, key.arn, Cost.MILLISECONDS, work)
 
 
 def new_key_pair(call: Invocation, spec: KeySpec) -> tuple[PrivateKey, bytes]:
-    """Generates the request's single new key pair in a thread. Returns the private key and the DER public key."""
+    """Generates a key pair in a thread, at most one per request. Returns the private key and the DER public key."""
     entropy = call.node.entropy
 
     def make() -> tuple[PrivateKey, bytes]:

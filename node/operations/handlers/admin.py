@@ -355,7 +355,8 @@ class AdminHandlers:
         return await self._read(describe_rotation)
 
     async def _read(self, look: Callable[[StateView], T]) -> T:
-        """Runs `look` on the state, and returns its result once that state is applied everywhere (rule L10)."""
+        """Calls `look` with the applied state, and returns its result once every serving node has applied that state
+        (rule L10)."""
         consensus = self.context.consensus
         if not consensus.may_serve():
             raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")

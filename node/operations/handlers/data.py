@@ -352,7 +352,8 @@ def _key_of_blob(
 def _decrypt_in_vain(call: Invocation, blob: Blob | StoreBlob, encryption_context: bytes) -> None:
     """Decrypts with a decoy key, so that a denial takes as long as a failed decryption with the caller's own key.
 
-    There is no decoy for HSM keys: a caller without a key in a tenant's HSMs must not be able to load them.
+    There is no decoy for HSM keys: a caller without a key in a tenant's HSMs must not be able to put load on those
+    HSMs.
     """
     if isinstance(blob, Blob):
         with suppress(BlobUnverified):
@@ -360,7 +361,8 @@ def _decrypt_in_vain(call: Invocation, blob: Blob | StoreBlob, encryption_contex
 
 
 def _open(key: CachedKey, blob: Blob | StoreBlob, encryption_context: bytes) -> bytes:
-    """Decrypts a blob. An unknown backing key, a wrong context and tampered bytes all give the same empty error."""
+    """Decrypts a blob. An unknown backing key, a wrong encryption context and tampered bytes all give the same error,
+    without a message."""
     backing = key.blob_key(blob.backing_key_id)
     if backing is None or isinstance(blob, StoreBlob):
         raise InvalidCiphertextException

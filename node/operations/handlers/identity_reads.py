@@ -32,7 +32,8 @@ from keycluster.node.operations.handlers.identity_writes import user_asked_for
 
 PAGE_MAX: Final = 100
 PAGE_CHARACTERS_MAX: Final = 65_536
-"""The limit on trust policies and descriptions per page. Identity policies aren't returned, so they count an eighth."""
+"""A page of users or roles ends once their trust policies and descriptions total this many characters. Identity
+policies are read but not returned, so they count at an eighth of their length."""
 _READ_AT_ONCE: Final = 10
 
 _Identity = TypeVar("_Identity", UserRecord, RoleRecord)

@@ -2,7 +2,7 @@
 
 The node that receives the request generates wrapping keys and unwraps material, but only if its own state authorises
 the caller. That state may be stale, so the node never rejects a request because of it. It proposes the command without
-the missing parts, and `apply` decides.
+the wrapping key or the material, and `apply` decides.
 """
 
 from contextlib import suppress

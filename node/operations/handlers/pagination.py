@@ -55,7 +55,7 @@ def give(keyring: Keyring, generation: int, listing: Listing, position: str) -> 
 
 
 def take(keyring: Keyring, listing: Listing, marker: str) -> str:
-    """Returns the position in a marker. Raises InvalidMarkerException unless `give` produced it for this listing."""
+    """Returns the position in a marker. Raises InvalidMarkerException unless the marker was issued for this listing."""
     try:
         content = urlsafe_b64decode(marker.encode("ascii") + b"=" * (-len(marker) % 4))
         _, generation = _HEADER.unpack_from(content)

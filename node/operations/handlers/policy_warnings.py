@@ -9,7 +9,8 @@ NAMED_MAX: Final = 50
 
 
 def policy_warnings(state: StateReader) -> tuple[str, ...]:
-    """One warning for each key, user or role whose policies are over the step budget."""
+    """Returns a warning for each key, user or role whose policies may take more evaluation steps than a request is
+    allowed."""
     arns = costly_policies(state, limit=NAMED_MAX + 1)
     warnings = [
         f"a policy of {arn} is over the step budget, so requests may be denied: its owner should simplify it"

@@ -1,4 +1,5 @@
-"""Control-plane reads: handlers that describe and list. A response is sent once the state it read is settled (L10).
+"""Control-plane reads: handlers that describe and list. A response is sent once every serving node has applied the
+state that it read (rule L10).
 
 Lists of an account's keys and aliases read one row more than a page, never a whole table. A key's aliases, tags and
 rotations are found through its record. A page begins after the last entry of the previous page (pagination.py). An
@@ -90,7 +91,8 @@ def list_keys(call: Invocation, request: wire.ListKeysRequest) -> wire.ListKeysR
 
 
 def list_aliases(call: Invocation, request: wire.ListAliasesRequest) -> wire.ListAliasesResponse:
-    """Lists the account's aliases, or with a KeyId those of one key. Only identity policies can allow that."""
+    """Lists the account's aliases, or with a KeyId those of one key. In both cases only identity policies can grant the
+    permission."""
     call.authorise()
     key = None if request.key_id is None else call.own_record(request.key_id)
     listing = Listing("ListAliases", call.caller, "" if key is None else key.key_id)

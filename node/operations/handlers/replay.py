@@ -1,4 +1,8 @@
-"""Prepares the command of a ReplayRevocation. Narrowing a policy is too slow for `apply`, so the proposer does it."""
+"""Prepares the command of a ReplayRevocation, which repeats a revocation after a restore from a backup.
+
+Narrowing a stored policy, so that it no longer allows the revoked access, is too slow for `apply`. The proposing node
+does it.
+"""
 
 from functools import partial
 from hashlib import sha256
@@ -16,7 +20,7 @@ from keycluster.node.policy_narrowing.narrowing import NO_POLICY, Narrowing
 
 
 def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
-    """Builds the command, still without its narrowed policy. Raises ValidationException."""
+    """Builds a ReplayRevocation command, which `with_narrowed_policy` then completes. Raises ValidationException."""
     try:
         kind = Revocation(request.kind)
     except ValueError:
@@ -37,7 +41,8 @@ def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
 
 
 async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region: RegionRecord) -> ReplayRevocation:
-    """Adds the policy to store, if the revocation narrows one. Raises KmsError if the policies can't be combined."""
+    """If the revocation concerns a policy, adds the restricted policy that will replace the stored one. Raises KmsError
+    if the stored policy and the revocation's can't be combined."""
     kind = POLICY_KINDS.get(body.kind)
     stored = None if kind is None else stored_policy(view, region, body)
     if kind is None or stored is None:

@@ -16,7 +16,8 @@ ACCESS_KEY_ID_CHARACTERS: Final = 20
 
 
 def list_role_sessions(call: Invocation, request: access.ListRoleSessionsRequest) -> access.ListRoleSessionsResponse:
-    """Reads at most `PAGE_MAX` rows. Expired and revoked sessions are left out, so a page may be short or empty."""
+    """Lists role sessions, reading at most `PAGE_MAX` rows. Expired and revoked sessions are left out, so a page may be
+    short or empty."""
     view, account, region = call.node.view, call.caller.account, call.node.region_record
     role_id = ""
     if request.role_name is None:

@@ -109,7 +109,8 @@ def _explained(call: Invocation, found: SimulationResult, who: SimulatedCaller) 
 
 
 def _missing(found: SimulationResult) -> str | None:
-    """Returns the type of the policy that lacks an Allow statement, or None if that isn't the reason."""
+    """Returns the type of policy whose lack of an Allow statement caused the denial, or None if there is no denial of
+    this kind."""
     if found.verdict.reason is Reason.NO_IDENTITY_POLICY:
         return PolicyKind.IDENTITY.value
     if found.verdict.reason is not Reason.NO_RESOURCE_POLICY:

@@ -50,7 +50,8 @@ from keycluster.node.operations.framework.key_store_request import KeyStoreReque
 STORE_ID_BYTES: Final = 9
 _KEY_ID_LABEL: Final = b"keycluster/hsm-key-id/1"
 _NOT_ASKED: Final = NewBackingKey(b"", b"")
-"""Marks a CreateKey for which no HSM was asked. `apply` returns the reason, or tells the caller to retry."""
+"""Placeholder key material for a CreateKey that wasn't sent to an HSM. `apply` rejects the command with the reason, or
+tells the caller to retry."""
 
 
 # HSM clusters.
@@ -180,8 +181,8 @@ def create_key_in_store(
 ) -> KeyStoreRequest | commands.CreateKey:
     """Has the store's HSMs generate the key, and then builds the command.
 
-    If the command fails after that, the key is left in the HSMs for the officer to clean up. The key id is derived from
-    the caller and the request id, so all retries of one request create the same key.
+    If the command fails after that, the key is left in the HSMs for the HSMs' crypto officer to clean up. The key id is
+    derived from the caller and the request id, so all retries of one request create the same key.
     """
     if not call.request_id:  # Different requests would get the same key id.
         raise KMSInternalException("", detail="a CreateKey without a request id")

@@ -64,7 +64,8 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
 
 
 def _may_create(call: Invocation, body: commands.CreateKey) -> bool:
-    """Whether the caller has the permissions, in this node's state. `apply` decides."""
+    """Whether this node's state allows the caller to create the key. This is only a precheck: `apply` makes the final
+    decision."""
     try:
         call.node.authoriser.check_command(call.caller, call.operation.action, None, body)
     except KmsError:
@@ -100,7 +101,8 @@ def _check_policy(call: Invocation, policy: str) -> None:
 
 
 def _bypasses(call: Invocation, asked: bool | None) -> bool:
-    """Returns the command's lockout bypass flag. Version 1 has none, since its policies can't lock anybody out."""
+    """Returns the command's BypassPolicyLockoutSafetyCheck flag. Always False in region version 1, whose policies can't
+    lock anybody out."""
     return bool(asked) and call.node.region_record.version >= POLICIES_SINCE
 
 
@@ -213,7 +215,8 @@ def disable_key_rotation(call: Invocation, request: wire.DisableKeyRotationReque
 
 
 def rotate_key_on_demand(call: Invocation, request: wire.RotateKeyOnDemandRequest) -> commands.RotateKeyOnDemand:
-    """Generates the new backing key. Its token is bound to fields of the KMS key, so the key is looked up here.
+    """Generates the new backing key. Its sealed form (the key token) is bound to fields of the KMS key, so the KMS key
+    is looked up here.
 
     If the lookup fails, the command is proposed without a token, because a node without a lease may not know the key
     yet. `apply` then rejects the command with the right error, or with one that asks the caller to retry.
