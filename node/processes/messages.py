@@ -31,7 +31,8 @@ class Begin(Message, frozen=True):
 
 
 class Follow(Message, frozen=True):
-    """Tells a server to advance to the state's latest commit, at `index`. The next is sent only after `Followed`."""
+    """Tells a server to advance to the state's latest commit, at `index`. The next `Follow` is sent only after the
+    server has responded with `Followed`."""
 
     index: LogIndex
     touched: list[tuple[int, bytes]] | None
@@ -51,7 +52,7 @@ class Answered(Message, frozen=True):
 
 
 class RoomTaken(Message, frozen=True):
-    """Tells a server the audit spool usage of the whole node (`SpoolCapacity.sums`)."""
+    """Tells a server how much disk space the whole node's undelivered audit records take (`SpoolCapacity.sums`)."""
 
     sums: dict[str, int]
 
@@ -61,7 +62,8 @@ class ReportUses(Message, frozen=True):
 
 
 class CutSpool(Message, frozen=True):
-    """Asks a server to close its open spool segment, so that it can be delivered. It responds with `SpoolCut`."""
+    """Asks a server to close its current file of audit records (spool segment), so that the file can be delivered. It
+    responds with `SpoolCut`."""
 
 
 class Finish(Message, frozen=True):
@@ -94,7 +96,7 @@ class Propose(Message, frozen=True):
 
 
 class Settle(Message, frozen=True):
-    """RPC that returns once the index is settled."""
+    """RPC that returns once every node that may serve has applied the log up to an index."""
 
     index: LogIndex
 
@@ -141,7 +143,7 @@ class Condition(Struct, frozen=True, array_like=True):
     """A snapshot of a request server's status."""
 
     segment: int = 1
-    """Number of the server's open spool segment (`Spool.opened`)."""
+    """Sequence number of the file to which the server is writing audit records (`Spool.opened`)."""
     trouble: str = ""
     """The reason why the server can't store audit records, or "" if it can."""
     apis: dict[str, ApiLoad] = {}
@@ -153,9 +155,10 @@ class Report(Message, frozen=True):
 
     condition: Condition
     spooled: dict[str, dict[str, int]]
-    """Bytes newly spooled, by segment and account (`SpoolCapacity.hand_over`). Covers all closed segments."""
+    """Bytes of audit records written since the last report, by spool segment and account (`SpoolCapacity.hand_over`).
+    Covers all closed segments."""
     recorded: list[bytes]
-    """Audit events to pass to `MemberServices.recorded`."""
+    """The writes whose audit records have reached this node's disk, for `MemberServices.recorded`."""
     answers: dict[str, CountsReport]
     turned_away: dict[str, int]
     """Number of rejected connections. This and `answers` are keyed by API."""

@@ -25,7 +25,8 @@ from keycluster.node.request_server import FIRST_SERVER, LAST_RECORDS_S, ServerC
 from keycluster.node.system.suspension import WatchedClock
 
 LATE_PART: Final = 4
-"""A commit waits a quarter of a lease for a server. A node that lagged by a whole lease would lose its own."""
+"""A commit waits for a request server for at most the lease time divided by this. A node that lagged by a whole lease
+time would lose its own lease."""
 LOOK_EVERY_S: Final = 1.0
 REPORT_USES_S: Final = 1.0
 
@@ -137,7 +138,8 @@ class ServerPool:
     # Methods for the rest of the member process.
 
     def open_segments(self) -> dict[str, int]:
-        """Returns the number of each process's open spool segment, by incarnation, for `Delivery`'s `others`."""
+        """Returns the number of the spool segment to which each process is writing audit records, keyed by the
+        process's random id (its incarnation)."""
         return {life.incarnation: life.condition.segment for server in self.servers if (life := server.life)}
 
     def status(self) -> list[RequestServerStatus]:
@@ -153,7 +155,7 @@ class ServerPool:
         ]
 
     async def report_uses(self) -> None:
-        """Runs `KeyUseReporter.finish` in all processes."""
+        """Has all processes report their remaining key usage, before the node stops."""
         lives = self._running()
         for life in lives:
             life.link.send(ReportUses())
@@ -162,7 +164,8 @@ class ServerPool:
                 await life.uses_reported.wait()
 
     async def cut_spools(self) -> None:
-        """Runs `Spool.close_segment` in all processes. The caller sets the deadline."""
+        """Has all processes close their current file of audit records, so that it can be delivered. The caller sets the
+        deadline."""
         lives = self._running()
         answers = [life.spool_cut for life in lives]
         for life in lives:
@@ -171,7 +174,7 @@ class ServerPool:
             await answer.wait()
 
     async def finish(self) -> None:
-        """Runs `RequestServer.finish` in all processes, which then exit.
+        """Has all processes send their last responses and exit.
 
         Stragglers are killed when `run` is cancelled.
         """

@@ -53,7 +53,8 @@ rather than seconds because the whole machine may have been paused."""
 SILENT_NS_MAX: Final = 3 * SECOND // 2
 """A server gets no new connections if its last heartbeat is older than this."""
 LATE_IN_A_ROW_MAX: Final = 8
-"""A server is killed after being late this many times in a row, because each time it delays the node's writes."""
+"""A server is killed after it has confirmed this many commits in a row too late, because each one delays the node's
+writes."""
 MISSED_ROWS_MAX: Final = 50_000
 """A server that has missed more row changes than this clears its whole cache."""
 LAST_WORDS_S: Final = 1.0
@@ -89,7 +90,7 @@ class SupervisorContext:
     entropy: Entropy
     secrets: Callable[[], NodeSecrets]
     wants_renewal: Callable[[], None]
-    """Requests a call of `StateApplier.renew`."""
+    """Callback that asks the member to bring new or late servers up to date (`StateApplier.renew`)."""
 
 
 @dataclass(slots=True, eq=False)
@@ -102,9 +103,9 @@ class ServerProcess:
     state: ServerState = ServerState.STARTING
     condition: Condition = field(default_factory=Condition)
     missed: set[tuple[int, bytes]] | None = None
-    """The rows changed since the server last followed in time, or None if any row may have changed."""
+    """The rows changed since the last commit that the server confirmed in time, or None if any row may have changed."""
     secrets: NodeSecrets | None = None
-    """The secrets that the server had when it last followed in time."""
+    """The node's secrets as of the last commit that the server confirmed in time."""
     room_sums: dict[str, int] = field(default_factory=dict)
     owes_answer: bool = False
     answered: trio.Event | None = None
