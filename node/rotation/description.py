@@ -29,9 +29,10 @@ def describe_rotation(state: StateReader) -> admin.DescribeRotationResponse:
 
 
 def _percent(place: Place | None) -> int:
-    """Estimates resealing progress from the key id reached, without counting rows.
+    """Estimates the percentage of secrets re-encrypted under the new domain key from the key id reached, without
+    counting rows.
 
-    This works because most secrets are key tokens and key ids are random.
+    This works because most secrets are KMS keys' material, and key ids are random.
     """
     if place is None:
         return ALL

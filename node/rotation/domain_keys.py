@@ -59,7 +59,8 @@ class DomainKeyKeeper:
         peers: Callable[[], Sequence[NodeId]],
         purge: Callable[[LogIndex], None],
     ) -> None:
-        """`peers` returns the members to ask for keys, most promising first. For `purge`, see `RaftDriver.purge`."""
+        """`peers` returns the members to ask for keys, most promising first. `purge` schedules erasure of the log up to
+        an index."""
         self._stores = stores
         self._keyring = stores.keyring
         self._view = stores.state.view

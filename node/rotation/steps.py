@@ -41,8 +41,8 @@ from keycluster.node.identity.sealing import wrap_info
 
 ACTIVE_NS: Final = 90 * 24 * 3600 * SECOND
 RETIRING_NS: Final = REMEMBERED_NS
-"""Time for which a replaced generation is kept. It still decrypts pagination markers and the secrets in responses
-stored for idempotent retries."""
+"""Time for which a replaced domain key generation is kept. It still decrypts pagination markers and the secrets in
+responses stored for idempotent retries."""
 
 
 def next_command(state: StateReader, *, now: ClusterTime, keyring: Keyring, entropy: Entropy) -> CommandBody | None:
