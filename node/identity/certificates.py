@@ -23,8 +23,8 @@ from keycluster.node.identity.pki import (
 from keycluster.node.identity.sealing import NodeSecrets
 
 STILL_HEARD_NS: Final = 30 * 24 * 3600 * SECOND
-"""Grace period for certificates of a replaced peer CA. During it, such a certificate is enough for a node to learn that
-it was removed or rolled back. Anything more requires its pinned key."""
+"""Grace period for certificates of a replaced peer CA. During this period, a node with an old certificate can still
+learn from its peers that it was removed or rolled back. Anything more requires its pinned key."""
 
 
 def certified_for(

@@ -156,7 +156,7 @@ class NodeSecrets(Struct, frozen=True, array_like=True):
         return {name: getattr(self, name) for name in _CERTIFICATES}
 
     def keyring(self) -> Keyring:
-        """Returns a keyring with all of this node's generations, which seals under the highest."""
+        """Returns a keyring with all of this node's domain key generations. It encrypts under the newest one."""
         return Keyring(self.region, dict(self.generations), self.generations[-1][0])
 
     def with_generation(self, number: int, key: bytes) -> "NodeSecrets":
@@ -295,13 +295,15 @@ class SealedFile:
             self._write(msgspec.structs.replace(self._secrets, **renewed.certificates()))
 
     def rise_to(self, version: int) -> None:
-        """Records `version`, unless it is recorded already. Call before storing any data in it. Blocking."""
+        """Records that the node's data is in region version `version`, unless that or a later one is recorded. Call it
+        before storing any data in that version's format. Blocking."""
         with self._writing:
             if version > self._secrets.version:
                 self._write(msgspec.structs.replace(self._secrets, version=version))
 
     def hybrid_key(self) -> bytes:
-        """Returns the public key of the node's hybrid key pair, which the first call generates. Blocking.
+        """Returns the public key of the node's hybrid (ML-KEM and X25519) key pair, which the first call generates.
+        Blocking.
 
         Call this only from region version 2 on: older releases can't read a file that contains the pair.
         """
