@@ -20,9 +20,11 @@ from keycluster.cluster.environment import NO_METADATA, Bucket, ObjectStoreFaile
 from keycluster.node.system.s3_client import REQUEST_S_MAX, RequestRefused, ask, open_store, reason_of, run_in_thread
 
 THREADS_MAX: Final = 4
-"""The limit on concurrent requests. It is separate from the disk's, since a hung request holds its thread for long."""
+"""The limit on concurrent S3 requests. It is separate from the limit on disk threads, since a hung request holds its
+thread for a long time."""
 LARGE_REQUESTS: Final = 2
-"""Full-size requests per object: one to put it, and one to compare it with an existing object."""
+"""The number of request timeouts that creating one object may take: one for the upload, and one to download an existing
+object for comparison."""
 GRACE_S: Final = 5.0
 
 PROBE_NAME: Final = "keycluster/create-only"

@@ -14,7 +14,8 @@ from keycluster.node.system.s3_client import REQUEST_S_MAX, ask, open_store, rea
 PART_BYTES: Final = 8 << 20
 """The multipart upload's part size. S3 allows 10,000 parts per object. A part meets its deadline at 1.4 Mbit/s."""
 PARTS_IN_FLIGHT: Final = 1
-"""Concurrent parts share the link but each has its own deadline, so on a slow link all of them would time out."""
+"""The number of parts uploaded concurrently. They share the bandwidth but each has its own deadline, so on a slow link
+too many would all time out."""
 RETRIES: Final = 4
 GRACE_S: Final = 5.0
 

@@ -15,7 +15,7 @@ T = TypeVar("T")
 THREADS_MAX: Final = 16
 """The limit on concurrent requests. It exceeds the callers' own concurrency, so that none waits for a thread."""
 RETRIES: Final = 4
-"""Retries of a request that fails transiently, which is always likely among many thousands."""
+"""The number of retries after a transient failure. Among many thousands of requests, some are likely to fail."""
 GRACE_S: Final = 5.0
 OF_HTTP: Final = frozenset(
     ("cache-control", "content-disposition", "content-encoding", "content-language", "content-type", "storage-class")

@@ -38,7 +38,7 @@ LOOK_AGAIN_S: Final = 0.01
 
 class _Inheritance(msgspec.Struct, frozen=True):
     parent: int
-    """The parent's pid. All other numbers are file descriptors."""
+    """The parent's pid. The other integer fields of this class are file descriptors."""
     stream: int
     memory: int
     usage: int
@@ -69,7 +69,8 @@ class RealChildren:
     """Implements `Children` for one node. Call `close` after the node has stopped."""
 
     def __init__(self, command: Sequence[str], *, data: Path, network: RealNetwork, log: TextIO | None = None) -> None:
-        """`command` is run with one extra argument, for `inherit`. Children log to `log`, by default to stderr."""
+        """`command` starts a child. It gets one extra argument, which the child passes to `inherit`. Children log to
+        `log`, by default to stderr."""
         self.own_pid = os.getpid()
         self._command = command
         self._data = data

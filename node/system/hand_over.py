@@ -56,7 +56,8 @@ class Outlet:
 
 
 def hand_to_idlest(outlets: Iterable[Outlet], accepted: socket.socket, *, here: int) -> bool:
-    """Passes a connection to the process with the fewest, if that is fewer than `here`. Returns whether it did."""
+    """Passes a connection to the process with the fewest connections, if it has fewer than this process (`here`).
+    Returns whether it did."""
     idlest = min((outlet for outlet in outlets if outlet.takes()), key=Outlet.connections, default=None)
     return idlest is not None and idlest.connections() < here and idlest.hand_over(accepted)
 

@@ -17,7 +17,7 @@ from typing import Final
 import trio
 
 _CALLS: Final = {"x86_64": (206, 209, 208), "aarch64": (0, 2, 4)}
-"""The numbers of io_setup, io_submit and io_getevents."""
+"""The system call numbers of io_setup, io_submit and io_getevents, by CPU architecture."""
 _REQUEST: Final = struct.Struct("<QIIHhIQQqQII")
 """`struct iocb`: data, key and flags; operation, priority, file; buffer, length, offset, reserved; flags, eventfd."""
 _RESULT: Final = struct.Struct("<QQqq")

@@ -1,7 +1,8 @@
 """Verifies the rows of a large state on all cores, when a node starts (security.md, 5).
 
-The set hash is a sum, so each process can add up a part of the rows. Threads wouldn't help: the time is spent in
-Python, not in the hash functions. Keys and sums are secret, and are passed through pipes.
+The hash that authenticates the state is a sum of one term per row, so each process can add up a part of the rows.
+Threads wouldn't help: the time is spent in Python, not in the hash functions. Keys and sums are secret, and are passed
+through pipes.
 
 Parts are defined by row offsets in a scan of the whole table. Key ranges would trust the order in the file, and could
 miss a row that was planted out of order.
@@ -26,7 +27,7 @@ ROW_S_MAX: Final = 0.001
 
 
 def sum_on_all_cores(helpers: Helpers, path: Path, keys: StateKeys, rows: int) -> int | None:
-    """Computes `sum_terms` in parallel processes, for a state with `rows` rows. Blocking.
+    """Adds up the hashes of a state's `rows` rows (`sum_terms`) in parallel processes. Blocking.
 
     Returns None if there are too few rows, or if a process has failed. The caller then verifies the rows itself, and so
     finds any damage.

@@ -308,7 +308,8 @@ class TlsStream:
         return partial(self._send_rest, rest)
 
     async def _send_rest(self, begun: SendRest | None) -> None:
-        """Finishes a send. `begun` is None if the receiving task was flushing, so that nothing was sent yet."""
+        """Finishes a send that had to wait. `begun` sends the remaining bytes. It is None if nothing was sent yet,
+        because the receiving task was flushing."""
         try:
             await (self._flush() if begun is None else self._flush_behind(begun))
         finally:
@@ -367,7 +368,8 @@ class TlsStream:
         await self._flush_behind(None)
 
     async def _flush_behind(self, begun: SendRest | None) -> None:
-        """Finishes `begun` and sends all pending output. The caller has set `_flushing`, and this clears it."""
+        """Finishes the partial send `begun`, if any, and sends all pending TLS output. The caller has set `_flushing`,
+        and this clears it."""
         try:
             if begun is not None:
                 await begun()

@@ -24,13 +24,15 @@ from keycluster.cluster.types import SECOND, Instant, WallTime
 
 SUSPENDED_NS_MAX: Final = 10 * SECOND
 """A longer gap between two readings of the clock counts as a suspension. In a busy event loop gaps are milliseconds,
-and leases and elections tolerate about a second. After a shorter gap, requests may be dated too late by that gap."""
+and leases and elections tolerate about a second. After a shorter gap, requests' timestamps may be too late by up to
+that gap."""
 
 BACKLOG_NS_MAX: Final = 1 * SECOND
 """The time after a suspension in which a newly accepted connection may have been waiting since before it."""
 
 VOID: Final = -1
-"""A value of `suspensions` that never matches, for a session that is invalid from the start."""
+"""A suspension count that never equals `WatchedClock.suspensions`. It marks a client session as invalid from the start.
+"""
 
 require(AHEAD_NS_MAX < AGE_NS_MAX, "a command that was just taken is not too old")
 require(
