@@ -79,7 +79,7 @@ class Stores:
     state: StateStore
     folder: Path
     keyring: Keyring
-    """The node's single keyring, which both stores use."""
+    """The node's keyring of domain keys, which the log store and the state store share."""
 
     @property
     def outgoing(self) -> Path:

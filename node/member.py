@@ -86,7 +86,8 @@ class Member:
         retention: LogRetention = DEFAULT_RETENTION,
         borrowers: ServerProcesses | None = None,
     ) -> None:
-        """`borrowers` is None if the node is a single process."""
+        """`borrowers` are the request server processes that serve under this member's lease, or None if the node is a
+        single process."""
         self._config = config
         self._borrowers = borrowers
         self._clock = environment.clock
@@ -302,7 +303,7 @@ class Member:
         self._stops = False
 
     def resume(self) -> None:
-        """Undoes `retire`."""
+        """Lets the node renew its lease and serve again after `retire`."""
         self._stops = False
         self.consensus.resume()
 

@@ -18,7 +18,8 @@ ACCOUNT_PART: Final = 4
 """An account may hold a quarter of the limit, however many access keys it has. Three quarters are left for others."""
 
 RESERVE_PART: Final = 16
-"""The reserve is a sixteenth of the limit. One operator's access key may hold a quarter of it."""
+"""Operators may exceed the limit by a reserve of one sixteenth. One operator's access key may hold a quarter of that
+reserve."""
 
 THROTTLED_TEXT: Final = "Rate exceeded"
 

@@ -20,4 +20,4 @@ class Release:
 
 
 THIS_RELEASE: Final = Release(KNOWN, apply_entry)
-"""The running release. Only simulations and tests run nodes as a different one."""
+"""The running release. Only simulations and tests give a node a different `Release`."""

@@ -119,7 +119,8 @@ class RequestServer:
         number: int = FIRST_SERVER,
         tally: SharedCounters = ALONE,
     ) -> None:
-        """`duties` isn't called until the server runs, because the services depend on the first request server."""
+        """`duties` returns the node-wide services. It isn't called until the server runs, because those services depend
+        on the first request server."""
         self._config = config
         self._network = environment.network
         self._identity = identity

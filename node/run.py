@@ -147,7 +147,8 @@ class Node:
             await listeners.start(actor)
 
     async def _stop_serving(self, listeners: Supervisor) -> None:
-        """Stops serving gracefully. Afterwards the audit records of all this node's responses are in a spool."""
+        """Stops serving gracefully. Afterwards the audit records of all this node's responses are on its disk, awaiting
+        delivery."""
         await self.request_server.use_reports.finish()  # First, while there is a leader: all nodes may be stopping.
         if self.pool is not None:
             await self.pool.report_uses()

@@ -55,7 +55,8 @@ class NodeServices:
         servers: Callable[[], tuple[RequestServerStatus, ...]],
         cut_other_spools: Callable[[], Awaitable[None]] | None = None,
     ) -> None:
-        """`other_spools` is passed to `Delivery` as `others`. `servers` lists the request servers for `NodeStatus`."""
+        """`other_spools` returns the audit spool segment that each other process is still writing. `servers` lists the
+        request servers for `NodeStatus`."""
         self._cut_other_spools = cut_other_spools
         self._config = config
         self._room = server.room
