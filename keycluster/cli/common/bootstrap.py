@@ -59,7 +59,7 @@ class _PartialEndpoints(msgspec.Struct):
     ca_file: str
 
     def __repr__(self) -> str:
-        return f"_Begun(regions={sorted(self.regions)}, account={self.account!r})"
+        return f"_PartialEndpoints(regions={sorted(self.regions)}, account={self.account!r})"
 
 
 def init_region(

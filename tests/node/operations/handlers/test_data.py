@@ -525,7 +525,6 @@ def test_generate_random_returns_that_many_bytes(region: Region) -> None:
 
 
 def test_generate_random_without_size_or_from_a_store_is_refused(region: Region) -> None:
-    """There is no custom key store yet."""
     with pytest.raises(ValidationException, match="NumberOfBytes"):
         region.ask(GenerateRandomRequest())
     with pytest.raises(CustomKeyStoreNotFoundException, match="cks-1234"):
