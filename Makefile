@@ -8,7 +8,7 @@ INSTALLED := $(VENV)/.installed
 # Tests start hundreds of processes. Where this is set, each of them compiles the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-all test-compiled test-full wheels sim lint api lock softhsm prometheus clean
+.PHONY: demo test test-all test-compiled test-integrations test-full wheels sim lint api lock programs softhsm prometheus clean
 
 demo: $(INSTALLED)
 	@$(BIN)/python -m keycluster.cli.demo
@@ -27,6 +27,10 @@ test-all: $(INSTALLED)
 # Builds the compiled wheel, and runs with it the tests that pass through the request path.
 test-compiled: $(INSTALLED)
 	$(BIN)/python -m tests.compiled.run
+
+# Runs third-party programs against real regions, as the docs describe. See "Integrations" in tests/README.md.
+test-integrations: $(INSTALLED) programs
+	$(BIN)/python -m pytest tests/integrations
 
 # Runs all tests with the numbers that the docs promise, some also compiled, and searches for every planted bug. Takes
 # three hours on two slow cores.
@@ -85,6 +89,15 @@ lock: $(INSTALLED)
 	$(BIN)/pip-compile --quiet --generate-hashes --allow-unsafe --strip-extras \
 		--no-emit-index-url --no-emit-find-links --constraint requirements.lock --output-file runtime.lock pyproject.toml
 
+# Installs the programs of `make test-integrations` from conda-forge. Needs micromamba.
+programs: .programs/.installed
+
+.programs/.installed: tests/integrations/programs.txt
+	@command -v micromamba >/dev/null || { echo "Install micromamba: https://mamba.readthedocs.io"; exit 1; }
+	rm -rf .programs
+	micromamba create --yes --prefix $(CURDIR)/.programs --override-channels --channel conda-forge --file $<
+	@touch $@
+
 # Unpacks SoftHSM2, a PKCS #11 module, and pkcs11-tool from Debian's packages, where apt knows them. Needs no root.
 SOFTHSM := $(VENV)/softhsm
 
@@ -108,4 +121,4 @@ prometheus: $(INSTALLED)
 	@echo "Prometheus is in $(PROMETHEUS)"
 
 clean:
-	rm -rf $(VENV) build dist wheels *.egg-info .mypy_cache .ruff_cache .hypothesis .import_linter_cache
+	rm -rf $(VENV) .programs build dist wheels *.egg-info .mypy_cache .ruff_cache .hypothesis .import_linter_cache
