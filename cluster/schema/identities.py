@@ -16,7 +16,7 @@ and AWS STS quotas" in the IAM User Guide.
 import re
 from collections.abc import Iterator
 from enum import Enum
-from typing import Final
+from typing import Annotated, Final
 
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
@@ -28,6 +28,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.schema.sessions import is_revoked
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
+from keycluster.cluster.versions import Since
 from keycluster.cluster.wire.errors import ExpiredTokenException, InvalidIdentityTokenException
 
 SINCE: Final = 2
@@ -72,8 +73,12 @@ class IdentityKind(Enum):
     ROLE = "AROA"
 
 
+Tags = tuple[tuple[str, str], ...]
+"""Tag keys and values, sorted by key. No two keys of a user or role differ only in case."""
+
+
 class PolicyRecord(Record, frozen=True):
-    """An inline policy of a user or role."""
+    """An inline policy of a user, role or group."""
 
     name: str
     document: str
@@ -87,6 +92,10 @@ class UserRecord(Record, frozen=True):
     created: ClusterTime
     access_keys: tuple[str, ...] = ()  # Access key ids, oldest first.
     policies: tuple[PolicyRecord, ...] = ()  # Sorted by name.
+    tags: Annotated[Tags, Since(3)] = ()
+    attached: Annotated[tuple[str, ...], Since(3)] = ()  # ARNs of managed policies, sorted.
+    boundary: Annotated[str, Since(3)] = ""  # The ARN of the managed policy that is its permissions boundary.
+    groups: Annotated[tuple[str, ...], Since(3)] = ()  # Unique ids of its groups, sorted.
 
 
 class RoleRecord(Record, frozen=True):
@@ -100,6 +109,9 @@ class RoleRecord(Record, frozen=True):
     session_seconds_max: int
     description: str = ""
     policies: tuple[PolicyRecord, ...] = ()
+    tags: Annotated[Tags, Since(3)] = ()
+    attached: Annotated[tuple[str, ...], Since(3)] = ()  # ARNs of managed policies, sorted.
+    boundary: Annotated[str, Since(3)] = ""  # The ARN of the managed policy that is its permissions boundary.
 
 
 class IdentityRecord(Record, frozen=True):
@@ -110,11 +122,13 @@ class IdentityRecord(Record, frozen=True):
 
 
 class IdentityCountsRecord(Record, frozen=True):
-    """The number of users, roles and sessions in an account, for enforcing their limits."""
+    """The number of IAM objects and sessions in an account, for enforcing their limits."""
 
     users: int = 0
     roles: int = 0
     sessions: int = 0  # Includes expired and revoked sessions until their rows are deleted.
+    groups: Annotated[int, Since(3)] = 0
+    policies: Annotated[int, Since(3)] = 0  # Customer managed policies.
 
 
 class IssuerKey(Record, frozen=True):

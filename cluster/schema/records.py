@@ -81,6 +81,14 @@ class Table(IntEnum):
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id
     SURVEY = 60  # empty: there is only one row. Tables 60 and 61 are defined in `row_charges.py`, from version 3 on.
     COSTLY_POLICIES = 61  # table u8 ‖ key of the row of a key, user or role
+    MANAGED_POLICIES = 70  # account 12 ‖ name in lower case. Tables 70 to 74: `managed_policies.py`, from version 3 on.
+    POLICY_DOCUMENTS = 71  # account 12 ‖ name in lower case. The default version, which is all that decisions read.
+    POLICY_VERSIONS = 72  # account 12 ‖ policy's unique id ‖ version number u32
+    ATTACHMENTS = 73  # account 12 ‖ policy hash 16 ‖ PolicyUse u8 ‖ holder's unique id; the row is empty.
+    ATTACHMENT_COUNTS = 74  # account 12 ‖ policy hash 16
+    GROUPS = 75  # account 12 ‖ unique id. Tables 75 to 77 are defined in `groups.py`, from version 3 on.
+    GROUP_NAMES = 76  # account 12 ‖ name in lower case
+    GROUP_MEMBERS = 77  # account 12 ‖ group's unique id ‖ user's unique id; the row is empty.
 
 
 class KeyState(StrEnum):

@@ -1,0 +1,138 @@
+"""Stored managed policies, with their versions and attachments. From version 3 on.
+
+A user's, role's or group's row lists the ARNs of its managed policies. An ARN is a safe reference, because a policy
+can't be renamed, and can't be deleted while it is in use. Decisions read only the policy's row in POLICY_DOCUMENTS,
+which changes only with its default version. Tags, other versions and attachments are in other rows, so changing them
+invalidates no cached decision of the policy's other holders.
+
+AWS managed policies have no rows except for their attachments (`aws_policies.py`).
+
+Source of limits: "IAM and AWS STS quotas" in the IAM User Guide, at the most that AWS grants on request.
+"""
+
+import re
+from collections.abc import Iterator
+from enum import IntEnum
+from typing import Final
+
+from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.schema.aws_policies import aws_policy_document, is_aws_policy
+from keycluster.cluster.schema.identities import PolicyRecord, Tags, user_row
+from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, load, principal_row
+from keycluster.cluster.types import AccountId, ClusterTime
+
+SINCE: Final = 3
+"""The region version that introduced managed policies, groups, permissions boundaries and IAM's tags."""
+
+POLICIES_MAX: Final = 5_000  # Per account.
+VERSIONS_MAX: Final = 5
+DOCUMENT_CHARACTERS_MAX: Final = 6_144  # White space doesn't count, but `POLICY_BYTES_MAX` applies too.
+USER_ATTACHMENTS_MAX: Final = 20
+ROLE_ATTACHMENTS_MAX: Final = 25
+GROUP_ATTACHMENTS_MAX: Final = 10
+POLICY_ID_PREFIX: Final = "ANPA"
+POLICY_ID_PATTERN: Final = re.compile(r"ANPA[A-Z2-7]{17}", re.ASCII)
+
+
+class PolicyUse(IntEnum):
+    """The way in which a user, role or group uses a managed policy."""
+
+    PERMISSIONS = 1
+    BOUNDARY = 2
+
+
+class VersionRecord(Record, frozen=True):
+    number: int  # The API's version id is "v" and this number.
+    created: ClusterTime
+
+
+class ManagedPolicyRecord(Record, frozen=True):
+    """A customer managed policy, without its documents."""
+
+    account: AccountId
+    name: str  # In its original case. No two policies' names differ only in case.
+    path: str
+    unique_id: str
+    created: ClusterTime
+    description: str
+    versions: tuple[VersionRecord, ...]  # Oldest first. Each has a row in POLICY_VERSIONS.
+    default_version: int
+    last_version: int  # Numbers aren't reused, even if the newest version is deleted.
+    tags: Tags = ()
+
+
+class DocumentRecord(Record, frozen=True):
+    """One version of a managed policy: a row of POLICY_VERSIONS, or its copy in POLICY_DOCUMENTS."""
+
+    arn: str
+    document: str
+
+
+class AttachmentCountsRecord(Record, frozen=True):
+    """The number of a policy's rows in ATTACHMENTS, for one account. The row is deleted when both are 0."""
+
+    arn: str
+    attachments: int = 0
+    boundaries: int = 0
+
+
+def policy_arn(partition: str, policy: ManagedPolicyRecord) -> str:
+    return f"arn:{partition}:iam::{policy.account}:policy{policy.path}{policy.name}"
+
+
+def policy_row(account: AccountId, arn: str) -> bytes:
+    """Returns the row key in MANAGED_POLICIES and POLICY_DOCUMENTS. `arn` may also be a bare name."""
+    return user_row(account, arn.rpartition("/")[2])
+
+
+def version_row(policy: ManagedPolicyRecord, number: int) -> bytes:
+    return policy.account.encode() + policy.unique_id.encode() + number.to_bytes(4, "big")
+
+
+def attachments_row(account: AccountId, arn: str) -> bytes:
+    """Returns the row key in ATTACHMENT_COUNTS, which is also the prefix of the policy's rows in ATTACHMENTS."""
+    return account.encode() + principal_row(arn)
+
+
+def attachment_row(account: AccountId, arn: str, use: PolicyUse, holder_id: str) -> bytes:
+    return attachments_row(account, arn) + bytes((use,)) + holder_id.encode()
+
+
+def load_policy(state: StateReader, partition: str, account: AccountId, arn: str) -> ManagedPolicyRecord | None:
+    """Returns the account's policy with exactly this ARN."""
+    policy = load(state, Table.MANAGED_POLICIES, policy_row(account, arn), ManagedPolicyRecord)
+    return policy if policy is not None and policy_arn(partition, policy) == arn else None
+
+
+def load_default_version(state: StateReader, account: AccountId, arn: str) -> PolicyRecord | None:
+    """Returns the document in effect for one of the account's policies or an AWS managed one. Its name is the ARN."""
+    if is_aws_policy(arn):
+        return PolicyRecord(arn, aws_policy_document(arn))
+    found = load(state, Table.POLICY_DOCUMENTS, policy_row(account, arn), DocumentRecord)
+    return PolicyRecord(arn, found.document) if found is not None and found.arn == arn else None
+
+
+def attached_policy(state: StateReader, account: AccountId, arn: str) -> PolicyRecord:
+    """Like `load_default_version`, for a policy that is attached or is a boundary, and so can't have been deleted."""
+    found = load_default_version(state, account, arn)
+    if found is None:
+        raise InvariantBroken(f"a row of account {account} refers to the policy {arn}, which doesn't exist")
+    return found
+
+
+def load_version(state: StateReader, policy: ManagedPolicyRecord, number: int) -> DocumentRecord | None:
+    return load(state, Table.POLICY_VERSIONS, version_row(policy, number), DocumentRecord)
+
+
+def load_attachment_counts(state: StateReader, account: AccountId, arn: str) -> AttachmentCountsRecord:
+    found = load(state, Table.ATTACHMENT_COUNTS, attachments_row(account, arn), AttachmentCountsRecord)
+    return found or AttachmentCountsRecord(arn)
+
+
+def managed_policies_of(
+    state: StateReader, account: AccountId, *, after: str = "", limit: int
+) -> Iterator[ManagedPolicyRecord]:
+    """Yields the account's policies in order of lower-case name, starting after `after`."""
+    begin = policy_row(account, after) if after else None
+    for _, row in state.scan(Table.MANAGED_POLICIES, prefix=account.encode(), after=begin, limit=limit):
+        yield decode_record(row, ManagedPolicyRecord)
