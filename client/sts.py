@@ -42,8 +42,8 @@ class StsOperations(ServiceCalls):
         self,
         *,
         role_arn: str,
-        role_session_name: str,
         web_identity_token: str,
+        role_session_name: str | None = None,
         duration_seconds: int | None = None,
         timeout: float | None = None,
     ) -> wire.AssumeRoleWithWebIdentityResponse:

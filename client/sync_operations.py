@@ -1419,8 +1419,8 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
         self,
         *,
         role_arn: str,
-        role_session_name: str,
         web_identity_token: str,
+        role_session_name: str | None = None,
         duration_seconds: int | None = None,
         timeout: float | None = None,
     ) -> sts.AssumeRoleWithWebIdentityResponse:
@@ -1428,8 +1428,8 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
         return self._run(
             lambda client: client.assume_role_with_web_identity(
                 role_arn=role_arn,
-                role_session_name=role_session_name,
                 web_identity_token=web_identity_token,
+                role_session_name=role_session_name,
                 duration_seconds=duration_seconds,
                 timeout=timeout,
             )

@@ -100,7 +100,7 @@ IDENTITY_OPERATIONS: Final = (
         _WRITE,
         "Creates a role. Its trust policy decides who may assume it.",
         ("path", *_ROLE, "assume_role_policy_document", "description", "max_session_duration"),
-        refused=("permissions_boundary", "tags"),
+        refused=("permissions_boundary", "tags", "max_signin_session_duration"),
     ),
     _iam("GetRole", _READ, "Describes a role, with its trust policy.", _ROLE),
     _iam("ListRoles", _READ, "Lists the account's roles (paginated).", ("path_prefix", *_PAGE)),

@@ -25,6 +25,7 @@ RoleNameText = Annotated[str, Length(1, 64), Pattern(r"[\w+=,.@-]+")]
 PolicyDocumentText = Annotated[str, Length(1, 131072), Pattern(r"[\u0009\u000A\u000D\u0020-\u00FF]+")]
 RoleDescriptionText = Annotated[str, Length(0, 1000), Pattern(r"[\u0009\u000A\u000D\u0020-\u007E\u00A1-\u00FF]*")]
 RoleMaxSessionDuration = Annotated[int, Range(3600, 43200)]
+MaxSigninSessionDuration = Annotated[int, Range(3600, 7776000)]
 GroupNameText = Annotated[str, Length(1, 128), Pattern(r"[\w+=,.@-]+")]
 CustomSuffixText = Annotated[str, Length(1, 64), Pattern(r"[\w+=,.@-]+")]
 DeletionTaskIdText = Annotated[str, Length(1, 1000)]
@@ -99,6 +100,7 @@ class CreateRoleRequest(Shape, frozen=True, kw_only=True):
     assume_role_policy_document: PolicyDocumentText
     description: RoleDescriptionText | None = None
     max_session_duration: RoleMaxSessionDuration | None = None
+    max_signin_session_duration: MaxSigninSessionDuration | None = None
     permissions_boundary: ArnText | None = None
     tags: Annotated[tuple[Tag, ...], Length(0, 50)] | None = None
 
@@ -122,6 +124,7 @@ class Role(Shape, frozen=True, kw_only=True):
     assume_role_policy_document: str
     description: str | None = None
     max_session_duration: int
+    max_signin_session_duration: int | None = None
     permissions_boundary: AttachedPermissionsBoundary | None = None
     tags: tuple[Tag, ...] | None = None
     role_last_used: RoleLastUsed | None = None

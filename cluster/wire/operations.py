@@ -44,9 +44,12 @@ DataKeyPairSpecText = Annotated[
         "ML_KEM_512",
         "ML_KEM_768",
         "ML_KEM_1024",
+        "ML_DSA_44",
+        "ML_DSA_65",
+        "ML_DSA_87",
     ),
 ]
-MessageText = Annotated[str, OneOf("RAW", "DIGEST", "EXTERNAL_MU")]
+MessageText = Annotated[str, OneOf("RAW", "DIGEST", "EXTERNAL_MU", "PRE_HASH")]
 SigningAlgorithmSpecText = Annotated[
     str,
     OneOf(

@@ -26,8 +26,8 @@ TagKeyList = Annotated[tuple[TagKeyText, ...], Length(0, 50)]
 ExternalIdText = Annotated[str, Length(2, 1224), Pattern(r"[\w+=,.@:\/-]*")]
 SerialNumberText = Annotated[str, Length(9, 256), Pattern(r"[\w+=/:,.@-]*")]
 TokenCodeText = Annotated[str, Length(6, 6), Pattern(r"[\d]*")]
-SourceIdentityText = Annotated[str, Length(2, 64), Pattern(r"[\w+=,.@-]*")]
-ContextAssertionText = Annotated[str, Length(4, 2048)]
+SourceIdentityText = Annotated[str, Length(2, 256), Pattern(r"[\w+=,.@-]*")]
+ContextAssertionText = Annotated[str, Length(4, 3072)]
 MinimumSessionTokenSize = Annotated[int, Range(0, 4096)]
 ClientTokenText = Annotated[str, Length(4, 20000)]
 UrlText = Annotated[str, Length(4, 2048)]
@@ -97,13 +97,29 @@ class AssumeRoleResponse(Shape, frozen=True, kw_only=True):
 
 class AssumeRoleWithWebIdentityRequest(Shape, frozen=True, kw_only=True):
     role_arn: ArnText
-    role_session_name: RoleSessionNameText
+    role_session_name: RoleSessionNameText | None = None
     web_identity_token: ClientTokenText
     provider_id: UrlText | None = None
     policy_arns: tuple[PolicyDescriptorType, ...] | None = None
     policy: SessionPolicyDocumentText | None = None
     duration_seconds: RoleDurationSeconds | None = None
     minimum_session_token_size: MinimumSessionTokenSize | None = None
+
+
+class OriginIdentity(Shape, frozen=True, kw_only=True):
+    subject: str | None = None
+    subject_type: str | None = None
+    issuer: str | None = None
+    federated_provider_arn: str | None = None
+
+
+class TransactionContext(Shape, frozen=True, kw_only=True):
+    identity_provider: dict[str, str] | None = None
+
+
+class TrustedIdentityPropagationContext(Shape, frozen=True, kw_only=True):
+    origin_identity: OriginIdentity | None = None
+    transaction_context: TransactionContext | None = None
 
 
 class AssumeRoleWithWebIdentityResponse(Shape, frozen=True, kw_only=True):
@@ -116,3 +132,4 @@ class AssumeRoleWithWebIdentityResponse(Shape, frozen=True, kw_only=True):
     source_identity: str | None = None
     session_token_utilization: int | None = None
     session_token_size: int | None = None
+    trusted_identity_propagation_context: TrustedIdentityPropagationContext | None = None

@@ -110,6 +110,8 @@ def assume_role_with_web_identity(
     Anybody with a token can name any role. A command that `apply` would reject must not reach the log, where it would
     delay the commands of the role's account.
     """
+    if request.role_session_name is None:
+        raise ValidationException("The request needs a RoleSessionName.")
     now = call.node.consensus.cluster_time()
     if now is None:
         raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
