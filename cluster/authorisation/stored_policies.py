@@ -55,7 +55,7 @@ compiled: Final = CACHE.compiled
 
 def read_new_policy(text: str, kind: PolicyKind, version: int) -> Document:
     """Reads a policy that `apply` is about to store in a region of this version. Raises as `read_policy` does."""
-    return read_policy(text, kind, within_budget=version >= budget.SINCE)
+    return read_policy(text, kind, within_budget=version >= budget.SINCE, version=version)
 
 
 def identity_policies(records: Iterable[PolicyRecord]) -> tuple[Policy, ...]:

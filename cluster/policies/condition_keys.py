@@ -19,6 +19,10 @@ from enum import Enum
 from typing import Final
 
 from keycluster.cluster.policies.access_request import AccessRequest
+from keycluster.cluster.versions import FIRST, KNOWN
+
+EXTENDED_SINCE: Final = 3
+"""The region version from which policies may have organisations, tags of principals, all claims, and unknown keys."""
 
 
 class ValueType(Enum):
@@ -55,6 +59,8 @@ class ConditionKey:
     source: Source = Source.REQUEST
     fixed: tuple[str, ...] = ()
     answer: Callable[[AccessRequest], str] | None = None
+    since: int = FIRST
+    """The region version from which a policy with this key can be stored."""
 
     @property
     def is_global(self) -> bool:
@@ -87,7 +93,19 @@ _BY_ALIAS: Final = (*_ENCRYPTION, *_SIGNING, *_MAC, *_AGREEMENT, "kms:DescribeKe
 _GRANT: Final = ("kms:CreateGrant",)
 _IMPORT: Final = ("kms:ImportKeyMaterial",)
 _WRAPPING: Final = ("kms:GetParametersForImport",)
-_TAGGING: Final = ("kms:CreateKey", "kms:TagResource")
+_TAGGED: Final = ("User", "Role", "Policy", "OpenIDConnectProvider")
+_TAGGING: Final = (
+    "kms:CreateKey",
+    "kms:TagResource",
+    *(f"iam:{verb}{kind}" for verb in ("Create", "Tag") for kind in _TAGGED),
+    "sts:AssumeRole",
+    "sts:AssumeRoleWithWebIdentity",
+    "sts:TagSession",
+)
+_UNTAGGING: Final = ("kms:UntagResource", *(f"iam:Untag{kind}" for kind in _TAGGED))
+_ATTACHING: Final = tuple(
+    f"iam:{verb}{kind}Policy" for verb in ("Attach", "Detach") for kind in ("User", "Group", "Role")
+)
 _IN_ROLE: Final = ("sts:AssumeRole", "sts:AssumeRoleWithWebIdentity")
 
 
@@ -169,11 +187,14 @@ _KEYS: Final = (
     ConditionKey("aws:PrincipalType", source=Source.QUESTION, answer=lambda question: question.principal.type),
     ConditionKey("aws:userid", source=Source.QUESTION, answer=lambda question: question.principal.user_id),
     ConditionKey("aws:username", source=Source.QUESTION, answer=lambda question: question.principal.user_name),
+    ConditionKey("aws:FederatedProvider", since=3),
+    ConditionKey("aws:PrincipalTag", separator="/", since=3),
+    ConditionKey("aws:SourceIdentity", since=3),
     # Properties of the resource.
     ConditionKey("aws:RequestTag", actions=_TAGGING, separator="/"),
     ConditionKey("aws:ResourceAccount", source=Source.QUESTION, answer=lambda question: question.account),
     ConditionKey("aws:ResourceTag", separator="/"),
-    ConditionKey("aws:TagKeys", actions=(*_TAGGING, "kms:UntagResource"), is_multi_valued=True),
+    ConditionKey("aws:TagKeys", actions=(*_TAGGING, *_UNTAGGING), is_multi_valued=True),
     # Calls that a service makes on behalf of an account.
     ConditionKey("aws:CalledVia", is_multi_valued=True, source=Source.QUESTION, answer=_service),
     ConditionKey("aws:CalledViaFirst", source=Source.QUESTION, answer=_service),
@@ -190,20 +211,18 @@ _KEYS: Final = (
     ConditionKey("aws:PrincipalServiceNamesList", is_multi_valued=True, source=Source.FIXED),
     ConditionKey("aws:SourceAccount", source=Source.FIXED),
     ConditionKey("aws:SourceArn", ValueType.ARN, source=Source.FIXED),
-    # Organisations, VPCs, MFA, principal tags and a client's claims about itself: no node knows these.
+    # Organisations, VPCs, MFA and a client's claims about itself: no node knows these.
     *(
         ConditionKey(name, source=Source.NOBODY)
         for name in (
             "aws:Ec2InstanceSourcePrivateIPv4",
             "aws:Ec2InstanceSourceVpc",
-            "aws:FederatedProvider",
             "aws:MultiFactorAuthAge",
             "aws:MultiFactorAuthPresent",
             "aws:PrincipalOrgID",
             "aws:PrincipalOrgPaths",
             "aws:ResourceOrgID",
             "aws:ResourceOrgPaths",
-            "aws:SourceIdentity",
             "aws:SourceOrgID",
             "aws:SourceOrgPaths",
             "aws:SourceVpc",
@@ -213,10 +232,21 @@ _KEYS: Final = (
             "aws:referer",
         )
     ),
-    ConditionKey("aws:PrincipalTag", separator="/", source=Source.NOBODY),
     # Requests to assume a role.
     ConditionKey("sts:ExternalId", actions=_IN_ROLE[:1]),
     ConditionKey("sts:RoleSessionName", actions=_IN_ROLE),
+    ConditionKey("sts:SourceIdentity", actions=(*_IN_ROLE, "sts:SetSourceIdentity"), since=3),
+    ConditionKey("sts:TransitiveTagKeys", actions=(*_IN_ROLE, "sts:TagSession"), is_multi_valued=True, since=3),
+    # Requests to IAM.
+    ConditionKey("iam:AWSServiceName", actions=("iam:CreateServiceLinkedRole",), since=3),
+    ConditionKey("iam:PermissionsBoundary", ValueType.ARN, since=3),
+    ConditionKey("iam:PolicyARN", ValueType.ARN, _ATTACHING, since=3),
+    ConditionKey("iam:ResourceTag", separator="/", since=3),
+    # Only requests for operations that don't exist here, such as iam:PassRole, have these.
+    ConditionKey("iam:AssociatedResourceArn", ValueType.ARN, source=Source.FIXED, since=3),
+    ConditionKey("iam:OrganizationsPolicyId", source=Source.FIXED, since=3),
+    ConditionKey("iam:PassedToService", source=Source.FIXED, since=3),
+    ConditionKey("sts:AWSServiceName", source=Source.FIXED, since=3),
 )
 
 KEYS: Final = {key.name.lower(): key for key in _KEYS}
@@ -226,7 +256,8 @@ CLAIMS: Final = {
     claim: ConditionKey(f"oidc:{claim}", actions=_IN_ROLE[1:], is_multi_valued=claim == "amr")
     for claim in ("sub", "aud", "amr")
 }
-"""The claims of an identity token that a trust policy can test. Policies write the issuer's address for `oidc`."""
+"""The claims of an identity token that a trust policy can test in every version. From `EXTENDED_SINCE` on it can test
+any claim. Policies write the issuer's address for `oidc`."""
 
 _LOWER: Final = {letter: letter + 32 for letter in (*range(0x41, 0x5B), *range(0xC0, 0xDF)) if letter != 0xD7}
 
@@ -239,7 +270,7 @@ def fold(text: str) -> str:
     return text.lower() if text.isascii() else text.translate(_LOWER)
 
 
-def find_key(written: str, issuers: Iterable[str] = ()) -> tuple[ConditionKey, str]:
+def find_key(written: str, issuers: Iterable[str] = (), version: int = KNOWN.newest) -> tuple[ConditionKey, str]:
     """Returns the condition key for a name in a policy, and the case-folded suffix that its author chose.
 
     `issuers` are the case-folded issuers that a trust policy names as principals. Raises UnknownKey.
@@ -249,7 +280,9 @@ def find_key(written: str, issuers: Iterable[str] = ()) -> tuple[ConditionKey, s
     part = ""
     if key is None or key.separator:
         key, part = _with_part(name, issuers)
-    if key is None or key.source is Source.NOBODY:
+    if key is None and version >= EXTENDED_SINCE:
+        key, part = _any_claim(name, issuers)
+    if key is None or key.source is Source.NOBODY or key.since > version:
         raise UnknownKey(f"The condition key {written} is never known here, so a policy with it can't keep its promise")
     return key, part
 
@@ -264,3 +297,10 @@ def _with_part(name: str, issuers: Iterable[str]) -> tuple[ConditionKey | None, 
             return key, part
     issuer, _, claim = name.rpartition(":")
     return (CLAIMS.get(claim), issuer) if issuer in issuers else (None, "")
+
+
+def _any_claim(name: str, issuers: Iterable[str]) -> tuple[ConditionKey | None, str]:
+    """Splits a name into issuer and claim. Both may contain colons, so the longest issuer that fits is chosen."""
+    issuer = max((issuer for issuer in issuers if name.startswith(f"{issuer}:")), key=len, default="")
+    claim = name[len(issuer) + 1 :]
+    return (ConditionKey(f"oidc:{claim}", actions=_IN_ROLE[1:]), issuer) if issuer and claim else (None, "")

@@ -163,12 +163,12 @@ class ConditionReader:
     """Reads the conditions of one policy."""
 
     def __init__(
-        self, *, on_key: bool, has_variables: bool, reading: Meter, issuers: frozenset[str] = frozenset()
+        self, *, on_key: bool, has_variables: bool, reading: Meter, issuers: frozenset[str], version: int
     ) -> None:
         """`on_key` is true for a key policy. `issuers` are the case-folded issuers that a trust policy names."""
         self._on_key = on_key
         self._reading = reading
-        self._find_key = partial(find_key, issuers=issuers)
+        self._find_key = partial(find_key, issuers=issuers, version=version)
         self.find_variable = self._find_key if has_variables else None
         """Looks up a policy variable's condition key. None if the policy's language version has no variables."""
         self._searches = 0

@@ -37,6 +37,7 @@ from keycluster.cluster.policies.operators import OPERATORS
 from keycluster.cluster.policies.patterns import BadVariable, Matcher, pattern_read_steps
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, NamedPrincipals, issuer, read_named
 from keycluster.cluster.policies.principals import NamedIdentity
+from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
 MESSAGE_CHARACTERS_MAX: Final = 1_000
@@ -133,15 +134,18 @@ class Document:
     characters: int
 
 
-def read_policy(text: str, kind: PolicyKind, *, within_budget: bool = False) -> Document:
-    """Parses and validates a policy document. Set `within_budget` for one that is about to be stored.
+def read_policy(text: str, kind: PolicyKind, *, within_budget: bool = False, version: int = KNOWN.newest) -> Document:
+    """Parses and validates a policy document.
+
+    For one that is about to be stored, set `within_budget` and the region's `version`. A later version accepts more
+    policies, and never changes the meaning of one that an earlier version accepts.
 
     Raises LimitExceededException if it is too long (`BYTES_MAX`) or over the budget. Raises
     MalformedPolicyDocumentException for any other error, including a condition that could never have its intended
     effect.
     """
     try:
-        document = _read(text, kind, Meter(READ_STEPS_MAX if within_budget else UNLIMITED))
+        document = _read(text, kind, Meter(READ_STEPS_MAX if within_budget else UNLIMITED), version)
     except OverBudget:
         raise LimitExceededException(
             f"The {kind.value} is too complex: reading it takes more than {READ_STEPS_MAX:,} steps. Use fewer "
@@ -157,11 +161,11 @@ def read_policy(text: str, kind: PolicyKind, *, within_budget: bool = False) -> 
     return document
 
 
-def _read(text: str, kind: PolicyKind, reading: Meter) -> Document:
+def _read(text: str, kind: PolicyKind, reading: Meter, version: int) -> Document:
     if len(text.encode(errors="replace")) > BYTES_MAX[kind]:
         raise LimitExceededException(_TOO_LONG[kind].format(BYTES_MAX[kind]))
     on_key = kind is PolicyKind.KEY
-    reader = _Reader(kind, reading)
+    reader = _Reader(kind, reading, version)
     items = text.count(",") + text.count("{") + text.count("[")
     reading.spend(READ_DOCUMENT_STEPS + READ_CHARACTER_STEPS * len(text) + READ_ITEM_STEPS * items)
     try:
@@ -206,8 +210,9 @@ def _malformed(message: str, reason: str, *, detail: object = "") -> MalformedPo
 class _Reader:
     """Parses one document. `place` tracks the current position, for error messages."""
 
-    def __init__(self, kind: PolicyKind, reading: Meter) -> None:
+    def __init__(self, kind: PolicyKind, reading: Meter, version: int) -> None:
         self._kind = kind
+        self._version = version
         self._reading = reading
         self._number = 0
         self._element = ""
@@ -249,6 +254,7 @@ class _Reader:
             has_variables=version == CURRENT,
             reading=self._reading,
             issuers=issuers,
+            version=self._version,
         )
         identities = {identity.arn: identity for names in named for identity in names.identities}
         read = tuple(
