@@ -23,6 +23,7 @@ from keycluster.cluster.schema.operation import Operation as Operation
 from keycluster.cluster.schema.operation import Plane as Plane
 from keycluster.cluster.schema.operation import Service as Service
 from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL, KeyRecord, KeyState, StateReader
+from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import (
     DependencyTimeoutException,
     DisabledException,
@@ -482,12 +483,16 @@ _ORIGINS: Final[dict[str, tuple[str, ...]]] = {
     "ListKeyRotations": (AWS_KMS, EXTERNAL),
     **dict.fromkeys(("GetParametersForImport", "ImportKeyMaterial", "DeleteImportedKeyMaterial"), (EXTERNAL,)),
 }
-"""The operations that are restricted to keys of certain origins, regardless of key state."""
+"""The operations that are restricted to keys of certain origins."""
 
 
-def check_key(operation: Operation, key: KeyRecord, arn: str, state: StateReader) -> None:
+def check_key(
+    operation: Operation, key: KeyRecord, arn: str, state: StateReader, *, version: int = KNOWN.newest
+) -> None:
     """Raises UnsupportedOperationException, DisabledException or KMSInvalidStateException unless `operation` may act on
     `key` now."""
+    if operation.name == "RotateKeyOnDemand" and version >= 3 and not key.custom_key_store_id:
+        check_key_state(operation, state_of(state, key), arn)  # Here AWS reports the state before the spec and origin.
     if operation.name in _ORIGINS and key.origin not in _ORIGINS[operation.name]:
         raise UnsupportedOperationException(f"{arn} origin is {key.origin} which is not valid for this operation.")
     if operation.name in _ROTATING and key.spec != SYMMETRIC_DEFAULT:

@@ -112,6 +112,12 @@ def retire_grant(transition: Transition, body: commands.RetireGrant) -> operatio
     is_there = owns_key(transition.state, named.account, key_id)
     grant = load_grant(transition.state, key_id, grant_id) if is_there else None
     if grant is None:
+        # Clients take NotFoundException to mean "already retired". Other accounts must not learn which grants exist.
+        if transition.version >= 3 and named.account == transition.caller.account:
+            arn = key_arn(transition.region, named.account, key_id)
+            raise NotFoundException(
+                f"Grant ID {body.grant_id} not found" if is_there else f"Key '{arn}' does not exist"
+            )
         raise unseen(transition.caller.principal, "kms:RetireGrant")
     _authorise_retiring(transition, grant)
     drop_grant(transition, grant)

@@ -158,7 +158,7 @@ class Transition:
         key = resolve(self.state, reference, self.caller, self.region, action=operation.action, aliases=False)
         self.authorise(key)
         self.changed = self.arn(key)
-        check_key(operation, key, self.changed, self.state)
+        check_key(operation, key, self.changed, self.state, version=self.version)
         return key
 
     @property

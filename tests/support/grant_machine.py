@@ -1,4 +1,4 @@
-"""Grants on the key state machine, in a region in version 2.
+"""Grants on the key state machine, by default in a region in the newest version.
 
 machine = GrantMachine()
 alice = machine.create_user("alice")
@@ -14,14 +14,15 @@ from keycluster.cluster.authorisation.grants import GrantQuery, allowing_grant, 
 from keycluster.cluster.policies import Principal, root, session, user
 from keycluster.cluster.schema.grant_commands import CreateGrant
 from keycluster.cluster.schema.records import StateWriter
+from keycluster.cluster.versions import KNOWN
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import bytes_of
 
 
 class GrantMachine(IdentityMachine):
-    def __init__(self, state: StateWriter | None = None) -> None:
-        super().__init__(state)
+    def __init__(self, state: StateWriter | None = None, *, version: int = KNOWN.newest) -> None:
+        super().__init__(state, version=version)
         self.key_id = self.create_key().key_id
         """The default key for grants."""
 

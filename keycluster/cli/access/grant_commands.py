@@ -46,7 +46,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     revoke.add_argument("key", metavar="KEY", help=KEY_HELP)
     revoke.add_argument("grant_id", metavar="ID", help="the grant id")
     retire = region_command(grants, "retire", "retire a grant, as its grantee or retiring principal", _retire)
-    retire.add_argument("key", metavar="KEY", help="the key's ARN, alias or alias ARN")
+    retire.add_argument("key", metavar="KEY", help=KEY_HELP)
     retire.add_argument("grant_id", metavar="ID", help="the grant id")
 
 

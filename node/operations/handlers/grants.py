@@ -26,7 +26,7 @@ from keycluster.cluster.schema.records import Table, principal_row
 from keycluster.cluster.state_machine.apply_grants import check_new_grant, parse_grant_id
 from keycluster.cluster.state_machine.describe import unix_seconds
 from keycluster.cluster.wire import operations as wire
-from keycluster.cluster.wire.errors import AccessDeniedException, NotFoundException, ValidationException
+from keycluster.cluster.wire.errors import AccessDeniedException, ValidationException
 from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.handlers.pagination import Listing, give, take
 
@@ -61,7 +61,7 @@ def _pairs(context: Mapping[str, str] | None) -> commands.Pairs | None:
 
 
 def retire_grant(call: Invocation, request: wire.RetireGrantRequest) -> commands.RetireGrant:
-    """Builds the command for a grant that is identified by a token, or by its id and its key's ARN."""
+    """Builds the command for a grant that is identified by a token, or by its id and its key's id or ARN."""
     dry_run, by_id = bool(request.dry_run), (request.key_id, request.grant_id)
     if request.grant_token is not None and by_id == (None, None):
         named = parse_grant_token(request.grant_token)
@@ -69,8 +69,6 @@ def retire_grant(call: Invocation, request: wire.RetireGrantRequest) -> commands
         return commands.RetireGrant(arn, named.grant_id.hex(), dry_run)
     if request.grant_token is not None or request.key_id is None or request.grant_id is None:
         raise ValidationException("You must specify either a GrantToken, or both a KeyId and a GrantId.")
-    if not request.key_id.startswith("arn:"):
-        raise NotFoundException(f"Invalid arn {request.key_id}")
     parse_grant_id(request.grant_id)
     return commands.RetireGrant(request.key_id, request.grant_id, dry_run)
 

@@ -25,7 +25,7 @@ RUN_S_MAX = 60
 BY_NOBLE = (Family.AES, Family.ML_DSA, Family.ML_KEM)
 MESSAGE = bytes(range(256)) * 16  # The longest that KMS takes.
 ALTERED = MESSAGE[:-1] + b"\0"
-DATA_KEY_PAIRS = [spec for spec in KEY_SPECS.values() if spec.is_pair and spec.family is not Family.ML_DSA]
+DATA_KEY_PAIRS = [spec for spec in KEY_SPECS.values() if spec.is_pair]
 NIST_ALGORITHMS = bytes.fromhex("060960864801650304")
 LATTICES = {
     "ML_DSA_44": ("0311", 32, 1312),

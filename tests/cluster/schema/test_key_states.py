@@ -27,6 +27,7 @@ from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.errors import KmsError
 from tests.support.cluster.key_state_table import AWS_TABLE
 from tests.support.context_on_memory import ACCOUNT
+from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import KeyMachine
 from tests.support.key_material import material_of
 from tests.support.kinds_region import KindsRegion
@@ -100,6 +101,16 @@ def test_request_meets_the_cell_of_its_key(operation: str, origin: str, state: K
         ask(LEADS_TO[state], KeyId=key)
     assert region.describe(key).key_state == state
     check_cell(region, operation, request, key, mark)
+
+
+@pytest.mark.parametrize(("version", "code"), [(2, "UnsupportedOperationException"), (3, "DisabledException")])
+def test_on_demand_rotation_checks_the_state_before_the_spec(version: int, code: str) -> None:
+    region = KindsRegion(IdentityMachine(version=version))
+    key = region.key("HMAC_256")
+    region.ask("DisableKey", key_id=key)
+    with pytest.raises(KmsError) as refusal:
+        region.ask("RotateKeyOnDemand", key_id=key)
+    assert refusal.value.code == code
 
 
 @pytest.mark.parametrize(("operation", "mark"), PENDING_IMPORT)

@@ -265,6 +265,17 @@ def test_another_account_retires_what_names_it_and_learns_of_nothing_else(machin
     assert machine.refusal(there, caller=machine.other) == machine.refusal(absent, caller=machine.other)
 
 
+@pytest.mark.parametrize(("version", "code"), [(2, "AccessDeniedException"), (3, "NotFoundException")])
+def test_retiring_a_grant_twice_tells_the_keys_account_that_it_is_gone(version: int, code: str) -> None:
+    """Terraform counts NotFoundException as success, so a grant that still exists must never cause it."""
+    machine = GrantMachine(version=version)
+    stranger = user_caller(machine, machine.create_user("stranger"))
+    retire = RetireGrant(machine.key_id, machine.grant(ROOT, "Decrypt"))
+    assert machine.code(retire, caller=stranger) == "AccessDeniedException"
+    machine.ok(retire)
+    assert machine.code(retire) == code
+
+
 def test_the_grants_of_a_deleted_key_go_in_small_steps(machine: GrantMachine) -> None:
     """They immediately stop counting towards any quota, and never apply to another key."""
     kept = machine.create_key().key_id
@@ -277,7 +288,7 @@ def test_the_grants_of_a_deleted_key_go_in_small_steps(machine: GrantMachine) ->
     assert len(machine.rows()[Table.GRANTS]) == GONE_PER_TICK + 11
     machine.ok(Tick(), caller=machine.region_speaks)
     assert len(machine.rows()[Table.GRANTS]) == 11
-    assert machine.code(RetireGrant(machine.arn(gone.key_id), "0" * 64)) == "AccessDeniedException"
+    assert machine.code(RetireGrant(machine.arn(gone.key_id), "0" * 64)) == "NotFoundException"
     machine.ok(Tick(), caller=machine.region_speaks)
     assert left(machine) == before
 

@@ -66,6 +66,9 @@ async def test_a_grant_is_listed_as_it_was_created() -> None:
         assert listed["Name"] == ""
         assert not {"Constraints", "RetiringPrincipal"} & listed.keys()
         kms.retire_grant(KeyId=arn, GrantId=plain)
+        by_id = kms.create_grant(KeyId=key.key_id, GranteePrincipal=ROOT, Operations=["DescribeKey"])["GrantId"]
+        kms.retire_grant(KeyId=key.key_id, GrantId=by_id)
+        assert kms.list_grants(KeyId=key.key_id)["Grants"] == []
 
     await with_boto(region, use)
 
@@ -139,13 +142,9 @@ async def test_refusals_have_awss_codes() -> None:
             (kms.create_grant, grant | {"DryRun": True}, "DryRunOperationException", "would have succeeded"),
             (kms.retire_grant, {}, "ValidationException", "either a GrantToken"),
             (kms.retire_grant, {"GrantToken": token, "KeyId": arn}, "ValidationException", "either a GrantToken"),
-            (kms.retire_grant, {"KeyId": key_id, "GrantId": none}, "NotFoundException", f"Invalid arn {key_id}"),
-            (
-                kms.retire_grant,
-                {"KeyId": arn, "GrantId": none},
-                "AccessDeniedException",
-                "does not exist in this Region",
-            ),
+            (kms.retire_grant, {"KeyId": key_id, "GrantId": none}, "NotFoundException", f"Grant ID {none} not found"),
+            (kms.retire_grant, {"KeyId": arn, "GrantId": none}, "NotFoundException", f"Grant ID {none} not found"),
+            (kms.retire_grant, {"KeyId": "alias/a", "GrantId": none}, "InvalidArnException", "Aliases are not"),
             (kms.retire_grant, {"GrantToken": token[::-1]}, "InvalidGrantTokenException", ""),
             (kms.revoke_grant, {"KeyId": key_id, "GrantId": none}, "NotFoundException", f"Grant ID {none} not found"),
             (kms.revoke_grant, {"KeyId": key_id, "GrantId": "A" * 64}, "InvalidGrantIdException", ""),

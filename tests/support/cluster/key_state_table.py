@@ -45,7 +45,7 @@ ReEncrypt                            · D P   · D P I
 ReplicateKey                         M D P   M D P I
 RetireGrant                          · · ·   · · · ·
 RevokeGrant                          · · ·   · · · ·
-RotateKeyOnDemand                    · D P   O O O O
+RotateKeyOnDemand                    · D P   O D P I
 ScheduleKeyDeletion                  · · P   · · P ·
 Sign                                 · D P   · D P I
 TagResource                          · · P   · · P ·

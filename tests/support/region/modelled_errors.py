@@ -72,7 +72,6 @@ _REASONS = {
     ("GetPublicKey", "InvalidKeyUsageException"): "every key pair has a public key, and other keys are unsupported",
     ("ListRetirableGrants", "NotFoundException"): "it names no key, and an unknown principal is an invalid ARN",
     ("PutKeyPolicy", "UnsupportedOperationException"): "every kind of key takes a policy",
-    ("RetireGrant", "NotFoundException"): "only the grant says who may know of it, so an unknown one is denied",
     ("RotateKeyOnDemand", "ConflictException"): "a rotation is one command, so none is ever under way",
 }
 
