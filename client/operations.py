@@ -104,6 +104,11 @@ _REGISTER_ISSUER = changing("RegisterIssuer", admin.RegisterIssuerResponse)
 _DEREGISTER_ISSUER = changing("DeregisterIssuer", admin.DeregisterIssuerResponse)
 _REGISTER_SERVICE = changing("RegisterService", admin.RegisterServiceResponse)
 _LIST_SERVICES = reading("ListServices", admin.ListServicesResponse)
+_ADD_ACCOUNT_TO_ORGANISATION = changing("AddAccountToOrganisation", admin.AddAccountToOrganisationResponse)
+_REMOVE_ACCOUNT_FROM_ORGANISATION = changing(
+    "RemoveAccountFromOrganisation", admin.RemoveAccountFromOrganisationResponse
+)
+_LIST_ORGANISATION_ACCOUNTS = reading("ListOrganisationAccounts", admin.ListOrganisationAccountsResponse)
 _LIST_ISSUERS = reading("ListIssuers", admin.ListIssuersResponse)
 _LIST_ROLE_SESSIONS = reading("ListRoleSessions", access.ListRoleSessionsResponse)
 _REVOKE_ROLE_SESSIONS = changing("RevokeRoleSessions", access.RevokeRoleSessionsResponse)
@@ -1182,6 +1187,27 @@ class Operations(Calls):
         """Lists the region's services (paginated)."""
         request = admin.ListServicesRequest(limit=limit, marker=marker)
         return await self._call(_LIST_SERVICES, request, timeout)
+
+    async def add_account_to_organisation(
+        self, *, account: str, organisation_id: str, path: str | None = None, timeout: float | None = None
+    ) -> admin.AddAccountToOrganisationResponse:
+        """Adds an account to an organisation, for `aws:PrincipalOrgID`."""
+        request = admin.AddAccountToOrganisationRequest(account=account, organisation_id=organisation_id, path=path)
+        return await self._call(_ADD_ACCOUNT_TO_ORGANISATION, request, timeout)
+
+    async def remove_account_from_organisation(
+        self, *, account: str, timeout: float | None = None
+    ) -> admin.RemoveAccountFromOrganisationResponse:
+        """Removes an account from its organisation."""
+        request = admin.RemoveAccountFromOrganisationRequest(account=account)
+        return await self._call(_REMOVE_ACCOUNT_FROM_ORGANISATION, request, timeout)
+
+    async def list_organisation_accounts(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListOrganisationAccountsResponse:
+        """Lists the accounts that are in organisations (paginated)."""
+        request = admin.ListOrganisationAccountsRequest(limit=limit, marker=marker)
+        return await self._call(_LIST_ORGANISATION_ACCOUNTS, request, timeout)
 
     async def list_issuers(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None

@@ -1133,6 +1133,28 @@ class SyncOperations(BlockingMethods[Operations]):
         """Lists the region's services (paginated)."""
         return self._run(lambda client: client.list_services(limit=limit, marker=marker, timeout=timeout))
 
+    def add_account_to_organisation(
+        self, *, account: str, organisation_id: str, path: str | None = None, timeout: float | None = None
+    ) -> admin.AddAccountToOrganisationResponse:
+        """Adds an account to an organisation, for `aws:PrincipalOrgID`."""
+        return self._run(
+            lambda client: client.add_account_to_organisation(
+                account=account, organisation_id=organisation_id, path=path, timeout=timeout
+            )
+        )
+
+    def remove_account_from_organisation(
+        self, *, account: str, timeout: float | None = None
+    ) -> admin.RemoveAccountFromOrganisationResponse:
+        """Removes an account from its organisation."""
+        return self._run(lambda client: client.remove_account_from_organisation(account=account, timeout=timeout))
+
+    def list_organisation_accounts(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListOrganisationAccountsResponse:
+        """Lists the accounts that are in organisations (paginated)."""
+        return self._run(lambda client: client.list_organisation_accounts(limit=limit, marker=marker, timeout=timeout))
+
     def list_issuers(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListIssuersResponse:

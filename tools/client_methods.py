@@ -24,6 +24,7 @@ CHANGE_NOTHING: Final = frozenset(
         "ListAuditHeads",
         "DescribeAccount",
         "ListIssuers",
+        "ListOrganisationAccounts",
         "ListServices",
         "CreateBackup",
         "ReadBackup",

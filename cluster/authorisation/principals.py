@@ -75,15 +75,17 @@ def policies_of(owner: UserRecord | RoleRecord | None) -> tuple[Policy, ...]:
 
 
 def request_context(
+    state: StateReader,
     region: RegionRecord,
     now: ClusterTime,
     caller: Caller,
     access_key: AccessKeyRecord | None,
+    *,
     also: Mapping[str, tuple[str, ...]],
 ) -> Context:
     """Returns the condition values of a request to assume a role. `also` has the operation's own condition keys."""
     of_request = {(name, ""): values for name, values in also.items()}
-    sender = Sender(region.region, now, caller, session_begin(access_key))
+    sender = Sender(region.region, now, caller, session_begin(access_key), state)
     return context_of(lambda: sender, of_request=of_request)
 
 

@@ -12,14 +12,16 @@ from typing import Any, Final, NamedTuple
 
 from keycluster.cluster.key_specs import RAW, SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context, fold
+from keycluster.cluster.policies.condition_keys import ORGANISATION_ID, ORGANISATION_PATH
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.grant_commands import CreateGrant, Pairs
 from keycluster.cluster.schema.import_commands import GetParametersForImport, ImportKeyMaterial
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.records import AccessKeyRecord, KeyRecord
-from keycluster.cluster.types import SECOND, ClusterTime
+from keycluster.cluster.schema.organisations import load_membership
+from keycluster.cluster.schema.records import AccessKeyRecord, KeyRecord, StateReader
+from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 
 Values = Mapping[tuple[str, str], tuple[str, ...]]
 """Condition values, keyed by the condition key's name and its case-folded suffix: `("aws:RequestTag", "team")`."""
@@ -39,6 +41,8 @@ class Sender(NamedTuple):
     caller: Caller
     session_begin: ClusterTime | None
     """The time when the session started, or None for long-term credentials."""
+    state: StateReader
+    """The applied rows, which have the accounts' organisations."""
 
 
 def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, of_key: Values = NO_VALUES) -> Context:
@@ -47,6 +51,7 @@ def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, 
     `sender` is called lazily, because this is on the hot path and few policies need it.
     """
     find_of_request, find_of_key = of_request.get, of_key.get
+    organisations: dict[tuple[str, str], tuple[str, ...]] = {}  # A policy may test one in hundreds of statements.
 
     def context(name: str, part: str) -> tuple[str, ...]:
         at = (name, part)
@@ -54,11 +59,23 @@ def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, 
         if values is None:
             values = find_of_key(at)
         if values is None:
+            if name in (ORGANISATION_ID, ORGANISATION_PATH):
+                if at not in organisations:
+                    organisations.update(_values_of_organisation(sender().state, AccountId(part)))
+                return organisations[at]
             find = _OF_SENDER.get(name)
             return () if find is None else find(sender())
         return values
 
     return context
+
+
+def _values_of_organisation(state: StateReader, account: AccountId) -> Values:
+    membership = load_membership(state, account)
+    return {
+        (ORGANISATION_ID, account): () if membership is None else (membership.organisation_id,),
+        (ORGANISATION_PATH, account): () if membership is None else (membership.full_path,),
+    }
 
 
 @lru_cache(maxsize=4)  # Called again for every condition on a time.

@@ -272,7 +272,7 @@ class SimulatedRequest:
     def _context(self, of_request: Values, of_key: Values) -> Context:
         now = self.asked.conditions.time or self.now
         is_session = self.who.subject.principal.type == "AssumedRole"
-        sender = Sender(self.region.region, now, self.who.caller, now if is_session else None)
+        sender = Sender(self.region.region, now, self.who.caller, now if is_session else None, self.state)
         return context_of(lambda: sender, of_request=of_request, of_key=of_key)
 
 

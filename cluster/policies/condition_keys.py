@@ -25,6 +25,11 @@ EXTENDED_SINCE: Final = 3
 """The region version from which policies may have organisations, tags of principals, all claims, and unknown keys."""
 
 
+ORGANISATION_ID: Final = "organisation:id"
+ORGANISATION_PATH: Final = "organisation:path"
+"""The names under which a `Context` gives an account's organisation and its path there. The suffix is the account."""
+
+
 class ValueType(Enum):
     STRING = "String"
     ARN = "ARN"
@@ -122,6 +127,19 @@ def _via_service(question: AccessRequest) -> str:
     return f"{service}.{region}.{domain}"
 
 
+def _organisation_keys(whose: str, account_of: Callable[[AccessRequest], str]) -> tuple[ConditionKey, ...]:
+    def key(name: str, lookup: str, *, is_multi_valued: bool) -> ConditionKey:
+        def answer(question: AccessRequest) -> str:
+            return "".join(question.context(lookup, account_of(question)))
+
+        return ConditionKey(name, is_multi_valued=is_multi_valued, source=Source.QUESTION, answer=answer, since=3)
+
+    return (
+        key(f"aws:{whose}OrgID", ORGANISATION_ID, is_multi_valued=False),
+        key(f"aws:{whose}OrgPaths", ORGANISATION_PATH, is_multi_valued=True),
+    )
+
+
 _KEYS: Final = (
     # KMS's own keys. Those that describe a key's properties also apply to CreateKey.
     ConditionKey("kms:BypassPolicyLockoutSafetyCheck", ValueType.BOOL, ("kms:CreateKey", "kms:PutKeyPolicy")),
@@ -195,6 +213,9 @@ _KEYS: Final = (
     ConditionKey("aws:ResourceAccount", source=Source.QUESTION, answer=lambda question: question.account),
     ConditionKey("aws:ResourceTag", separator="/"),
     ConditionKey("aws:TagKeys", actions=(*_TAGGING, *_UNTAGGING), is_multi_valued=True),
+    # The organisations of the principal's account and of the resource's.
+    *_organisation_keys("Principal", lambda question: question.principal.account),
+    *_organisation_keys("Resource", lambda question: question.account),
     # Calls that a service makes on behalf of an account.
     ConditionKey("aws:CalledVia", is_multi_valued=True, source=Source.QUESTION, answer=_service),
     ConditionKey("aws:CalledViaFirst", source=Source.QUESTION, answer=_service),
@@ -211,7 +232,9 @@ _KEYS: Final = (
     ConditionKey("aws:PrincipalServiceNamesList", is_multi_valued=True, source=Source.FIXED),
     ConditionKey("aws:SourceAccount", source=Source.FIXED),
     ConditionKey("aws:SourceArn", ValueType.ARN, source=Source.FIXED),
-    # Organisations, VPCs, MFA and a client's claims about itself: no node knows these.
+    ConditionKey("aws:SourceOrgID", source=Source.FIXED, since=3),
+    ConditionKey("aws:SourceOrgPaths", is_multi_valued=True, source=Source.FIXED, since=3),
+    # VPCs, MFA and a client's claims about itself: no node knows these.
     *(
         ConditionKey(name, source=Source.NOBODY)
         for name in (
@@ -219,12 +242,6 @@ _KEYS: Final = (
             "aws:Ec2InstanceSourceVpc",
             "aws:MultiFactorAuthAge",
             "aws:MultiFactorAuthPresent",
-            "aws:PrincipalOrgID",
-            "aws:PrincipalOrgPaths",
-            "aws:ResourceOrgID",
-            "aws:ResourceOrgPaths",
-            "aws:SourceOrgID",
-            "aws:SourceOrgPaths",
             "aws:SourceVpc",
             "aws:SourceVpce",
             "aws:UserAgent",

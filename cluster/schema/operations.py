@@ -153,6 +153,9 @@ _RECORDED: Final = {
     "ListIssuers": ("limit", "marker"),
     "RegisterService": ("name", "account"),
     "ListServices": ("limit", "marker"),
+    "AddAccountToOrganisation": ("account", "organisation_id", "path"),
+    "RemoveAccountFromOrganisation": ("account",),
+    "ListOrganisationAccounts": ("limit", "marker"),
 }
 """`Operation.recorded` of each operation. For one that isn't listed, no request field is recorded."""
 
@@ -452,6 +455,9 @@ _CATALOGUE: Final = (
     _operators("DeregisterIssuer", "Removes an issuer of identity tokens, and revokes its tokens' sessions."),
     _operators("RegisterService", "Registers a service, to which accounts can then grant access."),
     _operators("ListServices", "Lists the region's services (paginated)."),
+    _operators("AddAccountToOrganisation", "Adds an account to an organisation, for `aws:PrincipalOrgID`."),
+    _operators("RemoveAccountFromOrganisation", "Removes an account from its organisation."),
+    _operators("ListOrganisationAccounts", "Lists the accounts that are in organisations (paginated)."),
     _operators("ListIssuers", "Lists the issuers of identity tokens, with their key ids (paginated)."),
 )
 

@@ -19,6 +19,7 @@ class Revocation(StrEnum):
     REVOKE_GRANT = "RevokeGrant"  # key id, grant id
     SET_TAG = "SetTag"  # key id, tag key, tag value or None
     SET_ALIAS = "SetAlias"  # alias, -, key id or None
+    SET_ORGANISATION = "SetOrganisation"  # account, path, organisation's id or None
     NARROW_KEY_POLICY = "NarrowKeyPolicy"  # key id, -, policy
     NARROW_USER_POLICY = "NarrowUserPolicy"  # user, policy name, policy or None
     NARROW_ROLE_POLICY = "NarrowRolePolicy"  # role, policy name, policy or None

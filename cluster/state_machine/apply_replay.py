@@ -40,6 +40,7 @@ from keycluster.cluster.schema.identities import (
 )
 from keycluster.cluster.schema.identity_commands import DeregisterIssuer
 from keycluster.cluster.schema.limits import check_alias_name, check_tags, merge_tags
+from keycluster.cluster.schema.organisations import MembershipRecord, load_membership
 from keycluster.cluster.schema.records import (
     AliasRecord,
     KeyRecord,
@@ -58,6 +59,7 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_rotation
 from keycluster.cluster.state_machine import apply_grants, apply_identities, apply_imports
+from keycluster.cluster.state_machine.apply_organisations import check_membership, put_membership
 from keycluster.cluster.state_machine.apply_region import deactivate_access_key
 from keycluster.cluster.state_machine.apply_sessions import deregister_issuer
 from keycluster.cluster.state_machine.describe import days_from
@@ -242,6 +244,17 @@ class _Replay:
 
         return Change(alias_arn(self.region, account, name), move)
 
+    def set_organisation(self) -> Change | None:
+        """Restores an account's latest membership. As with a tag, joining can revoke access too, through a Deny."""
+        account, path, wanted = AccountId(self.body.target), self.body.name, self.body.value
+        present = load_membership(self.state, account)
+        if wanted is None:
+            return None if present is None else Change(None, lambda change: put_membership(change, account, None))
+        check_membership(account, wanted, path)
+        if present is not None and (present.organisation_id, present.path) == (wanted, path):
+            return None
+        return Change(None, lambda change: put_membership(change, account, MembershipRecord(wanted, path, change.now)))
+
     # Policies.
 
     def stored_policy(self) -> StoredPolicy | None:
@@ -367,6 +380,7 @@ _FINDERS: Final[dict[Revocation, Callable[[_Replay], Change | None]]] = {
     Revocation.REVOKE_GRANT: _Replay.revoke_grant,
     Revocation.SET_TAG: _Replay.set_tag,
     Revocation.SET_ALIAS: _Replay.set_alias,
+    Revocation.SET_ORGANISATION: _Replay.set_organisation,
     **dict.fromkeys(POLICY_KINDS, _Replay.narrow_policy),
     Revocation.DELETE_USER: _Replay.delete_identity,
     Revocation.DELETE_ROLE: _Replay.delete_identity,

@@ -106,7 +106,7 @@ def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.Assume
         raise AccessDeniedException(NOT_FOR_ROOTS)
     _check_session(body)
     also = {"sts:ExternalId": (body.external_id,) if body.external_id else (), "sts:RoleSessionName": (body.session,)}
-    context = request_context(region, transition.now, caller, access_key, also)
+    context = request_context(transition.state, region, transition.now, caller, access_key, also=also)
     account, role = _named_role(transition.state, region, body.role_arn)
     policies = policies_of(owner_of(transition.state, access_key))
     question = AccessRequest(principal, body.operation, body.role_arn, account, context, transition.steps_max)
@@ -151,7 +151,7 @@ def authorise_token(
         raise expired_token(now, body.token_expires)
     if load_issuer(state, shown.issuer) is None:
         raise unknown_issuer(shown.issuer)
-    context = request_context(region, now, caller, None, {"sts:RoleSessionName": (body.session,)})
+    context = request_context(state, region, now, caller, None, also={"sts:RoleSessionName": (body.session,)})
     _, role = _named_role(state, region, body.role_arn)
     principal = web_identity(issuer_arn(region.partition, caller.account, shown.issuer))
     context = token_context(shown, context)

@@ -118,7 +118,7 @@ class Transition:
 
     def context(self, of_key: Values = NO_VALUES) -> Context:
         """Returns the request's condition values, including `of_key`, those of the affected key."""
-        sender = Sender(self.region.region, self.now, self.caller, session_begin(self.access_key))
+        sender = Sender(self.region.region, self.now, self.caller, session_begin(self.access_key), self.state)
         return context_of(lambda: sender, of_request=values_of_command(self.body), of_key=of_key)
 
     def authorise(self, key: KeyRecord | None) -> None:

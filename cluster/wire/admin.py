@@ -518,3 +518,45 @@ class ListServicesResponse(Shape, frozen=True, kw_only=True):
     services: tuple[Service, ...]
     next_marker: str | None = None
     """Absent on the last page."""
+
+
+class AddAccountToOrganisationRequest(Shape, frozen=True, kw_only=True):
+    """Adds an account to an organisation, or moves it within its own. An organisation exists while it has accounts."""
+
+    account: AccountText
+    organisation_id: Annotated[str, Length(1, 34)]
+    """The value of `aws:PrincipalOrgID`, such as `o-a1b2c3d4e5`."""
+    path: Annotated[str, Length(1, 400)] | None = None
+    """The root and the units above the account, such as `r-ab12/ou-ab12-11111111`, for `aws:PrincipalOrgPaths`."""
+
+
+class AddAccountToOrganisationResponse(Shape, frozen=True, kw_only=True):
+    """Every node decides requests with the new membership."""
+
+
+class RemoveAccountFromOrganisationRequest(Shape, frozen=True, kw_only=True):
+    account: AccountText
+
+
+class RemoveAccountFromOrganisationResponse(Shape, frozen=True, kw_only=True):
+    """Every node decides requests without the membership."""
+
+
+class ListOrganisationAccountsRequest(Shape, frozen=True, kw_only=True):
+    limit: Annotated[int, Range(1, 1000)] | None = None
+    """The maximum number of entries in the response. The default is 100."""
+    marker: AccountText | None = None
+    """The previous response's `next_marker`."""
+
+
+class OrganisationAccount(Shape, frozen=True, kw_only=True):
+    account: str
+    organisation_id: str
+    path: str | None = None
+    added: UnixSeconds
+
+
+class ListOrganisationAccountsResponse(Shape, frozen=True, kw_only=True):
+    accounts: tuple[OrganisationAccount, ...]
+    next_marker: str | None = None
+    """Absent on the last page."""

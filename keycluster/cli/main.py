@@ -14,7 +14,13 @@ from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
 from keycluster.cli import completion_command
-from keycluster.cli.access import account_commands, grant_commands, iam_commands, service_commands
+from keycluster.cli.access import (
+    account_commands,
+    grant_commands,
+    iam_commands,
+    organisation_commands,
+    service_commands,
+)
 from keycluster.cli.audit import audit_commands, usage_command
 from keycluster.cli.backup import backup_commands, confirm_restore
 from keycluster.cli.common.output import CommandFailed, Output, reason
@@ -51,7 +57,7 @@ GROUPS: Final = (
     ),
     ("backups", (backup_commands, confirm_restore)),
     ("keys and data", (key_commands, data_commands, signature_commands)),
-    ("access control", (account_commands, iam_commands, grant_commands, service_commands)),
+    ("access control", (account_commands, organisation_commands, iam_commands, grant_commands, service_commands)),
     ("dedicated HSMs", (hsm_commands, key_store_commands)),
     ("audit trail and usage", (audit_commands, usage_command)),
     ("tests and benchmarks of Keycluster itself", (bench_command, simulate_command, torture_command)),

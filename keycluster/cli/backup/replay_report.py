@@ -63,6 +63,8 @@ class Review:
                 yield f"{write.status}: {write.record.event.event_id}: {note}"
         if any(task.step.kind in (Revocation.SET_TAG, Revocation.SET_ALIAS) for task in self.tasks(Status.TO_REPLAY)):
             yield "note: tags and aliases get their last values. A policy with conditions on them may then allow more"
+        if any(task.step.kind is Revocation.SET_ORGANISATION for task in self.tasks(Status.TO_REPLAY)):
+            yield "note: accounts are put into their last organisations. A policy that tests those may then allow more"
         advice = Counter((write.record.event.operation, write.rule.advice) for write in listed if write.rule.advice)
         for (operation, text), count in advice.items():
             yield f"left to you: {operation} ({count:,}): {text}"

@@ -4,7 +4,7 @@ from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import AccessKeyEntry, Service
+    from keycluster.cluster.wire.admin import AccessKeyEntry, OrganisationAccount, Service
 
 
 ACCESS_KEYS_PER_PAGE = 1000
@@ -31,3 +31,13 @@ async def all_services(client: "KeyClient") -> "list[Service]":
         services += page.services
         marker, more = page.next_marker, page.next_marker is not None
     return services
+
+
+async def all_organisation_accounts(client: "KeyClient") -> "list[OrganisationAccount]":
+    accounts: list[OrganisationAccount] = []
+    marker, more = None, True
+    while more:
+        page = await client.list_organisation_accounts(limit=1_000, marker=marker)
+        accounts += page.accounts
+        marker, more = page.next_marker, page.next_marker is not None
+    return accounts

@@ -48,7 +48,7 @@ class Step(NamedTuple):
     @property
     def slot(self) -> tuple[str, ...]:
         """The part of the state that the step sets. A later step in the same slot supersedes it."""
-        name = "" if self.kind is Revocation.NARROW_ISSUER else self.name
+        name = "" if self.kind in (Revocation.NARROW_ISSUER, Revocation.SET_ORGANISATION) else self.name
         target = self.target.lower() if self.kind in _OF_IDENTITIES else self.target
         return _SLOTS.get(self.kind, self.kind), self.account, target, name
 
@@ -245,6 +245,12 @@ def _register_issuer(record: WriteRecord) -> Iterable[Step]:
     return [Step(Revocation.NARROW_ISSUER, _text(record.parameters, "url"), "\n".join(hashes), "\n".join(audiences))]
 
 
+def _add_to_organisation(record: WriteRecord) -> Iterable[Step]:
+    asked = record.parameters
+    path = _text(asked, "path") if asked.get("path") else ""
+    return [Step(Revocation.SET_ORGANISATION, _text(asked, "account"), path, _text(asked, "organisationId"))]
+
+
 def _replace_authorities_if(parameter: str) -> Steps:
     def steps(record: WriteRecord) -> Iterable[Step]:
         step = Step(Revocation.REPLACE_AUTHORITIES, time=_seconds(record.event.event_time))
@@ -339,6 +345,8 @@ RULES: Final[dict[str, Rule]] = {
     "RegisterIssuer": Rule(_BOTH, _register_issuer, advice="register the issuer again to add its newer keys"),
     "DeregisterIssuer": Rule(_REVOKES, _named_by(Revocation.DEREGISTER_ISSUER, "url")),
     "RegisterService": Rule(_GRANTS),
+    "AddAccountToOrganisation": Rule(_BOTH, _add_to_organisation),
+    "RemoveAccountFromOrganisation": Rule(_BOTH, _named_by(Revocation.SET_ORGANISATION, "account")),
     "SetAccountQuota": Rule(_NEITHER, advice="the quota is that of the backup: set it again"),
     "SetRecoveryKey": Rule(
         _BOTH, advice="the old shares open new backups again: run `keycluster recovery-key create --replace`"

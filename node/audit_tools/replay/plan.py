@@ -20,7 +20,12 @@ response. Replaying a write that is already in the backup changes nothing."""
 SAME_TIME: Final = timedelta(milliseconds=1)
 
 _DELETIONS: Final = (Revocation.DELETE_USER, Revocation.DELETE_ROLE)
-_EXCLUSIVE: Final = (Revocation.SET_TAG, Revocation.SET_ALIAS, Revocation.SCHEDULE_KEY_DELETION)
+_EXCLUSIVE: Final = (
+    Revocation.SET_TAG,
+    Revocation.SET_ALIAS,
+    Revocation.SET_ORGANISATION,
+    Revocation.SCHEDULE_KEY_DELETION,
+)
 """Revocations that overwrite a single value, so that only the last one counts. All other kinds accumulate: each only
 narrows access further."""
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)

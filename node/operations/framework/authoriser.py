@@ -137,6 +137,11 @@ class Authoriser:
             self._kept[permission] = kept
             self._verdict_bytes += size
 
+    def forget_decisions(self) -> None:
+        """Drops all cached decisions, after a write to a row that they depend on but don't refer to."""
+        self._kept.clear()
+        self._verdict_bytes = 0
+
     def _granted(
         self, caller: Caller, identity: CachedIdentity | None, action: str, key: CachedKey, request: Any
     ) -> str:
@@ -238,7 +243,9 @@ class Authoriser:
 
     def _sender(self, caller: Caller) -> Sender:
         session = self.session(caller) if caller.identity else None
-        return Sender(self._node.region, self._now(), caller, None if session is None else session.begun)
+        return Sender(
+            self._node.region, self._now(), caller, None if session is None else session.begun, self._node.view
+        )
 
     def _context(self, caller: Caller, action: str, request: Any, key: CachedKey | None) -> Context:
         return context_of(

@@ -19,6 +19,11 @@ from keycluster.cluster.schema.commands import Caller, Receipt
 from keycluster.cluster.schema.identities import IssuerRecord, issuers
 from keycluster.cluster.schema.identity_commands import DeregisterIssuer, RegisterIssuer
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.organisations import (
+    AddAccountToOrganisation,
+    MembershipRecord,
+    RemoveAccountFromOrganisation,
+)
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
     AuditChainRecord,
@@ -64,6 +69,7 @@ from keycluster.node.rotation.description import describe_rotation
 ACCESS_KEYS_PAGE_DEFAULT = 100
 AUDIT_HEADS_PAGE_DEFAULT = 100
 ISSUERS_PAGE_DEFAULT = 100
+ORGANISATION_ACCOUNTS_PAGE_DEFAULT = 100
 SERVICES_PAGE_DEFAULT = 100
 
 T = TypeVar("T")
@@ -292,6 +298,24 @@ class AdminHandlers:
         marker = found[-1].name if len(rows) > limit else None
         return admin.ListServicesResponse(services=tuple(map(_service, found)), next_marker=marker)
 
+    async def add_account_to_organisation(self, call: OperatorCall) -> msgspec.Struct:
+        asked = call.request
+        await self._change(call, AddAccountToOrganisation(asked.account, asked.organisation_id, asked.path or ""))
+        return admin.AddAccountToOrganisationResponse()
+
+    async def remove_account_from_organisation(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, RemoveAccountFromOrganisation(call.request.account))
+        return admin.RemoveAccountFromOrganisationResponse()
+
+    async def list_organisation_accounts(self, call: OperatorCall) -> msgspec.Struct:
+        """Lists the members of all organisations in order of account."""
+        request, limit = call.request, call.request.limit or ORGANISATION_ACCOUNTS_PAGE_DEFAULT
+        after = None if request.marker is None else account_row(request.marker)
+        rows = await self._read(lambda view: view.scan(Table.ORGANISATION_ACCOUNTS, after=after, limit=limit + 1))
+        found = tuple(_organisation_account(account, row) for account, row in rows[:limit])
+        marker = found[-1].account if len(rows) > limit else None
+        return admin.ListOrganisationAccountsResponse(accounts=found, next_marker=marker)
+
     async def confirm_time(self, call: OperatorCall) -> msgspec.Struct:
         await self._change(call, commands.ConfirmTime())
         return admin.ConfirmTimeResponse()
@@ -405,6 +429,16 @@ def _issuer(issuer: IssuerRecord) -> admin.Issuer:
         audiences=issuer.audiences,
         key_ids=tuple(key.key_id for key in issuer.keys),
         registered=issuer.registered / SECOND,
+    )
+
+
+def _organisation_account(account: bytes, row: bytes) -> admin.OrganisationAccount:
+    membership = decode_record(row, MembershipRecord)
+    return admin.OrganisationAccount(
+        account=account.decode(),
+        organisation_id=membership.organisation_id,
+        path=membership.path or None,
+        added=membership.added / SECOND,
     )
 
 

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.identities import load_user
+from keycluster.cluster.schema.organisations import AddAccountToOrganisation, load_membership
 from keycluster.cluster.schema.records import KeyState, Table, alias_row, load_access_key
 from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
 from keycluster.cluster.schema.rotation import Renewal, load_rotation
@@ -92,6 +93,18 @@ def test_an_alias_whose_key_is_lost_is_deleted_and_none_crosses_accounts():
     assert changes(machine, replace(move, value="created-after-the-backup"))
     assert machine.key(old).aliases == ()
     assert machine.state.get(Table.ALIASES, alias_row(ACCOUNT, "alias/app")) is None
+
+
+def test_an_account_gets_its_last_organisation():
+    machine = IdentityMachine()
+    machine.ok(AddAccountToOrganisation(OTHER_ACCOUNT, "o-old", ""))
+    restore(machine)
+    leave = revocation(Revocation.SET_ORGANISATION, OTHER_ACCOUNT)
+    assert machine.code(replace(leave, value="acme")) == "ValidationException"
+    assert changes(machine, replace(leave, name="r-ab12", value="o-new"))
+    assert load_membership(machine.state, OTHER_ACCOUNT).full_path == "o-new/r-ab12/"
+    assert changes(machine, leave)
+    assert load_membership(machine.state, OTHER_ACCOUNT) is None
 
 
 def test_a_user_is_deleted_with_its_access_keys_unless_it_is_the_later_namesake():

@@ -34,6 +34,7 @@ OPERATORS_READS = {
     "ReadBackup",
     "DescribeRestore",
     "DescribeRotation",
+    "ListOrganisationAccounts",
     "ListServices",
     "ListIssuers",
 }

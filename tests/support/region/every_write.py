@@ -77,6 +77,7 @@ class Scene:
             for url in (KEPT_URL, DROPPED_URL):
                 await operator.register_issuer(url=url, audiences=[AUDIENCE], keys=key_set(OLD_KEY, GOOD_KEY))
             await operator.register_service(name="objects")
+            await operator.add_account_to_organisation(account=GUEST, organisation_id="o-left")
         async with self.client("root") as root:
             await self._set_up_identities(root.iam)
             await self._set_up_keys(root)
@@ -137,6 +138,8 @@ class Scene:
         await operator.register_issuer(url=KEPT_URL, audiences=[AUDIENCE], keys=key_set(GOOD_KEY))
         await operator.deregister_issuer(url=DROPPED_URL)
         await operator.register_service(name="queues")
+        await operator.remove_account_from_organisation(account=GUEST)
+        await operator.add_account_to_organisation(account=ACCOUNT, organisation_id="o-joined", path="r-ab12")
         await operator.set_account_quota(account=ACCOUNT, keys_max=1234)
         token = (await operator.issue_join_token(az="room-a", role="learner")).token
         await operator.revoke_join_token(token_id=parse_join_token(token).token_id.hex())

@@ -76,6 +76,11 @@ def _fixed(**fields: Any) -> Callable[[Scene], Prepared]:
     return lambda _: Prepared(dict(fields))
 
 
+def _organisation_account(scene: Scene) -> Prepared:
+    scene.operate("AddAccountToOrganisation", Account=OWNER, OrganisationId="o-a1b2c3d4e5")
+    return Prepared({"Account": OWNER})
+
+
 def _on_key(operation: str, scene: Scene) -> Prepared:
     key = fitting_key(scene.ask, operation)
     request = usual_request(scene.ask, operation, key)
@@ -249,6 +254,7 @@ _WITHOUT_FIELDS = (
     "RotateDomainKey",
     "RenewAuthorities",
     "DescribeRotation",
+    "ListOrganisationAccounts",
     "ListServices",
     "ListIssuers",
     "sts:GetCallerIdentity",
@@ -286,6 +292,8 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "RegisterIssuer": _issuer,
     "ReplayRevocation": _fixed(Kind="DeregisterIssuer", Target=URL),
     "DeregisterIssuer": _registered_issuer,
+    "AddAccountToOrganisation": _fixed(Account=OWNER, OrganisationId="o-a1b2c3d4e5", Path="r-ab12"),
+    "RemoveAccountFromOrganisation": _organisation_account,
     "RegisterService": lambda scene: Prepared({"Name": scene.node.name()}),
     "sts:AssumeRole": _assume_role,
     "sts:AssumeRoleWithWebIdentity": web_identity_request,

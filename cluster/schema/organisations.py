@@ -1,0 +1,53 @@
+"""Organisations: sets of accounts that a policy can name together, with `aws:PrincipalOrgID`. From version 3 on.
+
+An organisation is only an id that an operator gives to accounts. An account is in at most one. The commands have the
+tags 143 and 144.
+"""
+
+import re
+from typing import ClassVar, Final
+
+from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.schema.records import Record, StateReader, Table, account_row, load
+from keycluster.cluster.types import AccountId, ClusterTime
+
+SINCE: Final = 3
+ID_PATTERN: Final = re.compile(r"o-[a-z0-9]{1,32}")
+PATH_PATTERN: Final = re.compile(r"(r-[a-z0-9]{1,32}(/ou-[a-z0-9-]{1,65}){0,5})?")
+"""The root's id and up to five nested organisational units, which is AWS's limit. It may be empty."""
+
+
+class MembershipRecord(Record, frozen=True):
+    """An account's place in an organisation."""
+
+    organisation_id: str
+    path: str
+    added: ClusterTime
+
+    @property
+    def full_path(self) -> str:
+        """The value of `aws:PrincipalOrgPaths`, such as `o-a1b2c3d4e5/r-ab12/ou-ab12-11111111/`."""
+        return f"{self.organisation_id}/{self.path}/" if self.path else f"{self.organisation_id}/"
+
+
+class AddAccountToOrganisation(Body, frozen=True, tag=143):
+    """An operator adds an account to an organisation, or moves it to another unit of the same one."""
+
+    since: ClassVar[int] = SINCE
+    grows: ClassVar[bool] = True
+
+    account: AccountId
+    organisation_id: str
+    path: str
+
+
+class RemoveAccountFromOrganisation(Body, frozen=True, tag=144):
+    """An operator removes an account from its organisation."""
+
+    since: ClassVar[int] = SINCE
+
+    account: AccountId
+
+
+def load_membership(state: StateReader, account: AccountId) -> MembershipRecord | None:
+    return load(state, Table.ORGANISATION_ACCOUNTS, account_row(account), MembershipRecord)

@@ -1,0 +1,50 @@
+"""`keycluster organisation …`: groups accounts, so that policies can test `aws:PrincipalOrgID`."""
+
+import argparse
+from typing import TYPE_CHECKING
+
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.listings import all_organisation_accounts
+from keycluster.cli.common.output import Output, when
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    organisations = commands.add_parser(
+        "organisation", help="group accounts for policies with aws:PrincipalOrgID"
+    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    add = region_command(organisations, "add", "add an account to an organisation (operators only)", _add)
+    add.add_argument("organisation", metavar="ORGANISATION", help="the id that policies use, such as o-a1b2c3d4e5")
+    add.add_argument("account", metavar="ACCOUNT", help="the account's 12 digits")
+    add.add_argument("--path", help="the account's unit, for aws:PrincipalOrgPaths, such as r-ab12/ou-ab12-11111111")
+    remove = region_command(
+        organisations, "remove", "remove an account from its organisation (operators only)", _remove
+    )
+    remove.add_argument("account", metavar="ACCOUNT", help="the account's 12 digits")
+    region_command(organisations, "list", "list the accounts that are in organisations (operators only)", _list)
+
+
+def _add(options: argparse.Namespace, output: Output) -> None:
+    account, organisation = options.account, options.organisation
+    # Policies write the path with the organisation's id before it and a slash after it.
+    path = (options.path or "").removeprefix(f"{organisation}/").removesuffix("/")
+
+    async def act(client: "KeyClient") -> None:
+        await client.add_account_to_organisation(account=account, organisation_id=organisation, path=path or None)
+
+    with_client(options, act)
+    value = {"Account": account, "OrganisationId": organisation, "Path": path}
+    output.result(value, lines=[f"{account} is in {organisation}" + (f", at {path}" if path else "")])
+
+
+def _remove(options: argparse.Namespace, output: Output) -> None:
+    with_client(options, lambda client: client.remove_account_from_organisation(account=options.account))
+    output.result({"Account": options.account}, lines=[f"removed {options.account} from its organisation"])
+
+
+def _list(options: argparse.Namespace, output: Output) -> None:
+    found = sorted(with_client(options, all_organisation_accounts), key=lambda entry: entry.organisation_id)
+    rows = [[entry.organisation_id, entry.account, entry.path or "-", when(entry.added)] for entry in found]
+    output.table(["ORGANISATION", "ACCOUNT", "PATH", "ADDED"], rows, value={"Accounts": found})
