@@ -83,7 +83,7 @@ def test_readme_runs_from_top_to_bottom(first_steps: Path) -> None:
     """The quick start runs as printed, block by block, and no block breaks a later one."""
     printed = run_page("README.md", first_steps)
     assert "hello\n" in printed
-    assert '"arn:aws:kms:us-east-1:' in printed or not shutil.which("jq")
+    assert '"arn:aws:kms:us-east-1:' in printed
     assert "b'4111 1111'" in printed
 
 

@@ -41,8 +41,8 @@ HINTS: Final = (
 """Pairs of an error message's prefix and the hint to print with that error."""
 
 
-def add_connection_options(parser: argparse.ArgumentParser) -> None:
-    """Adds the options that select a region and set the timeout."""
+def add_region_options(parser: argparse.ArgumentParser) -> "argparse._ArgumentGroup":
+    """Adds the options that select a region, and returns their group."""
     group = parser.add_argument_group("region")
     group.add_argument("--dir", type=Path, metavar="DIR", help="the directory of a `keycluster dev` region")
     group.add_argument(
@@ -52,7 +52,12 @@ def add_connection_options(parser: argparse.ArgumentParser) -> None:
         help=f"the endpoints file, with node addresses and credentials (default: ${ENDPOINTS_VARIABLE})",
     )
     group.add_argument("--region", metavar="NAME", help="the region in the endpoints file (default: the first)")
-    group.add_argument(
+    return group
+
+
+def add_connection_options(parser: argparse.ArgumentParser) -> None:
+    """Adds the options that select a region and set the timeout."""
+    add_region_options(parser).add_argument(
         "--timeout",
         type=seconds,
         default=DEFAULT_TIMEOUT_S,
