@@ -36,6 +36,7 @@ from keycluster.cluster.schema.grants import (
 )
 from keycluster.cluster.schema.identities import IdentityKind, unique_id_of
 from keycluster.cluster.schema.records import StateReader, Table
+from keycluster.cluster.schema.services import is_aws_linked_role
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import InvalidArnException
 
@@ -177,6 +178,8 @@ def principal_named(state: StateReader, arn: str, partition: str) -> GrantPrinci
     (identity,) = named.identities
     kind = IdentityKind.ROLE if identity.is_role else IdentityKind.USER
     unique_id = unique_id_of(state, AccountId(identity.account), identity.name, identity.path, kind)
+    if unique_id is None and is_aws_linked_role(state, identity):
+        return GrantPrincipal(arn, arn)  # No caller has an ARN as its identity.
     if unique_id is None:
         raise InvalidArnException(f"ARN does not refer to a valid principal: {arn}")
     return GrantPrincipal(arn, f"{unique_id}:{identity.session}" if identity.session else unique_id)

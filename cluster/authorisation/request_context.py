@@ -12,7 +12,7 @@ from typing import Any, Final, NamedTuple
 
 from keycluster.cluster.key_specs import RAW, SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context, fold
-from keycluster.cluster.policies.condition_keys import ORGANISATION_ID, ORGANISATION_PATH
+from keycluster.cluster.policies.condition_keys import ORGANISATION_ID, ORGANISATION_PATH, UNUSED_DAYS
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
@@ -20,8 +20,15 @@ from keycluster.cluster.schema.grant_commands import CreateGrant, Pairs
 from keycluster.cluster.schema.import_commands import GetParametersForImport, ImportKeyMaterial
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.organisations import load_membership
-from keycluster.cluster.schema.records import AccessKeyRecord, KeyRecord, StateReader
-from keycluster.cluster.types import SECOND, AccountId, ClusterTime
+from keycluster.cluster.schema.records import (
+    AccessKeyRecord,
+    KeyRecord,
+    StateReader,
+    load_key,
+    load_key_use,
+    load_region,
+)
+from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId
 
 Values = Mapping[tuple[str, str], tuple[str, ...]]
 """Condition values, keyed by the condition key's name and its case-folded suffix: `("aws:RequestTag", "team")`."""
@@ -42,7 +49,7 @@ class Sender(NamedTuple):
     session_begin: ClusterTime | None
     """The time when the session started, or None for long-term credentials."""
     state: StateReader
-    """The applied rows, which have the accounts' organisations."""
+    """The applied rows, which have the accounts' organisations and the keys' last uses."""
 
 
 def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, of_key: Values = NO_VALUES) -> Context:
@@ -51,7 +58,7 @@ def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, 
     `sender` is called lazily, because this is on the hot path and few policies need it.
     """
     find_of_request, find_of_key = of_request.get, of_key.get
-    organisations: dict[tuple[str, str], tuple[str, ...]] = {}  # A policy may test one in hundreds of statements.
+    of_state: dict[tuple[str, str], tuple[str, ...]] = {}  # A policy may test one in hundreds of statements.
 
     def context(name: str, part: str) -> tuple[str, ...]:
         at = (name, part)
@@ -59,10 +66,10 @@ def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, 
         if values is None:
             values = find_of_key(at)
         if values is None:
-            if name in (ORGANISATION_ID, ORGANISATION_PATH):
-                if at not in organisations:
-                    organisations.update(_values_of_organisation(sender().state, AccountId(part)))
-                return organisations[at]
+            if name in _OF_STATE:
+                if at not in of_state:
+                    of_state[at] = _OF_STATE[name](sender(), part)
+                return of_state[at]
             find = _OF_SENDER.get(name)
             return () if find is None else find(sender())
         return values
@@ -70,12 +77,27 @@ def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, 
     return context
 
 
-def _values_of_organisation(state: StateReader, account: AccountId) -> Values:
-    membership = load_membership(state, account)
-    return {
-        (ORGANISATION_ID, account): () if membership is None else (membership.organisation_id,),
-        (ORGANISATION_PATH, account): () if membership is None else (membership.full_path,),
-    }
+def _organisation_id(sender: Sender, account: str) -> tuple[str, ...]:
+    membership = load_membership(sender.state, AccountId(account))
+    return () if membership is None else (membership.organisation_id,)
+
+
+def _organisation_path(sender: Sender, account: str) -> tuple[str, ...]:
+    membership = load_membership(sender.state, AccountId(account))
+    return () if membership is None else (membership.full_path,)
+
+
+def _unused_days(sender: Sender, key_id: str) -> tuple[str, ...]:
+    """Counts from the key's last reported use, its creation or the start of tracking, whichever is latest."""
+    state = sender.state
+    key, use, region = load_key(state, KeyId(key_id)), load_key_use(state, KeyId(key_id)), load_region(state)
+    if key is None or region is None:
+        return ()
+    since = max(key.created, region.uses_since, 0 if use is None else use.time)
+    return (str(max(0, sender.now - since) // (86_400 * SECOND)),)
+
+
+_OF_STATE: Final = {ORGANISATION_ID: _organisation_id, ORGANISATION_PATH: _organisation_path, UNUSED_DAYS: _unused_days}
 
 
 @lru_cache(maxsize=4)  # Called again for every condition on a time.

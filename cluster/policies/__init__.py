@@ -15,6 +15,7 @@ the order of a set, on Unicode's tables, on the remaining stack, or on any other
 | `principals.py`, `access_request.py`, `decision.py` | the caller, the request, and the decision |
 | `document.py` | the strict parser, with `strict_json.py`, `elements.py`, `principal_element.py`, `conditions.py` |
 | `condition_keys.py`, `operators.py` | the catalogues of condition keys and operators |
+| `statement_keys.py` | where condition keys outside the catalogue are accepted |
 | `patterns.py`, `arns.py` | wildcards and variables, matched in bounded time |
 | `budget.py` | the limits on the steps of a decision, and of a policy that is stored |
 | `compiling.py`, `deciding.py`, `explaining.py` | `Policy`, `decide`, and AWS's messages for denials |

@@ -15,8 +15,8 @@ issuer for `oidc:sub`. Suffixes are case-insensitive: the argument is folded (`c
 compared with it must be too.
 
 An empty tuple means that the key is absent. Booleans are `true` or `false`, and times look like `2026-12-20T13:51:33Z`.
-The function is never called for keys that derive from the principal or the resource (`Source.QUESTION`). Those about
-organisations call it with `condition_keys.ORGANISATION_ID` or `ORGANISATION_PATH`, and an account.
+The function is never called for keys that derive from the principal or the resource (`Source.QUESTION`). Those that
+need stored rows call it with `ORGANISATION_ID`, `ORGANISATION_PATH` or `UNUSED_DAYS` of `condition_keys.py`.
 """
 
 

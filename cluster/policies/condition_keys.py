@@ -2,8 +2,8 @@
 
 Some of AWS's keys have values that no node can know, so they would be missing from every request. A Deny that tests
 such a key would never match, and an Allow with `…IfExists`, `Null`, `ForAllValues` or a negated operator would always
-match. Either would mislead the author, so a policy with such a key is rejected when it is stored, whatever the
-operator. Keys that are known to be absent are accepted: no service calls on behalf of its own resources, so
+match. Either would mislead the author, so such a policy is rejected when it is stored (`statement_keys.py`).
+Keys that are known to be absent are accepted: no service calls on behalf of its own resources, so
 `aws:SourceArn` is correctly missing from every request.
 
 The catalogue is part of the log's format: a key can be added only with a new region version.
@@ -22,12 +22,16 @@ from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.versions import FIRST, KNOWN
 
 EXTENDED_SINCE: Final = 3
-"""The region version from which policies may have organisations, tags of principals, all claims, and unknown keys."""
+"""The region version from which policies may have any claim, unknown keys, and other services' conditions."""
 
 
 ORGANISATION_ID: Final = "organisation:id"
 ORGANISATION_PATH: Final = "organisation:path"
 """The names under which a `Context` gives an account's organisation and its path there. The suffix is the account."""
+
+
+UNUSED_DAYS: Final = "key:unused days"
+"""The name under which a `Context` gives the whole days since a key's last use. The suffix is the key's id."""
 
 
 class ValueType(Enum):
@@ -97,6 +101,7 @@ _AGREEMENT: Final = ("kms:DeriveSharedSecret", "kms:Encapsulate", "kms:Decapsula
 _BY_ALIAS: Final = (*_ENCRYPTION, *_SIGNING, *_MAC, *_AGREEMENT, "kms:DescribeKey", "kms:GetPublicKey")
 _GRANT: Final = ("kms:CreateGrant",)
 _IMPORT: Final = ("kms:ImportKeyMaterial",)
+_RETIRING: Final = ("kms:DisableKey", "kms:ScheduleKeyDeletion")
 _WRAPPING: Final = ("kms:GetParametersForImport",)
 _TAGGED: Final = ("User", "Role", "Policy", "OpenIDConnectProvider")
 _TAGGING: Final = (
@@ -125,6 +130,12 @@ def _via_service(question: AccessRequest) -> str:
         return ""
     (region,) = question.context("aws:RequestedRegion", "") or ("",)
     return f"{service}.{region}.{domain}"
+
+
+def _unused_days(question: AccessRequest) -> str:
+    if question.action not in _RETIRING:
+        return ""
+    return "".join(question.context(UNUSED_DAYS, question.resource.rpartition("/")[2]))
 
 
 def _organisation_keys(whose: str, account_of: Callable[[AccessRequest], str]) -> tuple[ConditionKey, ...]:
@@ -182,7 +193,14 @@ _KEYS: Final = (
     ConditionKey("kms:RotationPeriodInDays", ValueType.NUMBER, ("kms:EnableKeyRotation",)),
     ConditionKey("kms:ScheduleKeyDeletionPendingWindowInDays", ValueType.NUMBER, ("kms:ScheduleKeyDeletion",)),
     ConditionKey("kms:SigningAlgorithm", actions=_SIGNING),
-    ConditionKey("kms:TrailingDaysWithoutKeyUsage", ValueType.NUMBER, source=Source.NOBODY),
+    ConditionKey(
+        "kms:TrailingDaysWithoutKeyUsage",
+        ValueType.NUMBER,
+        _RETIRING,
+        source=Source.QUESTION,
+        answer=_unused_days,
+        since=3,
+    ),
     ConditionKey("kms:ValidTo", ValueType.DATE, _IMPORT),
     ConditionKey("kms:ViaService", source=Source.QUESTION, answer=_via_service),
     ConditionKey("kms:WrappingAlgorithm", actions=_WRAPPING),
@@ -264,6 +282,8 @@ _KEYS: Final = (
     ConditionKey("iam:OrganizationsPolicyId", source=Source.FIXED, since=3),
     ConditionKey("iam:PassedToService", source=Source.FIXED, since=3),
     ConditionKey("sts:AWSServiceName", source=Source.FIXED, since=3),
+    ConditionKey("sts:IdentityTokenAudience", is_multi_valued=True, source=Source.FIXED, since=3),
+    ConditionKey("sts:RequestContextProviders", ValueType.ARN, is_multi_valued=True, source=Source.FIXED, since=3),
 )
 
 KEYS: Final = {key.name.lower(): key for key in _KEYS}

@@ -11,7 +11,6 @@ Source: IAM User Guide, "Condition operators", "Creating a condition with multip
 """
 
 from collections.abc import Mapping, Sequence
-from functools import partial
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -23,9 +22,10 @@ from keycluster.cluster.policies.budget import (
     ORDINARY_LIST_VALUES,
     Meter,
 )
-from keycluster.cluster.policies.condition_keys import ConditionKey, ValueType, find_key, fold
-from keycluster.cluster.policies.operators import OPERATORS, Operator
+from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE, ConditionKey, Source, ValueType, fold
+from keycluster.cluster.policies.operators import OPERATORS, Operator, parse_date
 from keycluster.cluster.policies.patterns import (
+    FindKey,
     Matcher,
     Template,
     ValueOf,
@@ -34,12 +34,17 @@ from keycluster.cluster.policies.patterns import (
     parse,
     pattern_read_steps,
 )
+from keycluster.cluster.policies.statement_keys import StatementKeys
+
+Block = Mapping[str, Mapping[str, Sequence[str]]]
+"""A Condition element: the values, by operator and condition key."""
 
 TEST_STEPS: Final = 1_500
 VALUE_STEPS: Final = 100
 """The cost of each of a request's values, in addition to its comparison."""
 COMPILE_STEPS: Final = 3_000
 READ_CONDITION_STEPS: Final = 7_000
+READ_OPERATOR_STEPS: Final = 2_000
 
 ALL: Final = "ForAllValues:"
 ANY: Final = "ForAnyValue:"
@@ -51,6 +56,14 @@ The limit matters because an encryption context can have 1,600 names."""
 
 _LOOSE: Final = {"kms:EncryptionContext": "encryption context", "aws:RequestTag": "tag"}
 """The keys for which AWS KMS rejects `ForAllValues`, and the words that its error message uses for them."""
+
+
+def _valid_to_seconds(question: AccessRequest) -> str:
+    return "".join(str(parse_date(date)) for date in question.context("kms:ValidTo", ""))
+
+
+_VALID_TO: Final = ConditionKey("kms:ValidTo", ValueType.SECONDS, source=Source.QUESTION, answer=_valid_to_seconds)
+"""`kms:ValidTo` for numeric operators, which AWS's own example uses."""
 
 
 class IneffectiveCondition(ValueError):
@@ -159,38 +172,62 @@ class Resources(Struct, frozen=True, gc=False):
         return matcher.matches(question.resource) != self.are_excluded
 
 
+def _parse_operator(written: str) -> tuple[str, Operator | None, bool]:
+    """Splits an operator's name into its quantifier, the operator itself (None if unknown), and `IfExists`."""
+    quantifier = ALL if written.startswith(ALL) else ANY if written.startswith(ANY) else ""
+    name = written.removeprefix(quantifier)
+    return quantifier, OPERATORS.get(name.removesuffix(IF_EXISTS)), name.endswith(IF_EXISTS)
+
+
 class ConditionReader:
     """Reads the conditions of one policy."""
 
-    def __init__(
-        self, *, on_key: bool, has_variables: bool, reading: Meter, issuers: frozenset[str], version: int
-    ) -> None:
-        """`on_key` is true for a key policy. `issuers` are the case-folded issuers that a trust policy names."""
+    def __init__(self, *, on_key: bool, has_variables: bool, reading: Meter) -> None:
+        """`on_key` is true for a key policy."""
         self._on_key = on_key
+        self._has_variables = has_variables
         self._reading = reading
-        self._find_key = partial(find_key, issuers=issuers, version=version)
-        self.find_variable = self._find_key if has_variables else None
-        """Looks up a policy variable's condition key. None if the policy's language version has no variables."""
         self._searches = 0
 
-    def read(self, block: Mapping[str, Mapping[str, Sequence[str]]]) -> tuple[list[Test], int]:
+    def variables(self, keys: StatementKeys, *, is_negated: bool) -> FindKey | None:
+        """Returns the lookup of policy variables, or None if the policy's language version has none.
+
+        A string whose variable has neither a value nor a default matches nothing. `is_negated` says that the statement
+        then matches more.
+        """
+        if not self._has_variables:
+            return None
+        return lambda name, has_default: keys.find(name, fails_if_absent=not (is_negated or has_default))
+
+    def read(self, block: Block, keys: StatementKeys) -> tuple[list[Test], int]:
         """Returns the tests of a Condition block, and their estimated cost in steps (`budget.py`).
 
         Raises ValueError for a syntax error, or UnknownKey, IneffectiveCondition or OverBudget.
         """
         tests, steps = [], 0
-        for operator, keys in block.items():
-            for key, values in keys.items():
-                test, more = self._test(operator, key, values)
+        for operator, tested in block.items():
+            for key, values in tested.items():
+                test, more = self._test(operator, key, values, keys)
                 tests.append(test)
                 steps += more
         return tests, steps
 
-    def _test(self, written: str, key_name: str, values: Sequence[str]) -> tuple[Test, int]:
+    def check_syntax(self, block: Block) -> None:
+        """Raises ValueError unless all operators exist. This is for a statement that is never evaluated."""
+        for written, tested in block.items():
+            self._reading.spend(READ_OPERATOR_STEPS)
+            if written != "Null" and _parse_operator(written)[1] is None:
+                raise ValueError(f"{written} is not an operator")
+            if not all(tested.values()):
+                raise ValueError("a condition needs a value")
+
+    def _test(self, written: str, key_name: str, values: Sequence[str], keys: StatementKeys) -> tuple[Test, int]:
         if not values:
             raise ValueError("a condition needs a value")
         self._reading.spend(READ_CONDITION_STEPS)
-        key, part = self._find_key(key_name)
+        quantifier, operator, if_exists = _parse_operator(written)
+        is_plain = operator is not None and not (operator.is_negated or if_exists or quantifier == ALL)
+        key, part = keys.find(key_name, fails_if_absent=is_plain)
         if self._on_key and key.name == "kms:ResourceAliases":
             raise IneffectiveCondition(f"{key.name} counts in identity policies only")
         count = ORDINARY_LIST_VALUES if key.is_multi_valued else 1
@@ -199,23 +236,23 @@ class ConditionReader:
             if not wanted <= {"true", "false"}:
                 raise ValueError("Null is true or false")
             return _Absence(key, part, wanted), TEST_STEPS + VALUE_STEPS * count
-        quantifier = ALL if written.startswith(ALL) else ANY if written.startswith(ANY) else ""
-        name = written.removeprefix(quantifier)
-        operator = OPERATORS.get(name.removesuffix(IF_EXISTS))
         if operator is None:
             raise ValueError(f"{written} is not an operator")
+        if key.name == _VALID_TO.name and ValueType.DATE not in operator.types and keys.version >= EXTENDED_SINCE:
+            key = _VALID_TO
         self._check(key, operator, quantifier, values=len(values))
-        operands = self._operands(operator, list(dict.fromkeys(values)))
+        operands = self._operands(operator, list(dict.fromkeys(values)), keys)
         per_value = VALUE_STEPS + (operator.parse_steps if key.type is ValueType.STRING else 0)
         characters = count * ORDINARY_LIST_CHARACTERS if key.is_multi_valued else ORDINARY_CHARACTERS
         steps = count * per_value + operands.ordinary_steps(count, characters, self._reading)
-        return _Comparison(key, part, operands, quantifier, name.endswith(IF_EXISTS), per_value), steps
+        return _Comparison(key, part, operands, quantifier, if_exists, per_value), steps
 
-    def _operands(self, operator: Operator, values: Sequence[str]) -> Operands:
+    def _operands(self, operator: Operator, values: Sequence[str], keys: StatementKeys) -> Operands:
         text = "".join(values)
         steps = len(values) * operator.read_steps + text.count(":") * operator.read_colon_steps
         self._reading.spend(steps + pattern_read_steps([text]))
-        find_variable = self.find_variable if operator.has_variables and "${" in text else None
+        with_variables = operator.has_variables and "${" in text
+        find_variable = self.variables(keys, is_negated=operator.is_negated) if with_variables else None
         templates = [parse(value, wildcards=operator.has_wildcards, find_variable=find_variable) for value in values]
         if operator.check is not None:
             for template in templates:

@@ -24,19 +24,22 @@ from keycluster.cluster.policies.budget import (
     Meter,
     OverBudget,
 )
-from keycluster.cluster.policies.condition_keys import UnknownKey, fold
+from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE, UnknownKey, fold
 from keycluster.cluster.policies.conditions import ConditionReader, IneffectiveCondition, Operands, Resources, Test
 from keycluster.cluster.policies.elements import (
     ElementMalformed,
+    check_resources,
     condition_values,
+    own_actions,
     read_actions,
     read_resources,
     strings,
 )
 from keycluster.cluster.policies.operators import OPERATORS
-from keycluster.cluster.policies.patterns import BadVariable, Matcher, pattern_read_steps
+from keycluster.cluster.policies.patterns import BadVariable, FindKey, Matcher, matches_any, pattern_read_steps
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, NamedPrincipals, issuer, read_named
 from keycluster.cluster.policies.principals import NamedIdentity
+from keycluster.cluster.policies.statement_keys import StatementKeys
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
@@ -57,9 +60,17 @@ READ_STATEMENT_STEPS: Final = 5_000
 READ_PRINCIPAL_STEPS: Final = 1_500
 READ_LIST_STEPS: Final = 3_000
 READ_ACTION_STEPS: Final = 800
+READ_OTHER_ACTION_STEPS: Final = 500
+"""The cost, per action of an identity policy, of finding the service that it belongs to."""
 READ_RESOURCE_STEPS: Final = 3_000
 
 _ANY_ARN: Final = Operands(OPERATORS["ArnLike"], Matcher(lambda _: True, 0, 0), ())
+_TOO_OLD: Final = "Policy document must be version 2012-10-17 or greater."
+_NO_ACTION: Final = matches_any([])
+_UNKNOWN_KEY_ADVICE: Final = (
+    " Such a key is accepted only in an Allow, and not with IfExists, Null, ForAllValues, a negated operator or a "
+    "variable's default."
+)
 _NOBODY: Final = NamedPrincipals()
 _ELEMENTS: Final = (("Principal", "NotPrincipal"), ("Action", "NotAction"), ("Resource", "NotResource"))
 _STATEMENT: Final = frozenset(
@@ -117,6 +128,8 @@ class Statement(Struct, frozen=True, gc=False):
     """The worst-case cost of `tests`, in steps, for a request of the size that `budget.py` assumes."""
     is_static: bool
     """Whether it has neither conditions nor variables."""
+    unknown_keys: tuple[str, ...] = ()
+    """The condition keys in this Allow that no node can know, as written. Whatever depends on one never matches."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,6 +145,7 @@ class Document:
     """The worst-case cost of all statements, in steps, for a request of the size that `budget.py` assumes."""
     read_steps: int
     characters: int
+    language_version: str
 
 
 def read_policy(text: str, kind: PolicyKind, *, within_budget: bool = False, version: int = KNOWN.newest) -> Document:
@@ -177,12 +191,21 @@ def _read(text: str, kind: PolicyKind, reading: Meter, version: int) -> Document
         return reader.read(value, len(text))
     except InvalidPrincipal as error:
         raise _invalid_principal(kind, error, f"{reader.location}: {error} is not valid here.") from None
-    except (ElementMalformed, UnknownKey, IneffectiveCondition, BadVariable) as error:
+    except UnknownKey as error:
+        advice = _UNKNOWN_KEY_ADVICE if version >= EXTENDED_SINCE else ""
+        raise _malformed(str(error), f"({reader.location}){advice}") from None
+    except (ElementMalformed, IneffectiveCondition, BadVariable) as error:
         raise _malformed(str(error), f"({reader.location})") from None
     except ValueError as error:
         message = f"{reader.place}: {error}"
         reason = f"({reader.location})" if on_key else f"{reader.location}: {error}."
         raise _malformed(message if on_key else SYNTAX, reason, detail=message) from None
+
+
+def check_current_language(document: Document) -> None:
+    """Raises MalformedPolicyDocumentException for the older language, which AWS accepts inline but not when managed."""
+    if document.language_version != CURRENT:
+        raise _malformed(_TOO_OLD, "(The policy, element 'Version')")
 
 
 def unknown_principal(kind: PolicyKind, identity: NamedIdentity) -> MalformedPolicyDocumentException:
@@ -213,6 +236,9 @@ class _Reader:
     def __init__(self, kind: PolicyKind, reading: Meter, version: int) -> None:
         self._kind = kind
         self._version = version
+        self._is_extended_identity = kind is PolicyKind.IDENTITY and version >= EXTENDED_SINCE
+        """Whether other services' actions and resources are checked for syntax only, and left out."""
+        self._issuers: frozenset[str] = frozenset()
         self._reading = reading
         self._number = 0
         self._element = ""
@@ -244,17 +270,13 @@ class _Reader:
         self._reading.spend(READ_STATEMENT_STEPS * len(statements))
         named = [self._named(number, statement) for number, statement in enumerate(statements, 1)]
         self._number, self._element = 0, "Version"
-        if self._kind is PolicyKind.IDENTITY and version != CURRENT:
-            raise ElementMalformed("Policy document must be version 2012-10-17 or greater.")
+        if self._kind is PolicyKind.IDENTITY and version != CURRENT and not self._is_extended_identity:
+            raise ElementMalformed(_TOO_OLD)
         self._element = "Sid"
         self._check_sids(statements)
-        issuers = frozenset(fold(issuer(provider)) for names in named for provider in names.providers)
+        self._issuers = frozenset(fold(issuer(provider)) for names in named for provider in names.providers)
         conditions = ConditionReader(
-            on_key=self._kind is PolicyKind.KEY,
-            has_variables=version == CURRENT,
-            reading=self._reading,
-            issuers=issuers,
-            version=self._version,
+            on_key=self._kind is PolicyKind.KEY, has_variables=version == CURRENT, reading=self._reading
         )
         identities = {identity.arn: identity for names in named for identity in names.identities}
         read = tuple(
@@ -268,6 +290,7 @@ class _Reader:
             steps=sum(statement.steps for statement in read),
             read_steps=self._reading.used,
             characters=characters,
+            language_version=version,
         )
 
     def _named(self, number: int, statement: Any) -> NamedPrincipals:
@@ -329,19 +352,26 @@ class _Reader:
     ) -> Statement:
         self._number, self._element = number, "NotAction" if "NotAction" in statement else "Action"
         actions = strings(statement.get("Action", statement.get("NotAction", [])))
+        keys = StatementKeys(self._version, statement["Effect"] == "Allow", self._issuers)
+        if self._is_extended_identity:
+            self._reading.spend(READ_OTHER_ACTION_STEPS * len(actions))
+            actions, other_services = own_actions(actions)
+            if not actions and "Action" in statement:
+                return self._of_other_services(statement, reader)
+            keys.other_services = other_services
         action_matcher = self._actions.get(actions) or self._read_actions(actions)
         tests: list[Test] = []
         resources, steps = None, 0
         if self._kind is PolicyKind.TRUST:
             self._check_trust(statement, actions)
         else:
-            self._element = "NotResource" if "NotResource" in statement else "Resource"
-            written = strings(statement.get("Resource", statement.get("NotResource", [])))
-            resources, steps = self._resources.get(written) or self._read_resources(written, reader)
-            if resources is not None or "NotResource" in statement:
-                tests.append(Resources(resources or _ANY_ARN, "NotResource" in statement))
+            written, is_negated = self._written_resources(statement), "NotResource" in statement
+            find_variable = reader.variables(keys, is_negated=is_negated)
+            resources, steps = self._resources.get(written) or self._read_resources(written, find_variable)
+            if resources is not None or is_negated:
+                tests.append(Resources(resources or _ANY_ARN, is_negated))
         self._element = "Condition"
-        conditions, more = reader.read(_block(statement["Condition"])) if "Condition" in statement else ([], 0)
+        conditions, more = reader.read(_block(statement["Condition"]), keys) if "Condition" in statement else ([], 0)
         return Statement(
             sid=statement.get("Sid", ""),
             is_deny=statement["Effect"] == "Deny",
@@ -352,22 +382,40 @@ class _Reader:
             tests=(*tests, *conditions),
             steps=(steps if tests else 0) + more,
             is_static=not conditions and not (resources is not None and resources.variable),
+            unknown_keys=tuple(dict.fromkeys(keys.unknown)),
         )
 
+    def _of_other_services(self, statement: dict[str, Any], reader: ConditionReader) -> Statement:
+        """Checks only the syntax of a statement whose actions all belong to other services, since it never matches."""
+        written = self._written_resources(statement)
+        self._reading.spend(READ_LIST_STEPS + READ_RESOURCE_STEPS * len(written))
+        check_resources(written)
+        self._element = "Condition"
+        reader.check_syntax(_block(statement.get("Condition", {})))
+        is_deny = statement["Effect"] == "Deny"
+        return Statement(statement.get("Sid", ""), is_deny, _NOBODY, False, _NO_ACTION, False, (), 0, is_static=True)
+
+    def _written_resources(self, statement: dict[str, Any]) -> tuple[str, ...]:
+        self._element = "NotResource" if "NotResource" in statement else "Resource"
+        return strings(statement.get(self._element, []))
+
     def _read_actions(self, actions: tuple[str, ...]) -> Matcher:
+        if not actions and self._is_extended_identity:  # A NotAction that lists only other services' actions.
+            return _NO_ACTION
         self._reading.spend(READ_LIST_STEPS + READ_ACTION_STEPS * len(actions) + pattern_read_steps(actions))
         matcher = self._actions[actions] = read_actions(actions)
         return matcher
 
-    def _read_resources(self, written: tuple[str, ...], reader: ConditionReader) -> tuple[Operands | None, int]:
+    def _read_resources(self, written: tuple[str, ...], find_variable: FindKey | None) -> tuple[Operands | None, int]:
         """Returns the compiled resources (None if they include `*`), and the estimated cost of matching them."""
         self._reading.spend(READ_LIST_STEPS + READ_RESOURCE_STEPS * len(written) + pattern_read_steps(written))
-        templates = read_resources(written, reader.find_variable)
-        resources = None
+        templates = read_resources(written, find_variable, skip_other_services=self._is_extended_identity)
+        resources, with_variables = None, "${" in "".join(written)
         if "*" not in written:
-            resources = Operands.compile(_ANY_ARN.operator, templates, with_variables="${" in "".join(written))
+            resources = Operands.compile(_ANY_ARN.operator, templates, with_variables=with_variables)
         steps = (resources or _ANY_ARN).ordinary_steps(1, ORDINARY_CHARACTERS, self._reading)
-        self._resources[written] = resources, steps
+        if not with_variables:  # Whether a variable is accepted depends on the statement.
+            self._resources[written] = resources, steps
         return resources, steps
 
     def _check_trust(self, statement: dict[str, Any], actions: tuple[str, ...]) -> None:

@@ -22,6 +22,7 @@ from keycluster.cluster.policies.patterns import (
     matches_any,
     parse,
 )
+from keycluster.cluster.policies.statement_keys import OWN_SERVICES
 
 _VENDOR: Final = re.compile(r"[A-Za-z0-9.-]+")
 _PARTITION: Final = re.compile(r"aws[a-z-]*|\*")
@@ -32,6 +33,7 @@ _USUAL_ARN: Final = re.compile(
     rf"|arn:(?:{_PARTITION.pattern}):iam::(?:{_ACCOUNT.pattern}):(?:user|role)/[^$]*"
 )
 """A fast path: an ARN that matches this passes all checks of `_resource`, in a third of the time."""
+_OWN_ARN: Final = re.compile(rf"arn:[^:]*:(?:{'|'.join(sorted(OWN_SERVICES))}):")
 _USUAL_ACTION: Final = re.compile(rf"{_VENDOR.pattern}:[^:]*|\*")
 _IAM_PATHS: Final = (
     "user/",
@@ -78,6 +80,22 @@ def condition_values(value: Any) -> tuple[str, ...]:
 
 def read_actions(actions: Sequence[str]) -> Matcher:
     """Returns a matcher that tests whether a lower-case action is among `actions`. Raises ElementMalformed."""
+    _check_actions(actions)
+    return matches_any([(glob(fold(action)),) for action in actions])
+
+
+def own_actions(actions: Sequence[str]) -> tuple[tuple[str, ...], frozenset[str]]:
+    """Returns the actions that can match a request to a region, and the services of the others.
+
+    Raises ElementMalformed.
+    """
+    _check_actions(actions)
+    services = [action.partition(":")[0].lower() for action in actions]
+    others = frozenset(services) - OWN_SERVICES - {"*"}
+    return tuple(action for action, service in zip(actions, services, strict=True) if service not in others), others
+
+
+def _check_actions(actions: Sequence[str]) -> None:
     if not actions:
         raise ElementMalformed("Policy statement must contain actions.")
     for action in filterfalse(_USUAL_ACTION.fullmatch, actions):
@@ -87,21 +105,48 @@ def read_actions(actions: Sequence[str]) -> Matcher:
         if ":" in name:
             raise ElementMalformed("Actions/Condition can contain only one colon.")
         raise ElementMalformed(f"Vendor {vendor} is not valid")
-    return matches_any([(glob(fold(action)),) for action in actions])
 
 
-def read_resources(resources: Sequence[str], find_variable: FindKey | None) -> list[Template]:
-    """Parses the patterns of a Resource element. Raises ElementMalformed, or any exception of `parse`."""
+def read_resources(
+    resources: Sequence[str], find_variable: FindKey | None, *, skip_other_services: bool
+) -> list[Template]:
+    """Parses the patterns of a Resource element. Raises ElementMalformed, or any exception of `parse`.
+
+    With `skip_other_services`, other services' ARNs are only checked for syntax, because they never match.
+    """
     if not resources:
         raise ElementMalformed("Policy statement must contain resources.")
-    return [_resource(resource, find_variable) for resource in resources]
+    templates = []
+    for text in resources:
+        if text == "*":
+            templates.append(EVERYTHING)
+        elif skip_other_services and _OWN_ARN.match(text) is None:
+            check_resources([text])
+        else:
+            templates.append(_resource(text, find_variable))
+    return templates
+
+
+def check_resources(resources: Sequence[str]) -> None:
+    """Raises ElementMalformed unless each resource is `*` or has the form of an ARN."""
+    if not resources:
+        raise ElementMalformed("Policy statement must contain resources.")
+    for text in filterfalse(_USUAL_ARN.fullmatch, resources):
+        if text != "*":
+            _parts(text)
 
 
 def _resource(text: str, find_variable: FindKey | None) -> Template:
-    if text == "*":
-        return EVERYTHING
     if _USUAL_ARN.fullmatch(text):
         return (glob(text),)
+    template = parse(":".join(_parts(text)), wildcards=True, find_variable=find_variable)
+    if "${" in text and any(isinstance(token, Variable) for part in split(template)[:-1] for token in part):
+        raise ElementMalformed(f"Resource {text} has a variable before its last part")
+    return template
+
+
+def _parts(text: str) -> list[str]:
+    """Validates an ARN pattern, and splits it into its six parts."""
     written = text.split(":", PARTS - 1)
     if len(written) == 1:
         raise ElementMalformed(f'Resource {text} must be in ARN format or "*".')
@@ -120,10 +165,7 @@ def _resource(text: str, find_variable: FindKey | None) -> Template:
         raise ElementMalformed("The policy failed legacy parsing")
     if written[2] == "iam":
         _check_iam_resource(text, region=written[3], path=written[5])
-    template = parse(":".join(written), wildcards=True, find_variable=find_variable)
-    if "${" in text and any(isinstance(token, Variable) for part in split(template)[:-1] for token in part):
-        raise ElementMalformed(f"Resource {text} has a variable before its last part")
-    return template
+    return written
 
 
 def _check_iam_resource(text: str, *, region: str, path: str) -> None:

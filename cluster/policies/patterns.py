@@ -21,8 +21,8 @@ from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import ConditionKey
 
 Match = Callable[[str], bool]
-FindKey = Callable[[str], tuple[ConditionKey, str]]
-"""`condition_keys.find_key`, possibly bound to a policy's issuers."""
+FindKey = Callable[[str, bool], tuple[ConditionKey, str]]
+"""Returns a policy variable's condition key and suffix, given its name and whether it has a default."""
 
 LOOKUP_STEPS: Final = 200
 PREFIX_STEPS: Final = 20
@@ -123,7 +123,7 @@ def _variable(text: str, find_variable: FindKey) -> Variable:
     found = _VARIABLE.fullmatch(text)
     if found is None:
         raise BadVariable(f"{text} is not a policy variable")
-    key, part = find_variable(found[1])
+    key, part = find_variable(found[1], found[2] is not None)
     if key.is_multi_valued:
         raise BadVariable(f"{found[1]} can have several values, so it can't be a policy variable")
     return Variable(key, part, found[2])

@@ -16,9 +16,10 @@ import json
 import re
 from typing import Final
 
-from keycluster.cluster.policies import LINKED_PATH
+from keycluster.cluster.policies import LINKED_PATH, NamedIdentity
+from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE
 from keycluster.cluster.schema.limits import RESERVED_ALIAS_PREFIX
-from keycluster.cluster.schema.records import Record, StateReader, Table, load
+from keycluster.cluster.schema.records import Record, StateReader, Table, load, region_version
 from keycluster.cluster.types import AccountId, ClusterTime
 
 SINCE: Final = 2
@@ -124,6 +125,18 @@ def _document(*statements: dict[str, object], identity: str = "") -> str:
 
 def load_service(state: StateReader, name: str) -> ServiceRecord | None:
     return load(state, Table.SERVICES, name.encode(), ServiceRecord)
+
+
+def is_aws_linked_role(state: StateReader, named: NamedIdentity) -> bool:
+    """Whether this names the linked role of one of AWS's own services, which may be named although it doesn't exist.
+
+    It matches nobody. The role of a registered service must exist, since a Deny for it would otherwise never apply.
+    """
+    path = named.path or ""
+    if not (named.is_role and path.startswith(LINKED_PATH) and region_version(state) >= EXTENDED_SINCE):
+        return False
+    name = name_in(path.removeprefix(LINKED_PATH).removesuffix("/"))
+    return not (name and named.name == linked_role(name) and load_service(state, name) is not None)
 
 
 def service_of(state: StateReader, account: AccountId) -> str:

@@ -50,6 +50,7 @@ from keycluster.cluster.schema.records import (
     load_access_key,
     store,
 )
+from keycluster.cluster.schema.services import is_aws_linked_role
 from keycluster.cluster.state_machine.describe_identities import new_access_key, role_description, user_description
 from keycluster.cluster.state_machine.session_rows import revoke_source
 from keycluster.cluster.state_machine.transition import Transition
@@ -361,9 +362,10 @@ def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str
     for named in document.names:
         kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
         unique_id = unique_id_of(state, AccountId(named.account), named.name, named.path, kind)
-        if unique_id is None:
+        if unique_id is not None:
+            found.append((named.arn, unique_id))
+        elif not is_aws_linked_role(state, named):
             raise unknown_principal(document.kind, named)
-        found.append((named.arn, unique_id))
     return tuple(found)
 
 

@@ -1,10 +1,11 @@
 """Reads policy documents from files, or builds them from command-line options."""
 
 import json
+import sys
 from pathlib import Path
-from typing import TYPE_CHECKING, Any, Final
+from typing import TYPE_CHECKING, Any, Final, Literal
 
-from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.output import CommandFailed, printable
 from keycluster.cli.common.text_files import read_text_file
 
 if TYPE_CHECKING:
@@ -22,6 +23,21 @@ def read_document(path: Path) -> str:
     except (ValueError, RecursionError) as error:
         raise CommandFailed(f"{path}: {error}") from None
     return text
+
+
+def warn_of_unknown_keys(text: str, kind: Literal["KEY", "IDENTITY", "TRUST"]) -> None:
+    """Prints a warning for each condition key in a stored policy that no node can know."""
+    from keycluster.cluster.policies import PolicyKind, read_policy
+    from keycluster.cluster.wire.errors import KmsError
+
+    try:
+        statements = read_policy(text, PolicyKind[kind]).statements
+    except KmsError:  # The region runs a later release, which accepted it.
+        return
+    for number, statement in enumerate(statements, 1):
+        for key in statement.unknown_keys:
+            warning = f"statement {number}: no request here has {key}, so what depends on it is never allowed"
+            print(f"warning: {printable(warning)}", file=sys.stderr)
 
 
 def document(*statements: dict[str, Any]) -> str:

@@ -12,7 +12,7 @@ from keycluster.cli.common.connection import add_connection_options, refused, wi
 from keycluster.cli.common.key_kinds import add_kind_options, usage_for
 from keycluster.cli.common.key_names import KEY_HELP, all_aliases, store_id_of, with_key
 from keycluster.cli.common.output import CommandFailed, Output, when
-from keycluster.cli.common.policy_documents import read_document
+from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
 from keycluster.cli.keys import key_import
 from keycluster.cli.keys.key_describe import describe
 from keycluster.cli.keys.key_list import list_keys
@@ -246,6 +246,8 @@ def _create(options: argparse.Namespace, output: Output) -> None:
         return created.key_metadata
 
     metadata = with_client(options, act)
+    if policy is not None:
+        warn_of_unknown_keys(policy, "KEY")
     output.result({"KeyMetadata": metadata}, lines=[metadata.key_id])
 
 
@@ -276,6 +278,7 @@ def _put_policy(options: argparse.Namespace, output: Output) -> None:
         return key
 
     key, name = with_key(options, act)
+    warn_of_unknown_keys(text, "KEY")
     output.result({"KeyId": key, "Policy": text}, lines=[f"{name} has a new policy"])
 
 

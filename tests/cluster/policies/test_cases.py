@@ -6,6 +6,7 @@ from typing import Any
 import pytest
 
 from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.policies.document import check_current_language
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 from tests.support.cluster.policies.case import Documented, documented
 from tests.support.cluster.policies.context import cases, identity
@@ -27,6 +28,13 @@ def test_a_pattern_that_matches_nothing_is_refused() -> None:
             identity(*ask["identity_policy"])
 
 
+def read_as_managed(text: str, kind: PolicyKind) -> None:
+    """IAM's errors were recorded for managed policies, which have one more rule than inline ones."""
+    document = read_policy(text, kind)
+    if kind is PolicyKind.IDENTITY:
+        check_current_language(document)
+
+
 @pytest.mark.parametrize(
     "case",
     [
@@ -42,5 +50,5 @@ def test_a_document_is_read_as_documented(case: dict[str, Any]) -> None:
         assert read_policy(text, kind).statements
         return
     with pytest.raises(MalformedPolicyDocumentException) as refused:
-        read_policy(text, kind)
+        read_as_managed(text, kind)
     assert refused.value.message == case["error"]

@@ -76,12 +76,12 @@ BAD: Final = {
         changed(policy)[:-1] + f', "Id": {nested(3_500 if "sts:" in json.dumps(policy) else 10_000)}}}'
     ),
     "an unknown element": lambda policy: changed(policy, Resources="*"),
-    "an unknown condition key": lambda policy: changed(policy, Condition={"Bool": {"aws:MultiFactorAuthAge": "1"}}),
+    "an unknown condition key": lambda policy: changed(policy, Condition={"Null": {"aws:SourceVpce": "true"}}),
     "an unknown operator": lambda policy: changed(policy, Condition={"StringIs": {"aws:username": "a"}}),
     "no action": lambda policy: changed(policy, Action=[]),
     "half a surrogate pair": lambda policy: changed(policy, Sid="\ud800"),
     "a thousand stars and more": lambda policy: changed(
-        policy, Condition={"StringLike": {"aws:nothing": ["*" * 1_000] * 5}}
+        policy, Condition={"StringNotLike": {"aws:nothing": ["*" * 1_000] * 5}}
     ),
 }
 

@@ -1,0 +1,64 @@
+"""Looks up the condition keys of one statement, including those that the catalogue doesn't have.
+
+From `EXTENDED_SINCE` on, two kinds of key outside the catalogue are accepted:
+
+- Another service's key, in an identity policy's statement that names actions of that service. It is absent from every
+  request to KMS, IAM and STS, as it is at AWS.
+- Any other key, where its absence can only allow less. Its value is unknown, so the statement must not rely on it.
+"""
+
+import re
+from dataclasses import dataclass, field
+from typing import Final
+
+from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE, ConditionKey, Source, UnknownKey, find_key, fold
+
+OWN_SERVICES: Final = frozenset({"iam", "keycluster", "kms", "sts"})
+"""The prefixes of the actions and ARNs that exist in a region."""
+
+_KEY: Final = re.compile(r"[a-z0-9][^:\s]*:.+")
+_OF_SESSIONS: Final = frozenset(
+    {
+        "codebuild:buildarn",
+        "codebuild:projectarn",
+        "ec2:roledelivery",
+        "ec2:sourceinstancearn",
+        "glue:credentialissuingservice",
+        "glue:roleassumedby",
+        "identitystore:userid",
+        "lambda:sourcefunctionarn",
+        "ssm:sourceinstancearn",
+    }
+)
+"""Other services' keys that describe the caller's session. At AWS, requests to KMS have them too."""
+
+
+@dataclass(slots=True)
+class StatementKeys:
+    """Finds the condition keys of a statement, and collects the unknown ones that it accepted."""
+
+    version: int
+    is_allow: bool
+    issuers: frozenset[str] = frozenset()
+    """The case-folded issuers that a trust policy names."""
+    other_services: frozenset[str] = frozenset()
+    """The other services whose actions the statement names. Empty except in an identity policy."""
+    unknown: list[str] = field(default_factory=list)
+
+    def find(self, written: str, *, fails_if_absent: bool) -> tuple[ConditionKey, str]:
+        """Returns the key and its case-folded suffix. Raises UnknownKey.
+
+        `fails_if_absent` says that the statement can't match more requests without the key than with it.
+        """
+        try:
+            return find_key(written, self.issuers, self.version)
+        except UnknownKey:
+            name = fold(written)
+            if self.version < EXTENDED_SINCE or _KEY.fullmatch(name) is None:
+                raise
+            if name.partition(":")[0] in self.other_services and name not in _OF_SESSIONS:
+                return ConditionKey(written, source=Source.FIXED), ""
+            if not (self.is_allow and fails_if_absent):
+                raise
+            self.unknown.append(written)
+            return ConditionKey(written, source=Source.NOBODY), ""
