@@ -4,7 +4,9 @@
 Fields and limits: cluster/wire/iam.py.
 """
 
-from keycluster.client.calls import ServiceCalls, changing, reading
+from collections.abc import Sequence
+
+from keycluster.client.calls import ServiceCalls, changing, listed, members, reading
 from keycluster.cluster.wire import iam as wire
 
 _CREATE_USER = changing("iam:CreateUser", wire.CreateUserResponse)
@@ -33,16 +35,88 @@ _CREATE_ACCESS_KEY = changing("iam:CreateAccessKey", wire.CreateAccessKeyRespons
 _LIST_ACCESS_KEYS = reading("iam:ListAccessKeys", wire.ListAccessKeysResponse)
 _UPDATE_ACCESS_KEY = changing("iam:UpdateAccessKey", wire.UpdateAccessKeyResponse)
 _DELETE_ACCESS_KEY = changing("iam:DeleteAccessKey", wire.DeleteAccessKeyResponse)
+_UPDATE_USER = changing("iam:UpdateUser", wire.UpdateUserResponse)
+_UPDATE_ROLE = changing("iam:UpdateRole", wire.UpdateRoleResponse)
+_UPDATE_ROLE_DESCRIPTION = changing("iam:UpdateRoleDescription", wire.UpdateRoleDescriptionResponse)
+_GET_ACCESS_KEY_LAST_USED = reading("iam:GetAccessKeyLastUsed", wire.GetAccessKeyLastUsedResponse)
+_CREATE_POLICY = changing("iam:CreatePolicy", wire.CreatePolicyResponse)
+_GET_POLICY = reading("iam:GetPolicy", wire.GetPolicyResponse)
+_LIST_POLICIES = reading("iam:ListPolicies", wire.ListPoliciesResponse)
+_DELETE_POLICY = changing("iam:DeletePolicy", wire.DeletePolicyResponse)
+_CREATE_POLICY_VERSION = changing("iam:CreatePolicyVersion", wire.CreatePolicyVersionResponse)
+_GET_POLICY_VERSION = reading("iam:GetPolicyVersion", wire.GetPolicyVersionResponse)
+_LIST_POLICY_VERSIONS = reading("iam:ListPolicyVersions", wire.ListPolicyVersionsResponse)
+_SET_DEFAULT_POLICY_VERSION = changing("iam:SetDefaultPolicyVersion", wire.SetDefaultPolicyVersionResponse)
+_DELETE_POLICY_VERSION = changing("iam:DeletePolicyVersion", wire.DeletePolicyVersionResponse)
+_LIST_ENTITIES_FOR_POLICY = reading("iam:ListEntitiesForPolicy", wire.ListEntitiesForPolicyResponse)
+_ATTACH_USER_POLICY = changing("iam:AttachUserPolicy", wire.AttachUserPolicyResponse)
+_DETACH_USER_POLICY = changing("iam:DetachUserPolicy", wire.DetachUserPolicyResponse)
+_LIST_ATTACHED_USER_POLICIES = reading("iam:ListAttachedUserPolicies", wire.ListAttachedUserPoliciesResponse)
+_ATTACH_ROLE_POLICY = changing("iam:AttachRolePolicy", wire.AttachRolePolicyResponse)
+_DETACH_ROLE_POLICY = changing("iam:DetachRolePolicy", wire.DetachRolePolicyResponse)
+_LIST_ATTACHED_ROLE_POLICIES = reading("iam:ListAttachedRolePolicies", wire.ListAttachedRolePoliciesResponse)
+_ATTACH_GROUP_POLICY = changing("iam:AttachGroupPolicy", wire.AttachGroupPolicyResponse)
+_DETACH_GROUP_POLICY = changing("iam:DetachGroupPolicy", wire.DetachGroupPolicyResponse)
+_LIST_ATTACHED_GROUP_POLICIES = reading("iam:ListAttachedGroupPolicies", wire.ListAttachedGroupPoliciesResponse)
+_PUT_USER_PERMISSIONS_BOUNDARY = changing("iam:PutUserPermissionsBoundary", wire.PutUserPermissionsBoundaryResponse)
+_DELETE_USER_PERMISSIONS_BOUNDARY = changing(
+    "iam:DeleteUserPermissionsBoundary", wire.DeleteUserPermissionsBoundaryResponse
+)
+_PUT_ROLE_PERMISSIONS_BOUNDARY = changing("iam:PutRolePermissionsBoundary", wire.PutRolePermissionsBoundaryResponse)
+_DELETE_ROLE_PERMISSIONS_BOUNDARY = changing(
+    "iam:DeleteRolePermissionsBoundary", wire.DeleteRolePermissionsBoundaryResponse
+)
+_CREATE_GROUP = changing("iam:CreateGroup", wire.CreateGroupResponse)
+_GET_GROUP = reading("iam:GetGroup", wire.GetGroupResponse)
+_LIST_GROUPS = reading("iam:ListGroups", wire.ListGroupsResponse)
+_UPDATE_GROUP = changing("iam:UpdateGroup", wire.UpdateGroupResponse)
+_DELETE_GROUP = changing("iam:DeleteGroup", wire.DeleteGroupResponse)
+_ADD_USER_TO_GROUP = changing("iam:AddUserToGroup", wire.AddUserToGroupResponse)
+_REMOVE_USER_FROM_GROUP = changing("iam:RemoveUserFromGroup", wire.RemoveUserFromGroupResponse)
+_LIST_GROUPS_FOR_USER = reading("iam:ListGroupsForUser", wire.ListGroupsForUserResponse)
+_PUT_GROUP_POLICY = changing("iam:PutGroupPolicy", wire.PutGroupPolicyResponse)
+_GET_GROUP_POLICY = reading("iam:GetGroupPolicy", wire.GetGroupPolicyResponse)
+_LIST_GROUP_POLICIES = reading("iam:ListGroupPolicies", wire.ListGroupPoliciesResponse)
+_DELETE_GROUP_POLICY = changing("iam:DeleteGroupPolicy", wire.DeleteGroupPolicyResponse)
+_TAG_USER = changing("iam:TagUser", wire.TagUserResponse)
+_UNTAG_USER = changing("iam:UntagUser", wire.UntagUserResponse)
+_LIST_USER_TAGS = reading("iam:ListUserTags", wire.ListUserTagsResponse)
+_TAG_ROLE = changing("iam:TagRole", wire.TagRoleResponse)
+_UNTAG_ROLE = changing("iam:UntagRole", wire.UntagRoleResponse)
+_LIST_ROLE_TAGS = reading("iam:ListRoleTags", wire.ListRoleTagsResponse)
+_TAG_POLICY = changing("iam:TagPolicy", wire.TagPolicyResponse)
+_UNTAG_POLICY = changing("iam:UntagPolicy", wire.UntagPolicyResponse)
+_LIST_POLICY_TAGS = reading("iam:ListPolicyTags", wire.ListPolicyTagsResponse)
+_LIST_INSTANCE_PROFILES = reading("iam:ListInstanceProfiles", wire.ListInstanceProfilesResponse)
+_LIST_INSTANCE_PROFILES_FOR_ROLE = reading("iam:ListInstanceProfilesForRole", wire.ListInstanceProfilesForRoleResponse)
+_LIST_MFA_DEVICES = reading("iam:ListMFADevices", wire.ListMFADevicesResponse)
+_LIST_VIRTUAL_MFA_DEVICES = reading("iam:ListVirtualMFADevices", wire.ListVirtualMFADevicesResponse)
+_LIST_SSH_PUBLIC_KEYS = reading("iam:ListSSHPublicKeys", wire.ListSSHPublicKeysResponse)
+_LIST_SIGNING_CERTIFICATES = reading("iam:ListSigningCertificates", wire.ListSigningCertificatesResponse)
+_LIST_SERVICE_SPECIFIC_CREDENTIALS = reading(
+    "iam:ListServiceSpecificCredentials", wire.ListServiceSpecificCredentialsResponse
+)
+_LIST_ACCOUNT_ALIASES = reading("iam:ListAccountAliases", wire.ListAccountAliasesResponse)
+_GET_LOGIN_PROFILE = reading("iam:GetLoginProfile", wire.GetLoginProfileResponse)
+_DELETE_LOGIN_PROFILE = reading("iam:DeleteLoginProfile", wire.DeleteLoginProfileResponse)
 
 
 class IamOperations(ServiceCalls):
     """`KeyClient.iam`. Errors and `timeout` are those of the client's own methods."""
 
     async def create_user(
-        self, *, user_name: str, path: str | None = None, timeout: float | None = None
+        self,
+        *,
+        user_name: str,
+        path: str | None = None,
+        permissions_boundary: str | None = None,
+        tags: Sequence[wire.Tag] | None = None,
+        timeout: float | None = None,
     ) -> wire.CreateUserResponse:
         """Creates a user."""
-        request = wire.CreateUserRequest(path=path, user_name=user_name)
+        request = wire.CreateUserRequest(
+            path=path, user_name=user_name, permissions_boundary=permissions_boundary, tags=members(tags)
+        )
         return await self._call(_CREATE_USER, request, timeout)
 
     async def get_user(self, *, user_name: str | None = None, timeout: float | None = None) -> wire.GetUserResponse:
@@ -63,7 +137,7 @@ class IamOperations(ServiceCalls):
         return await self._call(_LIST_USERS, request, timeout)
 
     async def delete_user(self, *, user_name: str, timeout: float | None = None) -> wire.DeleteUserResponse:
-        """Deletes a user that has no access keys or policies."""
+        """Deletes a user that has no access keys, policies or groups."""
         request = wire.DeleteUserRequest(user_name=user_name)
         return await self._call(_DELETE_USER, request, timeout)
 
@@ -75,6 +149,8 @@ class IamOperations(ServiceCalls):
         path: str | None = None,
         description: str | None = None,
         max_session_duration: int | None = None,
+        permissions_boundary: str | None = None,
+        tags: Sequence[wire.Tag] | None = None,
         timeout: float | None = None,
     ) -> wire.CreateRoleResponse:
         """Creates a role. Its trust policy decides who may assume it."""
@@ -84,6 +160,8 @@ class IamOperations(ServiceCalls):
             assume_role_policy_document=assume_role_policy_document,
             description=description,
             max_session_duration=max_session_duration,
+            permissions_boundary=permissions_boundary,
+            tags=members(tags),
         )
         return await self._call(_CREATE_ROLE, request, timeout)
 
@@ -229,3 +307,532 @@ class IamOperations(ServiceCalls):
         """Deletes a user's access key. On return, no node accepts it."""
         request = wire.DeleteAccessKeyRequest(user_name=user_name, access_key_id=access_key_id)
         return await self._call(_DELETE_ACCESS_KEY, request, timeout)
+
+    async def update_user(
+        self,
+        *,
+        user_name: str,
+        new_path: str | None = None,
+        new_user_name: str | None = None,
+        timeout: float | None = None,
+    ) -> wire.UpdateUserResponse:
+        """Changes a user's name or path. Its unique id and access keys stay."""
+        request = wire.UpdateUserRequest(user_name=user_name, new_path=new_path, new_user_name=new_user_name)
+        return await self._call(_UPDATE_USER, request, timeout)
+
+    async def update_role(
+        self,
+        *,
+        role_name: str,
+        description: str | None = None,
+        max_session_duration: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.UpdateRoleResponse:
+        """Changes a role's description or longest session duration."""
+        request = wire.UpdateRoleRequest(
+            role_name=role_name, description=description, max_session_duration=max_session_duration
+        )
+        return await self._call(_UPDATE_ROLE, request, timeout)
+
+    async def update_role_description(
+        self, *, role_name: str, description: str, timeout: float | None = None
+    ) -> wire.UpdateRoleDescriptionResponse:
+        """Changes a role's description."""
+        request = wire.UpdateRoleDescriptionRequest(role_name=role_name, description=description)
+        return await self._call(_UPDATE_ROLE_DESCRIPTION, request, timeout)
+
+    async def get_access_key_last_used(
+        self, *, access_key_id: str, timeout: float | None = None
+    ) -> wire.GetAccessKeyLastUsedResponse:
+        """Returns when a user's access key was last used, and for which service."""
+        request = wire.GetAccessKeyLastUsedRequest(access_key_id=access_key_id)
+        return await self._call(_GET_ACCESS_KEY_LAST_USED, request, timeout)
+
+    async def create_policy(
+        self,
+        *,
+        policy_name: str,
+        policy_document: str,
+        path: str | None = None,
+        description: str | None = None,
+        tags: Sequence[wire.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> wire.CreatePolicyResponse:
+        """Creates a managed policy."""
+        request = wire.CreatePolicyRequest(
+            policy_name=policy_name,
+            path=path,
+            policy_document=policy_document,
+            description=description,
+            tags=members(tags),
+        )
+        return await self._call(_CREATE_POLICY, request, timeout)
+
+    async def get_policy(self, *, policy_arn: str, timeout: float | None = None) -> wire.GetPolicyResponse:
+        """Describes a managed policy, without its document."""
+        request = wire.GetPolicyRequest(policy_arn=policy_arn)
+        return await self._call(_GET_POLICY, request, timeout)
+
+    async def list_policies(
+        self,
+        *,
+        scope: str | None = None,
+        only_attached: bool | None = None,
+        path_prefix: str | None = None,
+        policy_usage_filter: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListPoliciesResponse:
+        """Lists managed policies (paginated)."""
+        request = wire.ListPoliciesRequest(
+            scope=scope,
+            only_attached=only_attached,
+            path_prefix=path_prefix,
+            policy_usage_filter=policy_usage_filter,
+            marker=marker,
+            max_items=max_items,
+        )
+        return await self._call(_LIST_POLICIES, request, timeout)
+
+    async def delete_policy(self, *, policy_arn: str, timeout: float | None = None) -> wire.DeletePolicyResponse:
+        """Deletes a managed policy that is unused and has only its default version."""
+        request = wire.DeletePolicyRequest(policy_arn=policy_arn)
+        return await self._call(_DELETE_POLICY, request, timeout)
+
+    async def create_policy_version(
+        self, *, policy_arn: str, policy_document: str, set_as_default: bool | None = None, timeout: float | None = None
+    ) -> wire.CreatePolicyVersionResponse:
+        """Adds a version to a managed policy, which can have five."""
+        request = wire.CreatePolicyVersionRequest(
+            policy_arn=policy_arn, policy_document=policy_document, set_as_default=set_as_default
+        )
+        return await self._call(_CREATE_POLICY_VERSION, request, timeout)
+
+    async def get_policy_version(
+        self, *, policy_arn: str, version_id: str, timeout: float | None = None
+    ) -> wire.GetPolicyVersionResponse:
+        """Returns a version of a managed policy, with its document."""
+        request = wire.GetPolicyVersionRequest(policy_arn=policy_arn, version_id=version_id)
+        return await self._call(_GET_POLICY_VERSION, request, timeout)
+
+    async def list_policy_versions(
+        self, *, policy_arn: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> wire.ListPolicyVersionsResponse:
+        """Lists a managed policy's versions, newest first (paginated)."""
+        request = wire.ListPolicyVersionsRequest(policy_arn=policy_arn, marker=marker, max_items=max_items)
+        return await self._call(_LIST_POLICY_VERSIONS, request, timeout)
+
+    async def set_default_policy_version(
+        self, *, policy_arn: str, version_id: str, timeout: float | None = None
+    ) -> wire.SetDefaultPolicyVersionResponse:
+        """Puts a version of a managed policy into effect."""
+        request = wire.SetDefaultPolicyVersionRequest(policy_arn=policy_arn, version_id=version_id)
+        return await self._call(_SET_DEFAULT_POLICY_VERSION, request, timeout)
+
+    async def delete_policy_version(
+        self, *, policy_arn: str, version_id: str, timeout: float | None = None
+    ) -> wire.DeletePolicyVersionResponse:
+        """Deletes a version of a managed policy, other than the default."""
+        request = wire.DeletePolicyVersionRequest(policy_arn=policy_arn, version_id=version_id)
+        return await self._call(_DELETE_POLICY_VERSION, request, timeout)
+
+    async def list_entities_for_policy(
+        self,
+        *,
+        policy_arn: str,
+        entity_filter: str | None = None,
+        path_prefix: str | None = None,
+        policy_usage_filter: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListEntitiesForPolicyResponse:
+        """Lists the users, roles and groups that use a managed policy (paginated)."""
+        request = wire.ListEntitiesForPolicyRequest(
+            policy_arn=policy_arn,
+            entity_filter=entity_filter,
+            path_prefix=path_prefix,
+            policy_usage_filter=policy_usage_filter,
+            marker=marker,
+            max_items=max_items,
+        )
+        return await self._call(_LIST_ENTITIES_FOR_POLICY, request, timeout)
+
+    async def attach_user_policy(
+        self, *, user_name: str, policy_arn: str, timeout: float | None = None
+    ) -> wire.AttachUserPolicyResponse:
+        """Attaches a managed policy to a user."""
+        request = wire.AttachUserPolicyRequest(user_name=user_name, policy_arn=policy_arn)
+        return await self._call(_ATTACH_USER_POLICY, request, timeout)
+
+    async def detach_user_policy(
+        self, *, user_name: str, policy_arn: str, timeout: float | None = None
+    ) -> wire.DetachUserPolicyResponse:
+        """Detaches a managed policy from a user."""
+        request = wire.DetachUserPolicyRequest(user_name=user_name, policy_arn=policy_arn)
+        return await self._call(_DETACH_USER_POLICY, request, timeout)
+
+    async def list_attached_user_policies(
+        self,
+        *,
+        user_name: str,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListAttachedUserPoliciesResponse:
+        """Lists a user's managed policies (paginated)."""
+        request = wire.ListAttachedUserPoliciesRequest(
+            user_name=user_name, path_prefix=path_prefix, marker=marker, max_items=max_items
+        )
+        return await self._call(_LIST_ATTACHED_USER_POLICIES, request, timeout)
+
+    async def attach_role_policy(
+        self, *, role_name: str, policy_arn: str, timeout: float | None = None
+    ) -> wire.AttachRolePolicyResponse:
+        """Attaches a managed policy to a role."""
+        request = wire.AttachRolePolicyRequest(role_name=role_name, policy_arn=policy_arn)
+        return await self._call(_ATTACH_ROLE_POLICY, request, timeout)
+
+    async def detach_role_policy(
+        self, *, role_name: str, policy_arn: str, timeout: float | None = None
+    ) -> wire.DetachRolePolicyResponse:
+        """Detaches a managed policy from a role."""
+        request = wire.DetachRolePolicyRequest(role_name=role_name, policy_arn=policy_arn)
+        return await self._call(_DETACH_ROLE_POLICY, request, timeout)
+
+    async def list_attached_role_policies(
+        self,
+        *,
+        role_name: str,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListAttachedRolePoliciesResponse:
+        """Lists a role's managed policies (paginated)."""
+        request = wire.ListAttachedRolePoliciesRequest(
+            role_name=role_name, path_prefix=path_prefix, marker=marker, max_items=max_items
+        )
+        return await self._call(_LIST_ATTACHED_ROLE_POLICIES, request, timeout)
+
+    async def attach_group_policy(
+        self, *, group_name: str, policy_arn: str, timeout: float | None = None
+    ) -> wire.AttachGroupPolicyResponse:
+        """Attaches a managed policy to a group."""
+        request = wire.AttachGroupPolicyRequest(group_name=group_name, policy_arn=policy_arn)
+        return await self._call(_ATTACH_GROUP_POLICY, request, timeout)
+
+    async def detach_group_policy(
+        self, *, group_name: str, policy_arn: str, timeout: float | None = None
+    ) -> wire.DetachGroupPolicyResponse:
+        """Detaches a managed policy from a group."""
+        request = wire.DetachGroupPolicyRequest(group_name=group_name, policy_arn=policy_arn)
+        return await self._call(_DETACH_GROUP_POLICY, request, timeout)
+
+    async def list_attached_group_policies(
+        self,
+        *,
+        group_name: str,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListAttachedGroupPoliciesResponse:
+        """Lists a group's managed policies (paginated)."""
+        request = wire.ListAttachedGroupPoliciesRequest(
+            group_name=group_name, path_prefix=path_prefix, marker=marker, max_items=max_items
+        )
+        return await self._call(_LIST_ATTACHED_GROUP_POLICIES, request, timeout)
+
+    async def put_user_permissions_boundary(
+        self, *, user_name: str, permissions_boundary: str, timeout: float | None = None
+    ) -> wire.PutUserPermissionsBoundaryResponse:
+        """Sets a user's permissions boundary."""
+        request = wire.PutUserPermissionsBoundaryRequest(user_name=user_name, permissions_boundary=permissions_boundary)
+        return await self._call(_PUT_USER_PERMISSIONS_BOUNDARY, request, timeout)
+
+    async def delete_user_permissions_boundary(
+        self, *, user_name: str, timeout: float | None = None
+    ) -> wire.DeleteUserPermissionsBoundaryResponse:
+        """Removes a user's permissions boundary."""
+        request = wire.DeleteUserPermissionsBoundaryRequest(user_name=user_name)
+        return await self._call(_DELETE_USER_PERMISSIONS_BOUNDARY, request, timeout)
+
+    async def put_role_permissions_boundary(
+        self, *, role_name: str, permissions_boundary: str, timeout: float | None = None
+    ) -> wire.PutRolePermissionsBoundaryResponse:
+        """Sets a role's permissions boundary."""
+        request = wire.PutRolePermissionsBoundaryRequest(role_name=role_name, permissions_boundary=permissions_boundary)
+        return await self._call(_PUT_ROLE_PERMISSIONS_BOUNDARY, request, timeout)
+
+    async def delete_role_permissions_boundary(
+        self, *, role_name: str, timeout: float | None = None
+    ) -> wire.DeleteRolePermissionsBoundaryResponse:
+        """Removes a role's permissions boundary."""
+        request = wire.DeleteRolePermissionsBoundaryRequest(role_name=role_name)
+        return await self._call(_DELETE_ROLE_PERMISSIONS_BOUNDARY, request, timeout)
+
+    async def create_group(
+        self, *, group_name: str, path: str | None = None, timeout: float | None = None
+    ) -> wire.CreateGroupResponse:
+        """Creates a group."""
+        request = wire.CreateGroupRequest(path=path, group_name=group_name)
+        return await self._call(_CREATE_GROUP, request, timeout)
+
+    async def get_group(
+        self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> wire.GetGroupResponse:
+        """Describes a group, and lists its users (paginated)."""
+        request = wire.GetGroupRequest(group_name=group_name, marker=marker, max_items=max_items)
+        return await self._call(_GET_GROUP, request, timeout)
+
+    async def list_groups(
+        self,
+        *,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListGroupsResponse:
+        """Lists the account's groups (paginated)."""
+        request = wire.ListGroupsRequest(path_prefix=path_prefix, marker=marker, max_items=max_items)
+        return await self._call(_LIST_GROUPS, request, timeout)
+
+    async def update_group(
+        self,
+        *,
+        group_name: str,
+        new_path: str | None = None,
+        new_group_name: str | None = None,
+        timeout: float | None = None,
+    ) -> wire.UpdateGroupResponse:
+        """Changes a group's name or path."""
+        request = wire.UpdateGroupRequest(group_name=group_name, new_path=new_path, new_group_name=new_group_name)
+        return await self._call(_UPDATE_GROUP, request, timeout)
+
+    async def delete_group(self, *, group_name: str, timeout: float | None = None) -> wire.DeleteGroupResponse:
+        """Deletes a group that has no users or policies."""
+        request = wire.DeleteGroupRequest(group_name=group_name)
+        return await self._call(_DELETE_GROUP, request, timeout)
+
+    async def add_user_to_group(
+        self, *, group_name: str, user_name: str, timeout: float | None = None
+    ) -> wire.AddUserToGroupResponse:
+        """Adds a user to a group."""
+        request = wire.AddUserToGroupRequest(group_name=group_name, user_name=user_name)
+        return await self._call(_ADD_USER_TO_GROUP, request, timeout)
+
+    async def remove_user_from_group(
+        self, *, group_name: str, user_name: str, timeout: float | None = None
+    ) -> wire.RemoveUserFromGroupResponse:
+        """Removes a user from a group."""
+        request = wire.RemoveUserFromGroupRequest(group_name=group_name, user_name=user_name)
+        return await self._call(_REMOVE_USER_FROM_GROUP, request, timeout)
+
+    async def list_groups_for_user(
+        self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> wire.ListGroupsForUserResponse:
+        """Lists a user's groups (paginated)."""
+        request = wire.ListGroupsForUserRequest(user_name=user_name, marker=marker, max_items=max_items)
+        return await self._call(_LIST_GROUPS_FOR_USER, request, timeout)
+
+    async def put_group_policy(
+        self, *, group_name: str, policy_name: str, policy_document: str, timeout: float | None = None
+    ) -> wire.PutGroupPolicyResponse:
+        """Adds a policy to a group, or replaces it."""
+        request = wire.PutGroupPolicyRequest(
+            group_name=group_name, policy_name=policy_name, policy_document=policy_document
+        )
+        return await self._call(_PUT_GROUP_POLICY, request, timeout)
+
+    async def get_group_policy(
+        self, *, group_name: str, policy_name: str, timeout: float | None = None
+    ) -> wire.GetGroupPolicyResponse:
+        """Returns a group's policy as a JSON string."""
+        request = wire.GetGroupPolicyRequest(group_name=group_name, policy_name=policy_name)
+        return await self._call(_GET_GROUP_POLICY, request, timeout)
+
+    async def list_group_policies(
+        self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> wire.ListGroupPoliciesResponse:
+        """Lists the names of a group's policies (paginated)."""
+        request = wire.ListGroupPoliciesRequest(group_name=group_name, marker=marker, max_items=max_items)
+        return await self._call(_LIST_GROUP_POLICIES, request, timeout)
+
+    async def delete_group_policy(
+        self, *, group_name: str, policy_name: str, timeout: float | None = None
+    ) -> wire.DeleteGroupPolicyResponse:
+        """Removes a policy from a group."""
+        request = wire.DeleteGroupPolicyRequest(group_name=group_name, policy_name=policy_name)
+        return await self._call(_DELETE_GROUP_POLICY, request, timeout)
+
+    async def tag_user(
+        self, *, user_name: str, tags: Sequence[wire.Tag], timeout: float | None = None
+    ) -> wire.TagUserResponse:
+        """Adds tags to a user, or replaces their values."""
+        request = wire.TagUserRequest(user_name=user_name, tags=listed(tags))
+        return await self._call(_TAG_USER, request, timeout)
+
+    async def untag_user(
+        self, *, user_name: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> wire.UntagUserResponse:
+        """Removes tags from a user."""
+        request = wire.UntagUserRequest(user_name=user_name, tag_keys=listed(tag_keys))
+        return await self._call(_UNTAG_USER, request, timeout)
+
+    async def list_user_tags(
+        self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> wire.ListUserTagsResponse:
+        """Lists a user's tags (paginated)."""
+        request = wire.ListUserTagsRequest(user_name=user_name, marker=marker, max_items=max_items)
+        return await self._call(_LIST_USER_TAGS, request, timeout)
+
+    async def tag_role(
+        self, *, role_name: str, tags: Sequence[wire.Tag], timeout: float | None = None
+    ) -> wire.TagRoleResponse:
+        """Adds tags to a role, or replaces their values."""
+        request = wire.TagRoleRequest(role_name=role_name, tags=listed(tags))
+        return await self._call(_TAG_ROLE, request, timeout)
+
+    async def untag_role(
+        self, *, role_name: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> wire.UntagRoleResponse:
+        """Removes tags from a role."""
+        request = wire.UntagRoleRequest(role_name=role_name, tag_keys=listed(tag_keys))
+        return await self._call(_UNTAG_ROLE, request, timeout)
+
+    async def list_role_tags(
+        self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> wire.ListRoleTagsResponse:
+        """Lists a role's tags (paginated)."""
+        request = wire.ListRoleTagsRequest(role_name=role_name, marker=marker, max_items=max_items)
+        return await self._call(_LIST_ROLE_TAGS, request, timeout)
+
+    async def tag_policy(
+        self, *, policy_arn: str, tags: Sequence[wire.Tag], timeout: float | None = None
+    ) -> wire.TagPolicyResponse:
+        """Adds tags to a managed policy, or replaces their values."""
+        request = wire.TagPolicyRequest(policy_arn=policy_arn, tags=listed(tags))
+        return await self._call(_TAG_POLICY, request, timeout)
+
+    async def untag_policy(
+        self, *, policy_arn: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> wire.UntagPolicyResponse:
+        """Removes tags from a managed policy."""
+        request = wire.UntagPolicyRequest(policy_arn=policy_arn, tag_keys=listed(tag_keys))
+        return await self._call(_UNTAG_POLICY, request, timeout)
+
+    async def list_policy_tags(
+        self, *, policy_arn: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> wire.ListPolicyTagsResponse:
+        """Lists a managed policy's tags (paginated)."""
+        request = wire.ListPolicyTagsRequest(policy_arn=policy_arn, marker=marker, max_items=max_items)
+        return await self._call(_LIST_POLICY_TAGS, request, timeout)
+
+    async def list_instance_profiles(
+        self,
+        *,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListInstanceProfilesResponse:
+        """Returns an empty list: there are no instance profiles."""
+        request = wire.ListInstanceProfilesRequest(path_prefix=path_prefix, marker=marker, max_items=max_items)
+        return await self._call(_LIST_INSTANCE_PROFILES, request, timeout)
+
+    async def list_instance_profiles_for_role(
+        self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> wire.ListInstanceProfilesForRoleResponse:
+        """Returns an empty list: there are no instance profiles."""
+        request = wire.ListInstanceProfilesForRoleRequest(role_name=role_name, marker=marker, max_items=max_items)
+        return await self._call(_LIST_INSTANCE_PROFILES_FOR_ROLE, request, timeout)
+
+    async def list_mfa_devices(
+        self,
+        *,
+        user_name: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListMFADevicesResponse:
+        """Returns an empty list: there are no MFA devices."""
+        request = wire.ListMFADevicesRequest(user_name=user_name, marker=marker, max_items=max_items)
+        return await self._call(_LIST_MFA_DEVICES, request, timeout)
+
+    async def list_virtual_mfa_devices(
+        self,
+        *,
+        assignment_status: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListVirtualMFADevicesResponse:
+        """Returns an empty list: there are no MFA devices."""
+        request = wire.ListVirtualMFADevicesRequest(
+            assignment_status=assignment_status, marker=marker, max_items=max_items
+        )
+        return await self._call(_LIST_VIRTUAL_MFA_DEVICES, request, timeout)
+
+    async def list_ssh_public_keys(
+        self,
+        *,
+        user_name: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListSSHPublicKeysResponse:
+        """Returns an empty list: there are no SSH keys."""
+        request = wire.ListSSHPublicKeysRequest(user_name=user_name, marker=marker, max_items=max_items)
+        return await self._call(_LIST_SSH_PUBLIC_KEYS, request, timeout)
+
+    async def list_signing_certificates(
+        self,
+        *,
+        user_name: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListSigningCertificatesResponse:
+        """Returns an empty list: there are no signing certificates."""
+        request = wire.ListSigningCertificatesRequest(user_name=user_name, marker=marker, max_items=max_items)
+        return await self._call(_LIST_SIGNING_CERTIFICATES, request, timeout)
+
+    async def list_service_specific_credentials(
+        self,
+        *,
+        user_name: str | None = None,
+        service_name: str | None = None,
+        all_users: bool | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListServiceSpecificCredentialsResponse:
+        """Returns an empty list: there are no such credentials."""
+        request = wire.ListServiceSpecificCredentialsRequest(
+            user_name=user_name, service_name=service_name, all_users=all_users, marker=marker, max_items=max_items
+        )
+        return await self._call(_LIST_SERVICE_SPECIFIC_CREDENTIALS, request, timeout)
+
+    async def list_account_aliases(
+        self, *, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> wire.ListAccountAliasesResponse:
+        """Returns an empty list: there are no account aliases."""
+        request = wire.ListAccountAliasesRequest(marker=marker, max_items=max_items)
+        return await self._call(_LIST_ACCOUNT_ALIASES, request, timeout)
+
+    async def get_login_profile(
+        self, *, user_name: str | None = None, timeout: float | None = None
+    ) -> wire.GetLoginProfileResponse:
+        """Fails with NoSuchEntity: users have no passwords."""
+        request = wire.GetLoginProfileRequest(user_name=user_name)
+        return await self._call(_GET_LOGIN_PROFILE, request, timeout)
+
+    async def delete_login_profile(
+        self, *, user_name: str | None = None, timeout: float | None = None
+    ) -> wire.DeleteLoginProfileResponse:
+        """Fails with NoSuchEntity: users have no passwords."""
+        request = wire.DeleteLoginProfileRequest(user_name=user_name)
+        return await self._call(_DELETE_LOGIN_PROFILE, request, timeout)

@@ -1189,10 +1189,20 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     """The methods of `IamOperations`, blocking."""
 
     def create_user(
-        self, *, user_name: str, path: str | None = None, timeout: float | None = None
+        self,
+        *,
+        user_name: str,
+        path: str | None = None,
+        permissions_boundary: str | None = None,
+        tags: Sequence[iam.Tag] | None = None,
+        timeout: float | None = None,
     ) -> iam.CreateUserResponse:
         """Creates a user."""
-        return self._run(lambda client: client.create_user(user_name=user_name, path=path, timeout=timeout))
+        return self._run(
+            lambda client: client.create_user(
+                user_name=user_name, path=path, permissions_boundary=permissions_boundary, tags=tags, timeout=timeout
+            )
+        )
 
     def get_user(self, *, user_name: str | None = None, timeout: float | None = None) -> iam.GetUserResponse:
         """Describes a user, by default the caller."""
@@ -1214,7 +1224,7 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         )
 
     def delete_user(self, *, user_name: str, timeout: float | None = None) -> iam.DeleteUserResponse:
-        """Deletes a user that has no access keys or policies."""
+        """Deletes a user that has no access keys, policies or groups."""
         return self._run(lambda client: client.delete_user(user_name=user_name, timeout=timeout))
 
     def create_role(
@@ -1225,6 +1235,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         path: str | None = None,
         description: str | None = None,
         max_session_duration: int | None = None,
+        permissions_boundary: str | None = None,
+        tags: Sequence[iam.Tag] | None = None,
         timeout: float | None = None,
     ) -> iam.CreateRoleResponse:
         """Creates a role. Its trust policy decides who may assume it."""
@@ -1235,6 +1247,8 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
                 path=path,
                 description=description,
                 max_session_duration=max_session_duration,
+                permissions_boundary=permissions_boundary,
+                tags=tags,
                 timeout=timeout,
             )
         )
@@ -1408,6 +1422,601 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.delete_access_key(access_key_id=access_key_id, user_name=user_name, timeout=timeout)
         )
+
+    def update_user(
+        self,
+        *,
+        user_name: str,
+        new_path: str | None = None,
+        new_user_name: str | None = None,
+        timeout: float | None = None,
+    ) -> iam.UpdateUserResponse:
+        """Changes a user's name or path. Its unique id and access keys stay."""
+        return self._run(
+            lambda client: client.update_user(
+                user_name=user_name, new_path=new_path, new_user_name=new_user_name, timeout=timeout
+            )
+        )
+
+    def update_role(
+        self,
+        *,
+        role_name: str,
+        description: str | None = None,
+        max_session_duration: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.UpdateRoleResponse:
+        """Changes a role's description or longest session duration."""
+        return self._run(
+            lambda client: client.update_role(
+                role_name=role_name, description=description, max_session_duration=max_session_duration, timeout=timeout
+            )
+        )
+
+    def update_role_description(
+        self, *, role_name: str, description: str, timeout: float | None = None
+    ) -> iam.UpdateRoleDescriptionResponse:
+        """Changes a role's description."""
+        return self._run(
+            lambda client: client.update_role_description(role_name=role_name, description=description, timeout=timeout)
+        )
+
+    def get_access_key_last_used(
+        self, *, access_key_id: str, timeout: float | None = None
+    ) -> iam.GetAccessKeyLastUsedResponse:
+        """Returns when a user's access key was last used, and for which service."""
+        return self._run(lambda client: client.get_access_key_last_used(access_key_id=access_key_id, timeout=timeout))
+
+    def create_policy(
+        self,
+        *,
+        policy_name: str,
+        policy_document: str,
+        path: str | None = None,
+        description: str | None = None,
+        tags: Sequence[iam.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> iam.CreatePolicyResponse:
+        """Creates a managed policy."""
+        return self._run(
+            lambda client: client.create_policy(
+                policy_name=policy_name,
+                policy_document=policy_document,
+                path=path,
+                description=description,
+                tags=tags,
+                timeout=timeout,
+            )
+        )
+
+    def get_policy(self, *, policy_arn: str, timeout: float | None = None) -> iam.GetPolicyResponse:
+        """Describes a managed policy, without its document."""
+        return self._run(lambda client: client.get_policy(policy_arn=policy_arn, timeout=timeout))
+
+    def list_policies(
+        self,
+        *,
+        scope: str | None = None,
+        only_attached: bool | None = None,
+        path_prefix: str | None = None,
+        policy_usage_filter: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListPoliciesResponse:
+        """Lists managed policies (paginated)."""
+        return self._run(
+            lambda client: client.list_policies(
+                scope=scope,
+                only_attached=only_attached,
+                path_prefix=path_prefix,
+                policy_usage_filter=policy_usage_filter,
+                marker=marker,
+                max_items=max_items,
+                timeout=timeout,
+            )
+        )
+
+    def delete_policy(self, *, policy_arn: str, timeout: float | None = None) -> iam.DeletePolicyResponse:
+        """Deletes a managed policy that is unused and has only its default version."""
+        return self._run(lambda client: client.delete_policy(policy_arn=policy_arn, timeout=timeout))
+
+    def create_policy_version(
+        self, *, policy_arn: str, policy_document: str, set_as_default: bool | None = None, timeout: float | None = None
+    ) -> iam.CreatePolicyVersionResponse:
+        """Adds a version to a managed policy, which can have five."""
+        return self._run(
+            lambda client: client.create_policy_version(
+                policy_arn=policy_arn, policy_document=policy_document, set_as_default=set_as_default, timeout=timeout
+            )
+        )
+
+    def get_policy_version(
+        self, *, policy_arn: str, version_id: str, timeout: float | None = None
+    ) -> iam.GetPolicyVersionResponse:
+        """Returns a version of a managed policy, with its document."""
+        return self._run(
+            lambda client: client.get_policy_version(policy_arn=policy_arn, version_id=version_id, timeout=timeout)
+        )
+
+    def list_policy_versions(
+        self, *, policy_arn: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListPolicyVersionsResponse:
+        """Lists a managed policy's versions, newest first (paginated)."""
+        return self._run(
+            lambda client: client.list_policy_versions(
+                policy_arn=policy_arn, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def set_default_policy_version(
+        self, *, policy_arn: str, version_id: str, timeout: float | None = None
+    ) -> iam.SetDefaultPolicyVersionResponse:
+        """Puts a version of a managed policy into effect."""
+        return self._run(
+            lambda client: client.set_default_policy_version(
+                policy_arn=policy_arn, version_id=version_id, timeout=timeout
+            )
+        )
+
+    def delete_policy_version(
+        self, *, policy_arn: str, version_id: str, timeout: float | None = None
+    ) -> iam.DeletePolicyVersionResponse:
+        """Deletes a version of a managed policy, other than the default."""
+        return self._run(
+            lambda client: client.delete_policy_version(policy_arn=policy_arn, version_id=version_id, timeout=timeout)
+        )
+
+    def list_entities_for_policy(
+        self,
+        *,
+        policy_arn: str,
+        entity_filter: str | None = None,
+        path_prefix: str | None = None,
+        policy_usage_filter: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListEntitiesForPolicyResponse:
+        """Lists the users, roles and groups that use a managed policy (paginated)."""
+        return self._run(
+            lambda client: client.list_entities_for_policy(
+                policy_arn=policy_arn,
+                entity_filter=entity_filter,
+                path_prefix=path_prefix,
+                policy_usage_filter=policy_usage_filter,
+                marker=marker,
+                max_items=max_items,
+                timeout=timeout,
+            )
+        )
+
+    def attach_user_policy(
+        self, *, user_name: str, policy_arn: str, timeout: float | None = None
+    ) -> iam.AttachUserPolicyResponse:
+        """Attaches a managed policy to a user."""
+        return self._run(
+            lambda client: client.attach_user_policy(user_name=user_name, policy_arn=policy_arn, timeout=timeout)
+        )
+
+    def detach_user_policy(
+        self, *, user_name: str, policy_arn: str, timeout: float | None = None
+    ) -> iam.DetachUserPolicyResponse:
+        """Detaches a managed policy from a user."""
+        return self._run(
+            lambda client: client.detach_user_policy(user_name=user_name, policy_arn=policy_arn, timeout=timeout)
+        )
+
+    def list_attached_user_policies(
+        self,
+        *,
+        user_name: str,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListAttachedUserPoliciesResponse:
+        """Lists a user's managed policies (paginated)."""
+        return self._run(
+            lambda client: client.list_attached_user_policies(
+                user_name=user_name, path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def attach_role_policy(
+        self, *, role_name: str, policy_arn: str, timeout: float | None = None
+    ) -> iam.AttachRolePolicyResponse:
+        """Attaches a managed policy to a role."""
+        return self._run(
+            lambda client: client.attach_role_policy(role_name=role_name, policy_arn=policy_arn, timeout=timeout)
+        )
+
+    def detach_role_policy(
+        self, *, role_name: str, policy_arn: str, timeout: float | None = None
+    ) -> iam.DetachRolePolicyResponse:
+        """Detaches a managed policy from a role."""
+        return self._run(
+            lambda client: client.detach_role_policy(role_name=role_name, policy_arn=policy_arn, timeout=timeout)
+        )
+
+    def list_attached_role_policies(
+        self,
+        *,
+        role_name: str,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListAttachedRolePoliciesResponse:
+        """Lists a role's managed policies (paginated)."""
+        return self._run(
+            lambda client: client.list_attached_role_policies(
+                role_name=role_name, path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def attach_group_policy(
+        self, *, group_name: str, policy_arn: str, timeout: float | None = None
+    ) -> iam.AttachGroupPolicyResponse:
+        """Attaches a managed policy to a group."""
+        return self._run(
+            lambda client: client.attach_group_policy(group_name=group_name, policy_arn=policy_arn, timeout=timeout)
+        )
+
+    def detach_group_policy(
+        self, *, group_name: str, policy_arn: str, timeout: float | None = None
+    ) -> iam.DetachGroupPolicyResponse:
+        """Detaches a managed policy from a group."""
+        return self._run(
+            lambda client: client.detach_group_policy(group_name=group_name, policy_arn=policy_arn, timeout=timeout)
+        )
+
+    def list_attached_group_policies(
+        self,
+        *,
+        group_name: str,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListAttachedGroupPoliciesResponse:
+        """Lists a group's managed policies (paginated)."""
+        return self._run(
+            lambda client: client.list_attached_group_policies(
+                group_name=group_name, path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def put_user_permissions_boundary(
+        self, *, user_name: str, permissions_boundary: str, timeout: float | None = None
+    ) -> iam.PutUserPermissionsBoundaryResponse:
+        """Sets a user's permissions boundary."""
+        return self._run(
+            lambda client: client.put_user_permissions_boundary(
+                user_name=user_name, permissions_boundary=permissions_boundary, timeout=timeout
+            )
+        )
+
+    def delete_user_permissions_boundary(
+        self, *, user_name: str, timeout: float | None = None
+    ) -> iam.DeleteUserPermissionsBoundaryResponse:
+        """Removes a user's permissions boundary."""
+        return self._run(lambda client: client.delete_user_permissions_boundary(user_name=user_name, timeout=timeout))
+
+    def put_role_permissions_boundary(
+        self, *, role_name: str, permissions_boundary: str, timeout: float | None = None
+    ) -> iam.PutRolePermissionsBoundaryResponse:
+        """Sets a role's permissions boundary."""
+        return self._run(
+            lambda client: client.put_role_permissions_boundary(
+                role_name=role_name, permissions_boundary=permissions_boundary, timeout=timeout
+            )
+        )
+
+    def delete_role_permissions_boundary(
+        self, *, role_name: str, timeout: float | None = None
+    ) -> iam.DeleteRolePermissionsBoundaryResponse:
+        """Removes a role's permissions boundary."""
+        return self._run(lambda client: client.delete_role_permissions_boundary(role_name=role_name, timeout=timeout))
+
+    def create_group(
+        self, *, group_name: str, path: str | None = None, timeout: float | None = None
+    ) -> iam.CreateGroupResponse:
+        """Creates a group."""
+        return self._run(lambda client: client.create_group(group_name=group_name, path=path, timeout=timeout))
+
+    def get_group(
+        self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.GetGroupResponse:
+        """Describes a group, and lists its users (paginated)."""
+        return self._run(
+            lambda client: client.get_group(group_name=group_name, marker=marker, max_items=max_items, timeout=timeout)
+        )
+
+    def list_groups(
+        self,
+        *,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListGroupsResponse:
+        """Lists the account's groups (paginated)."""
+        return self._run(
+            lambda client: client.list_groups(
+                path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def update_group(
+        self,
+        *,
+        group_name: str,
+        new_path: str | None = None,
+        new_group_name: str | None = None,
+        timeout: float | None = None,
+    ) -> iam.UpdateGroupResponse:
+        """Changes a group's name or path."""
+        return self._run(
+            lambda client: client.update_group(
+                group_name=group_name, new_path=new_path, new_group_name=new_group_name, timeout=timeout
+            )
+        )
+
+    def delete_group(self, *, group_name: str, timeout: float | None = None) -> iam.DeleteGroupResponse:
+        """Deletes a group that has no users or policies."""
+        return self._run(lambda client: client.delete_group(group_name=group_name, timeout=timeout))
+
+    def add_user_to_group(
+        self, *, group_name: str, user_name: str, timeout: float | None = None
+    ) -> iam.AddUserToGroupResponse:
+        """Adds a user to a group."""
+        return self._run(
+            lambda client: client.add_user_to_group(group_name=group_name, user_name=user_name, timeout=timeout)
+        )
+
+    def remove_user_from_group(
+        self, *, group_name: str, user_name: str, timeout: float | None = None
+    ) -> iam.RemoveUserFromGroupResponse:
+        """Removes a user from a group."""
+        return self._run(
+            lambda client: client.remove_user_from_group(group_name=group_name, user_name=user_name, timeout=timeout)
+        )
+
+    def list_groups_for_user(
+        self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListGroupsForUserResponse:
+        """Lists a user's groups (paginated)."""
+        return self._run(
+            lambda client: client.list_groups_for_user(
+                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def put_group_policy(
+        self, *, group_name: str, policy_name: str, policy_document: str, timeout: float | None = None
+    ) -> iam.PutGroupPolicyResponse:
+        """Adds a policy to a group, or replaces it."""
+        return self._run(
+            lambda client: client.put_group_policy(
+                group_name=group_name, policy_name=policy_name, policy_document=policy_document, timeout=timeout
+            )
+        )
+
+    def get_group_policy(
+        self, *, group_name: str, policy_name: str, timeout: float | None = None
+    ) -> iam.GetGroupPolicyResponse:
+        """Returns a group's policy as a JSON string."""
+        return self._run(
+            lambda client: client.get_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout)
+        )
+
+    def list_group_policies(
+        self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListGroupPoliciesResponse:
+        """Lists the names of a group's policies (paginated)."""
+        return self._run(
+            lambda client: client.list_group_policies(
+                group_name=group_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def delete_group_policy(
+        self, *, group_name: str, policy_name: str, timeout: float | None = None
+    ) -> iam.DeleteGroupPolicyResponse:
+        """Removes a policy from a group."""
+        return self._run(
+            lambda client: client.delete_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout)
+        )
+
+    def tag_user(self, *, user_name: str, tags: Sequence[iam.Tag], timeout: float | None = None) -> iam.TagUserResponse:
+        """Adds tags to a user, or replaces their values."""
+        return self._run(lambda client: client.tag_user(user_name=user_name, tags=tags, timeout=timeout))
+
+    def untag_user(
+        self, *, user_name: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> iam.UntagUserResponse:
+        """Removes tags from a user."""
+        return self._run(lambda client: client.untag_user(user_name=user_name, tag_keys=tag_keys, timeout=timeout))
+
+    def list_user_tags(
+        self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListUserTagsResponse:
+        """Lists a user's tags (paginated)."""
+        return self._run(
+            lambda client: client.list_user_tags(
+                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def tag_role(self, *, role_name: str, tags: Sequence[iam.Tag], timeout: float | None = None) -> iam.TagRoleResponse:
+        """Adds tags to a role, or replaces their values."""
+        return self._run(lambda client: client.tag_role(role_name=role_name, tags=tags, timeout=timeout))
+
+    def untag_role(
+        self, *, role_name: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> iam.UntagRoleResponse:
+        """Removes tags from a role."""
+        return self._run(lambda client: client.untag_role(role_name=role_name, tag_keys=tag_keys, timeout=timeout))
+
+    def list_role_tags(
+        self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListRoleTagsResponse:
+        """Lists a role's tags (paginated)."""
+        return self._run(
+            lambda client: client.list_role_tags(
+                role_name=role_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def tag_policy(
+        self, *, policy_arn: str, tags: Sequence[iam.Tag], timeout: float | None = None
+    ) -> iam.TagPolicyResponse:
+        """Adds tags to a managed policy, or replaces their values."""
+        return self._run(lambda client: client.tag_policy(policy_arn=policy_arn, tags=tags, timeout=timeout))
+
+    def untag_policy(
+        self, *, policy_arn: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> iam.UntagPolicyResponse:
+        """Removes tags from a managed policy."""
+        return self._run(lambda client: client.untag_policy(policy_arn=policy_arn, tag_keys=tag_keys, timeout=timeout))
+
+    def list_policy_tags(
+        self, *, policy_arn: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListPolicyTagsResponse:
+        """Lists a managed policy's tags (paginated)."""
+        return self._run(
+            lambda client: client.list_policy_tags(
+                policy_arn=policy_arn, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def list_instance_profiles(
+        self,
+        *,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListInstanceProfilesResponse:
+        """Returns an empty list: there are no instance profiles."""
+        return self._run(
+            lambda client: client.list_instance_profiles(
+                path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def list_instance_profiles_for_role(
+        self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListInstanceProfilesForRoleResponse:
+        """Returns an empty list: there are no instance profiles."""
+        return self._run(
+            lambda client: client.list_instance_profiles_for_role(
+                role_name=role_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def list_mfa_devices(
+        self,
+        *,
+        user_name: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListMFADevicesResponse:
+        """Returns an empty list: there are no MFA devices."""
+        return self._run(
+            lambda client: client.list_mfa_devices(
+                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def list_virtual_mfa_devices(
+        self,
+        *,
+        assignment_status: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListVirtualMFADevicesResponse:
+        """Returns an empty list: there are no MFA devices."""
+        return self._run(
+            lambda client: client.list_virtual_mfa_devices(
+                assignment_status=assignment_status, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def list_ssh_public_keys(
+        self,
+        *,
+        user_name: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListSSHPublicKeysResponse:
+        """Returns an empty list: there are no SSH keys."""
+        return self._run(
+            lambda client: client.list_ssh_public_keys(
+                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def list_signing_certificates(
+        self,
+        *,
+        user_name: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListSigningCertificatesResponse:
+        """Returns an empty list: there are no signing certificates."""
+        return self._run(
+            lambda client: client.list_signing_certificates(
+                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def list_service_specific_credentials(
+        self,
+        *,
+        user_name: str | None = None,
+        service_name: str | None = None,
+        all_users: bool | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListServiceSpecificCredentialsResponse:
+        """Returns an empty list: there are no such credentials."""
+        return self._run(
+            lambda client: client.list_service_specific_credentials(
+                user_name=user_name,
+                service_name=service_name,
+                all_users=all_users,
+                marker=marker,
+                max_items=max_items,
+                timeout=timeout,
+            )
+        )
+
+    def list_account_aliases(
+        self, *, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListAccountAliasesResponse:
+        """Returns an empty list: there are no account aliases."""
+        return self._run(
+            lambda client: client.list_account_aliases(marker=marker, max_items=max_items, timeout=timeout)
+        )
+
+    def get_login_profile(
+        self, *, user_name: str | None = None, timeout: float | None = None
+    ) -> iam.GetLoginProfileResponse:
+        """Fails with NoSuchEntity: users have no passwords."""
+        return self._run(lambda client: client.get_login_profile(user_name=user_name, timeout=timeout))
+
+    def delete_login_profile(
+        self, *, user_name: str | None = None, timeout: float | None = None
+    ) -> iam.DeleteLoginProfileResponse:
+        """Fails with NoSuchEntity: users have no passwords."""
+        return self._run(lambda client: client.delete_login_profile(user_name=user_name, timeout=timeout))
 
 
 class SyncStsOperations(BlockingMethods[StsOperations]):

@@ -134,7 +134,7 @@ def _written(members: tuple[Member, ...]) -> str:
 # Reading.
 
 _PRIMITIVES: Final = ("string", "blob", "integer", "boolean", "timestamp", "map")
-_NAME: Final = "[A-Za-z]+"
+_NAME: Final = "[A-Za-z][A-Za-z0-9]*"
 _REFERENCE: Final = rf"{_NAME}|\[{_NAME}\]"
 _ENUMERATION: Final = re.compile(rf"type ({_NAME}) = one of (.+)")
 _TYPE: Final = re.compile(rf"type ({_NAME}) = ({_REFERENCE})(?: (\d+)\.\.(\d+|any))?(?: matching (\S+))?")

@@ -62,7 +62,9 @@ _SERVICE_HEAD: Final = '''\
 Fields and limits: cluster/wire/{service}.py.
 """
 
-from keycluster.client.calls import ServiceCalls, changing, reading
+from collections.abc import Sequence
+
+from keycluster.client.calls import ServiceCalls, changing, listed, members, reading
 from keycluster.cluster.wire import {service} as wire
 '''
 _SERVICE_CLASS: Final = '''

@@ -18,6 +18,9 @@ ALWAYS_ANSWERED: Final = frozenset(
     PolicyName PolicyNames PrivateKeyCiphertextBlob PrivateKeyPlaintext Provider PublicKey Rotations SharedSecret
     SharedSecretCiphertextBlob Signature SignatureValid SigningAlgorithm SourceEncryptionAlgorithm SourceKeyId Status
     SubjectFromWebIdentityToken Tags Truncated TrustAnchorCertificate User UserId UserName
+    AccessKeyLastUsed AttachedPolicies AttachmentCount DefaultVersionId GroupId GroupName IsAttachable IsDefaultVersion
+    Path PermissionsBoundaryArn PermissionsBoundaryUsageCount Policies PolicyArn PolicyGroups PolicyId PolicyRoles
+    PolicyUsers PolicyVersion RoleId RoleName UpdateDate VersionId Versions
     """.split()  # noqa: SIM905  # One name per line would fill the screen.
 )
 """Response fields that are always present, although AWS's model makes them optional. Their types omit None."""
@@ -27,6 +30,8 @@ SOMETIMES_ANSWERED: Final = frozenset(
         "KeyMetadata.CloudHsmClusterId",
         "KeyMetadata.CustomKeyStoreId",
         "MultiRegionKey.Arn",
+        "Policy.Description",
+        "Policy.Tags",
         "Role.Description",
         "Role.Tags",
         "User.Tags",

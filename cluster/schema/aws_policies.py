@@ -6,26 +6,48 @@
 import json
 from typing import Final
 
-
-def _document(effect: str, *actions: str) -> str:
-    statement = {"Effect": effect, "Action": actions, "Resource": "*"}
-    return json.dumps({"Version": "2012-10-17", "Statement": [statement]})
+AWS: Final = "aws"
+"""The account field of their ARNs."""
 
 
-_DOCUMENTS: Final = {
-    "AdministratorAccess": _document("Allow", "*"),
-    "AWSDenyAll": _document("Deny", "*"),
-    "IAMFullAccess": _document("Allow", "iam:*"),
+def _document(*statements: tuple[str, str, str]) -> str:
+    """Writes a policy on all resources. Each statement is an effect, `Action` or `NotAction`, and the actions."""
+    written = [{"Effect": effect, element: actions.split(), "Resource": "*"} for effect, element, actions in statements]
+    return json.dumps({"Version": "2012-10-17", "Statement": written})
+
+
+def _allowing(actions: str) -> str:
+    return _document(("Allow", "Action", actions))
+
+
+_READ_IAM: Final = "iam:Get* iam:List* iam:Simulate*"
+_READ_KMS: Final = "kms:Describe* kms:Get* kms:List*"
+
+BUILT_IN: Final = {
+    "AdministratorAccess": _allowing("*"),
+    "AWSDenyAll": _document(("Deny", "Action", "*")),
+    "AWSKeyManagementServicePowerUser": _allowing(
+        "kms:CreateAlias kms:CreateKey kms:DeleteAlias kms:GenerateRandom kms:TagResource kms:UntagResource "
+        f"{_READ_KMS} iam:ListGroups iam:ListRoles iam:ListUsers"
+    ),
+    "IAMFullAccess": _allowing("iam:*"),
+    "IAMReadOnlyAccess": _allowing(_READ_IAM),
+    "PowerUserAccess": _document(
+        ("Allow", "NotAction", "iam:*"),
+        ("Allow", "Action", "iam:CreateServiceLinkedRole iam:DeleteServiceLinkedRole iam:ListRoles"),
+    ),
+    "ReadOnlyAccess": _allowing(f"{_READ_IAM} {_READ_KMS}"),
+    "SecurityAudit": _allowing(f"{_READ_IAM} {_READ_KMS}"),
+    "job-function/ViewOnlyAccess": _allowing("iam:GetLoginProfile iam:List* kms:ListKeys kms:ListResourceTags"),
 }
-_NOTHING: Final = json.dumps(
-    {"Version": "2012-10-17", "Statement": [{"Effect": "Allow", "NotAction": "*", "Resource": "*"}]}
-)
+"""The documents of the policies that allow or deny something here, by the part of their ARN after `policy/`."""
+ALLOWS_NOTHING: Final = _document(("Allow", "NotAction", "*"))
 
 
 def is_aws_policy(arn: str) -> bool:
-    return arn.split(":", 5)[2:5] == ["iam", "", "aws"]
+    return arn.split(":", 5)[2:5] == ["iam", "", AWS]
 
 
 def aws_policy_document(arn: str) -> str:
-    """Returns the policy's document. That of a policy for other services allows nothing."""
-    return _DOCUMENTS.get(arn.partition(":policy/")[2], _NOTHING)
+    """Returns the policy's document. That of a policy which isn't built in allows nothing."""
+    return BUILT_IN.get(arn.partition(":policy/")[2], ALLOWS_NOTHING)

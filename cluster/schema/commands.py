@@ -27,6 +27,7 @@ from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
 from keycluster.cluster.schema import (  # Imported so that `CommandBody` includes their commands.
     audit_spools,  # noqa: F401
     grant_commands,  # noqa: F401
+    iam_commands,  # noqa: F401
     identity_commands,  # noqa: F401
     import_commands,  # noqa: F401
     key_store_commands,  # noqa: F401

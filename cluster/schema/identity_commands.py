@@ -4,13 +4,14 @@
 IAM's CreateAccessKey is not the operators' CreateAccessKey.
 """
 
-from typing import ClassVar
+from typing import Annotated, ClassVar
 
 from keycluster.cluster.schema import sessions
 from keycluster.cluster.schema.command_parts import Body, Part
-from keycluster.cluster.schema.identities import SINCE, IssuerKey
+from keycluster.cluster.schema.identities import SINCE, IssuerKey, Tags
 from keycluster.cluster.schema.records import WebIdentity
 from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.versions import Since
 
 
 class CreateUser(Body, frozen=True, tag=110):
@@ -21,6 +22,8 @@ class CreateUser(Body, frozen=True, tag=110):
     user: str
     path: str
     unique_id: str
+    permissions_boundary: Annotated[str | None, Since(3)] = None
+    tags: Annotated[Tags, Since(3)] = ()
 
 
 class DeleteUser(Body, frozen=True, tag=111):
@@ -95,6 +98,8 @@ class CreateRole(Body, frozen=True, tag=117):
     trust_policy: str
     session_seconds_max: int
     description: str
+    permissions_boundary: Annotated[str | None, Since(3)] = None
+    tags: Annotated[Tags, Since(3)] = ()
 
 
 class DeleteRole(Body, frozen=True, tag=118):

@@ -11,15 +11,17 @@ Source of limits: "IAM and AWS STS quotas" in the IAM User Guide, at the most th
 """
 
 import re
+from base64 import b32encode
 from collections.abc import Iterator
 from enum import IntEnum
 from typing import Final
 
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.schema.aws_policies import aws_policy_document, is_aws_policy
+from keycluster.cluster.schema.aws_policies import AWS, aws_policy_document, is_aws_policy
 from keycluster.cluster.schema.identities import PolicyRecord, Tags, user_row
 from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, load, principal_row
 from keycluster.cluster.types import AccountId, ClusterTime
+from keycluster.cluster.wire.errors import NoSuchEntityException
 
 SINCE: Final = 3
 """The region version that introduced managed policies, groups, permissions boundaries and IAM's tags."""
@@ -42,8 +44,12 @@ class PolicyUse(IntEnum):
 
 
 class VersionRecord(Record, frozen=True):
-    number: int  # The API's version id is "v" and this number.
+    number: int
     created: ClusterTime
+
+    @property
+    def version_id(self) -> str:
+        return f"v{self.number}"
 
 
 class ManagedPolicyRecord(Record, frozen=True):
@@ -104,6 +110,21 @@ def load_policy(state: StateReader, partition: str, account: AccountId, arn: str
     return policy if policy is not None and policy_arn(partition, policy) == arn else None
 
 
+def load_any_policy(state: StateReader, partition: str, account: AccountId, arn: str) -> ManagedPolicyRecord | None:
+    """Like `load_policy`, but finds AWS managed policies too."""
+    if is_aws_policy(arn):
+        return aws_managed_policy(arn.partition(":policy/")[2]) if arn.startswith(f"arn:{partition}:") else None
+    return load_policy(state, partition, account, arn)
+
+
+def aws_managed_policy(path_and_name: str) -> ManagedPolicyRecord:
+    """Describes an AWS managed policy, from the part of its ARN after `policy/`. It has one version, dated 1970."""
+    path, _, name = f"/{path_and_name}".rpartition("/")
+    unique_id = POLICY_ID_PREFIX + b32encode(principal_row(name)).decode()[:17]
+    first = VersionRecord(1, ClusterTime(0))
+    return ManagedPolicyRecord(AccountId(AWS), name, f"{path}/", unique_id, first.created, "", (first,), 1, 1)
+
+
 def load_default_version(state: StateReader, account: AccountId, arn: str) -> PolicyRecord | None:
     """Returns the document in effect for one of the account's policies or an AWS managed one. Its name is the ARN."""
     if is_aws_policy(arn):
@@ -120,8 +141,23 @@ def attached_policy(state: StateReader, account: AccountId, arn: str) -> PolicyR
     return found
 
 
-def load_version(state: StateReader, policy: ManagedPolicyRecord, number: int) -> DocumentRecord | None:
-    return load(state, Table.POLICY_VERSIONS, version_row(policy, number), DocumentRecord)
+def find_version(policy: ManagedPolicyRecord, arn: str, version_id: str) -> VersionRecord:
+    """Returns the version with an id such as `v2`. Raises NoSuchEntityException."""
+    found = next((version for version in policy.versions if version.version_id == version_id), None)
+    if found is None:
+        raise NoSuchEntityException(f"Policy {arn} version {version_id} does not exist or is not attachable.")
+    return found
+
+
+def load_version(state: StateReader, policy: ManagedPolicyRecord, number: int) -> DocumentRecord:
+    """Returns the document of a version that is in `policy.versions`."""
+    if policy.account == AWS:
+        arn = policy_arn("aws", policy)
+        return DocumentRecord(arn, aws_policy_document(arn))
+    found = load(state, Table.POLICY_VERSIONS, version_row(policy, number), DocumentRecord)
+    if found is None:
+        raise InvariantBroken(f"version {number} of the policy {policy.unique_id} has no document")
+    return found
 
 
 def load_attachment_counts(state: StateReader, account: AccountId, arn: str) -> AttachmentCountsRecord:

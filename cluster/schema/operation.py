@@ -85,4 +85,4 @@ class Operation:
     @property
     def function(self) -> str:
         """The name of its handlers and of the client's method."""
-        return re.sub(r"(?<=[a-z])(?=[A-Z])", "_", self.title).lower()
+        return re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", self.title).lower()

@@ -48,7 +48,7 @@ class Table(IntEnum):
     AUDIT_FILES = 20  # account 12 ‖ log index u64 ‖ position u16. Audit files that no digest lists yet.
     AUDIT_CHAINS = 21  # account 12
     DIGEST_KEY = 22  # empty: there is only one row.
-    KEY_USES = 23  # key id
+    KEY_USES = 23  # key id or, from version 3 on, a user's access key id
     HSM_CLUSTERS = 24  # account 12 ‖ cluster id. Tables 24 to 28 are defined in `key_stores.py`.
     KEY_STORES = 25  # custom key store id
     ACCOUNT_KEY_STORES = 26  # account 12 ‖ custom key store id; the row is empty.

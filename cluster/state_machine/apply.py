@@ -36,6 +36,7 @@ from keycluster.cluster.raft.messages import (
 from keycluster.cluster.schema import (
     audit_spools,
     commands,
+    iam_commands,
     identity_commands,
     import_commands,
     key_store_commands,
@@ -69,10 +70,13 @@ from keycluster.cluster.state_machine import (
     apply_aliases,
     apply_audit,
     apply_grants,
+    apply_groups,
     apply_identities,
+    apply_identity_updates,
     apply_imports,
     apply_key_stores,
     apply_keys,
+    apply_managed_policies,
     apply_organisations,
     apply_recovery,
     apply_region,
@@ -105,8 +109,12 @@ def _tick(transition: Transition, body: commands.Tick) -> None:
 Handler = Callable[[Transition, Any], msgspec.Struct | None]
 
 
+_KMS_MODULES: Final = (apply_keys, apply_aliases, apply_grants, apply_imports, apply_key_stores, apply_sessions)
+_IAM_MODULES: Final = (apply_groups, apply_identity_updates, apply_managed_policies)
+
+
 def _handler_of(operation: Operation) -> Handler:
-    modules = (apply_keys, apply_aliases, apply_grants, apply_imports, apply_key_stores, apply_sessions)
+    modules = _IAM_MODULES if operation.service is Service.IAM else _KMS_MODULES
     found = [getattr(module, operation.function, None) for module in modules]
     handler: Handler | None = next(filter(None, found), None)
     if handler is None:
@@ -123,7 +131,7 @@ CALLERS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
 }
 """Handlers of the catalogue's write operations, which any access key may send for its own account.
 
-Handlers are found by name: `CreateKey` is applied by `create_key`, in one of the modules listed in `_handler_of`.
+Handlers are found by name: `CreateKey` is applied by `create_key`, in one of `_KMS_MODULES`.
 """
 
 IDENTITY_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
@@ -142,8 +150,13 @@ IDENTITY_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     identity_commands.AssumeRole: apply_sessions.assume_role,
     service_commands.CreateServiceLinkedRole: apply_services.create_service_linked_role,
     service_commands.DeleteServiceLinkedRole: apply_services.delete_service_linked_role,
+    **{
+        body: _handler_of(OPERATIONS[f"iam:{name}"])
+        for name, body in _BODIES.items()
+        if body.__module__ == iam_commands.__name__
+    },
 }
-"""Handlers of the IAM and STS commands on users, roles and sessions, which any access key may send."""
+"""Handlers of the IAM and STS commands, which any access key may send."""
 
 TOKEN_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     identity_commands.AssumeRoleWithWebIdentity: apply_sessions.assume_role_with_web_identity,

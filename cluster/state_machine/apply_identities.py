@@ -7,6 +7,7 @@ from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.stored_policies import check_identity_budget, read_new_policy
 from keycluster.cluster.policies import LINKED_PATH, Document, PolicyKind, unknown_principal
 from keycluster.cluster.schema import identity_commands as commands
@@ -35,13 +36,11 @@ from keycluster.cluster.schema.identities import (
     load_identity_counts,
     load_role,
     load_user,
-    role_arn,
-    role_row,
     unique_id_of,
     user_arn,
-    user_row,
 )
 from keycluster.cluster.schema.limits import check_length, check_range
+from keycluster.cluster.schema.managed_policies import load_default_version
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
     StateReader,
@@ -51,7 +50,21 @@ from keycluster.cluster.schema.records import (
     store,
 )
 from keycluster.cluster.schema.services import is_aws_linked_role
+from keycluster.cluster.state_machine.apply_uses import ACCESS_KEYS_SINCE
 from keycluster.cluster.state_machine.describe_identities import new_access_key, role_description, user_description
+from keycluster.cluster.state_machine.iam_tags import with_tags
+from keycluster.cluster.state_machine.iam_targets import (
+    Holder,
+    IamTargets,
+    boundary_values,
+    check_policy_arn,
+    holder_arn,
+    not_found,
+    noun_of,
+    policy_not_found,
+    request_tag_values,
+)
+from keycluster.cluster.state_machine.policy_holders import check_total_cost, delete_holder, put_holder
 from keycluster.cluster.state_machine.session_rows import revoke_source
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId
@@ -75,13 +88,14 @@ DESCRIPTION_CHARACTERS_MAX: Final = 1_000
 def create_user(transition: Transition, body: commands.CreateUser) -> iam.CreateUserResponse:
     account = transition.caller.account
     new = UserRecord(account, body.user, body.path, body.unique_id, transition.now)
-    transition.authorise_on(user_arn(transition.region.partition, new), body.operation)
-    _check_name(body.user, "userName")
-    _check_path(body.path)
+    _authorise_creation(transition, new, body)
+    check_name(body.user, "userName")
+    check_path(body.path)
     if load_user(transition.state, account, body.user) is not None:
         raise EntityAlreadyExistsException(f"User with name {body.user} already exists.")
+    new = _with_boundary_and_tags(transition, new, body)
     add_identity(transition, new, IdentityKind.USER)
-    _put_user(transition, new)
+    put_holder(transition.state, new, replacing=None)
     return iam.CreateUserResponse(user=user_description(transition.region.partition, new))
 
 
@@ -89,22 +103,22 @@ def delete_user(transition: Transition, body: commands.DeleteUser) -> iam.Delete
     user = _user(transition, body.user, body.operation)
     if user.access_keys:
         raise DeleteConflictException("Cannot delete entity, must delete access keys first.")
-    _check_without_policies(user)
-    transition.state.delete(Table.USERS, user_row(user.account, user.name))
+    check_without_policies(user)
+    if user.groups:
+        raise DeleteConflictException("Cannot delete entity, must remove users from group first.")
+    delete_holder(transition.state, user)
     drop_identity(transition, user)
     return iam.DeleteUserResponse()
 
 
 def put_user_policy(transition: Transition, body: commands.PutUserPolicy) -> iam.PutUserPolicyResponse:
     user = _user(transition, body.user, body.operation)
-    policy = PolicyRecord(body.policy_name, body.document)
-    _put_user(transition, _with_policy(user, policy, f"user {user.name}", transition.version))
+    put_inline_policy(transition, user, PolicyRecord(body.policy_name, body.document))
     return iam.PutUserPolicyResponse()
 
 
 def delete_user_policy(transition: Transition, body: commands.DeleteUserPolicy) -> iam.DeleteUserPolicyResponse:
-    user = _user(transition, body.user, body.operation)
-    _put_user(transition, _without_policy(user, body.policy_name, "user"))
+    delete_inline_policy(transition, _user(transition, body.user, body.operation), body.policy_name)
     return iam.DeleteUserPolicyResponse()
 
 
@@ -129,7 +143,8 @@ def create_access_key(transition: Transition, body: commands.CreateUserAccessKey
         identity=user.unique_id,
     )
     _put_access_key(transition, access_key)
-    _put_user(transition, replace(user, access_keys=(*user.access_keys, access_key.access_key_id)))
+    access_keys = (*user.access_keys, access_key.access_key_id)
+    put_holder(transition.state, replace(user, access_keys=access_keys), replacing=user)
     return new_access_key(user, access_key)
 
 
@@ -158,8 +173,10 @@ def drop_access_key(transition: Transition, access_key: AccessKeyRecord) -> None
     user = None if identity is None else load_user(transition.state, identity.account, identity.name)
     if user is not None:
         left = tuple(other for other in user.access_keys if other != access_key.access_key_id)
-        _put_user(transition, replace(user, access_keys=left))
+        put_holder(transition.state, replace(user, access_keys=left), replacing=user)
     transition.state.delete(Table.ACCESS_KEYS, access_key_row(access_key.access_key_id))
+    if transition.version >= ACCESS_KEYS_SINCE:
+        transition.state.delete(Table.KEY_USES, access_key_row(access_key.access_key_id))
     revoke_source(transition, access_key.access_key_id)
 
 
@@ -190,9 +207,9 @@ def create_role(transition: Transition, body: commands.CreateRole) -> iam.Create
         session_seconds_max=body.session_seconds_max,
         description=body.description,
     )
-    transition.authorise_on(role_arn(transition.region.partition, new), body.operation)
-    _check_name(body.role, "roleName")
-    _check_path(body.path)
+    _authorise_creation(transition, new, body)
+    check_name(body.role, "roleName")
+    check_path(body.path)
     if body.path.startswith(LINKED_PATH):
         raise ValidationException(f"The path {LINKED_PATH} is reserved for roles of services")
     check_length(body.description, "description", most=DESCRIPTION_CHARACTERS_MAX)
@@ -200,15 +217,16 @@ def create_role(transition: Transition, body: commands.CreateRole) -> iam.Create
     if load_role(transition.state, new.account, body.role) is not None:
         raise EntityAlreadyExistsException(f"Role with name {body.role} already exists.")
     new = replace(new, trusted=_whom_it_trusts(transition, body.trust_policy))
+    new = _with_boundary_and_tags(transition, new, body)
     add_identity(transition, new, IdentityKind.ROLE)
-    put_role(transition, new)
+    put_holder(transition.state, new, replacing=None)
     return iam.CreateRoleResponse(role=role_description(transition.region.partition, new))
 
 
 def delete_role(transition: Transition, body: commands.DeleteRole) -> iam.DeleteRoleResponse:
-    role = _role(transition, body.role, body.operation)
-    _check_without_policies(role)
-    transition.state.delete(Table.ROLES, role_row(role.account, role.name))
+    role = modifiable_role(transition, body.role, body.operation)
+    check_without_policies(role)
+    delete_holder(transition.state, role)
     drop_identity(transition, role)
     return iam.DeleteRoleResponse()
 
@@ -216,42 +234,47 @@ def delete_role(transition: Transition, body: commands.DeleteRole) -> iam.Delete
 def update_assume_role_policy(
     transition: Transition, body: commands.UpdateAssumeRolePolicy
 ) -> iam.UpdateAssumeRolePolicyResponse:
-    role = _role(transition, body.role, body.operation)
+    role = modifiable_role(transition, body.role, body.operation)
     trusted = _whom_it_trusts(transition, body.document)
-    put_role(transition, replace(role, trust_policy=body.document, trusted=trusted))
+    put_holder(transition.state, replace(role, trust_policy=body.document, trusted=trusted), replacing=role)
     return iam.UpdateAssumeRolePolicyResponse()
 
 
 def put_role_policy(transition: Transition, body: commands.PutRolePolicy) -> iam.PutRolePolicyResponse:
-    role = _role(transition, body.role, body.operation)
-    policy = PolicyRecord(body.policy_name, body.document)
-    put_role(transition, _with_policy(role, policy, f"role {role.name}", transition.version))
+    role = modifiable_role(transition, body.role, body.operation)
+    put_inline_policy(transition, role, PolicyRecord(body.policy_name, body.document))
     return iam.PutRolePolicyResponse()
 
 
 def delete_role_policy(transition: Transition, body: commands.DeleteRolePolicy) -> iam.DeleteRolePolicyResponse:
-    role = _role(transition, body.role, body.operation)
-    put_role(transition, _without_policy(role, body.policy_name, "role"))
+    delete_inline_policy(transition, modifiable_role(transition, body.role, body.operation), body.policy_name)
     return iam.DeleteRolePolicyResponse()
 
 
 # Helpers for the handlers above.
 
 
+def targets_of(transition: Transition, action: str) -> IamTargets:
+    """Returns the lookups that authorise `action` on what they find."""
+
+    def authorise(arn: str, values: Values) -> None:
+        transition.authorise_on(arn, action, values)
+
+    return IamTargets(transition.state, transition.region.partition, transition.caller.account, authorise)
+
+
 def _user(transition: Transition, name: str, action: str) -> UserRecord:
-    """Returns a user of the caller's account, after authorising `action` on it."""
-    partition, account = transition.region.partition, transition.caller.account
-    user = load_user(transition.state, account, name)
-    arn = f"arn:{partition}:iam::{account}:user/{name}" if user is None else user_arn(partition, user)
-    transition.authorise_on(arn, action)
-    if user is None:
-        raise NoSuchEntityException(f"The user with name {name} cannot be found.")
-    return user
+    return targets_of(transition, action).user(name)
 
 
-def _role(transition: Transition, name: str, action: str) -> RoleRecord:
-    """Returns a role of the caller's account, after authorising `action` on it. Rejects service-linked roles."""
-    role = find_role(transition, name, action)
+def find_role(transition: Transition, name: str, action: str) -> RoleRecord:
+    """Returns a role of the caller's account, after authorising `action` on it. It may be a service-linked role."""
+    return targets_of(transition, action).role(name)
+
+
+def modifiable_role(transition: Transition, name: str, action: str, values: Values = NO_VALUES) -> RoleRecord:
+    """Like `find_role`, but rejects service-linked roles."""
+    role = targets_of(transition, action).role(name, values)
     if role.path.startswith(LINKED_PATH):
         raise UnmodifiableEntityException(
             f"Cannot perform the operation on the protected role '{role.name}' - this role is only modifiable by AWS"
@@ -259,15 +282,23 @@ def _role(transition: Transition, name: str, action: str) -> RoleRecord:
     return role
 
 
-def find_role(transition: Transition, name: str, action: str) -> RoleRecord:
-    """Returns a role of the caller's account, after authorising `action` on it. It may be a service-linked role."""
-    partition, account = transition.region.partition, transition.caller.account
-    role = load_role(transition.state, account, name)
-    arn = f"arn:{partition}:iam::{account}:role/{name}" if role is None else role_arn(partition, role)
-    transition.authorise_on(arn, action)
-    if role is None:
-        raise NoSuchEntityException(f"The role with name {name} cannot be found.")
-    return role
+_Creation = commands.CreateUser | commands.CreateRole
+_Identity = TypeVar("_Identity", UserRecord, RoleRecord)
+
+
+def _authorise_creation(transition: Transition, new: UserRecord | RoleRecord, body: _Creation) -> None:
+    """Tags can grant access, so creating a user or role with tags also needs the permission to tag it."""
+    arn = holder_arn(transition.region.partition, new)
+    values = {**request_tag_values(body.tags), **boundary_values(body.permissions_boundary)}
+    transition.authorise_on(arn, body.operation, values)
+    if body.tags:
+        transition.authorise_on(arn, f"iam:Tag{noun_of(new).title()}", values)
+
+
+def _with_boundary_and_tags(transition: Transition, new: _Identity, body: _Creation) -> _Identity:
+    if body.permissions_boundary is not None:
+        check_attachable(transition, body.permissions_boundary)
+    return replace(new, boundary=body.permissions_boundary or "", tags=with_tags((), body.tags, ignore_case=True))
 
 
 def _access_key(transition: Transition, user: UserRecord, access_key_id: str) -> AccessKeyRecord:
@@ -275,14 +306,6 @@ def _access_key(transition: Transition, user: UserRecord, access_key_id: str) ->
     if access_key is None:
         raise NoSuchEntityException(f"The Access Key with id {access_key_id} cannot be found.")
     return access_key
-
-
-def _put_user(transition: Transition, user: UserRecord) -> None:
-    store(transition.state, Table.USERS, user_row(user.account, user.name), user)
-
-
-def put_role(transition: Transition, role: RoleRecord) -> None:
-    store(transition.state, Table.ROLES, role_row(role.account, role.name), role)
 
 
 def _put_access_key(transition: Transition, access_key: AccessKeyRecord) -> None:
@@ -323,29 +346,44 @@ def _count(transition: Transition, identity: UserRecord | RoleRecord, change: in
 
 # Policies.
 
-_Owner = TypeVar("_Owner", UserRecord, RoleRecord)
 
-
-def _with_policy(owner: _Owner, policy: PolicyRecord, whose: str, version: int) -> _Owner:
-    _check_name(policy.name, "policyName", most=POLICY_NAME_CHARACTERS_MAX)
-    read_new_policy(policy.document, PolicyKind.IDENTITY, version)
-    policies = (*(known for known in owner.policies if known.name != policy.name), policy)
+def put_inline_policy(transition: Transition, holder: Holder, policy: PolicyRecord) -> None:
+    check_name(policy.name, "policyName", most=POLICY_NAME_CHARACTERS_MAX)
+    read_new_policy(policy.document, PolicyKind.IDENTITY, transition.version)
+    others, whose = (
+        [known for known in holder.policies if known.name != policy.name],
+        f"{noun_of(holder)} {holder.name}",
+    )
+    policies = tuple(sorted((*others, policy), key=lambda known: known.name))
     if sum(len(known.document.encode()) for known in policies) > POLICIES_BYTES_MAX:
         raise LimitExceededException(f"Maximum policy size of {POLICIES_BYTES_MAX} bytes exceeded for {whose}")
-    check_identity_budget(owner.policies, policies, whose, version)
-    return replace(owner, policies=tuple(sorted(policies, key=lambda known: known.name)))
+    check_identity_budget(holder.policies, policies, whose, transition.version)
+    changed = replace(holder, policies=policies)
+    if holder.attached or (isinstance(holder, UserRecord) and holder.groups):
+        check_total_cost(transition.state, changed)
+    put_holder(transition.state, changed, replacing=holder)
 
 
-def _without_policy(owner: _Owner, name: str, kind: str) -> _Owner:
-    left = tuple(policy for policy in owner.policies if policy.name != name)
-    if left == owner.policies:
-        raise NoSuchEntityException(f"The {kind} policy with name {name} cannot be found.")
-    return replace(owner, policies=left)
+def delete_inline_policy(transition: Transition, holder: Holder, name: str) -> None:
+    left = tuple(policy for policy in holder.policies if policy.name != name)
+    if left == holder.policies:
+        raise not_found(f"{noun_of(holder)} policy", name)
+    put_holder(transition.state, replace(holder, policies=left), replacing=holder)
 
 
-def _check_without_policies(owner: UserRecord | RoleRecord) -> None:
-    if owner.policies:
+def check_without_policies(holder: Holder) -> None:
+    if holder.attached:
+        raise DeleteConflictException("Cannot delete entity, must detach all policies first.")
+    if holder.policies:
         raise DeleteConflictException("Cannot delete entity, must delete policies first.")
+
+
+def check_attachable(transition: Transition, arn: str) -> None:
+    """Raises KmsError unless the ARN is that of an AWS managed policy, or of one in the caller's account."""
+    check_policy_arn(arn)
+    is_there = load_default_version(transition.state, transition.caller.account, arn) is not None
+    if not is_there or not arn.startswith(f"arn:{transition.region.partition}:"):
+        raise policy_not_found(arn)
 
 
 def _whom_it_trusts(transition: Transition, trust_policy: str) -> tuple[tuple[str, str], ...]:
@@ -372,7 +410,7 @@ def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str
 # Validation.
 
 
-def _check_name(name: str, member: str, *, most: int = NAME_CHARACTERS_MAX) -> None:
+def check_name(name: str, member: str, *, most: int = NAME_CHARACTERS_MAX) -> None:
     check_length(name, member, most=most)
     if NAME_PATTERN.fullmatch(name) is None:
         raise ValidationException(
@@ -381,7 +419,7 @@ def _check_name(name: str, member: str, *, most: int = NAME_CHARACTERS_MAX) -> N
         )
 
 
-def _check_path(path: str) -> None:
+def check_path(path: str) -> None:
     check_length(path, "path", most=PATH_CHARACTERS_MAX)
     if PATH_PATTERN.fullmatch(path) is None:
         raise ValidationException(

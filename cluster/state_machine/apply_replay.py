@@ -33,10 +33,8 @@ from keycluster.cluster.schema.identities import (
     load_role,
     load_user,
     role_arn,
-    role_row,
     unique_id_of,
     user_arn,
-    user_row,
 )
 from keycluster.cluster.schema.identity_commands import DeregisterIssuer
 from keycluster.cluster.schema.limits import check_alias_name, check_tags, merge_tags
@@ -63,6 +61,7 @@ from keycluster.cluster.state_machine.apply_organisations import check_membershi
 from keycluster.cluster.state_machine.apply_region import deactivate_access_key
 from keycluster.cluster.state_machine.apply_sessions import deregister_issuer
 from keycluster.cluster.state_machine.describe import days_from
+from keycluster.cluster.state_machine.policy_holders import delete_holder, put_holder
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Transition
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId
 from keycluster.cluster.wire import admin
@@ -397,19 +396,14 @@ def _has_imported_material(key: KeyRecord) -> bool:
 
 
 def _put_identity(owner: UserRecord | RoleRecord, transition: Transition) -> None:
-    if isinstance(owner, RoleRecord):
-        apply_identities.put_role(transition, owner)
-    else:
-        store(transition.state, Table.USERS, user_row(owner.account, owner.name), owner)
+    """Writes a user or role of which only policies have changed."""
+    put_holder(transition.state, owner, replacing=owner)
 
 
 def _delete_identity(owner: UserRecord | RoleRecord, transition: Transition) -> None:
-    """Deletes a user or role together with its policies and access keys."""
-    if isinstance(owner, RoleRecord):
-        transition.state.delete(Table.ROLES, role_row(owner.account, owner.name))
-    else:
-        for access_key in (load_access_key(transition.state, name) for name in owner.access_keys):
-            if access_key is not None:
-                apply_identities.drop_access_key(transition, access_key)
-        transition.state.delete(Table.USERS, user_row(owner.account, owner.name))
+    """Deletes a user or role together with its policies, group memberships and access keys."""
+    for name in owner.access_keys if isinstance(owner, UserRecord) else ():
+        if (access_key := load_access_key(transition.state, name)) is not None:
+            apply_identities.drop_access_key(transition, access_key)
+    delete_holder(transition.state, owner)
     apply_identities.drop_identity(transition, owner)

@@ -43,10 +43,10 @@ from keycluster.cluster.state_machine.apply_identities import (
     add_identity,
     drop_identity,
     find_role,
-    put_role,
 )
 from keycluster.cluster.state_machine.describe import days_from
 from keycluster.cluster.state_machine.describe_identities import role_description
+from keycluster.cluster.state_machine.policy_holders import put_holder
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.wire import iam
 from keycluster.cluster.wire.errors import (
@@ -98,7 +98,7 @@ def create_service_linked_role(
     if load_role(transition.state, account, role.name) is not None:
         raise InvalidInputException(f"Service role name {role.name} has been taken in this account")
     add_identity(transition, role, IdentityKind.ROLE)
-    put_role(transition, role)
+    put_holder(transition.state, role, replacing=None)
     if load(transition.state, Table.ALIASES, alias_row(account, managed_alias(name)), AliasRecord) is None:
         _create_managed_key(transition, body, name)
     return iam.CreateServiceLinkedRoleResponse(role=role_description(partition, role))

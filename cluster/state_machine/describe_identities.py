@@ -1,7 +1,8 @@
-"""Builds the descriptions of users, roles and access keys in AWS's responses from their records."""
+"""Builds the descriptions of users, roles, groups, policies and access keys in AWS's responses from their records."""
 
 from base64 import b64encode
 
+from keycluster.cluster.schema.groups import GroupRecord, group_arn
 from keycluster.cluster.schema.identities import (
     RoleRecord,
     UserRecord,
@@ -9,8 +10,15 @@ from keycluster.cluster.schema.identities import (
     role_arn,
     user_arn,
 )
+from keycluster.cluster.schema.managed_policies import (
+    AttachmentCountsRecord,
+    ManagedPolicyRecord,
+    VersionRecord,
+    policy_arn,
+)
 from keycluster.cluster.schema.records import AccessKeyRecord, WebIdentity
 from keycluster.cluster.state_machine.describe import unix_seconds
+from keycluster.cluster.state_machine.iam_tags import wire_tags
 from keycluster.cluster.wire import access, iam, sts
 
 
@@ -21,6 +29,8 @@ def user_description(partition: str, user: UserRecord) -> iam.User:
         user_id=user.unique_id,
         arn=user_arn(partition, user),
         create_date=unix_seconds(user.created),
+        permissions_boundary=_boundary(user.boundary),
+        tags=wire_tags(user.tags) or None,
     )
 
 
@@ -34,6 +44,52 @@ def role_description(partition: str, role: RoleRecord) -> iam.Role:
         assume_role_policy_document=role.trust_policy,
         description=role.description or None,
         max_session_duration=role.session_seconds_max,
+        permissions_boundary=_boundary(role.boundary),
+        tags=wire_tags(role.tags) or None,
+    )
+
+
+def _boundary(arn: str) -> iam.AttachedPermissionsBoundary | None:
+    # AWS's model says PermissionsBoundaryPolicy, but its service returns Policy.
+    boundary = iam.AttachedPermissionsBoundary(permissions_boundary_type="Policy", permissions_boundary_arn=arn)
+    return boundary if arn else None
+
+
+def group_description(partition: str, group: GroupRecord) -> iam.Group:
+    return iam.Group(
+        path=group.path,
+        group_name=group.name,
+        group_id=group.unique_id,
+        arn=group_arn(partition, group),
+        create_date=unix_seconds(group.created),
+    )
+
+
+def policy_description(partition: str, policy: ManagedPolicyRecord, counts: AttachmentCountsRecord) -> iam.Policy:
+    return iam.Policy(
+        policy_name=policy.name,
+        policy_id=policy.unique_id,
+        arn=policy_arn(partition, policy),
+        path=policy.path,
+        default_version_id=f"v{policy.default_version}",
+        attachment_count=counts.attachments,
+        permissions_boundary_usage_count=counts.boundaries,
+        is_attachable=True,
+        description=policy.description or None,
+        create_date=unix_seconds(policy.created),
+        update_date=unix_seconds(policy.versions[-1].created),
+        tags=wire_tags(policy.tags) or None,
+    )
+
+
+def version_description(
+    policy: ManagedPolicyRecord, version: VersionRecord, document: str | None = None
+) -> iam.PolicyVersion:
+    return iam.PolicyVersion(
+        document=document,
+        version_id=version.version_id,
+        is_default_version=version.number == policy.default_version,
+        create_date=unix_seconds(version.created),
     )
 
 

@@ -16,6 +16,7 @@ from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.authorisation.stored_policies import compiled, identity_policies, is_over_budget
 from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.schema.groups import GroupRecord
 from keycluster.cluster.schema.identities import RoleRecord, UserRecord, role_arn, user_arn
 from keycluster.cluster.schema.records import (
     ONLY_ROW,
@@ -41,6 +42,7 @@ ACCESS_KEY_BYTES: Final = BLOCK_BYTES
 KEY_STORE_BYTES: Final = 4 * BLOCK_BYTES
 """Key stores and access keys have fixed charges, so that a full quota never blocks disconnecting or deactivating."""
 SHARED_KEY_BYTES: Final = 128
+INDEX_ROW_BYTES: Final = 128
 
 _ACCOUNT_BYTES: Final = 12
 _DONE: Final = 256
@@ -60,8 +62,15 @@ class CostlyPolicyRecord(Record, frozen=True):
     arn: str
 
 
+def _holder_bytes(row: bytes, holder: UserRecord | RoleRecord | GroupRecord) -> int:
+    """An attachment or boundary has an index row, and may have a row of counts, which repeats its ARN."""
+    arns = holder.attached if isinstance(holder, GroupRecord) else filter(None, (*holder.attached, holder.boundary))
+    return in_blocks(row) + BLOCK_BYTES + sum(INDEX_ROW_BYTES * 2 + len(arn) for arn in arns)
+
+
 def _user_bytes(row: bytes) -> int:
-    return in_blocks(row) + BLOCK_BYTES + ACCESS_KEY_BYTES * len(decode_record(row, UserRecord).access_keys)
+    user = decode_record(row, UserRecord)
+    return _holder_bytes(row, user) + ACCESS_KEY_BYTES * len(user.access_keys) + INDEX_ROW_BYTES * len(user.groups)
 
 
 _CHARGES: Final[dict[int, Callable[[bytes], int]]] = {
@@ -70,7 +79,10 @@ _CHARGES: Final[dict[int, Callable[[bytes], int]]] = {
     Table.HSM_CLUSTERS: in_blocks,
     Table.ACCOUNT_KEY_STORES: lambda _: KEY_STORE_BYTES,
     Table.USERS: _user_bytes,
-    Table.ROLES: lambda row: in_blocks(row) + BLOCK_BYTES,
+    Table.ROLES: lambda row: _holder_bytes(row, decode_record(row, RoleRecord)),
+    Table.MANAGED_POLICIES: lambda row: in_blocks(row) + BLOCK_BYTES,
+    Table.POLICY_VERSIONS: lambda row: 2 * in_blocks(row),  # Any version can become the default, which is copied.
+    Table.GROUPS: lambda row: _holder_bytes(row, decode_record(row, GroupRecord)),
 }
 """The bytes charged for a row of each table, including its index rows. A key's own row is charged by `quotas.py`."""
 

@@ -139,10 +139,13 @@ class Transition:
             authorise_on_key(self.subject, action, key, arn=self.arn(key), policy=policy, context=context, grant=grant)
         self.clearances += 1
 
-    def authorise_on(self, resource: str, action: str) -> None:
-        """Raises AccessDeniedException unless the caller may perform `action` on its account's user, role or alias."""
+    def authorise_on(self, resource: str, action: str, values: Values = NO_VALUES) -> None:
+        """Raises AccessDeniedException unless the caller may perform `action` on its account's IAM resource or alias.
+
+        `values` are further condition values, such as the resource's tags.
+        """
         self.authorised.append(resource)
-        authorise_on(self.subject, action, resource, self.context())
+        authorise_on(self.subject, action, resource, self.context(values))
         self.clearances += 1
 
     def authorise_alias(self, alias: str) -> None:

@@ -32,6 +32,14 @@ DeletionTaskIdText = Annotated[str, Length(1, 1000)]
 PolicyNameText = Annotated[str, Length(1, 128), Pattern(r"[\w+=,.@-]+")]
 AccessKeyIdText = Annotated[str, Length(16, 128), Pattern(r"[\w]+")]
 StatusText = Annotated[str, OneOf("Active", "Inactive", "Expired")]
+PolicyPathText = Annotated[str, Length(1, 512), Pattern(r"((/[A-Za-z0-9\.,\+@=_-]+)*)/")]
+PolicyDescriptionText = Annotated[str, Length(0, 1000)]
+PolicyScopeText = Annotated[str, OneOf("All", "AWS", "Local")]
+PolicyUsageText = Annotated[str, OneOf("PermissionsPolicy", "PermissionsBoundary")]
+PolicyVersionIdText = Annotated[str, Pattern(r"v[1-9][0-9]*(\.[A-Za-z0-9-]*)?")]
+EntityText = Annotated[str, OneOf("User", "Role", "Group", "LocalManagedPolicy", "AWSManagedPolicy")]
+TagKeyList = Annotated[tuple[TagKeyText, ...], Length(0, 50)]
+AssignmentStatusText = Annotated[str, OneOf("Assigned", "Unassigned", "Any")]
 
 
 class Tag(Shape, frozen=True, kw_only=True):
@@ -48,7 +56,7 @@ class CreateUserRequest(Shape, frozen=True, kw_only=True):
 
 class AttachedPermissionsBoundary(Shape, frozen=True, kw_only=True):
     permissions_boundary_type: str | None = None
-    permissions_boundary_arn: str | None = None
+    permissions_boundary_arn: str
 
 
 class User(Shape, frozen=True, kw_only=True):
@@ -345,3 +353,720 @@ class DeleteAccessKeyRequest(Shape, frozen=True, kw_only=True):
 
 class DeleteAccessKeyResponse(Shape, frozen=True, kw_only=True):
     """DeleteAccessKey returns an empty response."""
+
+
+class UpdateUserRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText
+    new_path: PathText | None = None
+    new_user_name: UserNameText | None = None
+
+
+class UpdateUserResponse(Shape, frozen=True, kw_only=True):
+    """UpdateUser returns an empty response."""
+
+
+class UpdateRoleRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    description: RoleDescriptionText | None = None
+    max_session_duration: RoleMaxSessionDuration | None = None
+    max_signin_session_duration: MaxSigninSessionDuration | None = None
+    reset_max_signin_session_duration: bool | None = None
+
+
+class UpdateRoleResponse(Shape, frozen=True, kw_only=True):
+    """UpdateRole returns an empty response."""
+
+
+class UpdateRoleDescriptionRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    description: RoleDescriptionText
+
+
+class UpdateRoleDescriptionResponse(Shape, frozen=True, kw_only=True):
+    role: Role | None = None
+
+
+class GetAccessKeyLastUsedRequest(Shape, frozen=True, kw_only=True):
+    access_key_id: AccessKeyIdText
+
+
+class AccessKeyLastUsed(Shape, frozen=True, kw_only=True):
+    last_used_date: UnixSeconds | None = None
+    service_name: str
+    region: str
+
+
+class GetAccessKeyLastUsedResponse(Shape, frozen=True, kw_only=True):
+    user_name: str
+    access_key_last_used: AccessKeyLastUsed
+
+
+class CreatePolicyRequest(Shape, frozen=True, kw_only=True):
+    policy_name: PolicyNameText
+    path: PolicyPathText | None = None
+    policy_document: PolicyDocumentText
+    description: PolicyDescriptionText | None = None
+    tags: Annotated[tuple[Tag, ...], Length(0, 50)] | None = None
+
+
+class Policy(Shape, frozen=True, kw_only=True):
+    policy_name: str
+    policy_id: str
+    arn: str
+    path: str
+    default_version_id: str
+    attachment_count: int
+    permissions_boundary_usage_count: int
+    is_attachable: bool
+    description: str | None = None
+    create_date: UnixSeconds
+    update_date: UnixSeconds
+    tags: tuple[Tag, ...] | None = None
+
+
+class CreatePolicyResponse(Shape, frozen=True, kw_only=True):
+    policy: Policy
+
+
+class GetPolicyRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+
+
+class GetPolicyResponse(Shape, frozen=True, kw_only=True):
+    policy: Policy
+
+
+class ListPoliciesRequest(Shape, frozen=True, kw_only=True):
+    scope: PolicyScopeText | None = None
+    only_attached: bool | None = None
+    path_prefix: PolicyPathText | None = None
+    policy_usage_filter: PolicyUsageText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListPoliciesResponse(Shape, frozen=True, kw_only=True):
+    policies: tuple[Policy, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class DeletePolicyRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+
+
+class DeletePolicyResponse(Shape, frozen=True, kw_only=True):
+    """DeletePolicy returns an empty response."""
+
+
+class CreatePolicyVersionRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    policy_document: PolicyDocumentText
+    set_as_default: bool | None = None
+
+
+class PolicyVersion(Shape, frozen=True, kw_only=True):
+    document: str | None = None
+    version_id: str
+    is_default_version: bool
+    create_date: UnixSeconds
+
+
+class CreatePolicyVersionResponse(Shape, frozen=True, kw_only=True):
+    policy_version: PolicyVersion
+
+
+class GetPolicyVersionRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    version_id: PolicyVersionIdText
+
+
+class GetPolicyVersionResponse(Shape, frozen=True, kw_only=True):
+    policy_version: PolicyVersion
+
+
+class ListPolicyVersionsRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListPolicyVersionsResponse(Shape, frozen=True, kw_only=True):
+    versions: tuple[PolicyVersion, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class SetDefaultPolicyVersionRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    version_id: PolicyVersionIdText
+
+
+class SetDefaultPolicyVersionResponse(Shape, frozen=True, kw_only=True):
+    """SetDefaultPolicyVersion returns an empty response."""
+
+
+class DeletePolicyVersionRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    version_id: PolicyVersionIdText
+
+
+class DeletePolicyVersionResponse(Shape, frozen=True, kw_only=True):
+    """DeletePolicyVersion returns an empty response."""
+
+
+class ListEntitiesForPolicyRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    entity_filter: EntityText | None = None
+    path_prefix: PathText | None = None
+    policy_usage_filter: PolicyUsageText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class PolicyGroup(Shape, frozen=True, kw_only=True):
+    group_name: str
+    group_id: str
+
+
+class PolicyUser(Shape, frozen=True, kw_only=True):
+    user_name: str
+    user_id: str
+
+
+class PolicyRole(Shape, frozen=True, kw_only=True):
+    role_name: str
+    role_id: str
+
+
+class ListEntitiesForPolicyResponse(Shape, frozen=True, kw_only=True):
+    policy_groups: tuple[PolicyGroup, ...]
+    policy_users: tuple[PolicyUser, ...]
+    policy_roles: tuple[PolicyRole, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class AttachUserPolicyRequest(Shape, frozen=True, kw_only=True):
+    user_name: UserNameText
+    policy_arn: ArnText
+
+
+class AttachUserPolicyResponse(Shape, frozen=True, kw_only=True):
+    """AttachUserPolicy returns an empty response."""
+
+
+class DetachUserPolicyRequest(Shape, frozen=True, kw_only=True):
+    user_name: UserNameText
+    policy_arn: ArnText
+
+
+class DetachUserPolicyResponse(Shape, frozen=True, kw_only=True):
+    """DetachUserPolicy returns an empty response."""
+
+
+class ListAttachedUserPoliciesRequest(Shape, frozen=True, kw_only=True):
+    user_name: UserNameText
+    path_prefix: PolicyPathText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class AttachedPolicy(Shape, frozen=True, kw_only=True):
+    policy_name: str
+    policy_arn: str
+
+
+class ListAttachedUserPoliciesResponse(Shape, frozen=True, kw_only=True):
+    attached_policies: tuple[AttachedPolicy, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class AttachRolePolicyRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    policy_arn: ArnText
+
+
+class AttachRolePolicyResponse(Shape, frozen=True, kw_only=True):
+    """AttachRolePolicy returns an empty response."""
+
+
+class DetachRolePolicyRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    policy_arn: ArnText
+
+
+class DetachRolePolicyResponse(Shape, frozen=True, kw_only=True):
+    """DetachRolePolicy returns an empty response."""
+
+
+class ListAttachedRolePoliciesRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    path_prefix: PolicyPathText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListAttachedRolePoliciesResponse(Shape, frozen=True, kw_only=True):
+    attached_policies: tuple[AttachedPolicy, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class AttachGroupPolicyRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    policy_arn: ArnText
+
+
+class AttachGroupPolicyResponse(Shape, frozen=True, kw_only=True):
+    """AttachGroupPolicy returns an empty response."""
+
+
+class DetachGroupPolicyRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    policy_arn: ArnText
+
+
+class DetachGroupPolicyResponse(Shape, frozen=True, kw_only=True):
+    """DetachGroupPolicy returns an empty response."""
+
+
+class ListAttachedGroupPoliciesRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    path_prefix: PolicyPathText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListAttachedGroupPoliciesResponse(Shape, frozen=True, kw_only=True):
+    attached_policies: tuple[AttachedPolicy, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class PutUserPermissionsBoundaryRequest(Shape, frozen=True, kw_only=True):
+    user_name: UserNameText
+    permissions_boundary: ArnText
+
+
+class PutUserPermissionsBoundaryResponse(Shape, frozen=True, kw_only=True):
+    """PutUserPermissionsBoundary returns an empty response."""
+
+
+class DeleteUserPermissionsBoundaryRequest(Shape, frozen=True, kw_only=True):
+    user_name: UserNameText
+
+
+class DeleteUserPermissionsBoundaryResponse(Shape, frozen=True, kw_only=True):
+    """DeleteUserPermissionsBoundary returns an empty response."""
+
+
+class PutRolePermissionsBoundaryRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    permissions_boundary: ArnText
+
+
+class PutRolePermissionsBoundaryResponse(Shape, frozen=True, kw_only=True):
+    """PutRolePermissionsBoundary returns an empty response."""
+
+
+class DeleteRolePermissionsBoundaryRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+
+
+class DeleteRolePermissionsBoundaryResponse(Shape, frozen=True, kw_only=True):
+    """DeleteRolePermissionsBoundary returns an empty response."""
+
+
+class CreateGroupRequest(Shape, frozen=True, kw_only=True):
+    path: PathText | None = None
+    group_name: GroupNameText
+
+
+class Group(Shape, frozen=True, kw_only=True):
+    path: str
+    group_name: str
+    group_id: str
+    arn: str
+    create_date: UnixSeconds
+
+
+class CreateGroupResponse(Shape, frozen=True, kw_only=True):
+    group: Group
+
+
+class GetGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class GetGroupResponse(Shape, frozen=True, kw_only=True):
+    group: Group
+    users: tuple[User, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListGroupsRequest(Shape, frozen=True, kw_only=True):
+    path_prefix: PathPrefixText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListGroupsResponse(Shape, frozen=True, kw_only=True):
+    groups: tuple[Group, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class UpdateGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    new_path: PathText | None = None
+    new_group_name: GroupNameText | None = None
+
+
+class UpdateGroupResponse(Shape, frozen=True, kw_only=True):
+    """UpdateGroup returns an empty response."""
+
+
+class DeleteGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+
+
+class DeleteGroupResponse(Shape, frozen=True, kw_only=True):
+    """DeleteGroup returns an empty response."""
+
+
+class AddUserToGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    user_name: ExistingUserNameText
+
+
+class AddUserToGroupResponse(Shape, frozen=True, kw_only=True):
+    """AddUserToGroup returns an empty response."""
+
+
+class RemoveUserFromGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    user_name: ExistingUserNameText
+
+
+class RemoveUserFromGroupResponse(Shape, frozen=True, kw_only=True):
+    """RemoveUserFromGroup returns an empty response."""
+
+
+class ListGroupsForUserRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListGroupsForUserResponse(Shape, frozen=True, kw_only=True):
+    groups: tuple[Group, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class PutGroupPolicyRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    policy_name: PolicyNameText
+    policy_document: PolicyDocumentText
+
+
+class PutGroupPolicyResponse(Shape, frozen=True, kw_only=True):
+    """PutGroupPolicy returns an empty response."""
+
+
+class GetGroupPolicyRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    policy_name: PolicyNameText
+
+
+class GetGroupPolicyResponse(Shape, frozen=True, kw_only=True):
+    group_name: str
+    policy_name: str
+    policy_document: str
+
+
+class ListGroupPoliciesRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListGroupPoliciesResponse(Shape, frozen=True, kw_only=True):
+    policy_names: tuple[str, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class DeleteGroupPolicyRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    policy_name: PolicyNameText
+
+
+class DeleteGroupPolicyResponse(Shape, frozen=True, kw_only=True):
+    """DeleteGroupPolicy returns an empty response."""
+
+
+class TagUserRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText
+    tags: Annotated[tuple[Tag, ...], Length(0, 50)]
+
+
+class TagUserResponse(Shape, frozen=True, kw_only=True):
+    """TagUser returns an empty response."""
+
+
+class UntagUserRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText
+    tag_keys: TagKeyList
+
+
+class UntagUserResponse(Shape, frozen=True, kw_only=True):
+    """UntagUser returns an empty response."""
+
+
+class ListUserTagsRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListUserTagsResponse(Shape, frozen=True, kw_only=True):
+    tags: tuple[Tag, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class TagRoleRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    tags: Annotated[tuple[Tag, ...], Length(0, 50)]
+
+
+class TagRoleResponse(Shape, frozen=True, kw_only=True):
+    """TagRole returns an empty response."""
+
+
+class UntagRoleRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    tag_keys: TagKeyList
+
+
+class UntagRoleResponse(Shape, frozen=True, kw_only=True):
+    """UntagRole returns an empty response."""
+
+
+class ListRoleTagsRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListRoleTagsResponse(Shape, frozen=True, kw_only=True):
+    tags: tuple[Tag, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class TagPolicyRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    tags: Annotated[tuple[Tag, ...], Length(0, 50)]
+
+
+class TagPolicyResponse(Shape, frozen=True, kw_only=True):
+    """TagPolicy returns an empty response."""
+
+
+class UntagPolicyRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    tag_keys: TagKeyList
+
+
+class UntagPolicyResponse(Shape, frozen=True, kw_only=True):
+    """UntagPolicy returns an empty response."""
+
+
+class ListPolicyTagsRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListPolicyTagsResponse(Shape, frozen=True, kw_only=True):
+    tags: tuple[Tag, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListInstanceProfilesRequest(Shape, frozen=True, kw_only=True):
+    path_prefix: PathPrefixText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class InstanceProfile(Shape, frozen=True, kw_only=True):
+    path: str
+    instance_profile_name: str
+    instance_profile_id: str
+    arn: str
+    create_date: UnixSeconds
+    roles: tuple[Role, ...]
+    tags: tuple[Tag, ...]
+
+
+class ListInstanceProfilesResponse(Shape, frozen=True, kw_only=True):
+    instance_profiles: tuple[InstanceProfile, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListInstanceProfilesForRoleRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListInstanceProfilesForRoleResponse(Shape, frozen=True, kw_only=True):
+    instance_profiles: tuple[InstanceProfile, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListMFADevicesRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class MFADevice(Shape, frozen=True, kw_only=True):
+    user_name: str
+    serial_number: str
+    enable_date: UnixSeconds
+
+
+class ListMFADevicesResponse(Shape, frozen=True, kw_only=True):
+    mfa_devices: tuple[MFADevice, ...] = field(name="MFADevices")
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListVirtualMFADevicesRequest(Shape, frozen=True, kw_only=True):
+    assignment_status: AssignmentStatusText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class VirtualMFADevice(Shape, frozen=True, kw_only=True):
+    serial_number: str
+    base32string_seed: bytes | None = None
+    qr_code_png: bytes | None = field(default=None, name="QRCodePNG")
+    user: User
+    enable_date: UnixSeconds | None = None
+    tags: tuple[Tag, ...]
+
+
+class ListVirtualMFADevicesResponse(Shape, frozen=True, kw_only=True):
+    virtual_mfa_devices: tuple[VirtualMFADevice, ...] = field(name="VirtualMFADevices")
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListSSHPublicKeysRequest(Shape, frozen=True, kw_only=True):
+    user_name: UserNameText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class SSHPublicKeyMetadata(Shape, frozen=True, kw_only=True):
+    user_name: str
+    ssh_public_key_id: str = field(name="SSHPublicKeyId")
+    status: str
+    upload_date: UnixSeconds
+
+
+class ListSSHPublicKeysResponse(Shape, frozen=True, kw_only=True):
+    ssh_public_keys: tuple[SSHPublicKeyMetadata, ...] | None = field(default=None, name="SSHPublicKeys")
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListSigningCertificatesRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class SigningCertificate(Shape, frozen=True, kw_only=True):
+    user_name: str
+    certificate_id: str
+    certificate_body: str
+    status: str
+    upload_date: UnixSeconds | None = None
+
+
+class ListSigningCertificatesResponse(Shape, frozen=True, kw_only=True):
+    certificates: tuple[SigningCertificate, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListServiceSpecificCredentialsRequest(Shape, frozen=True, kw_only=True):
+    user_name: UserNameText | None = None
+    service_name: str | None = None
+    all_users: bool | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ServiceSpecificCredentialMetadata(Shape, frozen=True, kw_only=True):
+    user_name: str
+    status: str
+    service_user_name: str | None = None
+    service_credential_alias: str | None = None
+    create_date: UnixSeconds
+    expiration_date: UnixSeconds | None = None
+    service_specific_credential_id: str
+    service_name: str
+
+
+class ListServiceSpecificCredentialsResponse(Shape, frozen=True, kw_only=True):
+    service_specific_credentials: tuple[ServiceSpecificCredentialMetadata, ...] | None = None
+    marker: str | None = None
+    is_truncated: bool
+
+
+class ListAccountAliasesRequest(Shape, frozen=True, kw_only=True):
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListAccountAliasesResponse(Shape, frozen=True, kw_only=True):
+    account_aliases: tuple[str, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class GetLoginProfileRequest(Shape, frozen=True, kw_only=True):
+    user_name: UserNameText | None = None
+
+
+class LoginProfile(Shape, frozen=True, kw_only=True):
+    user_name: str
+    create_date: UnixSeconds
+    password_reset_required: bool | None = None
+    max_signin_session_duration: int | None = None
+
+
+class GetLoginProfileResponse(Shape, frozen=True, kw_only=True):
+    login_profile: LoginProfile
+
+
+class DeleteLoginProfileRequest(Shape, frozen=True, kw_only=True):
+    user_name: UserNameText | None = None
+
+
+class DeleteLoginProfileResponse(Shape, frozen=True, kw_only=True):
+    """DeleteLoginProfile returns an empty response."""

@@ -118,6 +118,8 @@ def _reader(hint: Any) -> _Reader:
         return _reader(options[0])
     if hint is int:
         return _number
+    if hint is bool:
+        return _boolean
     return _structure_reader(hint) if issubclass(hint, msgspec.Struct) else _as_it_is
 
 
@@ -127,6 +129,10 @@ def _as_it_is(field: "str | Fields") -> Any:
 
 def _number(field: "str | Fields") -> Any:
     return int(field) if isinstance(field, str) and _INTEGER.fullmatch(field) else field
+
+
+def _boolean(field: "str | Fields") -> Any:
+    return field == "true" if field in ("true", "false") else field
 
 
 def _structure_reader(kind: type[msgspec.Struct]) -> _Reader:

@@ -28,7 +28,7 @@ _EXPIRED: Final = ("ExpiredToken", 403)
 """The error for expired temporary credentials. Its long name, ExpiredTokenException, refers to an identity token."""
 _FAILURES: Final = {"iam": "ServiceFailure", "sts": "InternalFailure"}
 """Each service's error code for a node that can't serve right now. Only IAM's model defines one."""
-_POLICIES: Final = frozenset({"PolicyDocument", "AssumeRolePolicyDocument"})
+_POLICIES: Final = frozenset({"Document", "PolicyDocument", "AssumeRolePolicyDocument"})
 """Fields that hold policies. IAM returns these URL-encoded (RFC 3986), and SDKs expect that."""
 
 _ESCAPES: Final[dict[int, str]] = {

@@ -160,10 +160,15 @@ def _kind(name: str, version: int) -> tuple[str, str, bool]:
 
 
 def is_read_only(operation: Operation) -> bool:
-    """Returns CloudTrail's `readOnly`: true for reads and cryptographic operations, with AWS's three exceptions."""
+    """Returns CloudTrail's `readOnly`: true for reads and cryptographic operations, with four exceptions."""
     if operation.plane is Plane.OPERATOR:
         return operation.name.startswith(_READING)
-    is_exception = operation.name in ("GetParametersForImport", "ReplicateKey", "UpdatePrimaryRegion")
+    is_exception = operation.name in (
+        "GetParametersForImport",
+        "ReplicateKey",
+        "UpdatePrimaryRegion",
+        "iam:DeleteLoginProfile",
+    )
     return (operation.plane in (Plane.DATA, Plane.READ)) != is_exception
 
 

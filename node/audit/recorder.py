@@ -9,6 +9,7 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.resources import is_resource, owner_of
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.commands import Caller, Receipt, decode_command, web_identity_caller
+from keycluster.cluster.schema.identities import USER_KEY_PREFIX
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.records import ChangeRecord
 from keycluster.cluster.types import AccountId, ClusterTime
@@ -118,6 +119,13 @@ class AuditRecorder:
             self._uses[key] = use = (record.time, operation, request_id, account, number)
             if operation == "ReEncrypt":
                 self._uses[getattr(response, "source_key_id", "")] = use
+        if (
+            caller.identity
+            and caller.access_key_id.startswith(USER_KEY_PREFIX)
+            and operation in OPERATIONS
+            and record.time
+        ):
+            self._uses[caller.access_key_id] = (record.time, operation, request_id, account, number)
         return record.event
 
     def note_denied_token(self, answer: CallResult, origin: RequestOrigin) -> bool:

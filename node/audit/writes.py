@@ -11,7 +11,7 @@ from typing import Any, Final
 
 import msgspec
 
-from keycluster.cluster.schema import commands, identity_commands, key_store_commands, rotation_commands
+from keycluster.cluster.schema import commands, iam_commands, identity_commands, key_store_commands, rotation_commands
 from keycluster.cluster.schema import service_commands as services
 from keycluster.cluster.schema.commands import Command, CommandBody
 from keycluster.cluster.schema.identities import IssuerKey
@@ -41,6 +41,7 @@ _COMMAND_FIELDS: Final = {
     "cloud_hsm_cluster_id": "cluster_id",
     "user_name": "user",
     "role_name": "role",
+    "group_name": "group",
     "policy_document": "document",
     "assume_role_policy_document": "trust_policy",
     "max_session_duration": "session_seconds_max",
@@ -50,8 +51,15 @@ _COMMAND_FIELDS: Final = {
 }
 """Maps request fields to the command fields that have different names."""
 
+
+def _tags(body: Any) -> list[dict[str, str]] | None:
+    """Converts a command's tags to a request's. The fields are TagKey and TagValue in KMS, otherwise Key and Value."""
+    prefix = "" if ":" in event_name(body) else "Tag"
+    return [{f"{prefix}Key": key, f"{prefix}Value": value} for key, value in body.tags] or None
+
+
 _CONVERTED: Final[dict[str, Callable[[Any], Any]]] = {
-    "tags": lambda body: [{"TagKey": key, "TagValue": value} for key, value in body.tags] or None,
+    "tags": _tags,
     "status": lambda body: "Active" if body.active else "Inactive",
     "replace": lambda body: bool(body.replaces),
     "token_id": lambda body: body.token_id.hex(),
@@ -186,6 +194,9 @@ _EFFECTS: Final[dict[type[CommandBody], Callable[[Any], dict[str, Any]]]] = {
     commands.RecoverRegion: lambda body: {"NodeId": body.node},
     commands.SetRecoveryKey: lambda body: _recovery_key(body.public_key),
     identity_commands.RegisterIssuer: lambda body: _issuer(body.url, body.audiences, body.keys),
+    iam_commands.SetDefaultPolicyVersion: lambda body: {"PolicyDocument": body.document},
+    iam_commands.UpdateUser: lambda body: {"UserId": body.unique_id},
+    iam_commands.UpdateGroup: lambda body: {"GroupId": body.unique_id},
     services.RegisterService: lambda body: {"Name": body.name, "Account": body.account},
     key_store_commands.RegisterHsmCluster: _hsms,
     key_store_commands.UpdateCustomKeyStore: lambda body: {"PasswordChanged": body.password_sealed is not None},

@@ -10,16 +10,17 @@ The estimate compiles nothing and assumes that no policy is cached, because the 
 from dataclasses import dataclass
 from typing import Final
 
+from keycluster.cluster.schema import iam_commands
 from keycluster.cluster.schema.commands import Caller, Command, CommandMalformed, decode_command
+from keycluster.cluster.schema.groups import load_group
 from keycluster.cluster.schema.identities import (
     IdentityKind,
-    RoleRecord,
-    UserRecord,
     load_identity,
     load_role,
     load_user,
 )
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
+from keycluster.cluster.schema.managed_policies import attached_policy, load_default_version
 from keycluster.cluster.schema.records import (
     AliasRecord,
     KeyRecord,
@@ -32,6 +33,8 @@ from keycluster.cluster.schema.records import (
     load,
 )
 from keycluster.cluster.state_machine.apply import OPERATORS_COMMANDS
+from keycluster.cluster.state_machine.iam_targets import Holder
+from keycluster.cluster.state_machine.policy_holders import identity_policies_of
 from keycluster.cluster.types import AccountId, KeyId
 
 UNIT_BYTES: Final = 1_024
@@ -45,6 +48,16 @@ WILDCARD_UNITS_MAX: Final = 32
 UNIT_NAMES: Final = 4
 """A command costs one extra unit per this many users and roles named in a new policy, because `apply` reads each row.
 """
+POLICY_CHARACTERS_MAX: Final = 131_072
+"""Limits the policies of one principal that the estimate reads. The step budget stops `apply` at about this much."""
+
+_ADDING_POLICIES: Final = (
+    iam_commands.AttachUserPolicy,
+    iam_commands.AttachRolePolicy,
+    iam_commands.AttachGroupPolicy,
+    iam_commands.AddUserToGroup,
+    iam_commands.PutGroupPolicy,
+)
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +87,7 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
         new,
         *(decode_record(row, KeyRecord).policy or "" for row in keys),
         *_caller_policies(decoded.caller, state),
+        *_budgeted_policies(decoded, target, state),
         _trust_policy(getattr(body, "role_arn", ""), state),
     ]
     return CommandCost(
@@ -107,12 +121,12 @@ def _key_rows(command: Command, state: StateReader) -> list[bytes]:
     return [row for key_id in key_ids if (row := state.get(Table.KEYS, key_row(key_id))) is not None]
 
 
-def _target(command: Command, state: StateReader) -> UserRecord | RoleRecord | None:
-    """The user or role that the command rewrites."""
-    user, role = getattr(command.body, "user", None), getattr(command.body, "role", None)
-    if isinstance(user, str):
-        return load_user(state, command.caller.account, user)
-    return load_role(state, command.caller.account, role) if isinstance(role, str) else None
+def _target(command: Command, state: StateReader) -> Holder | None:
+    """The user, role or group that the command rewrites."""
+    for field, load_holder in (("user", load_user), ("role", load_role), ("group", load_group)):
+        if isinstance(name := getattr(command.body, field, None), str):
+            return load_holder(state, command.caller.account, name)
+    return None
 
 
 def _caller_policies(caller: Caller, state: StateReader) -> list[str]:
@@ -121,7 +135,32 @@ def _caller_policies(caller: Caller, state: StateReader) -> list[str]:
         return []
     load_owner = load_user if caller.identity.startswith(IdentityKind.USER.value) else load_role
     owner = load_owner(state, identity.account, identity.name)
-    return [] if owner is None else [policy.document for policy in owner.policies]
+    if owner is None:
+        return []
+    boundary = [attached_policy(state, owner.account, owner.boundary).document] if owner.boundary else []
+    return boundary + _documents(owner, state)
+
+
+def _budgeted_policies(command: Command, target: Holder | None, state: StateReader) -> list[str]:
+    """Returns the stored policies that `apply` compiles to check the total cost of the target's policies."""
+    body, account = command.body, command.caller.account
+    has_more = target is not None and (target.attached or getattr(target, "groups", ()))
+    if target is None or not (isinstance(body, _ADDING_POLICIES) or (has_more and hasattr(body, "policy_name"))):
+        return []
+    group = load_group(state, account, body.group) if isinstance(body, iam_commands.AddUserToGroup) else None
+    added = load_default_version(state, account, getattr(body, "policy_arn", ""))
+    return [*_documents(target, state), *(_documents(group, state) if group else ()), added.document if added else ""]
+
+
+def _documents(holder: Holder, state: StateReader) -> list[str]:
+    """Returns the holder's identity policies, but stops reading once they total `POLICY_CHARACTERS_MAX`."""
+    documents, characters = [], 0
+    for policy in identity_policies_of(state, holder):
+        documents.append(policy.document)
+        characters += len(policy.document)
+        if characters >= POLICY_CHARACTERS_MAX:
+            break
+    return documents
 
 
 def _trust_policy(role_arn: str, state: StateReader) -> str:

@@ -53,7 +53,12 @@ def generate_access_key(entropy: Entropy, *, for_session: bool = False) -> Acces
 
 def generate_unique_id(kind: IdentityKind, entropy: Entropy) -> str:
     """Generates the unique id of a new user or role."""
-    return kind.value + base64.b32encode(entropy.random_bytes(ID_RANDOM_BYTES + 5)).decode()[:UNIQUE_ID_CHARACTERS]
+    return generate_id(kind.value, entropy)
+
+
+def generate_id(prefix: str, entropy: Entropy) -> str:
+    """Generates an IAM unique id with AWS's prefix for its kind."""
+    return prefix + base64.b32encode(entropy.random_bytes(ID_RANDOM_BYTES + 5)).decode()[:UNIQUE_ID_CHARACTERS]
 
 
 def new_account(entropy: Entropy) -> AccountId:

@@ -12,14 +12,18 @@ from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.operations.framework.invocation import Handler
 from keycluster.node.operations.handlers import (
+    absent_resources,
     asymmetric,
     data,
     grants,
+    group_reads,
+    iam_writes,
     identity_reads,
     identity_writes,
     imports,
     macs,
     multi_region,
+    policy_reads,
     reads,
     role_sessions,
     service_roles,
@@ -38,6 +42,12 @@ IDENTITY_HANDLERS: Final[dict[str, Handler]] = {
     **identity_reads.HANDLERS,
     **identity_writes.HANDLERS,
     **service_roles.HANDLERS,
+    **{
+        operation.name: getattr(module, operation.function)
+        for module in (absent_resources, group_reads, iam_writes, policy_reads)
+        for operation in OPERATIONS.values()
+        if operation.service is Service.IAM and hasattr(module, operation.function)
+    },
 }
 """The IAM and STS handlers, keyed by operation name. Catalogue entries without one are rejected as unsupported."""
 

@@ -14,6 +14,7 @@ from keycluster.cluster.wire import iam, sts
 from keycluster.cluster.wire.operations import Shape
 
 SERVICES = {Service.IAM: (IamOperations, iam), Service.STS: (StsOperations, sts)}
+LISTS = {"tags", "tag_keys"}
 OFFERED = [name for name, operation in OPERATIONS.items() if operation.service in SERVICES]
 
 
@@ -40,7 +41,7 @@ async def test_method_sends_its_arguments(name: str) -> None:
     method = getattr(methods(recorder), operation.function)
     members = [member.name for member in msgspec.structs.fields(request_kind) if member.name not in operation.refused]
     assert inspect.signature(method).parameters.keys() == {*members, "timeout"}
-    arguments = {member: f"any {member}" for member in members}
+    arguments = {member: ("any",) if member in LISTS else f"any {member}" for member in members}
     with pytest.raises(Recorded):
         await method(**arguments, timeout=1.5)
     answer, is_change = getattr(wire, f"{operation.title}Response"), operation.plane is Plane.WRITE

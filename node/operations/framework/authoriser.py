@@ -150,14 +150,16 @@ class Authoriser:
         context = encryption_context_of(action, request)
         return self._grants.allowing(self._node.view, key.record.key_id, principal, action, context)
 
-    def check_on(self, caller: Caller, action: str, resource: str, request: Any) -> None:
+    def check_on(
+        self, caller: Caller, action: str, resource: str, request: Any, *, of_resource: Values = NO_VALUES
+    ) -> None:
         """Raises AccessDeniedException unless the caller may perform `action` on `resource`, which has no policy.
 
         `resource` is an ARN in the caller's account, or `*`.
         """
         if not caller.is_root:  # An account's root may do everything with such resources.
             subject = self._subject(caller, self.identity(caller))
-            authorise_on(subject, action, resource, self._context(caller, action, request, None))
+            authorise_on(subject, action, resource, self._context(caller, action, request, None, of_resource))
 
     def check_command(self, caller: Caller, action: str, key: CachedKey | None, body: Body) -> None:
         """Raises the error that `apply` would raise in this node's state, for a command that no grant can allow.
@@ -247,11 +249,13 @@ class Authoriser:
             self._node.region, self._now(), caller, None if session is None else session.begun, self._node.view
         )
 
-    def _context(self, caller: Caller, action: str, request: Any, key: CachedKey | None) -> Context:
+    def _context(
+        self, caller: Caller, action: str, request: Any, key: CachedKey | None, of_resource: Values = NO_VALUES
+    ) -> Context:
         return context_of(
             partial(self._sender, caller),
             of_request=self._values(caller, action, request, key),
-            of_key=NO_VALUES if key is None else key.values,
+            of_key=of_resource if key is None else key.values,
         )
 
 

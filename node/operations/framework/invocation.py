@@ -8,6 +8,7 @@ closed. Writes get an invocation too, but `apply` makes their checks.
 from collections.abc import Callable, Hashable
 from typing import Any, Final
 
+from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.resolve import key_arn, resolve
 from keycluster.cluster.authorisation.resources import is_role
 from keycluster.cluster.schema.commands import Caller
@@ -76,11 +77,14 @@ class Invocation:
         if self.operation.key_states is None or self.operation.key_states is _ANY_STATE:
             self.clearances += 1
 
-    def authorise_on(self, resource: str) -> None:
-        """Raises AccessDeniedException unless the caller may perform the operation on this user's or role's ARN."""
+    def authorise_on(self, resource: str, values: Values = NO_VALUES) -> None:
+        """Raises AccessDeniedException unless the caller may perform the operation on this IAM resource's ARN.
+
+        `values` are further condition values, such as the resource's tags.
+        """
         if is_role(resource):
             self.details.resources[resource] = Audience.CALLER
-        self.node.authoriser.check_on(self.caller, self.operation.action, resource, self.request)
+        self.node.authoriser.check_on(self.caller, self.operation.action, resource, self.request, of_resource=values)
         self.clearances += 1
 
     def resolve(self, reference: str) -> CachedKey:

@@ -18,6 +18,7 @@ from keycluster.cluster.schema.commands import Caller, CommandBody, web_identity
 from keycluster.cluster.schema.identities import HOUR_S, IdentityKind, load_issuer
 from keycluster.cluster.schema.records import WebIdentity
 from keycluster.cluster.state_machine.apply_sessions import authorise_token
+from keycluster.cluster.state_machine.iam_tags import stored_tags
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import iam, sts
 from keycluster.cluster.wire.errors import KmsError, KMSInternalException, ValidationException
@@ -27,13 +28,17 @@ from keycluster.node.identity.web_identity import verify_token
 from keycluster.node.operations.caches.cached_key import raise_unavailable
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.node_context import NodeContext
+from keycluster.node.operations.handlers.aws_policy_names import check_known
 
 ACTIVE: Final = {"Active": True, "Inactive": False}
 
 
 def create_user(call: Invocation, request: iam.CreateUserRequest) -> commands.CreateUser:
+    check_known(request.permissions_boundary)
     unique_id = generate_unique_id(IdentityKind.USER, call.node.entropy)
-    return commands.CreateUser(request.user_name, request.path or "/", unique_id)
+    return commands.CreateUser(
+        request.user_name, request.path or "/", unique_id, request.permissions_boundary, stored_tags(request.tags)
+    )
 
 
 def delete_user(call: Invocation, request: iam.DeleteUserRequest) -> commands.DeleteUser:
@@ -64,6 +69,7 @@ def delete_access_key(call: Invocation, request: iam.DeleteAccessKeyRequest) -> 
 
 
 def create_role(call: Invocation, request: iam.CreateRoleRequest) -> commands.CreateRole:
+    check_known(request.permissions_boundary)
     return commands.CreateRole(
         role=request.role_name,
         path=request.path or "/",
@@ -71,6 +77,8 @@ def create_role(call: Invocation, request: iam.CreateRoleRequest) -> commands.Cr
         trust_policy=request.assume_role_policy_document,
         session_seconds_max=request.max_session_duration or HOUR_S,
         description=request.description or "",
+        permissions_boundary=request.permissions_boundary,
+        tags=stored_tags(request.tags),
     )
 
 

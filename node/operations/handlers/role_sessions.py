@@ -10,7 +10,8 @@ from keycluster.cluster.state_machine.describe_identities import session_descrip
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.errors import KMSInternalException, UnsupportedOperationException
 from keycluster.node.operations.framework.invocation import Invocation
-from keycluster.node.operations.handlers.identity_reads import PAGE_MAX, find_role
+from keycluster.node.operations.handlers.iam_pages import PAGE_MAX
+from keycluster.node.operations.handlers.identity_reads import find_role
 
 ACCESS_KEY_ID_CHARACTERS: Final = 20
 

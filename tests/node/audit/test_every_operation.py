@@ -19,12 +19,19 @@ WEB_IDENTITY = "sts:AssumeRoleWithWebIdentity"
 FAILS_ANYWAY = {
     "ReplicateKey": "UnsupportedOperationException",
     "UpdatePrimaryRegion": "UnsupportedOperationException",
+    "iam:GetLoginProfile": "NoSuchEntityException",
+    "iam:DeleteLoginProfile": "NoSuchEntityException",
     "TransferLeadership": "ValidationException",  # The region has one voter.
     "ReplayRevocation": "ConflictException",  # The region wasn't restored.
 }
 SECRETS = {"SecretAccessKey", "SessionToken", "Token", "GrantToken", "KeyStorePassword", "WebIdentityToken"}
 WITHOUT_COMMAND = {"TransferLeadership", "CreateBackup"}
-READ_ONLY_AT_AWS = {"GetParametersForImport": True, "ReplicateKey": False, "UpdatePrimaryRegion": False}
+READ_ONLY_AT_AWS = {
+    "GetParametersForImport": True,
+    "ReplicateKey": False,
+    "UpdatePrimaryRegion": False,
+    "iam:DeleteLoginProfile": False,
+}
 OPERATORS_READS = {
     "NodeStatus",
     "DeliverAuditRecords",

@@ -1,9 +1,25 @@
 """Valid IAM and STS calls for users, roles and temporary credentials. See `legal_calls.py`."""
 
 from collections.abc import Callable
+from functools import partial
 from typing import Any
 
+from botocore import xform_name
+
+from tests.support.iam_requests import IAM_REQUESTS, TAGS, WITHOUT_PASSWORD, IamScene
 from tests.support.region.legal_calls import POLICY, TRUST, Call, Members, Scene
+
+
+def _iam_scene(scene: Scene) -> IamScene:
+    return IamScene(lambda name, **fields: getattr(scene.iam, xform_name(name))(**fields), partial(scene.name, "iam-"))
+
+
+def _iam_request(operation: str, scene: Scene) -> list[Call]:
+    return [(IAM_REQUESTS[operation](_iam_scene(scene)), "NoSuchEntity" if operation in WITHOUT_PASSWORD else "")]
+
+
+def _create_user(scene: Scene) -> list[Call]:
+    return [({"Path": "/team/red/", "UserName": scene.name("user-"), **TAGS, **_iam_scene(scene).boundary()}, "")]
 
 
 def _create_role(scene: Scene) -> list[Call]:
@@ -14,7 +30,7 @@ def _create_role(scene: Scene) -> list[Call]:
         "Description": "what & why <é>",
         "MaxSessionDuration": 43_200,
     }
-    return [(role, "")]
+    return [(role | TAGS | _iam_scene(scene).boundary(), "")]
 
 
 def _page(call: Callable[..., Any], **members: Any) -> list[Call]:
@@ -78,7 +94,8 @@ IDENTITIES: dict[str, Callable[[Scene], list[Call]]] = {
     "sts:GetCallerIdentity": lambda _: [({}, "")],
     "sts:AssumeRole": _take_role,
     "sts:AssumeRoleWithWebIdentity": _show_token,
-    "iam:CreateUser": lambda scene: [({"Path": "/team/red/", "UserName": scene.name("user-")}, "")],
+    **{f"iam:{name}": partial(_iam_request, name) for name in IAM_REQUESTS},
+    "iam:CreateUser": _create_user,
     "iam:GetUser": lambda scene: [({"UserName": scene.user()}, "")],
     "iam:ListUsers": _users,
     "iam:DeleteUser": lambda scene: [({"UserName": scene.user()}, "")],

@@ -7,6 +7,18 @@ ROLE = "arn:aws:iam::123456789012:role/backup"
 VALUES: dict[str, tuple[Any, Any]] = {
     "ProvidedContextsListType": ([{"ProviderArn": ROLE, "ContextAssertion": "text"}], [{"ProviderArn": "arn"}]),
     "DeletionTaskIdType": ("task/1", ""),
+    "EntityType": ("Role", "Robot"),
+    "PolicyUsageType": ("PermissionsBoundary", "Boundary"),
+    "allUsers": (True, None),
+    "assignmentStatusType": ("Assigned", "Lost"),
+    "booleanObjectType": (True, None),
+    "booleanType": (True, None),
+    "maxSigninSessionDurationType": (3_600, 3_599),
+    "policyDescriptionType": ("größe", "x" * 1_001),
+    "policyPathType": ("/team/red/", "/team"),
+    "policyScopeType": ("Local", "Mine"),
+    "policyVersionIdType": ("v2", "2"),
+    "serviceName": ("codecommit.amazonaws.com", None),
     "accessKeyIdType": ("AKIAIOSFODNN7EXAMPLE", "AKIA IOSFODNN7EXAMPLE"),
     "arnType": (ROLE, "arn:aws:iam"),
     "clientTokenType": ("head.claims.signature", "x" * 20_001),
@@ -38,4 +50,4 @@ VALUES: dict[str, tuple[Any, Any]] = {
     "urlType": ("www.amazon.com", "www"),
     "userNameType": ("ann", ""),
 }
-"""A valid and an invalid value for each type of request field."""
+"""A valid and an invalid value for each type of request field. The invalid one is None if there is no constraint."""

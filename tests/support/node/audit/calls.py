@@ -13,6 +13,7 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.identity.recovery_key import derive_recovery_key
+from tests.support.iam_requests import IAM_REQUESTS, IamScene
 from tests.support.identity_machine import trust_policy, web_trust_policy
 from tests.support.node.audit.audited_node import OWNER, AuditedNode, key_policy
 from tests.support.node.operations.tenant_context import PASSWORD, TenantContext
@@ -144,6 +145,11 @@ def _linked_role(scene: Scene) -> Prepared:
 def _deletion_status(scene: Scene) -> Prepared:
     role = _linked_role(scene)
     return Prepared(scene.ask("iam:DeleteServiceLinkedRole", **role.request), role.resources)
+
+
+def _iam_request(operation: str, scene: Scene) -> Prepared:
+    iam = IamScene(lambda name, **fields: scene.ask(f"iam:{name}", **fields), scene.node.name)
+    return Prepared(IAM_REQUESTS[operation](iam), tuple(iam.roles))
 
 
 _tenants = cache(TenantContext)
@@ -300,6 +306,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "ListRoleSessions": _on_role(),
     "RevokeRoleSessions": _session,
     "iam:CreateUser": lambda scene: Prepared({"UserName": scene.node.name(), "Path": "/team/"}),
+    **{f"iam:{name}": partial(_iam_request, name) for name in IAM_REQUESTS},
     "iam:GetUser": _on_user(),
     "iam:DeleteUser": _on_user(),
     "iam:PutUserPolicy": _on_user(PolicyName="p", PolicyDocument=DOCUMENT),
