@@ -965,6 +965,9 @@ class Operations(Calls):
         resource: str | None = None,
         encryption_context: dict[str, str] | None = None,
         conditions: Sequence[access.ConditionKeyValues] | None = None,
+        session_policy: str | None = None,
+        session_policy_arns: Sequence[str] | None = None,
+        session_tags: dict[str, str] | None = None,
         timeout: float | None = None,
     ) -> access.SimulateAccessResponse:
         """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
@@ -975,6 +978,9 @@ class Operations(Calls):
             resource=resource,
             encryption_context=encryption_context,
             conditions=members(conditions),
+            session_policy=session_policy,
+            session_policy_arns=members(session_policy_arns),
+            session_tags=session_tags,
         )
         return await self._call(_SIMULATE_ACCESS, request, timeout)
 

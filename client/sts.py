@@ -4,12 +4,15 @@
 Fields and limits: cluster/wire/sts.py.
 """
 
-from keycluster.client.calls import ServiceCalls, changing, reading
+from collections.abc import Sequence
+
+from keycluster.client.calls import ServiceCalls, changing, members, reading
 from keycluster.cluster.wire import sts as wire
 
 _GET_CALLER_IDENTITY = reading("sts:GetCallerIdentity", wire.GetCallerIdentityResponse)
 _ASSUME_ROLE = changing("sts:AssumeRole", wire.AssumeRoleResponse)
 _ASSUME_ROLE_WITH_WEB_IDENTITY = changing("sts:AssumeRoleWithWebIdentity", wire.AssumeRoleWithWebIdentityResponse)
+_GET_SESSION_TOKEN = changing("sts:GetSessionToken", wire.GetSessionTokenResponse)
 
 
 class StsOperations(ServiceCalls):
@@ -25,7 +28,11 @@ class StsOperations(ServiceCalls):
         *,
         role_arn: str,
         role_session_name: str,
+        policy_arns: Sequence[wire.PolicyDescriptorType] | None = None,
+        policy: str | None = None,
         duration_seconds: int | None = None,
+        tags: Sequence[wire.Tag] | None = None,
+        transitive_tag_keys: Sequence[str] | None = None,
         external_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.AssumeRoleResponse:
@@ -33,7 +40,11 @@ class StsOperations(ServiceCalls):
         request = wire.AssumeRoleRequest(
             role_arn=role_arn,
             role_session_name=role_session_name,
+            policy_arns=members(policy_arns),
+            policy=policy,
             duration_seconds=duration_seconds,
+            tags=members(tags),
+            transitive_tag_keys=members(transitive_tag_keys),
             external_id=external_id,
         )
         return await self._call(_ASSUME_ROLE, request, timeout)
@@ -44,6 +55,8 @@ class StsOperations(ServiceCalls):
         role_arn: str,
         web_identity_token: str,
         role_session_name: str | None = None,
+        policy_arns: Sequence[wire.PolicyDescriptorType] | None = None,
+        policy: str | None = None,
         duration_seconds: int | None = None,
         timeout: float | None = None,
     ) -> wire.AssumeRoleWithWebIdentityResponse:
@@ -52,6 +65,15 @@ class StsOperations(ServiceCalls):
             role_arn=role_arn,
             role_session_name=role_session_name,
             web_identity_token=web_identity_token,
+            policy_arns=members(policy_arns),
+            policy=policy,
             duration_seconds=duration_seconds,
         )
         return await self._call(_ASSUME_ROLE_WITH_WEB_IDENTITY, request, timeout)
+
+    async def get_session_token(
+        self, *, duration_seconds: int | None = None, timeout: float | None = None
+    ) -> wire.GetSessionTokenResponse:
+        """Returns temporary credentials with the caller's own permissions, except for IAM."""
+        request = wire.GetSessionTokenRequest(duration_seconds=duration_seconds)
+        return await self._call(_GET_SESSION_TOKEN, request, timeout)

@@ -932,6 +932,9 @@ class SyncOperations(BlockingMethods[Operations]):
         resource: str | None = None,
         encryption_context: dict[str, str] | None = None,
         conditions: Sequence[access.ConditionKeyValues] | None = None,
+        session_policy: str | None = None,
+        session_policy_arns: Sequence[str] | None = None,
+        session_tags: dict[str, str] | None = None,
         timeout: float | None = None,
     ) -> access.SimulateAccessResponse:
         """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
@@ -943,6 +946,9 @@ class SyncOperations(BlockingMethods[Operations]):
                 resource=resource,
                 encryption_context=encryption_context,
                 conditions=conditions,
+                session_policy=session_policy,
+                session_policy_arns=session_policy_arns,
+                session_tags=session_tags,
                 timeout=timeout,
             )
         )
@@ -2031,7 +2037,11 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
         *,
         role_arn: str,
         role_session_name: str,
+        policy_arns: Sequence[sts.PolicyDescriptorType] | None = None,
+        policy: str | None = None,
         duration_seconds: int | None = None,
+        tags: Sequence[sts.Tag] | None = None,
+        transitive_tag_keys: Sequence[str] | None = None,
         external_id: str | None = None,
         timeout: float | None = None,
     ) -> sts.AssumeRoleResponse:
@@ -2040,7 +2050,11 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
             lambda client: client.assume_role(
                 role_arn=role_arn,
                 role_session_name=role_session_name,
+                policy_arns=policy_arns,
+                policy=policy,
                 duration_seconds=duration_seconds,
+                tags=tags,
+                transitive_tag_keys=transitive_tag_keys,
                 external_id=external_id,
                 timeout=timeout,
             )
@@ -2052,6 +2066,8 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
         role_arn: str,
         web_identity_token: str,
         role_session_name: str | None = None,
+        policy_arns: Sequence[sts.PolicyDescriptorType] | None = None,
+        policy: str | None = None,
         duration_seconds: int | None = None,
         timeout: float | None = None,
     ) -> sts.AssumeRoleWithWebIdentityResponse:
@@ -2061,10 +2077,18 @@ class SyncStsOperations(BlockingMethods[StsOperations]):
                 role_arn=role_arn,
                 web_identity_token=web_identity_token,
                 role_session_name=role_session_name,
+                policy_arns=policy_arns,
+                policy=policy,
                 duration_seconds=duration_seconds,
                 timeout=timeout,
             )
         )
+
+    def get_session_token(
+        self, *, duration_seconds: int | None = None, timeout: float | None = None
+    ) -> sts.GetSessionTokenResponse:
+        """Returns temporary credentials with the caller's own permissions, except for IAM."""
+        return self._run(lambda client: client.get_session_token(duration_seconds=duration_seconds, timeout=timeout))
 
 
 class SyncEnvelopeMethods:

@@ -62,9 +62,7 @@ _SERVICE_HEAD: Final = '''\
 Fields and limits: cluster/wire/{service}.py.
 """
 
-from collections.abc import Sequence
-
-from keycluster.client.calls import ServiceCalls, changing, listed, members, reading
+{imports}
 from keycluster.cluster.wire import {service} as wire
 '''
 _SERVICE_CLASS: Final = '''
@@ -99,9 +97,13 @@ def write_client_methods(api: Api, operations: Iterable[Operation]) -> str:
 
 def write_service_methods(api: Api, operations: Sequence[Operation], service: Service) -> str:
     """Returns the unformatted source of client/iam.py or client/sts.py."""
-    head = _SERVICE_HEAD.format(service=service, name=service.upper())
+    methods = [_method(api, one) for one in operations]
+    helpers = [name for name in ("listed", "members") if any(f"={name}(" in method for method in methods)]
+    imports = "from collections.abc import Sequence\n\n" if helpers else ""
+    imports += f"from keycluster.client.calls import {', '.join(['ServiceCalls', 'changing', *helpers, 'reading'])}"
+    head = _SERVICE_HEAD.format(service=service, name=service.upper(), imports=imports)
     start = _SERVICE_CLASS.format(service=service, class_name=f"{service.capitalize()}Operations")
-    return "\n".join([head, *map(_constant, operations), start, *(_method(api, one) for one in operations)])
+    return "\n".join([head, *map(_constant, operations), start, *methods])
 
 
 def _module(operation: Operation) -> str:

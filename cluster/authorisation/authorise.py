@@ -1,7 +1,7 @@
 """Decides whether a caller may perform an action. The request server checks first, and `apply` again (security.md, 7).
 
-The decision follows from the key policy, identity policies and grants (`cluster/policies/deciding.py`). Both sides call
-`authorise_on_key` for a key and `authorise_on` for any other resource, so they reach the same decision.
+The decision follows from the key policy, the caller's policies and grants (`cluster/policies/deciding.py`). Both sides
+call `authorise_on_key` for a key and `authorise_on` for any other resource, so they reach the same decision.
 `is_root_by_default` is a fast path for the most common case: an account's root under the default key policy.
 
 A version 1 region needs no special rules, because every caller there is its account's root, and every key has the
@@ -15,7 +15,7 @@ from typing import Final
 
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.scopes import check_scope
-from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, decide, refusal
+from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, refusal
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller, CreateKey
 from keycluster.cluster.schema.identities import still_stands
@@ -57,8 +57,8 @@ def judge_on_key(
 
     `grant` looks up a grant that allows the action (`grants.py`).
     """
-    question = AccessRequest(subject.principal, action, arn, key.account, context, subject.steps_max)
-    return question, decide(question, resource_policy=policy, identity_policies=subject.policies, grant=grant)
+    question = subject.request(action, arn, key.account, context)
+    return question, subject.decide(question, policy, grant)
 
 
 def authorise_on_key(
@@ -88,8 +88,8 @@ def judge_on(subject: Subject, action: str, resource: str, context: Context) -> 
 
     `resource` is an ARN or `*`.
     """
-    question = AccessRequest(subject.principal, action, resource, subject.principal.account, context, subject.steps_max)
-    return question, decide(question, resource_policy=None, identity_policies=subject.policies)
+    question = subject.request(action, resource, subject.principal.account, context)
+    return question, subject.decide(question, None)
 
 
 def authorise_on(subject: Subject, action: str, resource: str, context: Context) -> None:

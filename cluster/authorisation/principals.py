@@ -1,29 +1,44 @@
-"""Resolves a caller to the principal and identity policies that policy evaluation needs.
+"""Resolves a caller to the principal, policies and tags that policy evaluation needs.
 
 Everything here is derived from applied rows, so all nodes get the same result.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable
 from dataclasses import dataclass
 from functools import lru_cache
 from typing import Final
 
-from keycluster.cluster.authorisation.request_context import Sender, context_of, session_begin
-from keycluster.cluster.authorisation.stored_policies import identity_policies
+from keycluster.cluster.authorisation.principal_policies import (
+    NO_SESSION_POLICIES,
+    IdentityPolicies,
+    SessionPolicies,
+    load_identity_policies,
+    load_session_policies,
+)
+from keycluster.cluster.authorisation.stored_policies import (
+    PRINCIPAL_READ_STEPS_MAX,
+    identity_policies,
+    metered_policies,
+)
 from keycluster.cluster.policies import (
+    AccessRequest,
     Context,
+    Decision,
     Policy,
     Principal,
+    Reason,
+    decide,
     fold,
     root,
     session,
     user,
 )
-from keycluster.cluster.policies.budget import DECISION_STEPS_MAX
-from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.identities import RoleRecord, UserRecord, issuer_name, owner_of, role_arn, user_arn
-from keycluster.cluster.schema.records import AccessKeyRecord, RegionRecord, StateReader, WebIdentity
-from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBudget
+from keycluster.cluster.policies.deciding import Limit
+from keycluster.cluster.policies.decision import LimitKind
+from keycluster.cluster.schema.identities import RoleRecord, Tags, UserRecord, issuer_name, owner_of, role_arn, user_arn
+from keycluster.cluster.schema.records import AccessKeyRecord, StateReader, WebIdentity
+from keycluster.cluster.schema.sessions import is_role_session, load_session_terms
 
 PRINCIPALS_MAX: Final = 4_096
 
@@ -33,25 +48,85 @@ _session: Final = lru_cache(maxsize=PRINCIPALS_MAX)(session)
 
 @dataclass(frozen=True, slots=True)
 class Subject:
-    """A caller's principal, together with its identity policies."""
+    """A caller's principal, together with the policies and tags that apply to it."""
 
     principal: Principal
     policies: tuple[Policy, ...] = ()
-    """The inline policies of the user, or of the session's role."""
+    """The identity policies of the user and its groups, or of the session's role."""
     steps_max: int = DECISION_STEPS_MAX
     """The limit on the work of each policy decision, in steps (`policies/budget.py`)."""
+    limits: tuple[Limit, ...] = ()
+    tags: Tags = ()
+    """The tags of the user or role, followed by the session's tags, which override them."""
+    barred: Reason | None = None
+    """The reason why every request is denied, if some of the policies can't be evaluated. They may contain a Deny."""
+    has_session_token: bool = False
+    """Whether the credentials came from GetSessionToken."""
+
+    def request(self, action: str, resource: str, account: str, context: Context) -> AccessRequest:
+        """Returns a request by this principal. Its tags are added to the condition values of `context`."""
+        if self.tags:
+            context = _with_tags(self.tags, context)
+        return AccessRequest(self.principal, action, resource, account, context, self.steps_max)
+
+    def decide(
+        self, question: AccessRequest, resource_policy: Policy | None, grant: Callable[[], str] | None = None
+    ) -> Decision:
+        """Decides a request that `request` returned. The arguments are those of `policies.decide`."""
+        if self.barred is not None:
+            return Decision(False, self.barred)
+        if self.has_session_token and question.action.startswith("iam:"):
+            return Decision(False, Reason.NOT_FOR_IAM)
+        return decide(
+            question, resource_policy=resource_policy, identity_policies=self.policies, limits=self.limits, grant=grant
+        )
+
+
+def _with_tags(tags: Tags, otherwise: Context) -> Context:
+    by_key = {fold(key): (value,) for key, value in tags}
+    return lambda name, part: by_key.get(part, ()) if name == "aws:PrincipalTag" else otherwise(name, part)
 
 
 def subject_of(
     state: StateReader, partition: str, access_key: AccessKeyRecord, steps_max: int = DECISION_STEPS_MAX
 ) -> Subject | None:
     """Returns the subject that the access key acts for, or None if its user or role is deleted."""
+    has_session_token = bool(access_key.expires) and not is_role_session(access_key)
     if not access_key.identity:
-        return Subject(root(access_key.account, partition), (), steps_max)
+        return Subject(root(access_key.account, partition), (), steps_max, has_session_token=has_session_token)
     owner = owner_of(state, access_key)
     if owner is None:
         return None
-    return Subject(principal_for(owner, partition, access_key.principal), policies_of(owner), steps_max)
+    return compile_subject(
+        principal_for(owner, partition, access_key.principal),
+        load_identity_policies(state, owner),
+        load_session_policies(state, owner.account, load_session_terms(state, access_key)),
+        steps_max=steps_max,
+        has_session_token=has_session_token,
+    )
+
+
+def compile_subject(
+    principal: Principal,
+    of_identity: IdentityPolicies,
+    of_session: SessionPolicies = NO_SESSION_POLICIES,
+    *,
+    steps_max: int = DECISION_STEPS_MAX,
+    has_session_token: bool = False,
+) -> Subject:
+    """Compiles a principal's policies, or takes them from the cache of compiled policies."""
+    if of_session.is_incomplete:
+        return Subject(principal, (), steps_max, barred=Reason.SESSION_POLICY_DELETED)
+    reading = Meter(PRINCIPAL_READ_STEPS_MAX)
+    boundary = () if of_identity.boundary is None else (of_identity.boundary,)
+    limiting = (LimitKind.BOUNDARY, boundary), (LimitKind.SESSION, of_session.policies)
+    try:
+        shared = metered_policies(of_identity.shared, reading)
+        limits = tuple(Limit(kind, metered_policies(records, reading)) for kind, records in limiting if records)
+    except OverBudget:
+        return Subject(principal, (), steps_max, barred=Reason.TOO_MANY_POLICIES)
+    policies, tags = identity_policies(of_identity.inline) + shared, of_identity.tags + of_session.tags
+    return Subject(principal, policies, steps_max, limits, tags, has_session_token=has_session_token)
 
 
 def principal_for(owner: UserRecord | RoleRecord, partition: str, arn: str) -> Principal:
@@ -59,34 +134,6 @@ def principal_for(owner: UserRecord | RoleRecord, partition: str, arn: str) -> P
     if isinstance(owner, UserRecord):
         return _user(user_arn(partition, owner), owner.unique_id)
     return _session(role_arn(partition, owner), owner.unique_id, arn.rpartition("/")[2])
-
-
-def principal_of(state: StateReader, partition: str, access_key: AccessKeyRecord) -> Principal | None:
-    """Returns the principal that the access key acts for, or None if its user or role is deleted."""
-    if not access_key.identity:
-        return root(access_key.account, partition)
-    owner = owner_of(state, access_key)
-    return None if owner is None else principal_for(owner, partition, access_key.principal)
-
-
-def policies_of(owner: UserRecord | RoleRecord | None) -> tuple[Policy, ...]:
-    """Returns the compiled inline policies of a user or role."""
-    return () if owner is None else identity_policies(owner.policies)
-
-
-def request_context(
-    state: StateReader,
-    region: RegionRecord,
-    now: ClusterTime,
-    caller: Caller,
-    access_key: AccessKeyRecord | None,
-    *,
-    also: Mapping[str, tuple[str, ...]],
-) -> Context:
-    """Returns the condition values of a request to assume a role. `also` has the operation's own condition keys."""
-    of_request = {(name, ""): values for name, values in also.items()}
-    sender = Sender(region.region, now, caller, session_begin(access_key), state)
-    return context_of(lambda: sender, of_request=of_request)
 
 
 def token_context(shown: WebIdentity, otherwise: Context) -> Context:

@@ -17,6 +17,7 @@ from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.grant_commands import CreateGrant, Pairs
+from keycluster.cluster.schema.identities import issuer_arn
 from keycluster.cluster.schema.import_commands import GetParametersForImport, ImportKeyMaterial
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.organisations import load_membership
@@ -24,6 +25,7 @@ from keycluster.cluster.schema.records import (
     AccessKeyRecord,
     KeyRecord,
     StateReader,
+    load_access_key,
     load_key,
     load_key_use,
     load_region,
@@ -97,7 +99,20 @@ def _unused_days(sender: Sender, key_id: str) -> tuple[str, ...]:
     return (str(max(0, sender.now - since) // (86_400 * SECOND)),)
 
 
-_OF_STATE: Final = {ORGANISATION_ID: _organisation_id, ORGANISATION_PATH: _organisation_path, UNUSED_DAYS: _unused_days}
+def _federated_provider(sender: Sender, _part: str) -> tuple[str, ...]:
+    """Returns the ARN of the identity provider whose token started the caller's session, if one did."""
+    session = None if sender.session_begin is None else load_access_key(sender.state, sender.caller.access_key_id)
+    if session is None or session.web_identity is None or session.principal != sender.caller.principal:
+        return ()
+    return (issuer_arn(session.principal.split(":")[1], session.account, session.web_identity.issuer),)
+
+
+_OF_STATE: Final = {
+    ORGANISATION_ID: _organisation_id,
+    ORGANISATION_PATH: _organisation_path,
+    UNUSED_DAYS: _unused_days,
+    "aws:FederatedProvider": _federated_provider,
+}
 
 
 @lru_cache(maxsize=4)  # Called again for every condition on a time.
@@ -123,6 +138,7 @@ CONTEXT_PAIR: Final = "kms:EncryptionContext"
 CONTEXT_NAMES: Final = "kms:EncryptionContextKeys"
 
 FACTS_OF_CALLER: Final = {
+    "aws:FederatedProvider": "access_key_id",
     "aws:SecureTransport": "secure",
     "aws:SourceIp": "source",
     "aws:TokenIssueTime": "access_key_id",
@@ -157,7 +173,7 @@ def values_of_key(key: KeyRecord) -> Values:
     """Returns the condition values that derive from a key: its type, tags and aliases."""
     return {
         **_kind(key.spec, key.usage, key.origin),
-        **_named("aws:ResourceTag", key.tags),
+        **named_values("aws:ResourceTag", key.tags),
         ("kms:ResourceAliases", ""): key.aliases,
     }
 
@@ -196,7 +212,7 @@ def values_of_request(action: str, request: Any) -> dict[tuple[str, str], tuple[
         for name, value in encryption_context.items():
             at = ("kms:EncryptionContext", fold(name))
             if at in values:  # Two names differ only in case.
-                return values | _named("kms:EncryptionContext", encryption_context.items())
+                return values | named_values("kms:EncryptionContext", encryption_context.items())
             values[at] = (value,)
     return values
 
@@ -207,13 +223,13 @@ def values_of_command(body: Body | None) -> Values:
     match body:
         case commands.CreateKey():
             kind = _kind(body.key_spec, body.key_usage, body.origin)
-            values = {**kind, **_request_tags(body.tags), **_bypass(body.bypasses_lockout_check)}
+            values = {**kind, **request_tags(body.tags), **_bypass(body.bypasses_lockout_check)}
         case CreateGrant():
             values = _values_of_grant(body)
         case commands.PutKeyPolicy():
             values = _bypass(body.bypasses_lockout_check)
         case commands.TagResource():
-            values = _request_tags(body.tags)
+            values = request_tags(body.tags)
         case commands.UntagResource():
             values = {("aws:TagKeys", ""): body.tag_keys}
         case commands.ScheduleKeyDeletion():
@@ -253,7 +269,7 @@ def values_of_constraint(equals: Pairs | None, subset: Pairs | None) -> Values:
     return {
         ("kms:GrantConstraintType", ""): tuple(kind for kind, context in kinds.items() if context is not None),
         ("kms:EncryptionContextKeys", ""): tuple(name for name, _ in pairs),
-        **_named("kms:EncryptionContext", pairs),
+        **named_values("kms:EncryptionContext", pairs),
     }
 
 
@@ -269,15 +285,15 @@ def _kind(spec: str, usage: str, origin: str) -> Values:
     }
 
 
-def _request_tags(tags: tuple[tuple[str, str], ...]) -> Values:
-    return {**_named("aws:RequestTag", tags), ("aws:TagKeys", ""): tuple(key for key, _ in tags)}
+def request_tags(tags: tuple[tuple[str, str], ...]) -> Values:
+    return {**named_values("aws:RequestTag", tags), ("aws:TagKeys", ""): tuple(key for key, _ in tags)}
 
 
 def _bypass(bypasses: bool) -> Values:
     return {("kms:BypassPolicyLockoutSafetyCheck", ""): ("true" if bypasses else "false",)}
 
 
-def _named(key: str, pairs: Iterable[tuple[str, str]]) -> dict[tuple[str, str], tuple[str, ...]]:
+def named_values(key: str, pairs: Iterable[tuple[str, str]]) -> dict[tuple[str, str], tuple[str, ...]]:
     """Groups values by case-folded name. Conditions ignore the case of names, so one name may have several values."""
     found: dict[tuple[str, str], list[str]] = {}
     for name, value in pairs:

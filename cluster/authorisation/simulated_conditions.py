@@ -21,6 +21,7 @@ _FOLLOWING: Final = {
     "kms:EncryptionContext": "the encryption context",
     "kms:EncryptionContextKeys": "the encryption context",
     "kms:RequestAlias": "how the key is named",
+    "aws:PrincipalTag": "the tags of the principal and its session",
 }
 _OF_KEYS: Final = frozenset({"aws:ResourceTag", "kms:ResourceAliases"})
 

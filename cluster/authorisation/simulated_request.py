@@ -15,10 +15,18 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.assuming import TAG_SESSION, judge_on_role, trust_policy_of, values_of_assuming
 from keycluster.cluster.authorisation.authorise import HiddenKeyDenied, judge_on, judge_on_key
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
 from keycluster.cluster.authorisation.policy import policy_of
-from keycluster.cluster.authorisation.principals import Subject, policies_of, principal_for, token_context
+from keycluster.cluster.authorisation.principal_policies import load_identity_policies, load_session_policies
+from keycluster.cluster.authorisation.principals import (
+    Subject,
+    compile_subject,
+    principal_for,
+    subject_of,
+    token_context,
+)
 from keycluster.cluster.authorisation.request_context import (
     NO_VALUES,
     Sender,
@@ -30,29 +38,36 @@ from keycluster.cluster.authorisation.request_context import (
 )
 from keycluster.cluster.authorisation.resolve import NO_KEY, alias_arn, key_arn, resolve
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
-from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import (
     KEYS,
     AccessRequest,
     Context,
     Decision,
     Policy,
-    PolicyKind,
     Reason,
-    decide,
     near_misses,
     root,
     web_identity,
 )
+from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, read_named
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.commands import Caller, web_identity_caller
 from keycluster.cluster.schema.grant_commands import CreateGrant
-from keycluster.cluster.schema.identities import issuer_arn, load_role, load_user, role_arn, session_arn, user_arn
+from keycluster.cluster.schema.identities import (
+    issuer_arn,
+    load_role,
+    load_user,
+    role_arn,
+    session_arn,
+    still_stands,
+    user_arn,
+)
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
-from keycluster.cluster.schema.records import RegionRecord, StateReader, WebIdentity
+from keycluster.cluster.schema.records import RegionRecord, StateReader, WebIdentity, load_access_key
+from keycluster.cluster.schema.sessions import NO_TERMS, SessionTermsRecord, load_session_terms
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import NoSuchEntityException, ValidationException
 
@@ -88,6 +103,10 @@ class SimulatedCaller:
     subject: Subject
     token: WebIdentity | None = None
     """The identity token's claims, if the request has a token instead of a signature."""
+    passed_tags: SessionTermsRecord = NO_TERMS
+    """The tags that the token or the caller's session passes to a role that it assumes."""
+    session_begin: ClusterTime | None = None
+    """The start of the session, if an existing one is simulated."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -105,7 +124,8 @@ class SimulationResult:
     question: AccessRequest
     verdict: Decision
     policies: tuple[Policy, ...]
-    """All policies that were evaluated."""
+    """The resource's policy and the identity policies."""
+    limits: tuple[Limit, ...] = ()
     key: str = ""
     """The ARN of the key, for an action on a key."""
     role: str = ""
@@ -116,16 +136,22 @@ class SimulationResult:
     @property
     def near_misses(self) -> tuple[Decision, ...]:
         is_missing = self.verdict.reason in (Reason.NO_RESOURCE_POLICY, Reason.NO_IDENTITY_POLICY)
-        return near_misses(self.question, self.policies) if is_missing else ()
+        if is_missing:
+            return near_misses(self.question, self.policies)
+        if self.verdict.reason is Reason.DENIED:
+            return ()
+        policies = [policy for limit in self.limits if limit.kind is self.verdict.limit for policy in limit.policies]
+        return tuple(replace(miss, limit=self.verdict.limit) for miss in near_misses(self.question, policies))
 
 
 def find_principal(
-    state: StateReader, region: RegionRecord, asker: Caller, text: str
+    state: StateReader, region: RegionRecord, asker: Caller, text: str, terms: SessionTermsRecord | None = None
 ) -> tuple[str, SimulatedCaller | None]:
     """Resolves a principal from its ARN, or from the ARN's last part in the caller's account, like `user/alice`.
 
     Returns the ARN by which identity policies refer to it (the role's, for a session) and the principal. The principal
-    is None if it is in another account or doesn't exist. Raises ValidationException.
+    is None if it is in another account or doesn't exist. `terms` has the policies and tags for a role's
+    session. Raises ValidationException.
     """
     partition, is_whole = region.partition, text.startswith("arn:")
     service = "sts" if text.startswith("assumed-role/") else "iam"
@@ -151,22 +177,45 @@ def find_principal(
             return arn, None
         arn = user_arn(partition, user)
         caller = replace(asker, principal=arn, identity=user.unique_id)
-        return arn, SimulatedCaller(caller, Subject(principal_for(user, partition, arn), policies_of(user)))
+        subject = compile_subject(principal_for(user, partition, arn), load_identity_policies(state, user))
+        return arn, SimulatedCaller(caller, subject)
     role = load_role(state, asker.account, identity.name)
     if role is None or identity.path not in (*paths, role.path):
         return f"arn:{partition}:iam::{asker.account}:role/{identity.name}", None
     session = session_arn(partition, role, identity.session or SESSION)
     caller = replace(asker, principal=session, identity=role.unique_id)
-    return role_arn(partition, role), SimulatedCaller(
-        caller, Subject(principal_for(role, partition, session), policies_of(role))
+    subject = compile_subject(
+        principal_for(role, partition, session),
+        load_identity_policies(state, role),
+        load_session_policies(state, role.account, terms),
     )
+    return role_arn(partition, role), SimulatedCaller(caller, subject)
 
 
-def bearer(region: RegionRecord, asker: Caller, token: WebIdentity) -> SimulatedCaller:
+def find_session(
+    state: StateReader, region: RegionRecord, now: ClusterTime, asker: Caller, access_key_id: str
+) -> SimulatedCaller | None:
+    """Returns the valid session of the caller's account that has this access key id, or None if there is none."""
+    session = load_access_key(state, access_key_id)
+    if (
+        session is None
+        or session.account != asker.account
+        or session.expires <= now
+        or not still_stands(state, session)
+    ):
+        return None
+    subject = subject_of(state, region.partition, session)
+    caller = replace(asker, principal=session.principal, identity=session.identity, access_key_id=access_key_id)
+    terms = load_session_terms(state, session) or NO_TERMS
+    passed = SessionTermsRecord(tags=tuple(tag for tag in terms.tags if tag[0] in terms.transitive_tag_keys))
+    return None if subject is None else SimulatedCaller(caller, subject, None, passed, session.created)
+
+
+def bearer(region: RegionRecord, asker: Caller, token: WebIdentity, tags: SessionTermsRecord) -> SimulatedCaller:
     """Returns the principal that presents this identity token to assume a role in the caller's account."""
     caller = replace(web_identity_caller(asker.account, token, asker.source), secure=asker.secure)
     return SimulatedCaller(
-        caller, Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer))), token
+        caller, Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer))), token, tags
     )
 
 
@@ -183,9 +232,9 @@ class SimulatedRequest:
     def simulate(self) -> SimulationResult:
         """Raises KmsError if the request is impossible: an unknown action or key, or an inapplicable condition key."""
         action, resource = self.asked.action, self.asked.resource
-        if (action == _ASSUME_AS_BEARER) is not (self.who.token is not None):
+        if action != TAG_SESSION and (action == _ASSUME_AS_BEARER) is not (self.who.token is not None):
             raise ValidationException(f"{_ASSUME_AS_BEARER} needs an identity token, and no other action takes one")
-        if action in (_ASSUME_ROLE, _ASSUME_AS_BEARER):
+        if action in (_ASSUME_ROLE, _ASSUME_AS_BEARER, TAG_SESSION):
             return self._on_role(resource or "")
         operation = _ACTIONS.get(action)
         if operation is None or action == "kms:RetireGrant":
@@ -216,7 +265,7 @@ class SimulatedRequest:
         subject, action = self.who.subject, self.asked.action
         of_request = {**values_of_command(_PLAIN.get(action)), **self.asked.conditions.values_for(action, NO_VALUES)}
         question, verdict = judge_on(subject, action, resource, self._context(of_request, NO_VALUES))
-        return SimulationResult(question, verdict, subject.policies)
+        return SimulationResult(question, verdict, subject.policies, subject.limits)
 
     def _on_role(self, reference: str) -> SimulationResult:
         """Simulates assuming a role, which depends on its trust policy and on the principal's identity policies."""
@@ -225,16 +274,20 @@ class SimulatedRequest:
         role = load_role(self.state, account, arn.rpartition("/")[2])
         if role is None or role_arn(self.region.partition, role) != arn:
             raise NoSuchEntityException(f"There is no role {reference}.")
-        policy = compiled(role.trust_policy, PolicyKind.TRUST, role.trusted)
-        said = self.asked.conditions.values_for(self.asked.action, NO_VALUES)
-        context = self._context({("sts:RoleSessionName", ""): (SESSION,), **said}, NO_VALUES)
-        if self.who.token is not None:
-            context = token_context(self.who.token, context)
-        question = AccessRequest(subject.principal, self.asked.action, arn, account, context)
         if subject.principal.is_root:
+            question = subject.request(self.asked.action, arn, account, _nothing)
             return SimulationResult(question, Decision(False, Reason.ROOT_TAKES_NO_ROLE), (), role=arn)
-        verdict = decide(question, resource_policy=policy, identity_policies=subject.policies)
-        return SimulationResult(question, verdict, (policy, *subject.policies), role=arn)
+        token, passed = self.who.token, self.who.passed_tags
+        said = self.asked.conditions.values_for(self.asked.action, NO_VALUES)
+        given = tuple((part, values[0]) for (name, part), values in said.items() if name == "aws:RequestTag")
+        asked = SessionTermsRecord(tags=given) if token is None else passed
+        context = self._context({**values_of_assuming(role, SESSION, "", asked), **said}, NO_VALUES)
+        if token is not None:
+            context = token_context(token, context)
+        question, verdict = judge_on_role(
+            subject, self.asked.action, role, arn=arn, context=context, has_tags=bool(given or passed.tags)
+        )
+        return SimulationResult(question, verdict, (trust_policy_of(role), *subject.policies), subject.limits, role=arn)
 
     def _on_key(self, reference: str) -> SimulationResult:
         subject, action, asked = self.who.subject, self.asked.action, self.asked
@@ -262,7 +315,7 @@ class SimulatedRequest:
         )
         if not verdict.allowed and key.account != self.who.caller.account:
             return self._hidden(reference)
-        return SimulationResult(question, verdict, (policy, *subject.policies), arn)
+        return SimulationResult(question, verdict, (policy, *subject.policies), subject.limits, arn)
 
     def _hidden(self, reference: str) -> SimulationResult:
         """Returns the denial for another account's key, which is the same whether or not the key exists."""
@@ -271,8 +324,8 @@ class SimulatedRequest:
 
     def _context(self, of_request: Values, of_key: Values) -> Context:
         now = self.asked.conditions.time or self.now
-        is_session = self.who.subject.principal.type == "AssumedRole"
-        sender = Sender(self.region.region, now, self.who.caller, now if is_session else None, self.state)
+        begin = self.who.session_begin or (now if self.who.subject.principal.type == "AssumedRole" else None)
+        sender = Sender(self.region.region, now, self.who.caller, begin, self.state)
         return context_of(lambda: sender, of_request=of_request, of_key=of_key)
 
 

@@ -13,6 +13,12 @@ from keycluster.cluster.schema.identities import PolicyRecord
 from keycluster.cluster.wire.errors import LimitExceededException
 
 CACHE_BYTES_MAX: Final = 32 << 20
+PRINCIPAL_READ_STEPS_MAX: Final = 4 * budget.READ_STEPS_MAX
+"""The most steps for reading a principal's managed policies, group policies, boundary and session policies together.
+
+That is about 150 policies of 1 kB, or 35 of the largest size. It is checked for each decision, because a new version of
+a managed policy affects more principals than one command could check. It is part of the replicated format.
+"""
 _UNIQUE_ID_BYTES: Final = 300
 
 UniqueIds = tuple[tuple[str, str], ...]
@@ -60,6 +66,15 @@ def read_new_policy(text: str, kind: PolicyKind, version: int) -> Document:
 
 def identity_policies(records: Iterable[PolicyRecord]) -> tuple[Policy, ...]:
     return tuple(compiled(record.document, PolicyKind.IDENTITY, name=record.name) for record in records)
+
+
+def metered_policies(records: Iterable[PolicyRecord], reading: budget.Meter) -> tuple[Policy, ...]:
+    """Compiles identity policies until `reading` raises OverBudget. Cached policies count too, so all nodes agree."""
+    policies = []
+    for record in records:
+        policies.append(compiled(record.document, PolicyKind.IDENTITY, name=record.name))
+        reading.spend(policies[-1].read_steps)
+    return tuple(policies)
 
 
 def is_over_budget(*policies: Policy) -> bool:

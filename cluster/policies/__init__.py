@@ -25,7 +25,7 @@ from keycluster.cluster.policies.access_request import AccessRequest, Context
 from keycluster.cluster.policies.budget import decision_steps_max
 from keycluster.cluster.policies.compiling import Policy, compile_policy
 from keycluster.cluster.policies.condition_keys import CLAIMS, KEYS, ConditionKey, Source, fold
-from keycluster.cluster.policies.deciding import BETWEEN_ACCOUNTS, LOCKED_OUT, decide, keeps_access
+from keycluster.cluster.policies.deciding import BETWEEN_ACCOUNTS, LOCKED_OUT, decide
 from keycluster.cluster.policies.decision import Decision, Reason
 from keycluster.cluster.policies.document import Document, PolicyKind, read_policy, unknown_principal
 from keycluster.cluster.policies.explaining import NOT_FOR_ROOTS, near_misses, refusal
@@ -63,7 +63,6 @@ __all__ = [
     "decide",
     "decision_steps_max",
     "fold",
-    "keeps_access",
     "near_misses",
     "read_policy",
     "refusal",

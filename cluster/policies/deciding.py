@@ -6,7 +6,10 @@ root is allowed, and any other principal needs an identity policy that allows th
 identity policies give access to a key, even within its own account.
 3. A principal of another account needs both the resource's policy and an identity policy.
 4. A grant allows its grantee, from any account.
-5. Everything else is denied. An account's root can never assume a role, regardless of policies.
+5. A permissions boundary and a session's policies must each allow the request too, whether a policy or a grant allowed
+it. The exception is a resource's policy that names the user or the session itself, or `*`, within one account. Naming
+the session's role isn't enough.
+6. Everything else is denied. An account's root can never assume a role, regardless of policies.
 
 A resource without a policy is accessible only within its account: to the root, and to other principals as their
 identity policies allow.
@@ -15,20 +18,21 @@ A request whose evaluation would exceed the step budget (`budget.py`) is denied,
 statements that were not reached. An older release may have stored a key policy that is so costly that nobody could
 replace it. In that case the root of the key's account may.
 
-Sources: IAM User Guide, "Policy evaluation logic", "Cross-account policy evaluation logic"; AWS STS API reference,
-"AssumeRole"; AWS KMS developer guide, "Default key policy", "Allowing users in other accounts to use a KMS key",
-"Grants in AWS KMS".
+Sources: IAM User Guide, "Policy evaluation logic", "Cross-account policy evaluation logic", "Permissions boundaries for
+IAM entities", "Session policies"; AWS STS API reference, "AssumeRole"; AWS KMS developer guide, "Default key policy",
+"Allowing users in other accounts to use a KMS key", "Grants in AWS KMS".
 """
 
 from collections.abc import Callable, Sequence
-from dataclasses import replace
-from typing import Final
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
 
 from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, UNLIMITED, Meter, OverBudget
 from keycluster.cluster.policies.compiling import Policy
-from keycluster.cluster.policies.decision import Decision, Reason
-from keycluster.cluster.policies.principals import SERVICE
+from keycluster.cluster.policies.decision import Decision, LimitKind, Reason
+from keycluster.cluster.policies.principals import EVERYBODY, SERVICE
 
 BETWEEN_ACCOUNTS: Final = frozenset(
     {
@@ -56,12 +60,13 @@ BETWEEN_ACCOUNTS: Final = frozenset(
         "kms:VerifyMac",
         "sts:AssumeRole",
         "sts:AssumeRoleWithWebIdentity",
+        "sts:TagSession",
     }
 )
 """The actions that can be allowed across accounts. A cross-account permission for any other action has no effect."""
 
 LOCKED_OUT: Final = "The new key policy will not allow you to update the key policy in the future."
-"""AWS's message for the MalformedPolicyDocumentException that is raised if `keeps_access` is false."""
+"""AWS's message for the MalformedPolicyDocumentException of its policy lockout safety check."""
 
 _REPAIRS: Final = frozenset({"kms:GetKeyPolicy", "kms:PutKeyPolicy"})
 
@@ -71,6 +76,17 @@ _ROOT: Final = Decision(True, Reason.ROOT)
 _ROOT_TAKES_NO_ROLE: Final = Decision(False, Reason.ROOT_TAKES_NO_ROLE)
 _NO_RESOURCE_POLICY: Final = Decision(False, Reason.NO_RESOURCE_POLICY)
 _NO_IDENTITY_POLICY: Final = Decision(False, Reason.NO_IDENTITY_POLICY)
+_OUTSIDE: Final = {
+    LimitKind.BOUNDARY: Decision(False, Reason.OUTSIDE_BOUNDARY, limit=LimitKind.BOUNDARY),
+    LimitKind.SESSION: Decision(False, Reason.OUTSIDE_SESSION_POLICY, limit=LimitKind.SESSION),
+}
+
+
+class Limit(NamedTuple):
+    """A permissions boundary, or all of a session's policies. One of the policies must allow a request."""
+
+    kind: LimitKind
+    policies: tuple[Policy, ...]
 
 
 def decide(
@@ -78,6 +94,7 @@ def decide(
     *,
     resource_policy: Policy | None,
     identity_policies: Sequence[Policy] = (),
+    limits: Sequence[Limit] = (),
     grant: Callable[[], str] | None = None,
     meter: Meter | None = None,
 ) -> Decision:
@@ -92,18 +109,18 @@ def decide(
         return _OWNER_REPAIRS
     meter = meter or Meter(question.steps_max)
     try:
-        denied = _denial(question, resource_policy, identity_policies, meter)
+        denied = _denial(question, resource_policy, identity_policies, limits, meter)
         if denied is not None:
             return denied
         if question.principal.account != question.account and question.action not in BETWEEN_ACCOUNTS:
             return _NO_RESOURCE_POLICY
         verdict = _permission(question, resource_policy, identity_policies, meter)
+        if not verdict.allowed and grant is not None and (grant_id := grant()):
+            verdict = Decision(True, Reason.GRANTED, grant=grant_id)
+        if verdict.allowed and limits:
+            return _limited(question, resource_policy, limits, meter) or verdict
     except OverBudget:
         return _OVER_BUDGET
-    if not verdict.allowed and grant is not None:
-        grant_id = grant()
-        if grant_id:
-            return Decision(True, Reason.GRANTED, grant=grant_id)
     return verdict
 
 
@@ -116,19 +133,62 @@ def _needs_repair(question: AccessRequest, policy: Policy) -> bool:
 
 
 def _denial(
-    question: AccessRequest, resource_policy: Policy | None, identity_policies: Sequence[Policy], meter: Meter
+    question: AccessRequest,
+    resource_policy: Policy | None,
+    identity_policies: Sequence[Policy],
+    limits: Sequence[Limit],
+    meter: Meter,
 ) -> Decision | None:
     """Returns the decision of the first matching Deny. One that names an account applies to all its principals."""
     if resource_policy is not None:
         chain = question.principal.chain
         for rule in resource_policy.rules[question.action][0]:
-            # NotPrincipal: AWS checks the account, the role and the session in turn, so all must be named.
-            is_meant = not rule.names.issuperset(chain[1:]) if rule.is_exception else not rule.names.isdisjoint(chain)
+            if rule.is_exception:
+                # NotPrincipal: AWS checks the account, the role and the session in turn, so all must be named. It
+                # checks a permissions boundary as one more principal, which no policy can name.
+                is_meant = not rule.names.issuperset(chain[1:]) or _has_boundary(limits)
+            else:
+                is_meant = not rule.names.isdisjoint(chain)
             if is_meant and rule.holds(question, meter):
                 return rule.verdict
-    for policy in identity_policies:
+    denied = _identity_denial(question, identity_policies, meter)
+    if denied is not None:
+        return denied
+    for limit in limits:
+        denied = _identity_denial(question, limit.policies, meter)
+        if denied is not None:
+            return replace(denied, limit=limit.kind)
+    return None
+
+
+def _has_boundary(limits: Sequence[Limit]) -> bool:
+    return any(limit.kind is LimitKind.BOUNDARY for limit in limits)
+
+
+def _identity_denial(question: AccessRequest, policies: Sequence[Policy], meter: Meter) -> Decision | None:
+    for policy in policies:
         for rule in policy.rules[question.action][0]:
             if rule.holds(question, meter):
+                return rule.verdict
+    return None
+
+
+def _limited(
+    question: AccessRequest, resource_policy: Policy | None, limits: Sequence[Limit], meter: Meter
+) -> Decision | None:
+    """Returns the denial of an otherwise allowed request that a boundary or the session's policies don't allow."""
+    for limit in limits:
+        if not _identity_permission(question, limit.policies, meter).allowed:
+            return _direct_permission(question, resource_policy, meter) or _OUTSIDE[limit.kind]
+    return None
+
+
+def _direct_permission(question: AccessRequest, resource_policy: Policy | None, meter: Meter) -> Decision | None:
+    """Returns the decision of an Allow that names the user or session itself, within the resource's account."""
+    if resource_policy is not None and question.principal.account == question.account:
+        names = EVERYBODY, question.principal.user_id
+        for rule in resource_policy.rules[question.action][1]:
+            if not rule.names.isdisjoint(names) and rule.holds(question, meter):
                 return rule.verdict
     return None
 
@@ -163,12 +223,3 @@ def _identity_permission(question: AccessRequest, identity_policies: Sequence[Po
             if rule.holds(question, meter):
                 return rule.verdict
     return _NO_IDENTITY_POLICY
-
-
-def keeps_access(question: AccessRequest, policy: Policy, identity_policies: Sequence[Policy] = ()) -> bool:
-    """Whether the principal could call `kms:PutKeyPolicy` again if the key had this policy.
-
-    This is AWS's policy lockout safety check. `question` is any request on the key; its action is ignored.
-    """
-    again = replace(question, action="kms:PutKeyPolicy")
-    return decide(again, resource_policy=policy, identity_policies=identity_policies).allowed

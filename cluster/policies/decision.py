@@ -19,6 +19,18 @@ class Reason(Enum):
     NO_IDENTITY_POLICY = "no statement of an identity policy allows it"
     OVER_BUDGET = "evaluating the policies for this request exceeds the step budget"
     OWNER_REPAIRS = "an account's root may read and replace a key policy that is over the step budget"
+    OUTSIDE_BOUNDARY = "no statement of the permissions boundary allows it"
+    OUTSIDE_SESSION_POLICY = "no statement of a session policy allows it"
+    TOO_MANY_POLICIES = "the principal's managed, group and session policies are too complex together"
+    SESSION_POLICY_DELETED = "a managed policy that limits the session has been deleted"
+    NOT_FOR_IAM = "credentials from GetSessionToken can't call IAM"
+
+
+class LimitKind(Enum):
+    """The kinds of policy that limit a principal's permissions, and never grant any."""
+
+    BOUNDARY = "permissions boundary"
+    SESSION = "session policy"
 
 
 class Decision(Struct, frozen=True, gc=False):
@@ -35,3 +47,5 @@ class Decision(Struct, frozen=True, gc=False):
     sid: str = ""
     grant: str = ""
     """The id of the grant that allows the request, if one does."""
+    limit: LimitKind | None = None
+    """Set if a permissions boundary or a session policy denied the request, explicitly or by not allowing it."""

@@ -19,6 +19,8 @@ _DENIES: Final = {
     PolicyKind.IDENTITY: "an identity-based policy",
     PolicyKind.TRUST: "the role trust policy",
 }
+_BARRED: Final = (Reason.TOO_MANY_POLICIES, Reason.SESSION_POLICY_DELETED, Reason.NOT_FOR_IAM)
+"""The denials that no statement decides. AWS has no messages for them."""
 
 
 def refusal(question: AccessRequest, verdict: Decision, *, resource: str | None = None) -> str:
@@ -32,18 +34,27 @@ def refusal(question: AccessRequest, verdict: Decision, *, resource: str | None 
     if verdict.reason is Reason.ROOT_TAKES_NO_ROLE:
         return NOT_FOR_ROOTS
     where = f"resource: {question.resource}" if resource is None else resource
-    text = f"User: {question.principal.arn} is not authorized to perform: {question.action} on {where}"
+    denied = f"User: {question.principal.arn} is not authorized to perform: {question.action} on {where}"
+    return f"{denied} {_cause(question, verdict)}"
+
+
+def _cause(question: AccessRequest, verdict: Decision) -> str:
+    if verdict.reason in _BARRED:
+        return f"because {verdict.reason.value}"
     if verdict.reason is Reason.DENIED and verdict.kind is not None:
-        return f"{text} with an explicit deny in {_DENIES[verdict.kind]}"
+        policy = _DENIES[verdict.kind] if verdict.limit is None else f"a {verdict.limit.value}"
+        return f"with an explicit deny in {policy}"
     if verdict.reason is Reason.OVER_BUDGET:
         return (
-            f"{text} because the policies need more than {question.steps_max:,} steps to decide this request. Send "
-            "fewer or shorter values (encryption context, tags), or simplify the policies"
+            f"because the policies need more than {question.steps_max:,} steps to decide this request. Send fewer or "
+            "shorter values (encryption context, tags), or simplify the policies"
         )
-    missing = "identity-based" if verdict.reason is Reason.NO_IDENTITY_POLICY else "resource-based"
-    if verdict.reason is Reason.NO_RESOURCE_POLICY and question.action.startswith("sts:"):
-        missing = "role trust"
-    return f"{text} because no {missing} policy allows the {question.action} action"
+    missing = "identity-based policy" if verdict.reason is Reason.NO_IDENTITY_POLICY else "resource-based policy"
+    if verdict.limit is not None:
+        missing = verdict.limit.value
+    elif verdict.reason is Reason.NO_RESOURCE_POLICY and question.action.startswith("sts:"):
+        missing = "role trust policy"
+    return f"because no {missing} allows the {question.action} action"
 
 
 def near_misses(question: AccessRequest, policies: Sequence[Policy]) -> tuple[Decision, ...]:

@@ -261,9 +261,9 @@ def owner_of(state: StateReader, access_key: AccessKeyRecord) -> UserRecord | Ro
 
 def still_stands(state: StateReader, access_key: AccessKeyRecord) -> bool:
     """Whether the user or role that the access key acts for still exists, and a session hasn't been revoked."""
-    if not access_key.identity:
-        return True
-    return load_identity(state, access_key.identity) is not None and not is_revoked(state, access_key)
+    if access_key.identity and load_identity(state, access_key.identity) is None:
+        return False
+    return not is_revoked(state, access_key)
 
 
 def unique_id_of(state: StateReader, account: AccountId, name: str, path: str | None, kind: IdentityKind) -> str | None:

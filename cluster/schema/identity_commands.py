@@ -146,6 +146,10 @@ class AssumeRole(Body, frozen=True, tag=122):
     seconds: int
     external_id: str
     credential: NewCredential
+    policy: Annotated[str, Since(3)] = ""
+    policy_arns: Annotated[tuple[str, ...], Since(3)] = ()
+    tags: Annotated[tuple[tuple[str, str], ...], Since(3)] = ()
+    transitive_tag_keys: Annotated[tuple[str, ...], Since(3)] = ()
 
 
 class AssumeRoleWithWebIdentity(Body, frozen=True, tag=123):
@@ -161,6 +165,10 @@ class AssumeRoleWithWebIdentity(Body, frozen=True, tag=123):
     credential: NewCredential
     web_identity: WebIdentity
     token_expires: ClusterTime
+    policy: Annotated[str, Since(3)] = ""
+    policy_arns: Annotated[tuple[str, ...], Since(3)] = ()
+    tags: Annotated[tuple[tuple[str, str], ...], Since(3)] = ()
+    transitive_tag_keys: Annotated[tuple[str, ...], Since(3)] = ()
 
 
 class RegisterIssuer(Body, frozen=True, tag=124):
@@ -189,3 +197,12 @@ class RevokeRoleSessions(Body, frozen=True, tag=126):
 
     role: str
     access_key_id: str
+
+
+class GetSessionToken(Body, frozen=True, tag=127):
+    since: ClassVar[int] = sessions.SINCE
+    grows: ClassVar[bool] = True
+    operation: ClassVar[str] = "sts:GetSessionToken"
+
+    seconds: int
+    credential: NewCredential

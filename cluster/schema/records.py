@@ -73,6 +73,7 @@ class Table(IntEnum):
     SERVICES = 46  # name. Tables 46 and 47 are defined in `services.py`.
     SERVICE_ACCOUNTS = 47  # account 12
     SESSION_MIGRATION = 48  # empty: there is at most one row. It is in `sessions.py`.
+    SESSION_TERMS = 85  # account 12 ‖ access key id. Defined in `sessions.py`, from version 3 on.
     ORGANISATION_ACCOUNTS = 88  # account 12. It is in `organisations.py`, from version 3 on.
     RECOVERY_KEY = 50  # empty: there is only one row.
     LAST_BACKUP = 51  # empty: there is only one row. It is in `backups.py`. From version 3 on.

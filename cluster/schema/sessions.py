@@ -25,6 +25,29 @@ That is enough for a chain of 16 roles, or a session that renews every two minut
 
 SOURCE_BYTES: Final = 16
 
+POLICY_ARNS_MAX: Final = 10
+TAGS_MAX: Final = 50
+TERMS_BYTES_MAX: Final = 8_192
+"""The limit on the total size of a session's inline policy, policy ARNs and tags, in UTF-8.
+
+AWS compresses them into a session token of at most 4,096 bytes.
+"""
+TOKEN_SECONDS_DEFAULT: Final = 12 * 3_600
+TOKEN_SECONDS_MAX: Final = 36 * 3_600
+"""The lifetimes of a user's credentials from GetSessionToken. A root's expire after an hour at most."""
+
+
+class SessionTermsRecord(Record, frozen=True):
+    """The session policies and session tags of a role session. There is no row for a session that has neither."""
+
+    policy: str = ""
+    policy_arns: tuple[str, ...] = ()  # Managed policies. Decisions use their current default versions.
+    tags: tuple[tuple[str, str], ...] = ()  # Includes the transitive tags of the session that started this one.
+    transitive_tag_keys: tuple[str, ...] = ()  # The tags that pass to sessions chained from this one.
+
+
+NO_TERMS: Final = SessionTermsRecord()
+
 
 class RevocationRecord(Record, frozen=True):
     """Revokes the sessions that descend from one credential, issuer or role and started before log entry `index`."""
@@ -65,6 +88,22 @@ def account_session_row(account: AccountId, role_id: str = "", access_key_id: st
 def session_count_row(account: AccountId, holder: str) -> bytes:
     """Returns a row key in SESSION_COUNTS. `holder` is a role's unique id, or `SessionOrigin.holder`."""
     return account.encode() + source_row(holder)
+
+
+def session_terms_row(account: AccountId, access_key_id: str) -> bytes:
+    return f"{account}{access_key_id}".encode()
+
+
+def load_session_terms(state: StateReader, session: AccessKeyRecord) -> SessionTermsRecord | None:
+    if not session.expires:
+        return None
+    row = session_terms_row(session.account, session.access_key_id)
+    return load(state, Table.SESSION_TERMS, row, SessionTermsRecord)
+
+
+def is_role_session(access_key: AccessKeyRecord) -> bool:
+    """Whether the access key came from assuming a role. Other temporary ones came from GetSessionToken."""
+    return access_key.principal.partition("/")[0].endswith(":assumed-role")
 
 
 def count_sessions(state: StateReader, account: AccountId, holder: str) -> int:

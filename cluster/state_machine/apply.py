@@ -148,6 +148,7 @@ IDENTITY_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     identity_commands.PutRolePolicy: apply_identities.put_role_policy,
     identity_commands.DeleteRolePolicy: apply_identities.delete_role_policy,
     identity_commands.AssumeRole: apply_sessions.assume_role,
+    identity_commands.GetSessionToken: apply_sessions.get_session_token,
     service_commands.CreateServiceLinkedRole: apply_services.create_service_linked_role,
     service_commands.DeleteServiceLinkedRole: apply_services.delete_service_linked_role,
     **{

@@ -18,7 +18,7 @@ from keycluster.cluster.authorisation.request_context import values_of_constrain
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.policies import AccessRequest, Principal, decide, refusal
+from keycluster.cluster.policies import Principal, refusal
 from keycluster.cluster.schema import grant_commands as commands
 from keycluster.cluster.schema.grant_tokens import RANDOM_BYTES, NamedGrant, make_grant_token
 from keycluster.cluster.schema.grants import (
@@ -135,22 +135,15 @@ def _authorise_retiring(transition: Transition, grant: GrantRecord) -> None:
     equals = constraint.context if constraint.exact else None
     retiring = "" if grant.retiring is None else grant.retiring.identity
     is_concerned = account in (grant.account, grant.issuer, retiring)
-    question = AccessRequest(
-        principal=subject.principal,
+    question = subject.request(
         action="kms:RetireGrant",
         resource=key_arn(transition.region, grant.account, grant.key_id),
         account=account if is_concerned else grant.account,
         context=transition.context(
             values_of_constraint(equals, None if constraint.exact else constraint.context or None)
         ),
-        steps_max=subject.steps_max,
     )
-    verdict = decide(
-        question,
-        resource_policy=None,
-        identity_policies=subject.policies,
-        grant=lambda: grant.grant_id.hex() if _names(grant, subject.principal) else "",
-    )
+    verdict = subject.decide(question, None, lambda: grant.grant_id.hex() if _names(grant, subject.principal) else "")
     if not verdict.allowed:  # Unrelated accounts must not learn whether the grant exists.
         told = AccessDeniedException(refusal(question, verdict))
         raise told if is_concerned else unseen(transition.caller.principal, question.action)

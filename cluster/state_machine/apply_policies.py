@@ -6,7 +6,7 @@ from keycluster.cluster.authorisation.policy import POLICIES_SINCE, check_policy
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
-from keycluster.cluster.policies import LOCKED_OUT, AccessRequest, PolicyKind, compile_policy, keeps_access
+from keycluster.cluster.policies import LOCKED_OUT, PolicyKind, compile_policy
 from keycluster.cluster.state_machine.apply_identities import identities_behind
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId
@@ -38,7 +38,7 @@ def policy_fields(
     if not bypasses_lockout_check:
         subject = transition.subject
         context = transition.context(of_key)
-        question = AccessRequest(subject.principal, "kms:PutKeyPolicy", arn, account, context, subject.steps_max)
-        if not keeps_access(question, compile_policy(document, dict(names)), subject.policies):
+        question = subject.request("kms:PutKeyPolicy", arn, account, context)
+        if not subject.decide(question, compile_policy(document, dict(names))).allowed:
             raise MalformedPolicyDocumentException(LOCKED_OUT)
     return {"policy": text, "policy_names": names, "shared_with": accounts_allowed(document, account)}

@@ -1,32 +1,19 @@
-"""Applies the commands that assume a role, revoke sessions, and register issuers of identity tokens.
+"""Applies the commands that start and revoke sessions, and register issuers of identity tokens.
 
 A session is an access key that expires. `session_rows.py` stores and deletes its rows.
 
 Error messages are AWS's.
 """
 
-from typing import Final, cast
+from dataclasses import replace
+from typing import Final, TypeVar, cast
 
-from keycluster.cluster.authorisation.principals import (
-    policies_of,
-    principal_of,
-    request_context,
-    token_context,
-)
-from keycluster.cluster.authorisation.stored_policies import compiled
-from keycluster.cluster.policies import (
-    NOT_FOR_ROOTS,
-    AccessRequest,
-    Decision,
-    Policy,
-    PolicyKind,
-    Reason,
-    as_service,
-    decide,
-    decision_steps_max,
-    refusal,
-    web_identity,
-)
+from msgspec import structs
+
+from keycluster.cluster.authorisation.assuming import judge_on_role, values_of_assuming
+from keycluster.cluster.authorisation.principals import Subject, token_context
+from keycluster.cluster.authorisation.request_context import Sender, context_of
+from keycluster.cluster.policies import NOT_FOR_ROOTS, as_service, decision_steps_max, refusal, web_identity
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema import sessions
 from keycluster.cluster.schema.commands import Caller
@@ -72,8 +59,13 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.schema.services import service_of
 from keycluster.cluster.state_machine import session_rows
 from keycluster.cluster.state_machine.apply_identities import check_new_credential, find_role
-from keycluster.cluster.state_machine.describe_identities import new_session, new_web_session
-from keycluster.cluster.state_machine.session_origin import origin_of_access_key, origin_of_token
+from keycluster.cluster.state_machine.describe_identities import new_session, new_web_session, session_credentials
+from keycluster.cluster.state_machine.session_origin import (
+    origin_of_access_key,
+    origin_of_session_token,
+    origin_of_token,
+)
+from keycluster.cluster.state_machine.session_terms import check_session_policies, packed_size, session_terms
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.cluster.wire import sts
@@ -93,32 +85,33 @@ ISSUER_KEY_ID_CHARACTERS_MAX: Final = 255
 
 _REVOKE: Final = OPERATIONS["RevokeRoleSessions"].action
 _Asks = commands.AssumeRole | commands.AssumeRoleWithWebIdentity
+_Response = TypeVar("_Response", sts.AssumeRoleResponse, sts.AssumeRoleWithWebIdentityResponse)
 
 
 def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.AssumeRoleResponse:
     """Lets a user, a role session or a service assume a role. As in AWS, an account's root can't."""
-    region, caller, access_key = transition.region, transition.caller, transition.access_key
-    principal = None if access_key is None else principal_of(transition.state, region.partition, access_key)
-    service = service_of(transition.state, caller.account)
-    if principal is not None and service:
-        principal = as_service(principal, service)
-    if access_key is None or principal is None or principal.is_root:
+    state, access_key, subject = transition.state, cast(AccessKeyRecord, transition.access_key), transition.subject
+    if service := service_of(state, transition.caller.account):
+        subject = replace(subject, principal=as_service(subject.principal, service))
+    if subject.principal.is_root:
         raise AccessDeniedException(NOT_FOR_ROOTS)
     _check_session(body)
-    also = {"sts:ExternalId": (body.external_id,) if body.external_id else (), "sts:RoleSessionName": (body.session,)}
-    context = request_context(transition.state, region, transition.now, caller, access_key, also=also)
-    account, role = _named_role(transition.state, region, body.role_arn)
-    policies = policies_of(owner_of(transition.state, access_key))
-    question = AccessRequest(principal, body.operation, body.role_arn, account, context, transition.steps_max)
-    verdict = _decide(role, question, policies)
+    asked = _asked_terms(body)
+    terms = session_terms(asked, sessions.load_session_terms(state, access_key))
+    role = _named_role(state, transition.region, body.role_arn)
+    context = transition.context(values_of_assuming(role, body.session, body.external_id, asked))
+    question, verdict = judge_on_role(
+        subject, body.operation, role, arn=body.role_arn, context=context, has_tags=bool(terms and terms.tags)
+    )
     if role is None or not verdict.allowed:
         raise AccessDeniedException(refusal(question, verdict))
     transition.clearances += 1
-    if access_key.expires and body.seconds > HOUR_S:
+    if sessions.is_role_session(access_key) and body.seconds > HOUR_S:
         raise ValidationException(
             "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed by role chaining"
         )
-    return new_session(_begin_session(transition, role, body))
+    check_session_policies(state, transition.version, role.account, asked)
+    return _with_size(new_session(_begin_session(transition, role, body, terms)), terms)
 
 
 def assume_role_with_web_identity(
@@ -126,9 +119,34 @@ def assume_role_with_web_identity(
 ) -> sts.AssumeRoleWithWebIdentityResponse:
     """Lets the holder of a valid identity token assume a role. Only the role's trust policy is evaluated."""
     region, shown = transition.region, body.web_identity
-    role = authorise_token(transition.state, region, transition.now, transition.caller, body)
+    role, terms = authorise_token(transition.state, region, transition.now, transition.caller, body)
     transition.clearances += 1
-    return new_web_session(region.partition, _begin_session(transition, role, body), shown)
+    return _with_size(new_web_session(region.partition, _begin_session(transition, role, body, terms), shown), terms)
+
+
+def get_session_token(transition: Transition, body: commands.GetSessionToken) -> sts.GetSessionTokenResponse:
+    """Gives a user or an account's root temporary credentials. As in AWS, no policy can allow or deny this."""
+    access_key = cast(AccessKeyRecord, transition.access_key)
+    if access_key.expires:
+        raise AccessDeniedException("Cannot call GetSessionToken with session credentials")
+    check_range(body.seconds, "durationSeconds", least=SESSION_SECONDS_MIN, most=sessions.TOKEN_SECONDS_MAX)
+    check_new_credential(transition, body.credential, SESSION_KEY_PREFIX)
+    seconds = body.seconds if access_key.identity else min(body.seconds, HOUR_S)
+    begun = AccessKeyRecord(
+        access_key_id=body.credential.access_key_id,
+        account=access_key.account,
+        principal=access_key.principal,
+        secret_sealed=body.credential.secret_sealed,
+        version=1,
+        operator=False,
+        active=True,
+        created=transition.now,
+        identity=access_key.identity,
+        expires=ClusterTime(transition.now + seconds * SECOND),
+        origin=origin_of_session_token(transition, access_key),
+    )
+    _store_session(transition, begun, None, None)
+    return sts.GetSessionTokenResponse(credentials=session_credentials(begun))
 
 
 def authorise_token(
@@ -137,8 +155,8 @@ def authorise_token(
     now: ClusterTime,
     caller: Caller,
     body: commands.AssumeRoleWithWebIdentity,
-) -> RoleRecord:
-    """Returns the role if it trusts the identity token, and raises KmsError otherwise.
+) -> tuple[RoleRecord, sessions.SessionTermsRecord | None]:
+    """Returns the role and the session's terms if the role trusts the identity token, and raises KmsError otherwise.
 
     The node calls this before it proposes the command, and `apply` calls it again.
     """
@@ -151,16 +169,23 @@ def authorise_token(
         raise expired_token(now, body.token_expires)
     if load_issuer(state, shown.issuer) is None:
         raise unknown_issuer(shown.issuer)
-    context = request_context(state, region, now, caller, None, also={"sts:RoleSessionName": (body.session,)})
-    _, role = _named_role(state, region, body.role_arn)
-    principal = web_identity(issuer_arn(region.partition, caller.account, shown.issuer))
-    context = token_context(shown, context)
-    question = AccessRequest(
-        principal, body.operation, body.role_arn, caller.account, context, decision_steps_max(region.version)
+    asked = _asked_terms(body)
+    terms = session_terms(asked)
+    role = _named_role(state, region, body.role_arn)
+    sender = Sender(region.region, now, caller, None, state)
+    context = token_context(
+        shown, context_of(lambda: sender, of_request=values_of_assuming(role, body.session, "", asked))
     )
-    if role is None or role.account != caller.account or not _decide(role, question).allowed:
-        raise AccessDeniedException(f"Not authorized to perform {body.operation}")
-    return role
+    subject = Subject(
+        web_identity(issuer_arn(region.partition, caller.account, shown.issuer)), (), decision_steps_max(region.version)
+    )
+    question, verdict = judge_on_role(
+        subject, body.operation, role, arn=body.role_arn, context=context, has_tags=bool(asked.tags)
+    )
+    if role is None or role.account != caller.account or not verdict.allowed:
+        raise AccessDeniedException(refusal(question, verdict))
+    check_session_policies(state, region.version, role.account, asked)
+    return role, terms
 
 
 def revoke_role_sessions(transition: Transition, body: commands.RevokeRoleSessions) -> RevokeRoleSessionsResponse:
@@ -198,28 +223,26 @@ def _find_session(transition: Transition, access_key_id: str) -> tuple[RoleRecor
     )
 
 
-def _named_role(state: StateReader, region: RegionRecord, arn: str) -> tuple[AccountId, RoleRecord | None]:
-    """Returns the account in a role's ARN, and the role, or None if it doesn't exist."""
+def _named_role(state: StateReader, region: RegionRecord, arn: str) -> RoleRecord | None:
+    """Returns the role with this ARN, or None if it doesn't exist."""
     parts = arn.split(":", 5)
     if len(parts) != 6 or not parts[-1].startswith("role/"):
         raise ValidationException(f"{arn} is invalid")
-    account = AccountId(parts[4])
-    role = load_role(state, account, parts[-1].rpartition("/")[2])
-    return account, role if role is not None and role_arn(region.partition, role) == arn else None
+    role = load_role(state, AccountId(parts[4]), parts[-1].rpartition("/")[2])
+    return role if role is not None and role_arn(region.partition, role) == arn else None
 
 
-def _decide(role: RoleRecord | None, question: AccessRequest, policies: tuple[Policy, ...] = ()) -> Decision:
-    """Decides whether the principal may assume the role, from the trust policy and the caller's identity policies.
-
-    If the role doesn't exist, the request is denied.
-    """
-    if role is None:
-        return Decision(False, Reason.NO_RESOURCE_POLICY)
-    trust_policy = compiled(role.trust_policy, PolicyKind.TRUST, role.trusted)
-    return decide(question, resource_policy=trust_policy, identity_policies=policies)
+def _asked_terms(body: _Asks) -> sessions.SessionTermsRecord:
+    return sessions.SessionTermsRecord(body.policy, body.policy_arns, body.tags, body.transitive_tag_keys)
 
 
-def _begin_session(transition: Transition, role: RoleRecord, body: _Asks) -> AccessKeyRecord:
+def _with_size(response: _Response, terms: sessions.SessionTermsRecord | None) -> _Response:
+    return response if terms is None else structs.replace(response, packed_policy_size=packed_size(terms))
+
+
+def _begin_session(
+    transition: Transition, role: RoleRecord, body: _Asks, terms: sessions.SessionTermsRecord | None
+) -> AccessKeyRecord:
     if body.seconds > role.session_seconds_max:
         raise ValidationException("The requested DurationSeconds exceeds the MaxSessionDuration set for this role.")
     check_new_credential(transition, body.credential, SESSION_KEY_PREFIX)
@@ -238,10 +261,16 @@ def _begin_session(transition: Transition, role: RoleRecord, body: _Asks) -> Acc
         web_identity=shown,
         origin=_origin(transition, role, shown),
     )
-    session_rows.make_room(transition, begun)
-    _check_quotas(transition.state, role, begun.origin)
-    session_rows.add_session(transition, begun)
+    _store_session(transition, begun, role, terms)
     return begun
+
+
+def _store_session(
+    transition: Transition, session: AccessKeyRecord, role: RoleRecord | None, terms: sessions.SessionTermsRecord | None
+) -> None:
+    session_rows.make_room(transition, session)
+    _check_quotas(transition.state, session, role)
+    session_rows.add_session(transition, session, terms)
 
 
 def _origin(transition: Transition, role: RoleRecord, shown: WebIdentity | None) -> SessionOrigin | None:
@@ -252,18 +281,19 @@ def _origin(transition: Transition, role: RoleRecord, shown: WebIdentity | None)
     return origin_of_access_key(transition, role, cast(AccessKeyRecord, transition.access_key))
 
 
-def _check_quotas(state: StateReader, role: RoleRecord, origin: SessionOrigin | None) -> None:
+def _check_quotas(state: StateReader, session: AccessKeyRecord, role: RoleRecord | None) -> None:
     """Raises ThrottlingException if a session quota is used up. SDKs retry it, and sessions expire meanwhile."""
-    if load_identity_counts(state, role.account).sessions >= SESSIONS_MAX:
+    account, origin = session.account, session.origin
+    if load_identity_counts(state, account).sessions >= SESSIONS_MAX:
         raise ThrottlingException(f"The account has {SESSIONS_MAX:,} sessions, as many as it may have at a time")
     if origin is None:
         return
-    if sessions.count_sessions(state, role.account, origin.holder) >= sessions.CALLER_SESSIONS_MAX:
+    if sessions.count_sessions(state, account, origin.holder) >= sessions.CALLER_SESSIONS_MAX:
         raise ThrottlingException(
-            f"The caller has {sessions.CALLER_SESSIONS_MAX:,} sessions in account {role.account}, the limit for one "
+            f"The caller has {sessions.CALLER_SESSIONS_MAX:,} sessions in account {account}, the limit for one "
             "caller. Reuse a session until it expires."
         )
-    if sessions.count_sessions(state, role.account, role.unique_id) >= sessions.ROLE_SESSIONS_MAX:
+    if role is not None and sessions.count_sessions(state, account, role.unique_id) >= sessions.ROLE_SESSIONS_MAX:
         raise ThrottlingException(
             f"The role {role.name} has {sessions.ROLE_SESSIONS_MAX:,} sessions, the limit for one role"
         )

@@ -133,7 +133,9 @@ def new_access_key(user: UserRecord, access_key: AccessKeyRecord) -> iam.CreateA
 
 
 def new_session(session: AccessKeyRecord) -> sts.AssumeRoleResponse:
-    return sts.AssumeRoleResponse(credentials=_credentials(session), assumed_role_user=_assumed_role_user(session))
+    return sts.AssumeRoleResponse(
+        credentials=session_credentials(session), assumed_role_user=_assumed_role_user(session)
+    )
 
 
 def new_web_session(
@@ -141,7 +143,7 @@ def new_web_session(
 ) -> sts.AssumeRoleWithWebIdentityResponse:
     [subject], [audience] = shown.values("sub"), shown.values("aud")
     return sts.AssumeRoleWithWebIdentityResponse(
-        credentials=_credentials(session),
+        credentials=session_credentials(session),
         subject_from_web_identity_token=subject,
         assumed_role_user=_assumed_role_user(session),
         provider=issuer_arn(partition, session.account, shown.issuer),
@@ -153,7 +155,7 @@ def _sealed(access_key: AccessKeyRecord) -> str:
     return b64encode(access_key.secret_sealed).decode()
 
 
-def _credentials(session: AccessKeyRecord) -> sts.Credentials:
+def session_credentials(session: AccessKeyRecord) -> sts.Credentials:
     return sts.Credentials(
         access_key_id=session.access_key_id,
         secret_access_key=_sealed(session),

@@ -77,6 +77,7 @@ _CHARGES: Final[dict[int, Callable[[bytes], int]]] = {
     Table.KEYS: lambda row: SHARED_KEY_BYTES * len(decode_record(row, KeyRecord).shared_with),
     Table.ALIASES: lambda _: BLOCK_BYTES,
     Table.HSM_CLUSTERS: in_blocks,
+    Table.SESSION_TERMS: in_blocks,
     Table.ACCOUNT_KEY_STORES: lambda _: KEY_STORE_BYTES,
     Table.USERS: _user_bytes,
     Table.ROLES: lambda row: _holder_bytes(row, decode_record(row, RoleRecord)),

@@ -41,6 +41,12 @@ def origin_of_access_key(transition: Transition, role: RoleRecord, caller: Acces
     return replace(caller.origin, index=transition.index, sources=sources)
 
 
+def origin_of_session_token(transition: Transition, caller: AccessKeyRecord) -> SessionOrigin:
+    """Returns the origin of credentials from GetSessionToken. They use the same quota as the caller's role sessions."""
+    holder = caller.identity or caller.account
+    return SessionOrigin(transition.index, (caller.access_key_id,), holder, caller.principal, caller.access_key_id)
+
+
 def _live_sources(transition: Transition, session: AccessKeyRecord) -> tuple[str, ...]:
     """Returns the ids of the credentials, roles and sessions that a session descends from, except expired sessions.
 

@@ -1,4 +1,4 @@
-"""Stores, counts, revokes and deletes the rows of role sessions (`cluster/schema/sessions.py`).
+"""Stores, counts, revokes and deletes the rows of sessions (`cluster/schema/sessions.py`).
 
 No command deletes more than a batch. Each new session deletes more than it adds, so rows can't pile up, and the leader
 proposes Ticks for as long as `needs_cleanup` is true.
@@ -35,11 +35,14 @@ from keycluster.cluster.schema.sessions import (
     RevocationRecord,
     SessionCountRecord,
     SessionMigrationRecord,
+    SessionTermsRecord,
     account_session_row,
     count_sessions,
+    is_role_session,
     load_migration,
     parse_source_session_row,
     session_count_row,
+    session_terms_row,
     source_row,
     source_session_row,
 )
@@ -52,9 +55,11 @@ DROPPED_PER_SESSION: Final = 3  # More than the one that is added, so that the n
 EXPIRED_PER_TICK_BEFORE_3: Final = 128  # Sessions had fewer rows before version 3.
 
 
-def add_session(transition: Transition, session: AccessKeyRecord) -> None:
+def add_session(transition: Transition, session: AccessKeyRecord, terms: SessionTermsRecord | None) -> None:
     state = transition.state
     store(state, Table.ACCESS_KEYS, access_key_row(session.access_key_id), session)
+    if terms is not None:
+        store(state, Table.SESSION_TERMS, session_terms_row(session.account, session.access_key_id), terms)
     state.put(Table.SESSION_ENDS, session_end_row(session.expires, session.access_key_id), EMPTY_ROW)
     _count_in_account(state, session, 1)
     _add_to_indexes(state, session)
@@ -64,6 +69,8 @@ def drop_session(transition: Transition, session: AccessKeyRecord) -> None:
     """Deletes a session's rows. Sessions that were chained from it stay valid."""
     state = transition.state
     state.delete(Table.ACCESS_KEYS, access_key_row(session.access_key_id))
+    if transition.version >= SINCE:
+        state.delete(Table.SESSION_TERMS, session_terms_row(session.account, session.access_key_id))
     state.delete(Table.SESSION_ENDS, session_end_row(session.expires, session.access_key_id))
     _count_in_account(state, session, -1)
     for table, row in _index_rows(session):
@@ -194,6 +201,8 @@ def _index_rows(session: AccessKeyRecord) -> list[tuple[Table, bytes]]:
     if origin is None:
         return []
     rows = [(Table.SOURCE_SESSIONS, source_session_row(one, origin.index, access_key_id)) for one in origin.sources]
+    if not is_role_session(session):
+        return rows
     return [*rows, (Table.ACCOUNT_SESSIONS, account_session_row(session.account, session.identity, access_key_id))]
 
 
@@ -205,7 +214,8 @@ def _count_in_account(state: StateWriter, session: AccessKeyRecord, change: int)
 def _count_in_quotas(state: StateWriter, session: AccessKeyRecord, change: int) -> None:
     if session.origin is None:
         return
-    for holder in filter(None, (session.identity, session.origin.holder)):
+    role = session.identity if is_role_session(session) else ""
+    for holder in filter(None, (role, session.origin.holder)):
         row, count = session_count_row(session.account, holder), count_sessions(state, session.account, holder) + change
         if count:
             store(state, Table.SESSION_COUNTS, row, SessionCountRecord(count))

@@ -22,7 +22,8 @@ class ConditionKeyValues(Shape, frozen=True, kw_only=True):
 
 class SimulateAccessRequest(Shape, frozen=True, kw_only=True):
     principal: ReferenceText | None = None
-    """The ARN of a user, role, role session or account root, or just the ARN's resource part, such as `user/alice`."""
+    """The ARN of a user, role, role session or account root, or just the ARN's resource part, such as `user/alice`.
+    Or the access key id of an existing session, to use that session's policies and tags."""
     web_identity_token: Annotated[str, Length(4, 20_000)] | None = None
     """An identity token to simulate the request with, instead of `principal`."""
     action_name: Annotated[str, Length(5, 128), Pattern(r"^[a-z]+:[A-Za-z]+$")]
@@ -33,17 +34,24 @@ class SimulateAccessRequest(Shape, frozen=True, kw_only=True):
     """The request's encryption context. For CreateGrant, this is the context in the grant's constraint."""
     conditions: Annotated[tuple[ConditionKeyValues, ...], Length(0, 100)] | None = None
     """Values for other condition keys. The rest have the values of a plain request that the caller sends now."""
+    session_policy: Annotated[str, Length(1, 8_192)] | None = None
+    """An inline session policy, if `principal` is a role. The next two fields also describe the role's session."""
+    session_policy_arns: Annotated[tuple[ReferenceText, ...], Length(0, 10)] | None = None
+    session_tags: dict[str, str] | None = None
 
 
 class Statement(Shape, frozen=True, kw_only=True):
     """Identifies a statement in a policy."""
 
     policy_type: str
-    """`key policy`, `identity policy` or `trust policy`."""
+    """`key policy`, `identity policy`, `trust policy`, `permissions boundary` or `session policy`."""
     policy_name: str
+    """The ARN of a managed policy, or the name of an inline one. A group's is followed by `of group` and its name."""
     number: int
     """The statement's position in the policy, starting at 1."""
     sid: str | None = None
+    group: str | None = None
+    """The group through which the user has the managed policy, if it isn't attached to the user itself."""
 
 
 class SimulateAccessResponse(Shape, frozen=True, kw_only=True):
@@ -65,6 +73,8 @@ class SimulateAccessResponse(Shape, frozen=True, kw_only=True):
     """The type of the policy that lacks an allowing statement, as in `Statement.policy_type`."""
     near_misses: tuple[Statement, ...] = ()
     """Statements that allow the action on another resource, or under conditions that aren't met."""
+    denied_action: str | None = None
+    """`sts:TagSession`, if the role could be assumed, but not with session tags."""
 
 
 class ListRoleSessionsRequest(Shape, frozen=True, kw_only=True):

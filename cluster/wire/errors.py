@@ -257,6 +257,12 @@ class InvalidIdentityTokenException(KmsError):
     code = "InvalidIdentityTokenException"
 
 
+class PackedPolicyTooLargeException(KmsError):
+    """A session's policies and tags are too large together."""
+
+    code = "PackedPolicyTooLargeException"
+
+
 class ValidationException(KmsError):
     code = "ValidationException"
 

@@ -32,6 +32,7 @@ MinimumSessionTokenSize = Annotated[int, Range(0, 4096)]
 ClientTokenText = Annotated[str, Length(4, 20000)]
 UrlText = Annotated[str, Length(4, 2048)]
 SessionPolicyDocumentText = Annotated[str, Length(1, 2048), Pattern(r"[\u0009\u000A\u000D\u0020-\u00FF]+")]
+DurationSeconds = Annotated[int, Range(900, 129600)]
 
 
 class GetCallerIdentityRequest(Shape, frozen=True, kw_only=True):
@@ -133,3 +134,16 @@ class AssumeRoleWithWebIdentityResponse(Shape, frozen=True, kw_only=True):
     session_token_utilization: int | None = None
     session_token_size: int | None = None
     trusted_identity_propagation_context: TrustedIdentityPropagationContext | None = None
+
+
+class GetSessionTokenRequest(Shape, frozen=True, kw_only=True):
+    duration_seconds: DurationSeconds | None = None
+    serial_number: SerialNumberText | None = None
+    token_code: TokenCodeText | None = None
+    minimum_session_token_size: MinimumSessionTokenSize | None = None
+
+
+class GetSessionTokenResponse(Shape, frozen=True, kw_only=True):
+    credentials: Credentials
+    session_token_utilization: int | None = None
+    session_token_size: int | None = None

@@ -220,7 +220,7 @@ class _Connection(ConnectionHandler):
         deadline, which bounds how long the connection's next requests stay unread, and therefore how late their
         timestamps can be.
         """
-        service = self._server.services.of(requests[0].headers)
+        service = self._server.services.of(requests[0].headers, requests[0].target)
         begun = self._begin(requests[0], service)
         if isinstance(begun, PendingRequest) or len(requests) > 1:
             self._nursery.start_soon(self._answer_in_task, requests, begun, asked, came)
@@ -235,7 +235,7 @@ class _Connection(ConnectionHandler):
         answers: list[CallResult] = []
         manners: list[_Manner] = []
         for request in requests:
-            service = self._server.services.of(request.headers)
+            service = self._server.services.of(request.headers, request.target)
             if answers:
                 try:
                     begun = await self._scheduler.run(self._line, partial(self._begin, request, service))
@@ -277,11 +277,11 @@ class _Connection(ConnectionHandler):
         caller = None
         self._number = number = self._number + 1
         try:
-            signed = _signed_request(request)
-            asked = service.read_unsigned(request)
+            signed = _signed_request(request, service)
+            asked = service.read_unsigned(signed)
             if asked is None:
                 caller = self._authenticate(signed, service, serving=serving)
-                asked = service.read(request)
+                asked = service.read(signed)
             else:
                 caller = anonymous_caller(self._source, secure=bool(self._origin.tls_version))
         except KmsError as error:
@@ -294,6 +294,10 @@ class _Connection(ConnectionHandler):
         if now is None:
             raise service.unavailable(signed.headers)
         try:
+            if signed.query and service.is_presigned(signed):
+                # Others hold such a URL, so they must not get the signer's share of connections and buffers.
+                credential = service.verifier.verify_presigned(signed, now=now, find=self._server.dispatch.credential)
+                return credential.caller(self._source, secure=bool(self._origin.tls_version))
             credential = service.verifier.verify(signed, now=now, find=self._server.dispatch.credential)
         except (UnrecognizedClientException, InvalidSignatureException):
             if not serving:  # This node's view of the access keys may be stale.
@@ -391,11 +395,11 @@ _ABSOLUTE: Final = re.compile(rb"^https?://[^/?]*", re.IGNORECASE)
 """The scheme and host that precede the path in a request target meant for a proxy (RFC 9112, 3.2.2)."""
 
 
-def _signed_request(request: HttpRequest) -> SignedRequest:
+def _signed_request(request: HttpRequest, service: AwsService) -> SignedRequest:
     target = request.target
     path, _, query = (target if target == b"/" else _ABSOLUTE.sub(b"", target)).partition(b"?")
     path = path or b"/"
-    if request.method != b"POST" or path != b"/":
+    if request.method not in service.methods or path != b"/":
         raise NoSuchResource("Requests must be POSTed to /.")
     return SignedRequest(request.method, path, query, request.headers, request.body)
 
@@ -409,7 +413,10 @@ def _request_id_of(request: HttpRequest, operation: str) -> bytes | None:
     and each attempt is a separate request.
     """
     invocation = request.headers.get(INVOCATION_HEADER)
-    return None if invocation is None else request_id_of(operation, request.body, invocation)
+    if invocation is None:
+        return None
+    query = request.target.partition(b"?")[2]
+    return request_id_of(operation, query + b"\n" + request.body if query else request.body, invocation)
 
 
 def request_id_of(operation: str, body: bytes, invocation: bytes) -> bytes:

@@ -3,9 +3,9 @@
 | service | requests | responses |
 | --- | --- | --- |
 | KMS, and two CloudTrail operations | `X-Amz-Target` names the operation; the body is JSON | JSON |
-| IAM, STS | a form that includes the operation's name (`query_protocol.py`) | XML |
+| IAM, STS | a form, in the body or the URL, that includes the operation's name (`query_protocol.py`) | XML |
 
-The service is determined from the request's headers, so an error has the right format even if the body was never read.
+The service is determined from the request's head, so an error has the right format even if the body was never read.
 """
 
 import re
@@ -14,6 +14,7 @@ from typing import Any, Final, Protocol
 
 from keycluster.cluster.schema.operations import OPERATIONS, Service
 from keycluster.cluster.wire.errors import (
+    IncompleteSignatureException,
     KmsError,
     KMSInternalException,
     MissingAuthenticationTokenException,
@@ -22,10 +23,10 @@ from keycluster.cluster.wire.errors import (
 )
 from keycluster.node.api import query_responses
 from keycluster.node.api.dispatch import NOT_OFFERED_TEXT, NOT_SERVING_TEXT, Dispatch
-from keycluster.node.api.http import CONTENT_TYPE, HttpRequest, encode_error, encode_response
-from keycluster.node.api.query_protocol import read_form
+from keycluster.node.api.http import CONTENT_TYPE, encode_error, encode_response
+from keycluster.node.api.query_protocol import form_of, read_form
 from keycluster.node.api.route import Route
-from keycluster.node.api.sigv4 import SERVICE, Verifier
+from keycluster.node.api.sigv4 import SERVICE, SignedRequest, Verifier, has_signature_in_url
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.digests import cloudtrail_api
 from keycluster.node.operations.caches.credential import Credential
@@ -39,6 +40,10 @@ NAMESPACES: Final = {
 """Each service's XML namespace. It ends with the API version, which requests must name."""
 
 _IAM_SCOPE: Final = re.compile(rb"Credential=[^,\s]*/iam/aws4_request")
+_ACTION_IN_URL: Final = re.compile(rb"[?&]Action=")
+_MAY_BE_PRESIGNED: Final = b"Action=GetCallerIdentity"
+"""Whoever holds a presigned URL can send it again and again. For other operations that would repeat a write, or return
+credentials."""
 
 Headers = Mapping[bytes, bytes]
 
@@ -50,12 +55,18 @@ class AwsService(Protocol):
     routes: Mapping[str, Route]
     """The service's routes, keyed by the operation names that `read` returns."""
     content_type: bytes
+    methods: tuple[bytes, ...]
+    """The HTTP methods that the service's protocol uses."""
 
-    def read(self, request: HttpRequest) -> tuple[str, Any]:
+    def is_presigned(self, request: SignedRequest) -> bool:
+        """Whether the signature must be taken from the URL instead of a header."""
+        ...
+
+    def read(self, request: SignedRequest) -> tuple[str, Any]:
         """Returns the operation's name and the input for its route to decode. Raises KmsError."""
         ...
 
-    def read_unsigned(self, request: HttpRequest) -> tuple[str, Any] | None:
+    def read_unsigned(self, request: SignedRequest) -> tuple[str, Any] | None:
         """Like `read`, for an operation that needs no signature. Returns None if the signature has to be verified."""
         ...
 
@@ -72,19 +83,23 @@ class JsonService:
     """A service that speaks AWS JSON 1.1."""
 
     content_type = CONTENT_TYPE
+    methods: tuple[bytes, ...] = (b"POST",)
 
     def __init__(self, target_prefix: bytes, routes: Mapping[str, Route], verifier: Verifier[Credential]) -> None:
         self.routes = routes
         self.verifier = verifier
         self._target_prefix = target_prefix
 
-    def read(self, request: HttpRequest) -> tuple[str, Any]:
+    def read(self, request: SignedRequest) -> tuple[str, Any]:
         target = request.headers.get(b"x-amz-target", b"")
         if not target.startswith(self._target_prefix):
             raise UnknownOperationException(NOT_OFFERED_TEXT)
         return self._name(target), request.body
 
-    def read_unsigned(self, request: HttpRequest) -> None:
+    def is_presigned(self, request: SignedRequest) -> bool:
+        return False
+
+    def read_unsigned(self, request: SignedRequest) -> None:
         return None
 
     def unavailable(self, headers: Headers) -> KmsError:
@@ -105,6 +120,7 @@ class QueryService:
     """IAM or STS, which speak the query protocol."""
 
     content_type = query_responses.CONTENT_TYPE
+    methods: tuple[bytes, ...] = (b"POST", b"GET")
 
     def __init__(
         self, service: Service, routes: Mapping[str, Route], verifier: Verifier[Credential], *, unsigned_bytes_max: int
@@ -116,14 +132,21 @@ class QueryService:
         self._version = self._namespace.split("/")[-2]
         self._unsigned_bytes_max = unsigned_bytes_max
 
-    def read(self, request: HttpRequest) -> tuple[str, Any]:
-        action, members = read_form(request.body, version=self._version)
+    def read(self, request: SignedRequest) -> tuple[str, Any]:
+        action, members = read_form(form_of(request.query, request.body), version=self._version)
         return f"{self._service}:{action}", members
 
-    def read_unsigned(self, request: HttpRequest) -> tuple[str, Any] | None:
+    def is_presigned(self, request: SignedRequest) -> bool:
+        return b"authorization" not in request.headers and has_signature_in_url(request)
+
+    def read_unsigned(self, request: SignedRequest) -> tuple[str, Any] | None:
         if b"authorization" in request.headers:
             return None
-        if len(request.body) > self._unsigned_bytes_max:
+        if self.is_presigned(request):
+            if _MAY_BE_PRESIGNED not in request.query.split(b"&"):
+                raise IncompleteSignatureException("Only GetCallerIdentity can be presigned: sign with the header.")
+            return None
+        if len(request.query) + len(request.body) > self._unsigned_bytes_max:
             raise SerializationException("The form is too long")
         name, members = self.read(request)
         operation = OPERATIONS.get(name)
@@ -169,9 +192,11 @@ class AwsServices:
         self._iam = query(Service.IAM)
         self._sts = query(Service.STS)
 
-    def of(self, headers: Headers) -> AwsService:
+    def of(self, headers: Headers, url: bytes = b"/") -> AwsService:
         """Returns the service that a request is for. The fallback is STS for forms, and KMS for anything else."""
         target = headers.get(b"x-amz-target")
-        if target is None and headers.get(b"content-type", b"").lower().startswith(FORM):
+        if target is None and (
+            headers.get(b"content-type", b"").lower().startswith(FORM) or _ACTION_IN_URL.search(url)
+        ):
             return self._iam if _IAM_SCOPE.search(headers.get(b"authorization", b"")) else self._sts
         return self._cloudtrail if (target or b"").startswith(cloudtrail_api.TARGET_PREFIX) else self._kms

@@ -65,6 +65,7 @@ from keycluster.node.audit.call_result import CallDetails, CallResult, without_t
 from keycluster.node.audit.resources import find_resources, names_other_account
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.consensus.interface import NoLeader, NotSettledYet
+from keycluster.node.identity.session_token import TEMPORARY_PREFIX
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.caches.credential import Credential
 from keycluster.node.operations.framework.invocation import Invocation, carry_out, check_write
@@ -211,7 +212,7 @@ class Dispatch:
         route = routes.get(operation)
         if route is None:
             return CallResult(number, operation, caller, None, UnknownOperationException(NOT_OFFERED_TEXT))
-        if caller.identity:
+        if caller.identity or caller.access_key_id.startswith(TEMPORARY_PREFIX):
             try:
                 self._check_identity(caller)
             except KmsError as error:  # Treated like an invalid access key: an authentication failure.
@@ -483,7 +484,7 @@ class Dispatch:
 
     def _check_identity(self, caller: Caller) -> None:
         """Raises KmsError if the caller's user or role was deleted, or its session is no longer valid."""
-        if caller.identity:
+        if caller.identity or caller.access_key_id.startswith(TEMPORARY_PREFIX):
             credential = self._context.credential(caller.access_key_id)
             if credential is None:
                 raise UnrecognizedClientException(NOT_ACTIVE_TEXT)

@@ -64,7 +64,7 @@ class CodingUnknown(SerializationException):
 
 
 class NoSuchResource(UnknownOperationException):
-    """The method is not POST, or the path is not the root."""
+    """The service doesn't use the method, or the path is not the root."""
 
     status = 404
 

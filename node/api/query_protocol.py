@@ -2,7 +2,9 @@
 
     Action=CreateUser&Version=2010-05-08&UserName=ann&Tags.member.1.Key=team&Tags.member.1.Value=blue
 
-A form is converted to the msgpack that the native API would receive, and validated by the same decoder (`strict.py`).
+A form is in a request's body, in its URL, or partly in each.
+
+It is converted to the msgpack that the native API would receive, and validated by the same decoder (`strict.py`).
 This module checks only the rules specific to forms: escapes, the number of fields, duplicate fields, and the numbering
 of list items from 1.
 
@@ -56,6 +58,15 @@ def read_form(body: bytes, *, version: str) -> tuple[str, Fields]:
         found = asked[:NAME_TOLD_MAX] or "NO_VERSION_SPECIFIED"
         raise UnknownOperationException(f"Could not find operation {action[:NAME_TOLD_MAX]} for version {found}")
     return action, fields
+
+
+def form_of(query: bytes, body: bytes) -> bytes:
+    """Combines the parameters in a request's URL and its body into one form. The body may repeat those in the URL."""
+    if not query:
+        return body
+    in_body = set(body.split(b"&", FIELDS_MAX))
+    in_url = [field for field in query.split(b"&") if b"=" in field and field not in in_body]
+    return b"&".join([*in_url, body] if body else in_url)
 
 
 def _fields(body: bytes) -> Fields:

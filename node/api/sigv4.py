@@ -1,6 +1,6 @@
 """Verifies AWS Signature Version 4 on requests to the AWS API (security.md, 10). No I/O and no clock.
 
-Three rules apply:
+Four rules apply:
 
 - The signature must cover the host and all x-amz-* headers except two. AWS's own signers omit those two and the content
   type, because proxies may change them. The body's hash is computed here and never read from a header.
@@ -8,6 +8,7 @@ Three rules apply:
   wrong signature. A node without a lease returns the same error for both (`aws.py`).
 - Temporary credentials need their session token, and long-term credentials must come without one. Otherwise the error
   is the same as for an unknown access key.
+- A signature in the URL is accepted only by `verify_presigned`, and for at most 15 minutes.
 
 Sources: "Create a signed AWS API request" and "Troubleshoot Signature Version 4" in the AWS IAM User Guide. The error
 messages are those of AWS's services. Tested against botocore's own signer.
@@ -23,6 +24,7 @@ from email.utils import parsedate_to_datetime
 from hashlib import sha256
 from operator import itemgetter
 from typing import Final, Generic, NamedTuple, NoReturn, Protocol, TypeVar
+from urllib.parse import quote_from_bytes, unquote_to_bytes
 
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.hmac import HMAC
@@ -40,6 +42,8 @@ ALGORITHM: Final = b"AWS4-HMAC-SHA256"
 TERMINATOR: Final = b"aws4_request"
 TOKEN_HEADER: Final = b"x-amz-security-token"
 SKEW_MINUTES_MAX: Final = 5
+PRESIGNED_SECONDS_MAX: Final = 900
+"""The longest time for which a presigned URL is valid, whatever its X-Amz-Expires says. AWS STS has the same limit."""
 SIGNING_KEYS_MAX: Final = 1_024
 """Maximum number of cached signing keys, one per access key. Each saves four HMACs per request."""
 FORMS_MAX: Final = 1_024
@@ -47,11 +51,14 @@ FORM_BYTES_MAX: Final = 2_048
 """Size limit for caching a parsed Authorization header, including the request's header names. An SDK's request needs
 about 500 bytes."""
 SIGNATURE_DIGITS: Final = 64
+QUERY_FIELDS_MAX: Final = 512
 
 _AUTHORIZATION = re.compile(
     rb"AWS4-HMAC-SHA256 +Credential=([^/,\s]{1,128})/([^/,\s]*)/([^/,\s]*)/([^/,\s]*)/([^/,\s]*)"
     rb" *, *SignedHeaders=([^,\s]+) *, *Signature=([0-9a-f]{64})"
 )
+_IN_URL = re.compile(rb"(?:^|&)x-amz-", re.IGNORECASE)
+_SECONDS = re.compile(rb"[0-9]{1,6}")
 _DATE = re.compile(rb"[0-9]{8}T[0-9]{6}Z")
 _NEED_NOT_BE_SIGNED = frozenset((b"x-amz-user-agent", b"x-amz-content-sha256"))
 
@@ -148,6 +155,57 @@ class Verifier(Generic[C]):
         known = self._forms.get(kind) if len(signature) == SIGNATURE_DIGITS and not request.query else None
         form = known if known is not None and known.day == date[:8] else self._read_form(request, date)
         self._check_time(date, now)
+        credential = self._signed_by(
+            form, _string_to_sign(request, form, date), signature, headers.get(TOKEN_HEADER, b""), find
+        )
+        if known is None:
+            self._keep_form(kind, form)
+        return credential
+
+    def verify_presigned(self, request: SignedRequest, *, now: ClusterTime, find: Callable[[str], C | None]) -> C:
+        """Like `verify`, for a request whose URL has the signature. Anybody may send it again until it expires."""
+        pairs = _query_pairs(request.query)
+        said = {name: value for name, value in pairs if name.startswith(b"X-Amz-")}
+        if len(said) < sum(name.startswith(b"X-Amz-") for name, _ in pairs):
+            raise IncompleteSignatureException("An X-Amz- parameter occurs twice in the query string.")
+        for part in ("Algorithm", "Credential", "Date", "SignedHeaders", "Signature"):
+            if b"X-Amz-" + part.encode() not in said:
+                raise IncompleteSignatureException(f"AWS query-string parameters must include 'X-Amz-{part}'.")
+        date, signature = said[b"X-Amz-Date"], said[b"X-Amz-Signature"]
+        authorization = b"%b Credential=%b, SignedHeaders=%b, Signature=%b" % (
+            said[b"X-Amz-Algorithm"],
+            said[b"X-Amz-Credential"],
+            said[b"X-Amz-SignedHeaders"],
+            signature,
+        )
+        form = self._parse_form(authorization, request.headers, date)
+        self._check_expiry(date, said.get(b"X-Amz-Expires", b"%d" % PRESIGNED_SECONDS_MAX), now)
+        query = _encoded_query([pair for pair in pairs if pair[0] != b"X-Amz-Signature"])
+        signed = _string_to_sign(
+            SignedRequest(request.method, request.path, query, request.headers, request.body), form, date
+        )
+        return self._signed_by(form, signed, signature, said.get(b"X-Amz-Security-Token", b""), find)
+
+    def _check_expiry(self, date: bytes, expires: bytes, now: ClusterTime) -> None:
+        if not _SECONDS.fullmatch(expires):
+            raise IncompleteSignatureException("X-Amz-Expires must be a number of seconds.")
+        signed, seconds = _parse_date(date), min(int(expires), PRESIGNED_SECONDS_MAX)
+        if now < signed:
+            self._check_time(date, now)
+        elif now - signed > seconds * SECOND:
+            raise InvalidSignatureException(
+                f"Signature expired: the URL was valid for {seconds} s from {date.decode()}"
+            )
+
+    def _signed_by(
+        self,
+        form: _AuthorizationHeader,
+        signed: bytes,
+        signature: bytes,
+        sent_token: bytes,
+        find: Callable[[str], C | None],
+    ) -> C:
+        """Returns the credential that `form` names, if the signature and the session token are its own."""
         credential = find(form.access_key_id)
         if credential is None:
             self._keys.pop(form.access_key_id, None)
@@ -155,15 +213,13 @@ class Verifier(Generic[C]):
         else:
             _, _, signer, token = self._derived(form, credential)
         signer = signer.copy()
-        signer.update(_string_to_sign(request, form, date))
+        signer.update(signed)
         is_right = hmac.compare_digest(signer.finalize().hex().encode(), signature)
-        has_token = hmac.compare_digest(token, headers.get(TOKEN_HEADER, b""))
+        has_token = hmac.compare_digest(token, sent_token)
         if credential is None or not has_token:
             raise UnrecognizedClientException(UNKNOWN_CLIENT_TEXT)
         if not is_right:
             raise InvalidSignatureException(MISMATCH_TEXT)
-        if known is None:
-            self._keep_form(kind, form)
         return credential
 
     def _keep_form(self, kind: tuple[bytes, ...], form: _AuthorizationHeader) -> None:
@@ -175,11 +231,17 @@ class Verifier(Generic[C]):
 
     def _read_form(self, request: SignedRequest, date: bytes) -> _AuthorizationHeader:
         headers = request.headers
-        if b"x-amz-" in request.query.lower():
+        if has_signature_in_url(request):
             raise IncompleteSignatureException("Signatures in the query string are not supported: use the header.")
         authorization = headers.get(b"authorization")
         if authorization is None:
             raise MissingAuthenticationTokenException("Missing Authentication Token")
+        form = self._parse_form(authorization, headers, date)
+        if b"x-amz-date" not in headers and b"date" not in form.signed_names:
+            raise InvalidSignatureException("'Date' must be a 'SignedHeader' in the AWS Authorization.")
+        return form
+
+    def _parse_form(self, authorization: bytes, headers: dict[bytes, bytes], date: bytes) -> _AuthorizationHeader:
         match = _AUTHORIZATION.fullmatch(authorization)
         if match is None or not _DATE.fullmatch(date):
             _refuse_incomplete(authorization, date)
@@ -253,6 +315,10 @@ class Verifier(Generic[C]):
         return HMAC(derive_signing_key(secret, day=day, region=self._region, service=self._service), SHA256())
 
 
+def has_signature_in_url(request: SignedRequest) -> bool:
+    return _IN_URL.search(request.query) is not None
+
+
 def derive_signing_key(secret: bytes, *, day: bytes, region: bytes, service: bytes) -> bytes:
     """The signing key for one day (YYYYMMDD), one region and one service."""
     key = b"AWS4" + secret
@@ -269,8 +335,6 @@ def _check_signed_headers(headers: Mapping[bytes, bytes], signed: tuple[bytes, .
     for name in headers:
         if name.startswith(b"x-amz-") and name not in signed and name not in _NEED_NOT_BE_SIGNED:
             raise InvalidSignatureException(f"'{_text(name)}' must be a 'SignedHeader' in the AWS Authorization.")
-    if b"x-amz-date" not in headers and b"date" not in signed:
-        raise InvalidSignatureException("'Date' must be a 'SignedHeader' in the AWS Authorization.")
     for name in signed:
         if name not in headers:
             raise InvalidSignatureException(f"'{_text(name)}' is a 'SignedHeader', but the request has no such header.")
@@ -298,10 +362,20 @@ def _canonical_headers(headers: Mapping[bytes, bytes], form: _AuthorizationHeade
 
 
 def _canonical_query(query: bytes) -> bytes:
-    if not query:
-        return b""
-    pairs = sorted(pair.partition(b"=")[::2] for pair in query.split(b"&"))
-    return b"&".join(name + b"=" + value for name, value in pairs)
+    return _encoded_query(_query_pairs(query)) if query else b""
+
+
+def _query_pairs(query: bytes) -> list[tuple[bytes, bytes]]:
+    """Decodes a query string. A plus sign is a space, as it is for the form's parser."""
+    if query.count(b"&") >= QUERY_FIELDS_MAX:
+        raise IncompleteSignatureException(f"A query string may have at most {QUERY_FIELDS_MAX} parameters.")
+    parts = (pair.partition(b"=") for pair in query.replace(b"+", b" ").split(b"&"))
+    return [(unquote_to_bytes(name), unquote_to_bytes(value)) for name, _, value in parts]
+
+
+def _encoded_query(pairs: list[tuple[bytes, bytes]]) -> bytes:
+    encoded = sorted((quote_from_bytes(name, safe=""), quote_from_bytes(value, safe="")) for name, value in pairs)
+    return "&".join(f"{name}={value}" for name, value in encoded).encode()
 
 
 def _date_header(headers: Mapping[bytes, bytes]) -> bytes:

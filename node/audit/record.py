@@ -41,10 +41,10 @@ class RequestOrigin(Struct, frozen=True, array_like=True):
 
 
 class RoleSession(Struct, frozen=True, array_like=True):
-    """The role from which a session gets its permissions."""
+    """The start of a session, and the role from which it gets its permissions."""
 
     role: str
-    """The role's ARN."""
+    """The role's ARN. Empty for credentials from GetSessionToken."""
     begun: ClusterTime
     issuer: str = ""
     """Issuer of the identity token with which the role was assumed, if any."""
@@ -120,6 +120,8 @@ def _nothing(_request: object) -> tuple[Any, ...]:
 def _getter(names: Sequence[str]) -> Callable[[Any], tuple[Any, ...]]:
     if not names:
         return _nothing
+    if "principal_tags" in names:  # An identity token's tags aren't request fields. `writes.with_implied` adds them.
+        return lambda request: tuple(getattr(request, name, None) for name in names)
     if len(names) == 1:
         get = attrgetter(names[0])
         return lambda request: (get(request),)

@@ -31,6 +31,7 @@ from keycluster.cluster.schema.records import (
     load_access_key,
     load_region,
 )
+from keycluster.cluster.schema.sessions import is_role_session
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.audit.call_result import Audience, CallDetails
@@ -108,7 +109,7 @@ def _role_of_session(state: StateReader, caller: Caller, request: Any) -> str:
     """Returns the role name of the session whose access key id the request names, if it is in the caller's account."""
     access_key_id = getattr(request, "access_key_id", None)
     session = load_access_key(state, access_key_id) if access_key_id else None
-    if session is None or session.account != caller.account or not session.expires:
+    if session is None or session.account != caller.account or not is_role_session(session):
         return ""
     return session.principal.split("/")[1]
 

@@ -3,7 +3,7 @@
 | type | caller |
 | --- | --- |
 | `Root` | an account's root |
-| `IAMUser` | a user |
+| `IAMUser` | a user; with `sessionContext` if its credentials came from GetSessionToken |
 | `AssumedRole` | a role session; with `invokedBy` if a service acts for the account |
 | `WebIdentityUser` | a caller that presented an identity token to assume a role |
 | `AWSAccount` | a principal of another account, in the trail of the account that owns the key |
@@ -40,7 +40,8 @@ def user_identity(record: AuditRecord) -> dict[str, Any]:
         return {"type": "Root", "principalId": account, "arn": arn, **known}
     known |= {"principalId": _principal_id(caller), "arn": caller.principal}
     if not _is_session(caller):
-        return {"type": "IAMUser", **known, "userName": caller.principal.rpartition("/")[2]}
+        session = {} if caller.session is None else {"sessionContext": {"attributes": _attributes(caller.session)}}
+        return {"type": "IAMUser", **known, "userName": caller.principal.rpartition("/")[2], **session}
     return {"type": "AssumedRole", **known, **_of_role(caller, account)}
 
 
@@ -71,15 +72,17 @@ def _session_context(caller: RecordedCaller, session: RoleSession, account: str)
             "accountId": account,
             "userName": session.role.rpartition("/")[2],
         },
-        "attributes": {
-            "creationDate": time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(session.begun // SECOND)),
-            "mfaAuthenticated": "false",
-        },
+        "attributes": _attributes(session),
     }
     if session.issuer:
         provider = issuer_arn(_PARTITION, AccountId(account), session.issuer)
         context["webIdFederationData"] = {"federatedProvider": provider, "attributes": {}}
     return context
+
+
+def _attributes(session: RoleSession) -> dict[str, str]:
+    begun = time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(session.begun // SECOND))
+    return {"creationDate": begun, "mfaAuthenticated": "false"}
 
 
 def _web_identity(caller: RecordedCaller, account: str) -> dict[str, Any]:

@@ -67,9 +67,20 @@ _CONVERTED: Final[dict[str, Callable[[Any], Any]]] = {
 }
 """Converters for request fields that have a different form in commands."""
 
-_IMPLIED: Final = frozenset({"key_id", "grant_id", "user_name"})
-"""Fields that identify a write's target, but that a request may omit because a grant token or the caller implies them.
-"""
+_ASSUMING: Final = identity_commands.AssumeRole | identity_commands.AssumeRoleWithWebIdentity
+_OF_SESSION: Final[dict[str, Callable[[Any], Any]]] = {
+    "policy": lambda body: body.policy,
+    "policy_arns": lambda body: [{"arn": arn} for arn in body.policy_arns],
+    "tags": lambda body: [{"Key": key, "Value": value} for key, value in body.tags],
+    "principal_tags": lambda body: dict(body.tags),
+    "transitive_tag_keys": lambda body: body.transitive_tag_keys,
+}
+"""Converters for the session policies and tags in the commands that assume a role."""
+
+_IMPLIED: Final = frozenset(
+    {"key_id", "grant_id", "user_name", "role_session_name", "principal_tags", "transitive_tag_keys"}
+)
+"""Fields that a request may omit because a grant token, an identity token or the caller implies them."""
 
 _UNSHOWN: Final = frozenset(name.title().replace("_", "") for name in SECRET_TEXTS | GRANT_TOKENS)
 
@@ -103,6 +114,8 @@ def with_implied(operation: Operation, parameters: tuple[Any, ...], body: Comman
 
 
 def _field(body: CommandBody, name: str) -> Any:
+    if name in _OF_SESSION and isinstance(body, _ASSUMING):
+        return _OF_SESSION[name](body) or None
     if name in _CONVERTED:
         return _CONVERTED[name](body)
     if name in ("account", "operator") and isinstance(body, commands.CreateAccessKey | commands.CreateScopedAccessKey):

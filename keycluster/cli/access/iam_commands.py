@@ -1,23 +1,27 @@
 """The arguments of `keycluster iam …`: users, roles, policies, access keys, sessions, issuers and simulation.
 
 The commands are implemented in `iam_identities.py`, `iam_policies.py`, `iam_credentials.py`, `iam_sessions.py`,
-`iam_issuers.py` and `iam_simulate.py`.
+`iam_temporary.py`, `iam_issuers.py` and `iam_simulate.py`.
 """
 
 import argparse
 from pathlib import Path
 from typing import Final
 
-from keycluster.cli.access import iam_credentials, iam_identities, iam_issuers, iam_policies, iam_sessions, iam_simulate
+from keycluster.cli.access import (
+    iam_credentials,
+    iam_identities,
+    iam_issuers,
+    iam_policies,
+    iam_sessions,
+    iam_simulate,
+    iam_temporary,
+)
 from keycluster.cli.common.connection import region_command
 from keycluster.cli.common.new_credentials import add_file_options
 
 DESCRIPTION: Final = "Manages IAM users, roles and policies, which work as in AWS. See docs/access.md for examples."
 WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or service/objects"
-SIMULATE_DESCRIPTION: Final = (
-    "Evaluates whether a principal may perform an action, without performing it. Shows the statement or grant that "
-    "decides, or the statement that is missing. Exit status: 0 allowed, 1 denied, 2 error."
-)
 REVOKE_DESCRIPTION: Final = (
     "Revokes sessions, and all sessions chained from them. When the command returns, no node accepts them. To keep a "
     "caller from starting new ones, deactivate its access key or change the role's trust policy."
@@ -40,22 +44,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     _add_sessions(_group(group, "session", "list and revoke the temporary credentials of roles"))
     _add_issuers(_group(group, "issuer", "manage OIDC identity providers (operators only)"))
     region_command(group, "whoami", "show the caller's ARN", iam_credentials.whoami)
-    assume = region_command(
-        group, "assume-role", "assume a role and get temporary credentials", iam_credentials.assume_role
-    )
-    assume.add_argument("role", metavar="ROLE", help="the role's ARN, or its name in this account")
-    assume.add_argument(
-        "--session",
-        default="keycluster",
-        metavar="NAME",
-        help="the session name, which appears in audit records (default: keycluster)",
-    )
-    assume.add_argument(
-        "--minutes", type=int, default=60, metavar="N", help="session duration, 15 to 720 (default: 60)"
-    )
-    assume.add_argument("--external-id", metavar="ID", help="the external id, if the role's trust policy requires one")
-    add_file_options(assume)
-    _add_simulate(group)
+    iam_temporary.add_to(group)
+    iam_simulate.add_to(group)
 
 
 def _group(
@@ -214,33 +204,3 @@ def _add_issuers(issuers: "argparse._SubParsersAction[argparse.ArgumentParser]")
         issuers, "deregister", "reject an issuer's tokens, and revoke their sessions", iam_issuers.deregister
     )
     deregister.add_argument("url", metavar="URL", help="the issuer URL")
-
-
-def _add_simulate(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    simulate = region_command(
-        commands, "simulate", "check whether a principal may perform an action, and why", iam_simulate.simulate,
-        description=SIMULATE_DESCRIPTION,
-    )  # fmt: skip
-    simulate.add_argument(
-        "who", metavar="WHO", help=f"the principal: {WHO}; or token:FILE for the bearer of an identity token"
-    )
-    simulate.add_argument("action", metavar="ACTION", help="the action, such as kms:Decrypt")
-    simulate.add_argument(
-        "resource", metavar="KEY", nargs="?", help="key id, ARN or alias; for IAM and STS actions, a user or role"
-    )
-    simulate.add_argument(
-        "--context",
-        action="append",
-        default=[],
-        metavar="KEY=VALUE",
-        help="a pair of the encryption context (repeatable)",
-    )
-    simulate.add_argument(
-        "--condition",
-        action="append",
-        default=[],
-        metavar="NAME=VALUE",
-        help="a condition key's value, such as aws:SourceIp=192.0.2.7 (repeatable; default: the values of this "
-        "request)",
-    )
-    simulate.set_defaults(failed=2)

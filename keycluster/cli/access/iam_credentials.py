@@ -1,50 +1,16 @@
-"""`keycluster iam access-key …`, `iam assume-role` and `iam whoami`."""
+"""`keycluster iam access-key …` and `iam whoami`."""
 
 import argparse
-from typing import TYPE_CHECKING, Any
 
 from keycluster.cli.access.iam_identities import user_access_keys
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.new_credentials import NewCredentials, hand_over
 from keycluster.cli.common.output import Output, when
-from keycluster.cli.common.policy_documents import whole_arn
-
-if TYPE_CHECKING:
-    from keycluster import KeyClient
-
-MINUTE_S = 60
 
 
 def whoami(options: argparse.Namespace, output: Output) -> None:
     answer = with_client(options, lambda client: client.sts.get_caller_identity())
     output.result(answer, lines=[answer.arn])
-
-
-def assume_role(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> Any:
-        role = options.role if options.role.startswith(("arn:", "role/")) else f"role/{options.role}"
-        return await client.sts.assume_role(
-            role_arn=await whole_arn(client, role),
-            role_session_name=options.session,
-            duration_seconds=options.minutes * MINUTE_S,
-            external_id=options.external_id,
-        )
-
-    def create() -> NewCredentials:
-        answer = with_client(options, act)
-        given = answer.credentials
-        return NewCredentials(
-            answer,
-            given.access_key_id,
-            given.secret_access_key,
-            session_token=given.session_token,
-            expires=given.expiration,
-            account=answer.assumed_role_user.arn.split(":")[4],
-            revoke=lambda client: client.revoke_role_sessions(access_key_id=given.access_key_id),
-            revoke_command=f"iam session revoke {given.access_key_id}",
-        )
-
-    hand_over(options, output, create)
 
 
 def create_access_key(options: argparse.Namespace, output: Output) -> None:

@@ -7,35 +7,82 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 import keycluster
+from keycluster.cli.access.iam_temporary import add_session_options, policy_arns, session_policy
 from keycluster.cli.common.arguments import context_of, pair
-from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import Output
 from keycluster.cli.common.text_files import read_text_file
 
 if TYPE_CHECKING:
-    from keycluster import ConditionKeyValues
+    from keycluster import ConditionKeyValues, KeyClient
     from keycluster.cluster.wire.access import SimulateAccessResponse, Statement
 
+DESCRIPTION: Final = (
+    "Evaluates whether a principal may perform an action, without performing it. Shows the statement or grant that "
+    "decides, or the statement that is missing. Exit status: 0 allowed, 1 denied, 2 error."
+)
 NOT_ALLOWED: Final = 1
 FROM_FILE: Final = "token:"
 TOKEN_BYTES_MAX: Final = 65_536
 POLICIES: Final = {"key policy": "the key policy", "trust policy": "the role's trust policy"}
+LIMITS: Final = {"permissions boundary": "the permissions boundary", "session policy": "a session policy"}
 
 
-def simulate(options: argparse.Namespace, output: Output) -> int:
-    token = _token(options.who)
-    answer = with_client(
-        options,
-        lambda client: client.simulate_access(
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    simulate = region_command(
+        commands, "simulate", "check whether a principal may perform an action, and why", _simulate,
+        description=DESCRIPTION,
+    )  # fmt: skip
+    simulate.add_argument(
+        "who",
+        metavar="WHO",
+        help="the principal: an ARN, or its resource part, such as user/alice or role/backup; the access key id of a "
+        "session; or token:FILE for the bearer of an identity token",
+    )
+    simulate.add_argument("action", metavar="ACTION", help="the action, such as kms:Decrypt")
+    simulate.add_argument(
+        "resource",
+        metavar="KEY",
+        nargs="?",
+        help="key id, ARN or alias; for IAM and STS actions, a user, role, group or policy",
+    )
+    simulate.add_argument(
+        "--context",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="a pair of the encryption context (repeatable)",
+    )
+    simulate.add_argument(
+        "--condition",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="a condition key's value, such as aws:SourceIp=192.0.2.7 (repeatable; default: the values of this "
+        "request)",
+    )
+    add_session_options(simulate)
+    simulate.set_defaults(failed=2)
+
+
+def _simulate(options: argparse.Namespace, output: Output) -> int:
+    token, policy = _token(options.who), session_policy(options)
+
+    async def act(client: "KeyClient") -> "SimulateAccessResponse":
+        return await client.simulate_access(
             principal=options.who if token is None else None,
             web_identity_token=token,
             action_name=options.action,
             resource=options.resource,
             encryption_context=context_of(options.context),
             conditions=_conditions(options.condition),
-        ),
-    )
-    output.result(answer, lines=list(_explained(answer, options.action)))
+            session_policy=policy,
+            session_policy_arns=await policy_arns(client, options) or None,
+            session_tags=dict(map(pair, options.tag)) or None,
+        )
+
+    answer = with_client(options, act)
+    output.result(answer, lines=list(_explained(answer, answer.denied_action or options.action)))
     return 0 if answer.allowed else NOT_ALLOWED
 
 
@@ -56,6 +103,8 @@ def _conditions(texts: list[str]) -> "list[ConditionKeyValues] | None":
 
 def _explained(answer: "SimulateAccessResponse", action: str) -> Iterator[str]:
     yield f"{'allowed' if answer.allowed else 'not allowed'}: {answer.reason}"
+    if answer.denied_action is not None:
+        yield f"  session tags need {answer.denied_action}"
     if answer.statement is not None:
         yield f"  decided by {_place(answer.statement)}"
     if answer.grant_id is not None:
@@ -72,12 +121,13 @@ def _explained(answer: "SimulateAccessResponse", action: str) -> Iterator[str]:
 def _place(statement: "Statement") -> str:
     sid = f" ({statement.sid})" if statement.sid else ""
     name = POLICIES.get(statement.policy_type, f"{statement.policy_type} {statement.policy_name}")
-    return f"statement {statement.number}{sid} of {name}"
+    group = f", attached to group {statement.group}" if statement.group else ""
+    return f"statement {statement.number}{sid} of {name}{group}"
 
 
 def _whose(answer: "SimulateAccessResponse") -> str:
-    if answer.missing in POLICIES:
-        return POLICIES[answer.missing]
+    if answer.missing in POLICIES or answer.missing in LIMITS:
+        return (POLICIES | LIMITS)[answer.missing]
     kind, *names = answer.principal.rpartition(":")[2].split("/")
     return f"a policy of role {names[0]}" if kind == "assumed-role" else f"a policy of {kind} {names[-1]}"
 

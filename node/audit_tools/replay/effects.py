@@ -367,6 +367,7 @@ RULES: Final[dict[str, Rule]] = {
     "iam:DeleteGroupPolicy": Rule(_BOTH, advice="repeat it"),
     "sts:AssumeRole": Rule(_GRANTS),
     "sts:AssumeRoleWithWebIdentity": Rule(_GRANTS),
+    "sts:GetSessionToken": Rule(_GRANTS),
     "RevokeRoleSessions": _BY_RESTORE,
     # Operators.
     "CreateAccessKey": Rule(_GRANTS),

@@ -6,7 +6,7 @@ track: plain dictionaries, whose keys are bytes and whose values are structs wit
 object may refer back to the cache, because that cycle would never be freed.
 """
 
-from collections.abc import Mapping
+from collections.abc import Iterable, Mapping
 from dataclasses import dataclass
 from itertools import islice
 from typing import Any, Final, TypeVar
@@ -26,6 +26,8 @@ _NEWEST_PART: Final = 8
 """A cache hit doesn't update the LRU position of a row that is among the newest eighth. So hits stop reordering the
 cache while no rows are being added."""
 _OLDEST_PART: Final = 2_048
+_DEPENDENCY_BYTES: Final = 500
+"""The memory for tracking one row that a cached object depends on, rounded up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -42,6 +44,7 @@ class _Entry(msgspec.Struct, gc=False):
     account: AccountId
     moves_at: int
     """Once `RowCache.loads` reaches this, the next hit moves the entry to the most recently used end."""
+    depends_on: tuple[bytes, ...]
 
 
 class _Share:
@@ -68,6 +71,7 @@ class RowCache:
         """The number of insertions so far, each of which follows a cache miss."""
         self._bytes_kept = 0
         self._kept: dict[bytes, _Entry] = {}
+        self._dependents: dict[bytes, dict[bytes, None]] = {}
         self._shares: dict[AccountId, _Share] = {}
         self._largest: AccountId | None = None  # The last account that held more than half. It may hold less by now.
 
@@ -83,14 +87,21 @@ class RowCache:
             self._kept[name], names[name] = self._kept.pop(name), names.pop(name)
         return kept.value
 
-    def keep(self, row: Row, value: object, weight: int, *, account: AccountId) -> None:
-        """Caches `value`, of `weight` bytes, for `account`, unless it exceeds a sixteenth of the cache."""
+    def keep(self, row: Row, value: object, weight: int, *, account: AccountId, depends_on: Iterable[Row] = ()) -> None:
+        """Caches `value`, of `weight` bytes, for `account`, unless it exceeds a sixteenth of the cache.
+
+        `depends_on` has other rows that the value was derived from. Dropping one of them drops the value too.
+        """
+        others = tuple({_NAME % other: None for other in depends_on})
+        weight += _DEPENDENCY_BYTES * len(others)
         if weight > self._bytes_max // 16:
             return
         name = _NAME % row
         self._drop(name)
         self.loads += 1
-        self._kept[name] = _Entry(value, weight, account, self._moves_next_at())
+        self._kept[name] = _Entry(value, weight, account, self._moves_next_at(), others)
+        for other in others:
+            self._dependents.setdefault(other, {})[name] = None
         self._bytes_kept += weight
         share = self._shares.get(account)
         if share is None:
@@ -113,12 +124,21 @@ class RowCache:
         return oldest_of(self._kept)
 
     def drop(self, row: Row) -> None:
-        self._drop(_NAME % row)
+        """Evicts the objects that were derived from a row, because the row has changed."""
+        name = _NAME % row
+        self._drop(name)
+        for dependent in tuple(self._dependents.get(name, ())):
+            self._drop(dependent)
 
     def _drop(self, name: bytes) -> None:
         kept = self._kept.pop(name, None)
         if kept is None:
             return
+        for other in kept.depends_on:
+            dependents = self._dependents[other]
+            del dependents[name]
+            if not dependents:
+                del self._dependents[other]
         self._bytes_kept -= kept.weight
         share = self._shares[kept.account]
         share.bytes_kept -= kept.weight
@@ -128,6 +148,7 @@ class RowCache:
 
     def clear(self) -> None:
         self._kept.clear()
+        self._dependents.clear()
         self._shares.clear()
         self._largest = None
         self._bytes_kept = 0

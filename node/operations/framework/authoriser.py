@@ -1,20 +1,20 @@
 """Authorises requests at the node that receives them. `apply` uses the same functions (`cluster/authorisation/`).
 
-Users, roles and keys are held in the row cache with their policies compiled.
+Users, roles, sessions and keys are held in the row cache with their policies.
 
-Policy decisions are cached too (`node/operations/caches/decision_cache.py`). A cached decision refers to its key and
-identity by numbers that are never reused. When a row is rewritten or reloaded, it becomes a new object with a new
-number, so no decision can outlive its inputs. Denials aren't cached here, and neither are permissions from grants: each
-request looks up its grant in `node/operations/caches/grant_cache.py`.
+Policy decisions are cached too (`node/operations/caches/decision_cache.py`). A cached decision refers to its key, its
+identity and its session's policies by numbers that are never reused. When one of their rows is rewritten or reloaded,
+they become a new object with a new number, so no decision can outlive its inputs. Denials aren't cached here, and
+neither are permissions from grants: each request looks up its grant in `node/operations/caches/grant_cache.py`.
 """
 
 from contextlib import suppress
-from functools import lru_cache, partial
-from itertools import count
-from typing import Any, Final, Protocol
+from functools import partial
+from typing import Any, Final, NamedTuple, Protocol
 
 from keycluster.cluster.authorisation.authorise import authorise_on, authorise_on_key, check_end, further_actions
-from keycluster.cluster.authorisation.principals import Subject, policies_of, principal_for
+from keycluster.cluster.authorisation.principal_policies import NO_SESSION_POLICIES
+from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.request_context import (
     NO_VALUES,
     Sender,
@@ -29,50 +29,46 @@ from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context, Principal, Reason, root
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.identities import IdentityKind, RoleRecord, UserRecord, kind_of, role_row, user_row
+from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, IdentityKind
 from keycluster.cluster.schema.records import AccessKeyRecord, RegionRecord, Table, load_access_key
+from keycluster.cluster.schema.sessions import is_role_session, session_terms_row
 from keycluster.cluster.store.state import StateView
-from keycluster.cluster.types import AccountId, ClusterTime, KeyId
+from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire.errors import UnrecognizedClientException
 from keycluster.cluster.wire.operations import ReEncryptRequest
 from keycluster.node.audit.record import RoleSession
+from keycluster.node.operations.caches.cached_identity import CachedIdentity, CachedTerms, cache_identity, cache_terms
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.caches.decision_cache import DecisionCache
 from keycluster.node.operations.caches.grant_cache import GrantCache
 from keycluster.node.operations.caches.row_cache import Row, RowCache
 
-Permission = tuple[int, int, str, str]
-"""The key of a `DecisionCache`: the numbers of the key and the identity, the principal, and the action."""
+Permission = tuple[int, int, str | int, str]
+"""The key of a `DecisionCache`: the numbers of the key and the identity, the principal, and the action.
+
+A session with policies or tags has their number in place of the principal, which other sessions may share.
+"""
 
 VERDICT_BYTES_MAX: Final = 40 << 20
 """When the cached decisions reach this size, all of them are dropped, which costs one evaluation each."""
-ROWS_MAX: Final = 4_096
-"""The size of the cache that maps a principal to the row of its user or role."""
 PRINCIPALS_MAX: Final = 4_096
 """The size of the cache of users' and sessions' principals. One takes at most 2 kB."""
 SESSIONS_MAX: Final = 4_096
 """The size of the cache of sessions' roles and start times."""
 GONE_TEXT: Final = "The security token included in the request is invalid."
 
-_numbers: Final = count(1)
+_IDENTITIES: Final = Table.IDENTITIES  # Looking up a global name is ten times as fast as an enum member.
+_ROLE: Final = IdentityKind.ROLE.value
 _ROOT: Final = 0
 """The identity number used for an account's root, which has no identity policies."""
 
 
-class CachedIdentity:
-    """A user or role with its compiled policies."""
+class _Session(NamedTuple):
+    """The facts about a temporary access key that never change."""
 
-    __slots__ = ("number", "policies", "record")
-
-    def __init__(self, record: UserRecord | RoleRecord) -> None:
-        self.record = record
-        self.policies = policies_of(record)
-        self.number = next(_numbers)
-
-    @property
-    def policy_bytes(self) -> int:
-        """An upper bound on the memory of the compiled policies."""
-        return sum(policy.memory_bytes for policy in self.policies)
+    recorded: RoleSession
+    terms_row: Row | None
+    """The row with the session's policies and tags, or None if it has neither."""
 
 
 class NodeState(Protocol):
@@ -89,8 +85,6 @@ class NodeState(Protocol):
 
     def now(self) -> ClusterTime: ...
 
-    def identity(self, row: Row) -> CachedIdentity | None: ...
-
     def key_id_of(self, text: str, caller: Caller, *, action: str) -> KeyId | None: ...
 
 
@@ -102,9 +96,9 @@ class Authoriser:
         self._now = node.now
         self._kept: dict[Permission, DecisionCache] = {}
         self._verdict_bytes = 0
-        self._principals: dict[tuple[str, str], Principal] = {}
+        self._principals: dict[tuple[int, str], Principal] = {}
         self._grants = GrantCache(node.cache)
-        self._sessions: dict[str, RoleSession] = {}
+        self._sessions: dict[str, _Session] = {}
 
     def check(self, caller: Caller, action: str, key: CachedKey, request: Any) -> None:
         """Raises AccessDeniedException unless the caller may perform `action` on `key`.
@@ -112,7 +106,9 @@ class Authoriser:
         `request` is the request's wire type, which supplies condition values.
         """
         identity = self.identity(caller) if caller.identity else None
-        permission = (key.number, _ROOT if identity is None else identity.number, caller.principal, action)
+        terms = self._terms(caller)
+        who = caller.principal if terms is None else terms.number
+        permission = (key.number, _ROOT if identity is None else identity.number, who, action)
         kept = self._kept.get(permission)
         if kept is not None:
             allowed = kept.find(caller, request, self._now)
@@ -120,7 +116,7 @@ class Authoriser:
                 return
         asked: set[tuple[str, str]] = set()
         verdict = authorise_on_key(
-            self._subject(caller, identity),
+            self._subject(caller),
             action,
             key.record,
             arn=key.arn,
@@ -157,16 +153,18 @@ class Authoriser:
 
         `resource` is an ARN in the caller's account, or `*`.
         """
-        if not caller.is_root:  # An account's root may do everything with such resources.
-            subject = self._subject(caller, self.identity(caller))
-            authorise_on(subject, action, resource, self._context(caller, action, request, None, of_resource))
+        # An account's root may do everything with such resources, unless its credentials are temporary.
+        if not caller.is_root or caller.access_key_id.startswith(SESSION_KEY_PREFIX):
+            authorise_on(
+                self._subject(caller), action, resource, self._context(caller, action, request, None, of_resource)
+            )
 
     def check_command(self, caller: Caller, action: str, key: CachedKey | None, body: Body) -> None:
         """Raises the error that `apply` would raise in this node's state, for a command that no grant can allow.
 
         This only avoids slow work for unauthorised callers. `apply` makes the real decision.
         """
-        subject = self._subject(caller, self.identity(caller) if caller.identity else None)
+        subject = self._subject(caller)
         of_key = NO_VALUES if key is None else key.values
         context = context_of(partial(self._sender, caller), of_request=values_of_command(body), of_key=of_key)
         if key is None:
@@ -180,41 +178,83 @@ class Authoriser:
     def check_credential(self, access_key: AccessKeyRecord) -> None:
         """Raises UnrecognizedClientException if the access key's user or role is deleted, and ExpiredTokenException if
         it belongs to an expired session."""
-        self.identity(access_key)
+        if access_key.identity:
+            self.identity(access_key)
         if access_key.expires:
             check_end(access_key, self._now())
 
     def identity(self, caller: Caller | AccessKeyRecord) -> CachedIdentity:
         """Returns the caller's user or role. Raises UnrecognizedClientException if it has been deleted."""
-        identity = self._node.identity(_row_of(caller.account, caller.principal, caller.identity))
-        if identity is None or identity.record.unique_id != caller.identity:
+        identity = self._find_identity(caller.identity)
+        if identity is None:
             raise UnrecognizedClientException(GONE_TEXT)
         return identity
 
-    def session(self, caller: Caller) -> RoleSession | None:
-        """Returns the details of the caller's role session for audit records, or None if it isn't a session.
+    def _find_identity(self, unique_id: str) -> CachedIdentity | None:
+        node = self._node
+        kept: CachedIdentity | None = node.cache.get((_IDENTITIES, unique_id.encode()))
+        return kept or cache_identity(node.view, node.cache, unique_id)
 
-        They never change while the access key exists, so they are cached.
-        """
-        known = self._sessions.get(caller.access_key_id)
-        if known is not None or not caller.identity.startswith(IdentityKind.ROLE.value):
-            return known
-        record = load_access_key(self._node.view, caller.access_key_id)
-        identity = self._node.identity(_row_of(caller.account, caller.principal, caller.identity))
-        if record is None or identity is None or identity.record.unique_id != caller.identity:
+    def session(self, caller: Caller) -> RoleSession | None:
+        """Returns the details of the caller's session for audit records, or None if its access key isn't temporary."""
+        known = self._sessions.get(caller.access_key_id) or self._load_session(caller)
+        return None if known is None else known.recorded
+
+    def _load_session(self, caller: Caller) -> _Session | None:
+        if not caller.identity.startswith(_ROLE) and not caller.access_key_id.startswith(SESSION_KEY_PREFIX):
             return None
+        view, role = self._node.view, ""
+        record = load_access_key(view, caller.access_key_id)
+        if record is None or not record.expires:
+            return None
+        if is_role_session(record):
+            identity = self._find_identity(record.identity)
+            if identity is None:
+                return None
+            role = principal_for(identity.record, self._node.region_record.partition, record.principal).identity_arn
+        issuer = "" if record.web_identity is None else record.web_identity.issuer
+        terms_row = Table.SESSION_TERMS, session_terms_row(record.account, record.access_key_id)
         if len(self._sessions) >= SESSIONS_MAX:
             self._sessions.clear()
-        issuer = "" if record.web_identity is None else record.web_identity.issuer
-        role = principal_for(identity.record, self._node.region_record.partition, caller.principal).identity_arn
-        self._sessions[caller.access_key_id] = known = RoleSession(role, record.created, issuer)
+        known = _Session(RoleSession(role, record.created, issuer), None if view.get(*terms_row) is None else terms_row)
+        self._sessions[caller.access_key_id] = known
         return known
 
-    def _subject(self, caller: Caller, identity: CachedIdentity | None) -> Subject:
-        return Subject(self._principal(caller, identity), () if identity is None else identity.policies)
+    def _terms(self, caller: Caller) -> CachedTerms | None:
+        """Returns the policies and tags of the caller's role session, or None if it has neither.
+
+        Raises UnrecognizedClientException if the session has been deleted, since its limits are then unknown.
+        """
+        known = self._sessions.get(caller.access_key_id)
+        if known is None:
+            if not caller.identity.startswith(_ROLE):
+                return None
+            known = self._load_session(caller)
+        if known is not None:
+            if known.terms_row is None:
+                return None
+            node = self._node
+            terms: CachedTerms | None = node.cache.get(known.terms_row)
+            terms = terms or cache_terms(node.view, node.cache, caller.account, caller.access_key_id)
+            if terms is not None:
+                return terms
+        raise UnrecognizedClientException(GONE_TEXT)
+
+    def _subject(self, caller: Caller) -> Subject:
+        has_session_token = not caller.identity.startswith(_ROLE) and self.session(caller) is not None
+        if not caller.identity:
+            return Subject(self._principal(caller, None), has_session_token=has_session_token)
+        identity, terms = self.identity(caller), self._terms(caller)
+        return compile_subject(
+            self._principal(caller, identity),
+            identity.policies,
+            NO_SESSION_POLICIES if terms is None else terms.policies,
+            has_session_token=has_session_token,
+        )
 
     def _principal(self, caller: Caller, identity: CachedIdentity | None) -> Principal:
-        known = self._principals.get((caller.identity, caller.principal))
+        at = _ROOT if identity is None else identity.number, caller.principal  # A user can be renamed.
+        known = self._principals.get(at)
         if known is None:
             partition = self._node.region_record.partition
             if identity is None:
@@ -223,7 +263,7 @@ class Authoriser:
                 known = principal_for(identity.record, partition, caller.principal)
             if len(self._principals) >= PRINCIPALS_MAX:
                 self._principals.clear()
-            self._principals[caller.identity, caller.principal] = known
+            self._principals[at] = known
         return known
 
     def _values(self, caller: Caller, action: str, request: Any, key: CachedKey | None) -> Values:
@@ -244,7 +284,7 @@ class Authoriser:
         return None if name is None else self._node.key_id_of(name, caller, action=action)
 
     def _sender(self, caller: Caller) -> Sender:
-        session = self.session(caller) if caller.identity else None
+        session = self.session(caller)
         return Sender(
             self._node.region, self._now(), caller, None if session is None else session.begun, self._node.view
         )
@@ -268,12 +308,3 @@ def _noting(context: Context, asked: set[tuple[str, str]]) -> Context:
         return context(name, part)
 
     return noting
-
-
-@lru_cache(maxsize=ROWS_MAX)
-def _row_of(account: AccountId, principal: str, unique_id: str) -> Row:
-    """Returns the row of the user or role in a principal's ARN. Users and roles are never renamed."""
-    names = principal.split("/")
-    if kind_of(unique_id) is IdentityKind.ROLE:
-        return Table.ROLES, role_row(account, names[1])
-    return Table.USERS, user_row(account, names[-1])

@@ -20,7 +20,6 @@ from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.identities import RoleRecord, UserRecord
 from keycluster.cluster.schema.key_stores import ConnectionState, KeyStoreRecord, key_store_row
 from keycluster.cluster.schema.records import (
     ONLY_ROW,
@@ -48,7 +47,7 @@ from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.operations.caches.cached_key import CachedKey, raise_unavailable
 from keycluster.node.operations.caches.credential import Credential
 from keycluster.node.operations.caches.row_cache import Row, RowCache, oldest_of
-from keycluster.node.operations.framework.authoriser import Authoriser, CachedIdentity
+from keycluster.node.operations.framework.authoriser import Authoriser
 
 CACHE_BYTES_MAX = 40 * 1024 * 1024  # The default, which holds about 10,000 keys.
 CACHE_BYTES_A_RESOLUTION = 2_560  # Less than a key takes, so that the name of every cached key stays cached too.
@@ -204,21 +203,6 @@ class NodeContext:
         weight += _BYTES_PER_PUBLIC_KEY_BYTE * len(record.public_key) + key.extra_bytes
         self.cache.keep(row, key, weight, account=record.account)
         return key
-
-    def identity(self, row: Row) -> CachedIdentity | None:
-        """Returns the user or role in a row of `Table.USERS` or `Table.ROLES`, or None if there is no such row."""
-        kept: CachedIdentity | None = self.cache.get(row)
-        if kept is not None:
-            return kept
-        stored = self.view.get(*row)
-        if stored is None:
-            return None
-        of_user = row[0] == Table.USERS
-        record = decode_record(stored, UserRecord) if of_user else decode_record(stored, RoleRecord)
-        identity = CachedIdentity(record)
-        weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + identity.policy_bytes
-        self.cache.keep(row, identity, weight, account=record.account)
-        return identity
 
     def key_store(self, store_id: str) -> KeyStoreRecord | None:
         """Returns a custom key store, regardless of which account owns it."""

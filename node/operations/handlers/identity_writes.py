@@ -17,6 +17,7 @@ from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema.commands import Caller, CommandBody, web_identity_caller
 from keycluster.cluster.schema.identities import HOUR_S, IdentityKind, load_issuer
 from keycluster.cluster.schema.records import WebIdentity
+from keycluster.cluster.schema.sessions import TOKEN_SECONDS_DEFAULT
 from keycluster.cluster.state_machine.apply_sessions import authorise_token
 from keycluster.cluster.state_machine.iam_tags import stored_tags
 from keycluster.cluster.types import AccountId
@@ -29,6 +30,7 @@ from keycluster.node.operations.caches.cached_key import raise_unavailable
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.handlers.aws_policy_names import check_known
+from keycluster.node.operations.handlers.session_requests import policy_arns_of
 
 ACTIVE: Final = {"Active": True, "Inactive": False}
 
@@ -107,7 +109,16 @@ def assume_role(call: Invocation, request: sts.AssumeRoleRequest) -> commands.As
         seconds=request.duration_seconds or HOUR_S,
         external_id=request.external_id or "",
         credential=_credential(call, for_session=True),
+        policy=request.policy or "",
+        policy_arns=policy_arns_of(request.policy_arns),
+        tags=tuple((tag.key, tag.value) for tag in request.tags or ()),
+        transitive_tag_keys=request.transitive_tag_keys or (),
     )
+
+
+def get_session_token(call: Invocation, request: sts.GetSessionTokenRequest) -> commands.GetSessionToken:
+    seconds = request.duration_seconds or TOKEN_SECONDS_DEFAULT
+    return commands.GetSessionToken(seconds, _credential(call, for_session=True))
 
 
 def assume_role_with_web_identity(
@@ -132,6 +143,8 @@ def assume_role_with_web_identity(
         credential=_credential(call, for_session=True),
         web_identity=token.identity,
         token_expires=token.expires,
+        policy=request.policy or "",
+        policy_arns=policy_arns_of(request.policy_arns),
     )
     serving = call.node.consensus.may_serve()  # Rule L3: before the state is read.
     caller = replace(caller_of(body, call.caller), secure=call.caller.secure)
@@ -185,7 +198,9 @@ def with_secret(response: Struct, node: NodeContext) -> Struct:
         made = response.access_key
         secret = _open(made.secret_access_key, made.access_key_id, node)
         return replace(response, access_key=replace(made, secret_access_key=secret))
-    if isinstance(response, sts.AssumeRoleResponse | sts.AssumeRoleWithWebIdentityResponse):
+    if isinstance(
+        response, sts.AssumeRoleResponse | sts.AssumeRoleWithWebIdentityResponse | sts.GetSessionTokenResponse
+    ):
         given = response.credentials
         secret = _open(given.secret_access_key, given.access_key_id, node)
         opened = replace(given, secret_access_key=secret, session_token=session_token(secret.encode()))
@@ -214,6 +229,7 @@ HANDLERS: Final[dict[str, Handler]] = {
     commands.PutRolePolicy.operation: put_role_policy,
     commands.DeleteRolePolicy.operation: delete_role_policy,
     commands.AssumeRole.operation: assume_role,
+    commands.GetSessionToken.operation: get_session_token,
     commands.AssumeRoleWithWebIdentity.operation: assume_role_with_web_identity,
 }
 """This module's handlers, keyed by operation name."""

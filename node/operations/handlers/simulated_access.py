@@ -8,6 +8,7 @@ revealed about another account's policies.
 
 from typing import Final
 
+from keycluster.cluster.authorisation.assuming import TAG_SESSION
 from keycluster.cluster.authorisation.authorise import unseen
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.authorisation.simulated_request import (
@@ -17,10 +18,14 @@ from keycluster.cluster.authorisation.simulated_request import (
     SimulationResult,
     bearer,
     find_principal,
+    find_session,
 )
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
 from keycluster.cluster.policies import Decision, PolicyKind, Reason, refusal
-from keycluster.cluster.schema.identities import load_issuer
+from keycluster.cluster.schema.groups import groups_of_user
+from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, load_issuer, load_user
+from keycluster.cluster.schema.sessions import NO_TERMS, SessionTermsRecord
+from keycluster.cluster.state_machine.session_terms import check_session_policies, session_terms
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.errors import (
@@ -63,6 +68,8 @@ def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTi
     view, region = call.node.view, call.node.region_record
     if (request.principal is None) is (request.web_identity_token is None):
         raise ValidationException("You must specify either a Principal or a WebIdentityToken, but not both")
+    if request.principal is not None and request.principal.startswith(SESSION_KEY_PREFIX):
+        return _existing_session(call, request, request.principal, now)
     arn, who = find_principal(view, region, call.caller, request.principal or request.resource or "")
     if arn.split(":")[4] != call.caller.account:
         action = call.operation.action
@@ -73,10 +80,38 @@ def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTi
     call.authorise_on(arn)
     if who is None:
         raise NoSuchEntityException(f"There is no {arn}.")
+    terms = _session_terms(request)
+    if terms is not None:
+        if request.principal is None or who.subject.principal.type != "AssumedRole":
+            raise ValidationException("Session policies and session tags can only be simulated for a role")
+        check_session_policies(view, region.version, call.caller.account, terms)
+        return find_principal(view, region, call.caller, request.principal, terms)[1] or who
     if request.web_identity_token is None:
         return who
     token = verify_token(request.web_identity_token, lambda url: load_issuer(view, url), now)
-    return bearer(region, call.caller, token.identity)
+    return bearer(region, call.caller, token.identity, NO_TERMS)
+
+
+def _existing_session(
+    call: Invocation, request: access.SimulateAccessRequest, access_key_id: str, now: ClusterTime
+) -> SimulatedCaller:
+    region, account = call.node.region_record, call.caller.account
+    who = find_session(call.node.view, region, now, call.caller, access_key_id)
+    call.authorise_on(
+        f"arn:{region.partition}:iam::{account}:role/" if who is None else who.subject.principal.identity_arn
+    )
+    if who is None:
+        raise NoSuchEntityException(
+            f"The account has no session with the access key id {access_key_id}. It may have expired or been revoked."
+        )
+    if _session_terms(request) is not None:
+        raise ValidationException("An existing session has its own session policies and session tags")
+    return who
+
+
+def _session_terms(request: access.SimulateAccessRequest) -> SessionTermsRecord | None:
+    tags = tuple((request.session_tags or {}).items())
+    return session_terms(SessionTermsRecord(request.session_policy or "", request.session_policy_arns or (), tags))
 
 
 def _hidden(found: SimulationResult) -> access.SimulateAccessResponse:
@@ -93,7 +128,8 @@ def _hidden(found: SimulationResult) -> access.SimulateAccessResponse:
 def _explained(call: Invocation, found: SimulationResult, who: SimulatedCaller) -> access.SimulateAccessResponse:
     question, verdict = found.question, found.verdict
     reads_policy = _may_read(call, found)
-    near = (_statement(miss, reads_policy=reads_policy) for miss in found.near_misses)
+    groups = _groups_by_policy(call, who)
+    near = (_statement(miss, groups, reads_policy=reads_policy) for miss in found.near_misses)
     return access.SimulateAccessResponse(
         allowed=verdict.allowed,
         principal=question.principal.arn,
@@ -101,16 +137,29 @@ def _explained(call: Invocation, found: SimulationResult, who: SimulatedCaller) 
         resource=question.resource,
         reason=verdict.reason.value,
         message=None if verdict.allowed else refusal(question, verdict),
-        statement=_statement(verdict, reads_policy=reads_policy),
+        statement=_statement(verdict, groups, reads_policy=reads_policy),
         grant_id=verdict.grant if verdict.grant and _may(call, found.key, "kms:ListGrants") else None,
         missing=_missing(found),
         near_misses=tuple(statement for statement in near if statement is not None),
+        denied_action=TAG_SESSION if question.action == TAG_SESSION and not verdict.allowed else None,
     )
+
+
+def _groups_by_policy(call: Invocation, who: SimulatedCaller) -> dict[str, str]:
+    """Maps the ARN of each managed policy that a user has only through groups to the name of one of them."""
+    name = who.subject.principal.user_name
+    user = load_user(call.node.view, who.caller.account, name) if name else None
+    if user is None:
+        return {}
+    groups = groups_of_user(call.node.view, user)
+    return {arn: group.name for group in groups for arn in group.attached if arn not in user.attached}
 
 
 def _missing(found: SimulationResult) -> str | None:
     """Returns the type of policy whose lack of an Allow statement caused the denial, or None if there is no denial of
     this kind."""
+    if found.verdict.limit is not None and found.verdict.reason is not Reason.DENIED:
+        return found.verdict.limit.value
     if found.verdict.reason is Reason.NO_IDENTITY_POLICY:
         return PolicyKind.IDENTITY.value
     if found.verdict.reason is not Reason.NO_RESOURCE_POLICY:
@@ -137,13 +186,14 @@ def _may(call: Invocation, key: str, action: str) -> bool:
         return False
 
 
-def _statement(verdict: Decision, *, reads_policy: bool) -> access.Statement | None:
+def _statement(verdict: Decision, groups: dict[str, str], *, reads_policy: bool) -> access.Statement | None:
     """Returns the deciding statement's location, or None if there is none or the caller may not read its policy."""
     if verdict.kind is None or (verdict.kind is not PolicyKind.IDENTITY and not reads_policy):
         return None
     return access.Statement(
-        policy_type=verdict.kind.value,
+        policy_type=(verdict.limit or verdict.kind).value,
         policy_name=verdict.policy,
         number=verdict.statement,
         sid=verdict.sid or None,
+        group=groups.get(verdict.policy) if verdict.kind is PolicyKind.IDENTITY and verdict.limit is None else None,
     )

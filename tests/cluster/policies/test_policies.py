@@ -10,7 +10,6 @@ from keycluster.cluster.policies import (
     Source,
     compile_policy,
     decide,
-    keeps_access,
     read_policy,
     refusal,
     session,
@@ -127,12 +126,15 @@ def test_a_refused_role_has_awss_text() -> None:
 
 
 def test_nobody_locks_himself_out_unseen() -> None:
-    asked = question("alice", "kms:CreateKey", KEY)
+    def keeps_access(asked, key_policy, own=()):
+        return decide(asked, resource_policy=key_policy, identity_policies=own).allowed
+
+    asked = question("alice", "kms:PutKeyPolicy", KEY)
     may_put = {"Effect": "Allow", "Action": "kms:PutKeyPolicy", "Resource": "*"}
     only_root = policy(DEFAULT, PolicyKind.KEY)
     assert not keeps_access(asked, only_root)
     assert keeps_access(asked, only_root, identity(may_put))
-    assert keeps_access(question("root", "kms:CreateKey", KEY), only_root)
+    assert keeps_access(question("root", "kms:PutKeyPolicy", KEY), only_root)
     names_alice = {"Effect": "Allow", "Principal": {"AWS": f"arn:aws:iam::{ACCOUNT}:user/alice"}, "Resource": "*"}
     assert keeps_access(asked, policy([{**names_alice, "Action": "kms:Put*"}], PolicyKind.KEY))
     assert not keeps_access(

@@ -72,7 +72,7 @@ async def test_boto3_reads_refusals(region: Region) -> None:
         return [
             refusal(iam.list_groups),
             refusal(iam.create_service_specific_credential, UserName="ann", ServiceName="codecommit"),
-            refusal(client("sts", url).get_session_token),
+            refusal(client("sts", url).get_federation_token, Name="ann"),
             refusal(client("iam", url, secret="wrong").list_users),
             refusal(client("sts", url, key="AKIANOSUCHKEY0000000").get_caller_identity),
         ]
@@ -250,7 +250,7 @@ async def test_refused_strangers_are_counted_and_not_recorded(region: Region) ->
         found = [refusal(sts_client.assume_role_with_web_identity, **role)]
         offer(region, refuse)
         found.append(refusal(sts_client.assume_role_with_web_identity, **role))
-        found.append(refusal(sts_client.assume_role_with_web_identity, **role, Policy="{}"))
+        found.append(refusal(sts_client.assume_role_with_web_identity, **role, ProviderId="www.amazon.com"))
         found.append(refusal(sts_client.get_caller_identity))
         return found
 

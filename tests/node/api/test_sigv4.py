@@ -5,6 +5,7 @@ import hmac
 import string
 from dataclasses import dataclass
 from typing import Any
+from urllib.parse import quote
 
 import pytest
 from botocore.auth import SigV4Auth
@@ -102,8 +103,8 @@ unreserved = string.ascii_letters + string.digits + "-._~"
 header_names = st.text(string.ascii_letters + string.digits, min_size=1, max_size=10).map(lambda name: f"X-Amz-{name}")
 header_values = st.text(string.digits + string.ascii_letters + " \t,:;/=\"'", max_size=30)
 queries = st.lists(
-    st.tuples(st.text(unreserved + "%20", min_size=1, max_size=5), st.text(unreserved, max_size=5)), max_size=4
-).map(lambda pairs: "&".join(f"{name}={value}" for name, value in pairs))
+    st.tuples(st.text(unreserved + " /é", min_size=1, max_size=5), st.text(unreserved, max_size=5)), max_size=4
+).map(lambda pairs: "&".join(f"{quote(name, safe='')}={value}" for name, value in pairs))
 
 
 @given(

@@ -9,6 +9,8 @@ from botocore import xform_name
 from tests.support.iam_requests import IAM_REQUESTS, TAGS, WITHOUT_PASSWORD, IamScene
 from tests.support.region.legal_calls import POLICY, TRUST, Call, Members, Scene
 
+_SESSION_POLICIES = {"Policy": POLICY, "PolicyArns": [{"arn": "arn:aws:iam::aws:policy/AdministratorAccess"}]}
+
 
 def _iam_scene(scene: Scene) -> IamScene:
     return IamScene(lambda name, **fields: getattr(scene.iam, xform_name(name))(**fields), partial(scene.name, "iam-"))
@@ -77,12 +79,13 @@ def _new_policy(owner: Members) -> list[Call]:
 
 def _take_role(scene: Scene) -> list[Call]:
     role = {"RoleArn": scene.role_to_take, "RoleSessionName": "nightly", "DurationSeconds": 900}
-    return [(role | {"ExternalId": "shared:7"}, "")]
+    tags = {"Tags": [{"Key": "team", "Value": "red"}], "TransitiveTagKeys": ["team"]}
+    return [(role | {"ExternalId": "shared:7"} | _SESSION_POLICIES, ""), (role | tags, "AccessDenied")]
 
 
 def _show_token(scene: Scene) -> list[Call]:
     role = {"RoleArn": scene.web_role, "RoleSessionName": "pod", "DurationSeconds": 900}
-    return [(role | {"WebIdentityToken": scene.token}, "")]
+    return [(role | {"WebIdentityToken": scene.token} | _SESSION_POLICIES, "")]
 
 
 def _deletion(scene: Scene) -> list[Call]:
@@ -94,6 +97,7 @@ IDENTITIES: dict[str, Callable[[Scene], list[Call]]] = {
     "sts:GetCallerIdentity": lambda _: [({}, "")],
     "sts:AssumeRole": _take_role,
     "sts:AssumeRoleWithWebIdentity": _show_token,
+    "sts:GetSessionToken": lambda _: [({"DurationSeconds": 900}, "")],
     **{f"iam:{name}": partial(_iam_request, name) for name in IAM_REQUESTS},
     "iam:CreateUser": _create_user,
     "iam:GetUser": lambda scene: [({"UserName": scene.user()}, "")],

@@ -23,6 +23,7 @@ VALUES: dict[str, tuple[Any, Any]] = {
     "arnType": (ROLE, "arn:aws:iam"),
     "clientTokenType": ("head.claims.signature", "x" * 20_001),
     "customSuffixType": ("blue", "a b"),
+    "durationSecondsType": (129_600, 899),
     "existingUserNameType": ("ann@team", "ann/b"),
     "externalIdType": ("shared:7", "?"),
     "groupNameType": ("objects.amazonaws.com", "a b"),

@@ -303,6 +303,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "RegisterService": lambda scene: Prepared({"Name": scene.node.name()}),
     "sts:AssumeRole": _assume_role,
     "sts:AssumeRoleWithWebIdentity": web_identity_request,
+    "sts:GetSessionToken": lambda _: Prepared({"DurationSeconds": 900}),
     "ListRoleSessions": _on_role(),
     "RevokeRoleSessions": _session,
     "iam:CreateUser": lambda scene: Prepared({"UserName": scene.node.name(), "Path": "/team/"}),
