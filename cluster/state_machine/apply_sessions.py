@@ -129,6 +129,7 @@ def get_session_token(transition: Transition, body: commands.GetSessionToken) ->
     access_key = cast(AccessKeyRecord, transition.access_key)
     if access_key.expires:
         raise AccessDeniedException("Cannot call GetSessionToken with session credentials")
+    transition.clearances += 1
     check_range(body.seconds, "durationSeconds", least=SESSION_SECONDS_MIN, most=sessions.TOKEN_SECONDS_MAX)
     check_new_credential(transition, body.credential, SESSION_KEY_PREFIX)
     seconds = body.seconds if access_key.identity else min(body.seconds, HOUR_S)

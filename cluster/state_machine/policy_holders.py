@@ -7,7 +7,7 @@ from collections.abc import Iterable, Iterator
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.stored_policies import compiled
+from keycluster.cluster.authorisation.stored_policies import PRINCIPAL_READ_STEPS_MAX, compiled
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.policies import PolicyKind, budget
 from keycluster.cluster.schema.groups import (
@@ -148,7 +148,7 @@ def _check_cost(records: Iterable[PolicyRecord], whose: str) -> None:
     for record in dict.fromkeys(records):
         policy = compiled(record.document, PolicyKind.IDENTITY, name=record.name)
         steps, read_steps = steps + policy.steps, read_steps + policy.read_steps
-        if steps > budget.POLICY_STEPS_MAX or read_steps > budget.READ_STEPS_MAX:
+        if steps > budget.POLICY_STEPS_MAX or read_steps > PRINCIPAL_READ_STEPS_MAX:
             raise LimitExceededException(
                 f"The policies of {whose} would be too complex together. Use fewer policies, conditions, wildcards or "
                 "policy variables."

@@ -71,7 +71,6 @@ _ASSUMING: Final = identity_commands.AssumeRole | identity_commands.AssumeRoleWi
 _OF_SESSION: Final[dict[str, Callable[[Any], Any]]] = {
     "policy": lambda body: body.policy,
     "policy_arns": lambda body: [{"arn": arn} for arn in body.policy_arns],
-    "tags": lambda body: [{"Key": key, "Value": value} for key, value in body.tags],
     "principal_tags": lambda body: dict(body.tags),
     "transitive_tag_keys": lambda body: body.transitive_tag_keys,
 }

@@ -10,6 +10,7 @@ The estimate compiles nothing and assumes that no policy is cached, because the 
 from dataclasses import dataclass
 from typing import Final
 
+from keycluster.cluster.authorisation.principal_policies import load_session_policies
 from keycluster.cluster.schema import iam_commands
 from keycluster.cluster.schema.commands import Caller, Command, CommandMalformed, decode_command
 from keycluster.cluster.schema.groups import load_group
@@ -31,7 +32,9 @@ from keycluster.cluster.schema.records import (
     encode_record,
     key_row,
     load,
+    load_access_key,
 )
+from keycluster.cluster.schema.sessions import load_session_terms
 from keycluster.cluster.state_machine.apply import OPERATORS_COMMANDS
 from keycluster.cluster.state_machine.iam_targets import Holder
 from keycluster.cluster.state_machine.policy_holders import identity_policies_of
@@ -48,7 +51,7 @@ WILDCARD_UNITS_MAX: Final = 32
 UNIT_NAMES: Final = 4
 """A command costs one extra unit per this many users and roles named in a new policy, because `apply` reads each row.
 """
-POLICY_CHARACTERS_MAX: Final = 131_072
+POLICY_CHARACTERS_MAX: Final = 262_144
 """Limits the policies of one principal that the estimate reads. The step budget stops `apply` at about this much."""
 
 _ADDING_POLICIES: Final = (
@@ -138,7 +141,10 @@ def _caller_policies(caller: Caller, state: StateReader) -> list[str]:
     if owner is None:
         return []
     boundary = [attached_policy(state, owner.account, owner.boundary).document] if owner.boundary else []
-    return boundary + _documents(owner, state)
+    session = load_access_key(state, caller.access_key_id)
+    terms = None if session is None else load_session_terms(state, session)
+    of_session = [policy.document for policy in load_session_policies(state, owner.account, terms).policies]
+    return boundary + of_session + _documents(owner, state)
 
 
 def _budgeted_policies(command: Command, target: Holder | None, state: StateReader) -> list[str]:

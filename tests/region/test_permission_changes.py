@@ -8,6 +8,7 @@ import pytest
 import trio
 
 from keycluster import Credentials, KeyClient, errors, read_endpoints
+from keycluster.cli.main import main
 from tests.support.policy_region import allow, policy
 from tests.support.region.dev_region import dev_region, rounds
 from tests.support.region.shell import Shell
@@ -45,7 +46,7 @@ def test_detaching_and_leaving_a_group_apply_at_every_node_on_return(region):
         except errors.AccessDeniedException:
             seen[expected, "denied"] += 1
 
-    async def main():
+    async def run():
         async with KeyClient(endpoints) as root:
             key = (await root.create_key()).key_metadata.key_id
             await root.iam.create_user(user_name="ann")
@@ -62,7 +63,7 @@ def test_detaching_and_leaving_a_group_apply_at_every_node_on_return(region):
                             for node in nodes:
                                 nursery.start_soon(use, ann, node, key, expected)
 
-    trio.run(main)
+    trio.run(run)
     print(f"{count} rounds at {len(nodes)} nodes: {seen['denied', 'allowed']} stale responses")
     assert seen == {("allowed", "allowed"): 3 * count, ("denied", "denied"): 3 * count}
 
@@ -87,5 +88,5 @@ def test_session_policies_tags_and_session_tokens_at_the_command_line(region, tm
     shell.says("iam", "simulate", "role/crew", "kms:DescribeKey", "alias/cards", *terms)
     assert "crew" in shell.fails("iam", "assume-role", "crew", "--policy-arn", "crew", "--endpoints", user)
     access_key_id = json.loads(session.read_text())["access_key_id"]
-    status, said, _ = shell.run("iam", "simulate", access_key_id, "kms:Encrypt", "alias/cards")
-    assert (status, "missing in a session policy" in said) == (1, True)
+    assert main(["iam", "simulate", access_key_id, "kms:Encrypt", "alias/cards"]) == 1
+    assert "missing in a session policy" in capfd.readouterr().out

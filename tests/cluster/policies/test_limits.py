@@ -76,7 +76,9 @@ def test_not_principal_never_spares_a_principal_with_a_boundary():
     assert ask("alice", on_key, [[EVERYTHING]], [limit(LimitKind.BOUNDARY, EVERYTHING)]).reason is Reason.DENIED
 
 
-@pytest.mark.parametrize(("named", "allowed"), [(ROOT, False), (WHO["app"].identity_arn, False), (WHO["app"].arn, True)])
+@pytest.mark.parametrize(
+    ("named", "allowed"), [(ROOT, False), (WHO["app"].identity_arn, False), (WHO["app"].arn, True)]
+)
 def test_trust_policies_combine_like_key_policies(named, allowed):
     trust = policy([{"Effect": "Allow", "Principal": {"AWS": named}, "Action": "sts:AssumeRole"}], PolicyKind.TRUST)
     verdict = decide(
@@ -119,9 +121,12 @@ STATEMENTS = st.builds(
 POLICIES = st.lists(STATEMENTS, min_size=1, max_size=2)
 NAMES = st.sampled_from([ROOT, ROOT, OTHER_ROOT, "*", WHO["alice"].arn, WHO["app"].arn, WHO["app"].identity_arn])
 KEY_POLICIES = st.lists(
-    st.builds(lambda statement, name: {**statement, "Principal": {"AWS": name}}, STATEMENTS, NAMES), min_size=1, max_size=3
+    st.builds(lambda statement, name: {**statement, "Principal": {"AWS": name}}, STATEMENTS, NAMES),
+    min_size=1,
+    max_size=3,
 )
-LIMITS = st.lists(st.builds(lambda kind, some: limit(kind, *some), st.sampled_from(LimitKind), POLICIES), max_size=2)
+LIMIT = st.builds(lambda kind, some: limit(kind, *some), st.sampled_from(LimitKind), POLICIES)
+LIMITS = st.lists(LIMIT, max_size=2)
 EXAMPLES = settings(max_examples=3_000 if FULL else 60, derandomize=True, deadline=None)
 
 
@@ -145,11 +150,9 @@ def allowed_requests(on_key, own, limits):
 
 @pytest.mark.slow
 @EXAMPLES
-@given(KEY_POLICIES, st.lists(POLICIES, max_size=3), LIMITS.filter(bool), st.data())
-def test_a_boundary_or_session_policy_never_allows_more(on_key, own, limits, data):
-    without = list(limits)
-    del without[data.draw(st.integers(0, len(limits) - 1))]
-    assert allowed_requests(on_key, own, limits) <= allowed_requests(on_key, own, without)
+@given(KEY_POLICIES, st.lists(POLICIES, max_size=3), LIMITS, LIMIT)
+def test_a_boundary_or_session_policy_never_allows_more(on_key, own, limits, added):
+    assert allowed_requests(on_key, own, [added, *limits]) <= allowed_requests(on_key, own, limits)
 
 
 @pytest.mark.slow

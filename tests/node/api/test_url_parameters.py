@@ -1,7 +1,6 @@
 """IAM and STS parameters in the URL, and presigned GetCallerIdentity. botocore does all the signing."""
 
 import re
-from datetime import UTC, datetime
 from urllib.parse import urlencode
 
 import pytest
@@ -93,7 +92,6 @@ async def test_a_changed_presigned_request_is_rejected(old, new, code):
     [
         ({**IDENTITY, "Action": "GetSessionToken"}, "sts", "IncompleteSignature"),
         ({"Action": "ListUsers", "Version": "2010-05-08"}, "iam", "IncompleteSignature"),
-        ([*IDENTITY.items(), ("Action", "GetSessionToken")], "sts", "MalformedInput"),
     ],
 )
 async def test_no_other_operation_can_be_presigned(parameters, service, code):

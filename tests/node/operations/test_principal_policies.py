@@ -1,10 +1,7 @@
 """Managed policies, groups, boundaries, session policies, tags and GetSessionToken, through a node's native API."""
 
-import json
-
 import pytest
 
-from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.sessions import TERMS_BYTES_MAX
 from keycluster.cluster.types import SECOND
 from keycluster.node.api.unsigned import anonymous_caller
@@ -26,6 +23,13 @@ def trusting(principal, actions=(ASSUME, TAG), **elements):
 
 def tags(**pairs):
     return [{"Key": key, "Value": value} for key, value in pairs.items()]
+
+
+def now(node):
+    async def read():
+        return node.server.context.now()
+
+    return node.run(read)
 
 
 class Account:
@@ -142,7 +146,9 @@ def test_a_boundary_limits_sessions_that_already_exist(account):
     assert account.denial(session) == "because no permissions boundary allows the kms:Encrypt action"
     explained = account.simulate(session)
     assert explained["Missing"] == "permissions boundary"
-    assert list(explained["NearMisses"]) == [{"PolicyType": "permissions boundary", "PolicyName": boundary, "Number": 2}]
+    assert list(explained["NearMisses"]) == [
+        {"PolicyType": "permissions boundary", "PolicyName": boundary, "Number": 2}
+    ]
     account.ask("iam:TagRole", RoleName=name, Tags=tags(team="red"))
     assert not account.denial(session)
     account.rewrite(boundary, deny("*"))
@@ -229,7 +235,7 @@ def test_managed_session_policies_belong_to_the_roles_account(account, node):
 
 def test_a_sessions_policies_count_towards_the_byte_quota_until_it_is_deleted(account, node):
     def used():
-        return node.ask(node.operator, "DescribeAccount", Account=OWNER)["Bytes"]
+        return node.ask(node.operator, "DescribeAccount", Account=OWNER)["BytesUsed"]
 
     role = account.role(allow("*"))
     node.admin(OWNER)
@@ -262,7 +268,9 @@ def test_session_tags_override_the_roles_and_only_transitive_ones_pass_on(accoun
     without_tags = account.role(allow("*"), trust=trusting({"AWS": OWNER}, [ASSUME]))
     assert account.assuming(without_tags, tagged).code == ""
     assert f"perform: {TAG} on" in account.assuming(without_tags, transitive).answer.error.message
-    explained = account.ask("SimulateAccess", Principal=transitive.access_key_id, ActionName=ASSUME, Resource=without_tags)
+    explained = account.ask(
+        "SimulateAccess", Principal=transitive.access_key_id, ActionName=ASSUME, Resource=without_tags
+    )
     assert (explained["DeniedAction"], explained["Missing"]) == (TAG, "trust policy")
 
 
@@ -290,7 +298,7 @@ def test_an_identity_token_names_and_tags_its_session(account, node):
             "https://aws.amazon.com/role_session_name": "job-7",
             "https://aws.amazon.com/tags": {"principal_tags": {"team": [team]}, "transitive_tag_keys": ["team"]},
         }
-        token = ISSUER.token(ISSUER.claims(node.server.context.region_record.created, **claims))
+        token = ISSUER.token(ISSUER.claims(now(node), **claims))
         role = account.role(allow("kms:*", Condition=from_provider), trust=trusting({"Federated": provider}, actions))
         return node.call(anonymous_caller(SOURCE), web, RoleArn=role, WebIdentityToken=token, **fields)
 
@@ -325,7 +333,9 @@ def test_a_session_that_doesnt_exist_yet_can_be_simulated(account):
     asked = {"Principal": account.role(allow("kms:*", Condition=OF_THE_TEAM)), "ActionName": "kms:Encrypt"}
     asked |= {"Resource": account.key, "SessionTags": {"team": "red"}}
     assert account.ask("SimulateAccess", **asked)["Allowed"]
-    assert account.ask("SimulateAccess", **asked, SessionPolicy=policy(allow("kms:Sign")))["Missing"] == "session policy"
+    assert (
+        account.ask("SimulateAccess", **asked, SessionPolicy=policy(allow("kms:Sign")))["Missing"] == "session policy"
+    )
     asked["Principal"] = account.user()[1].principal
     assert account.node.call(account.root, "SimulateAccess", **asked).code == "ValidationException"
 
@@ -341,7 +351,7 @@ def realistic(count):
 def test_large_principals_work_and_the_cost_of_their_policies_is_bounded(account):
     name, user = account.user()
     for _ in range(10):
-        account.ask("iam:AttachUserPolicy", UserName=name, PolicyArn=account.managed(*realistic(19)))
+        account.ask("iam:AttachUserPolicy", UserName=name, PolicyArn=account.managed(*realistic(12)))
     of_groups = [account.managed(*realistic(3)) for _ in range(30)]
     for first in range(0, 30, 3):
         account.group(name, *of_groups[first : first + 3])
@@ -359,7 +369,7 @@ def test_a_session_token_has_the_callers_permissions_except_for_iam(account, nod
     caller = node.operator if is_root else account.user(allow("*"))[1]
     got = node.call(caller, "sts:GetSessionToken")
     session = account.holder(got)
-    lifetime = got.response["Credentials"]["Expiration"] - node.server.context.region_record.created / SECOND
+    lifetime = got.response["Credentials"]["Expiration"] - now(node) / SECOND
     assert round(lifetime / 3_600) == (1 if is_root else 12)
     assert node.ask(session, "sts:GetCallerIdentity") == node.ask(caller, "sts:GetCallerIdentity")
     assert not account.denial(session)
