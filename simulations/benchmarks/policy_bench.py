@@ -3,7 +3,7 @@ requests in flight.
 
 A user encrypts with several keys. The first has the default policy, and the user's own policy allows its use. The
 others have longer policies or grants. Requests use 32 different encryption contexts. The first row compares the user
-with the account's root, for which no policy is evaluated.
+with the account's root, for which no policy is evaluated. The last two compare role sessions with that root.
 
 python -m keycluster.simulations.benchmarks.policy_bench --seconds 2 --rounds 3
 """
@@ -13,13 +13,14 @@ import json
 import statistics
 import tempfile
 from collections.abc import Callable, Mapping
-from dataclasses import asdict, dataclass
+from dataclasses import asdict, dataclass, replace
 from pathlib import Path
 from typing import Any, Final
 
 import trio
 
-from keycluster import KeyClient
+from keycluster import Credentials, KeyClient, read_endpoints
+from keycluster.cluster.wire import sts
 from keycluster.cluster.wire.errors import UnsupportedOperationException
 from keycluster.cluster.wire.frames import Request, encode_requests
 from keycluster.cluster.wire.operations import EncryptRequest, GrantConstraints
@@ -63,6 +64,8 @@ class _Case:
     aim: float | None
     key: str
     caller: _Caller
+    baseline: "_Case | None" = None
+    """The case to compare with, if it isn't the user under the default policy."""
 
 
 def measure_policies(
@@ -78,7 +81,7 @@ def measure_policies(
         for case in cases:
             tell(f"Encrypt with {case.what}")
             _load(one, case)
-            rows.append(_row(case, [(_load(one, default), _load(one, case)) for _ in range(turns)]))
+            rows.append(_row(case, [(_load(one, case.baseline or default), _load(one, case)) for _ in range(turns)]))
     return {"rows": [asdict(row) for row in rows]}
 
 
@@ -117,13 +120,52 @@ async def _prepare(one: Region, grants: int) -> tuple[_Case, list[_Case]]:
         await _allow_use(client, alice, default)
         await _grant_many(client, granted, alice, grants - 1)
         await _grant(client, granted, bob, GrantConstraints())
+        whole, limited = await _sessions(client, one, alice, default)
+    as_root = _Case("no policy to ask, as root", None, default, root)
     return _Case("the default policy", None, default, alice), [
-        _Case("no policy to ask, as root", None, default, root),
+        as_root,
         _Case("ten statements", 0.95, plain, alice),
         _Case("ten statements with a condition each", 0.8, conditions, alice),
         _Case(f"{grants:,} grants, one for each encryption context", 0.9, granted, alice),
         _Case(f"the only grant of a user, among {grants:,}", 0.9, granted, bob),
+        _Case("a role with ten attached policies, against the root", 0.9, default, whole, as_root),
+        _Case("also a boundary, a session policy and a session tag, against the root", None, default, limited, as_root),
     ]
+
+
+async def _sessions(client: KeyClient, one: Region, user: _Caller, key: str) -> tuple[_Caller, _Caller]:
+    """Returns sessions of two roles with ten managed policies, of which the last allows the key.
+
+    The second also has a permissions boundary, and a session policy that tests a session tag.
+    """
+    allowed = {"Effect": "Allow", "Action": ["kms:Encrypt", "kms:Decrypt"], "Resource": f"arn:aws:kms:*:*:key/{key}"}
+    others = [{**allowed, "Resource": f"arn:aws:kms:*:*:key/other-{number}"} for number in range(9)]
+    arns = [
+        (await client.iam.create_policy(policy_name=f"p{number}", policy_document=_document(statement))).policy.arn
+        for number, statement in enumerate([*others, allowed])
+    ]
+    trust = _document({"Effect": "Allow", "Principal": {"AWS": user.arn}, "Action": "sts:*"})
+    limits: dict[str, Any] = {
+        "policy": _document({**allowed, "Condition": {"StringEquals": {"aws:PrincipalTag/app": "bench"}}}),
+        "tags": [sts.Tag(key="app", value="bench")],
+    }
+    endpoints = replace(read_endpoints(one.endpoints_file), credentials=Credentials(user.access_key_id, user.secret))
+    sessions = []
+    async with KeyClient(endpoints) as of_user:
+        for name, boundary, terms in (("whole", None, {}), ("limited", arns[-1], limits)):
+            created = await client.iam.create_role(
+                role_name=name, assume_role_policy_document=trust, permissions_boundary=boundary
+            )
+            for arn in arns:
+                await client.iam.attach_role_policy(role_name=name, policy_arn=arn)
+            assumed = await of_user.sts.assume_role(role_arn=created.role.arn, role_session_name="bench", **terms)
+            given = assumed.credentials
+            sessions.append(_Caller(assumed.assumed_role_user.arn, given.access_key_id, given.secret_access_key))
+    return sessions[0], sessions[1]
+
+
+def _document(statement: dict[str, Any]) -> str:
+    return json.dumps({"Version": "2012-10-17", "Statement": statement})
 
 
 async def _new_user(client: KeyClient, name: str) -> _Caller:
@@ -184,8 +226,8 @@ def _ten_statements(user: _Caller, conditions: Mapping[int, dict[str, Any]]) -> 
 async def _allow_use(client: KeyClient, user: _Caller, key: str) -> None:
     """Gives the user an inline policy that allows this key and no other."""
     statement = {"Effect": "Allow", "Action": ["kms:Encrypt", "kms:Decrypt"], "Resource": f"arn:aws:kms:*:*:key/{key}"}
-    policy = json.dumps({"Version": "2012-10-17", "Statement": statement})
-    await client.iam.put_user_policy(user_name=user.arn.rpartition("/")[2], policy_name="use", policy_document=policy)
+    name = user.arn.rpartition("/")[2]
+    await client.iam.put_user_policy(user_name=name, policy_name="use", policy_document=_document(statement))
 
 
 async def _grant(client: KeyClient, key: str, user: _Caller, constraints: GrantConstraints) -> None:

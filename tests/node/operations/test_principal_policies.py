@@ -3,6 +3,7 @@
 import pytest
 
 from keycluster.cluster.schema.sessions import TERMS_BYTES_MAX
+from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.types import SECOND
 from keycluster.node.api.unsigned import anonymous_caller
 from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, audited_node
@@ -239,6 +240,7 @@ def test_a_sessions_policies_count_towards_the_byte_quota_until_it_is_deleted(ac
 
     role = account.role(allow("*"))
     node.admin(OWNER)
+    node.run(node.region.until, lambda: is_surveyed(node.server.context.view))
     before = used()
     session = account.session(role, Policy=policy(allow("*")).ljust(TERMS_BYTES_MAX))
     assert used() >= before + TERMS_BYTES_MAX
@@ -352,9 +354,9 @@ def test_large_principals_work_and_the_cost_of_their_policies_is_bounded(account
     name, user = account.user()
     for _ in range(10):
         account.ask("iam:AttachUserPolicy", UserName=name, PolicyArn=account.managed(*realistic(12)))
-    of_groups = [account.managed(*realistic(3)) for _ in range(30)]
-    for first in range(0, 30, 3):
-        account.group(name, *of_groups[first : first + 3])
+    of_groups = [account.managed(*realistic(2)) for _ in range(50)]
+    for first in range(0, 50, 5):
+        account.group(name, *of_groups[first : first + 5])
     boundary = account.managed(*realistic(18), allow("kms:*"))
     account.ask("iam:PutUserPermissionsBoundary", UserName=name, PermissionsBoundary=boundary)
     account.rewrite(of_groups[-1], allow("kms:*"))
