@@ -144,7 +144,9 @@ async def _sessions(client: KeyClient, one: Region, user: _Caller, key: str) -> 
         (await client.iam.create_policy(policy_name=f"p{number}", policy_document=_document(statement))).policy.arn
         for number, statement in enumerate([*others, allowed])
     ]
-    trust = _document({"Effect": "Allow", "Principal": {"AWS": user.arn}, "Action": "sts:*"})
+    trust = _document(
+        {"Effect": "Allow", "Principal": {"AWS": user.arn}, "Action": ["sts:AssumeRole", "sts:TagSession"]}
+    )
     limits: dict[str, Any] = {
         "policy": _document({**allowed, "Condition": {"StringEquals": {"aws:PrincipalTag/app": "bench"}}}),
         "tags": [sts.Tag(key="app", value="bench")],
