@@ -400,6 +400,8 @@ class Network(Protocol):
         *,
         identity: Renewable[TlsIdentity] | None = None,
         client_ca: bytes | None = None,
+        proxies: Sequence[str] | None = None,
+        until: Callable[[], Awaitable[None]] | None = None,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
@@ -407,6 +409,9 @@ class Network(Protocol):
 
         TLS is 1.2 or newer here. With a `client_ca`, clients must present a certificate from that CA. In TLS 1.2 a
         client may resume a session, whose certificate isn't checked again: the handler must check its dates.
+
+        Connections from the IP networks in `proxies` must begin with a PROXY header, which sets their `peer_address`.
+        Once `until` returns, new connections are refused, and the open ones are still served.
         """
         ...
 

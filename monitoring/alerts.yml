@@ -64,6 +64,11 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has only {{ $value | humanize1024 }}B of free disk space"}
+      - alert: KeyclusterCertificateExpires
+        expr: keycluster_aws_certificate_remaining_seconds < 7 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: the AWS API's certificate has {{ $value | humanizeDuration }} left"}
       - alert: KeyclusterWarns
         expr: keycluster_warnings == 1
         for: 15m

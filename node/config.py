@@ -67,6 +67,14 @@ port."""
 
 DESCRIPTOR_MAX = 1_023
 
+DRAIN_SECONDS_MAX = 60
+"""Leaves time for the rest of a shutdown within the systemd unit's `TimeoutStopSec`."""
+AWS_NAMES_MAX = 64
+PROXIES_MAX = 256
+
+HOST_NAME = re.compile(r"(?=.{1,253}$)(?:\*\.)?(?:[A-Za-z0-9_-]{1,63}\.)*(?![0-9]+$)[A-Za-z0-9_-]{1,63}", re.ASCII)
+"""Host names in certificates. The first label may be a wildcard, and the last one is not a number."""
+
 DELIVER_SECONDS_DEFAULT = 300
 """Default interval between audit file deliveries, similar to CloudTrail's."""
 DELIVER_SECONDS_MAX = 3_600
@@ -114,6 +122,27 @@ class ListenerConfig:
     advertised: str
     tls: bool
     connections_max: int
+
+
+@dataclass(frozen=True, slots=True)
+class CertificatePaths:
+    """The PEM files of a certificate that the operator provides."""
+
+    certificate: Path
+    private_key: Path
+
+
+@dataclass(frozen=True, slots=True)
+class BalancingConfig:
+    """The `[aws]` settings for serving at an address that all nodes share (load-balancing.md)."""
+
+    certificate: CertificatePaths | None = None
+    """The operator's certificate, or None to present the one from the region's CA."""
+    names: tuple[str, ...] = ()
+    """Additional host names and IP addresses for the certificate from the region's CA."""
+    proxies: tuple[str, ...] = ()
+    """The IP addresses and networks whose connections begin with a PROXY header."""
+    drain_seconds: int = 0
 
 
 @dataclass(frozen=True, slots=True)
@@ -177,6 +206,7 @@ class NodeConfig:
     """Memory for cached keys and other rows, or None if the file doesn't set it."""
     processes: int | None = None
     """Number of processes that serve requests, including the member process, or None if the file doesn't set it."""
+    balancing: BalancingConfig = BalancingConfig()
 
 
 class SealTable(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -201,11 +231,25 @@ class ListenerTable(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class _AwsListener(ListenerTable, forbid_unknown_fields=True, kw_only=True):
-    """The port of the AWS API, for AWS's SDKs and tools."""
+    """The port of the AWS API, for AWS's SDKs and tools ([load-balancing.md](load-balancing.md))."""
 
     tls: bool = False
-    """Whether the port uses TLS, with a certificate from the region's own CA. Required unless `listen` is a loopback
-    address."""
+    """Whether the port uses TLS, by default with a certificate from the region's own CA. Required unless `listen` is a
+    loopback address."""
+    certificate: str | UnsetType = UNSET
+    """A PEM file with your own certificate for this port, followed by its intermediate certificates. It is reloaded
+    when it changes. Needs `private_key` and `tls`."""
+    private_key: str | UnsetType = UNSET
+    """A PEM file with the unencrypted private key of `certificate`. Both may be the same file."""
+    names: tuple[str, ...] = ()
+    """Up to 64 additional host names or IP addresses for the certificate from the region's CA, such as a load
+    balancer's."""
+    proxies: tuple[str, ...] = ()
+    """Up to 256 IP addresses or networks (`10.0.0.0/28`) of load balancers. Their connections must begin with a PROXY
+    protocol v2 header, whose client address the node trusts. Other connections must not have one."""
+    drain_seconds: int = 0
+    """Time for which a stopping node keeps serving while `/ready` reports 503, up to 60. Set it above the time that
+    your load balancer takes to notice."""
 
 
 class _Timing(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -372,7 +416,7 @@ def write_config(config: NodeConfig) -> str:
         lines += [f"\n[{name}]\n", toml_line("listen", server.listen), toml_line("advertised", server.advertised)]
         lines.append(toml_line("connections_max", server.connections_max))
         if name == "aws":
-            lines.append(toml_line("tls", server.tls))
+            lines += [toml_line("tls", server.tls), *_balancing_lines(config.balancing)]
     lines.append("\n[timing]\n")
     for name in ("lease", "election", "heartbeat"):
         lines.append(toml_line(f"{name}_ms", getattr(config.timing, f"{name}_ns") // MILLISECOND))
@@ -381,6 +425,16 @@ def write_config(config: NodeConfig) -> str:
     if said := [toml_line(name, value) for name, value in serve.items() if value is not None]:
         lines += ["\n[serve]\n", *said]
     return "".join(lines)
+
+
+def _balancing_lines(balancing: BalancingConfig) -> Iterator[str]:
+    """Omits the settings that have their default, so that earlier releases can read the file."""
+    if balancing.certificate is not None:
+        yield toml_line("certificate", str(balancing.certificate.certificate))
+        yield toml_line("private_key", str(balancing.certificate.private_key))
+    for name in ("names", "proxies", "drain_seconds"):
+        if value := getattr(balancing, name):
+            yield toml_line(name, value)
 
 
 def _audit_lines(audit: AuditConfig) -> Iterator[str]:
@@ -457,6 +511,7 @@ def _checked(file: _File, folder: Path) -> NodeConfig:
         metrics=_metrics(file.metrics),
         cache_bytes=_optional("serve.cache_bytes", file.serve.cache_bytes, CACHE_BYTES_MIN, CACHE_BYTES_LIMIT),
         processes=_optional("serve.processes", file.serve.processes, 1, PROCESSES_MAX),
+        balancing=_balancing(file.aws, folder),
     )
 
 
@@ -509,6 +564,44 @@ def checked_listener(place: str, server: ListenerTable, *, tls: bool, connection
             f"{place}.advertised: must be an address at which others can reach this node, not {advertised!r}"
         )
     return ListenerConfig(listen=server.listen, advertised=advertised, tls=tls, connections_max=connections)
+
+
+def _balancing(aws: _AwsListener, folder: Path) -> BalancingConfig:
+    for place, entries, most in (("names", aws.names, AWS_NAMES_MAX), ("proxies", aws.proxies, PROXIES_MAX)):
+        if len(entries) > most:
+            raise ConfigError(f"aws.{place}: must have at most {most} entries, not {len(entries)}")
+    for name in aws.names:
+        if not HOST_NAME.fullmatch(name) and not _is(name, "version"):
+            raise ConfigError(f"aws.names: {name[:100]!r} is not an ASCII host name or an IP address, without a port")
+    for proxy in aws.proxies:
+        _check_proxy(proxy)
+    if not 0 <= aws.drain_seconds <= DRAIN_SECONDS_MAX:
+        raise ConfigError(f"aws.drain_seconds: must be 0 to {DRAIN_SECONDS_MAX}, not {aws.drain_seconds}")
+    return BalancingConfig(_certificate_paths(aws, folder), aws.names, aws.proxies, aws.drain_seconds)
+
+
+def _certificate_paths(aws: _AwsListener, folder: Path) -> CertificatePaths | None:
+    if aws.certificate is UNSET and aws.private_key is UNSET:
+        return None
+    if isinstance(aws.certificate, UnsetType) or isinstance(aws.private_key, UnsetType):
+        raise ConfigError("aws: certificate and private_key must be set together")
+    if not aws.tls:
+        raise ConfigError("aws.certificate: needs tls = true")
+    return CertificatePaths(
+        certificate=checked_path("aws.certificate", aws.certificate, folder),
+        private_key=checked_path("aws.private_key", aws.private_key, folder),
+    )
+
+
+def _check_proxy(proxy: str) -> None:
+    try:
+        network = ipaddress.ip_network(proxy)
+    except ValueError:
+        raise ConfigError(
+            f"aws.proxies: {proxy[:100]!r} is not an IP address or a network such as 10.0.0.0/28"
+        ) from None
+    if network.prefixlen == 0:
+        raise ConfigError(f"aws.proxies: {proxy!r} would let any client choose its own source address")
 
 
 def _metrics(metrics: _Metrics | UnsetType) -> MetricsConfig | None:
@@ -608,4 +701,4 @@ def parse_objects(place: str, value: str, folder: Path) -> Path | Bucket:
 def node_hosts(config: NodeConfig) -> tuple[tuple[str, ...], tuple[str, ...]]:
     """Returns the host names for a node's two certificates: the peer port's, and the one that both APIs present."""
     peer, native, aws = (split_address(server.advertised)[0] for server in (config.peer, config.native, config.aws))
-    return (peer,), (native, aws)
+    return (peer,), (native, aws, *config.balancing.names)

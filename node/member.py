@@ -5,7 +5,7 @@
 The request server uses this half only through `Consensus`.
 """
 
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from functools import partial
 from pathlib import Path
 
@@ -85,11 +85,13 @@ class Member:
         release: Release = THIS_RELEASE,
         retention: LogRetention = DEFAULT_RETENTION,
         borrowers: ServerProcesses | None = None,
+        certificate_warning: Callable[[], str | None] = lambda: None,
     ) -> None:
         """`borrowers` are the request server processes that serve under this member's lease, or None if the node is a
         single process."""
         self._config = config
         self._borrowers = borrowers
+        self._certificate_warning = certificate_warning
         self._clock = environment.clock
         self._disk = environment.disk
         self._hardening = hardening
@@ -354,6 +356,7 @@ class Member:
             "version": self._versions.warning(),
             "recovery": self._forgotten.warning(),
             "rotation": self._domain_keys.warning() or self._rotator.warning(),
+            "certificate": self._certificate_warning(),
             "servers": None if self._borrowers is None else self._borrowers.warning(),
         }
         return {subject: warning for subject, warning in warnings.items() if warning is not None}

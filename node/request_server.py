@@ -63,6 +63,7 @@ class ServerConfig(Struct, frozen=True, array_like=True):
     processes: int
     cache_bytes: int
     """The cache size for one process."""
+    proxies: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, config: NodeConfig, *, processes: int) -> "ServerConfig":
@@ -79,6 +80,7 @@ class ServerConfig(Struct, frozen=True, array_like=True):
             digest_seconds=config.audit.digest_seconds,
             processes=processes,
             cache_bytes=config.cache_bytes // processes if config.cache_bytes else CACHE_BYTES_MAX,
+            proxies=config.balancing.proxies,
         )
 
     @property
@@ -118,12 +120,16 @@ class RequestServer:
         incarnation: str,
         number: int = FIRST_SERVER,
         tally: SharedCounters = ALONE,
+        aws_identity: Callable[[], TlsIdentity | None] = lambda: None,
     ) -> None:
         """`duties` returns the node-wide services. It isn't called until the server runs, because those services depend
-        on the first request server."""
+        on the first request server. `aws_identity` returns the operator's certificate for the AWS API, if there is one.
+        """
         self._config = config
         self._network = environment.network
         self._identity = identity
+        self._aws_identity = lambda: aws_identity() or identity()
+        self._aws_closes = trio.Event()
         self._duties = duties
         uses = KeyUses(incarnation)
         self.context = NodeContext(
@@ -201,6 +207,15 @@ class RequestServer:
             await self.spool.finish()
             await trio.sleep(LAST_ANSWERS_S)
 
+    async def drain_connections(self, grace_seconds: float) -> None:
+        """Closes the AWS API's port, and then its connections (`AwsServer.drain`).
+
+        AWS's SDKs try a name's next address if a connection is refused, but not if a request is rejected. Clients of
+        the native API fail over in both cases.
+        """
+        self._aws_closes.set()
+        await self.aws.drain(grace_seconds)
+
     def actors(self) -> list[ActorSpec]:
         """Returns the request server's background actors in start order."""
         return [
@@ -239,10 +254,13 @@ class RequestServer:
         )
 
     async def _serve_aws(self, task_status: AddressReport) -> None:
+        self._aws_closes, self.aws.is_draining = trio.Event(), False
         await self._network.serve_plain(
             self._config.aws.listen,
             self.aws.serve,
-            identity=self._identity if self._config.aws.tls else None,
+            identity=self._aws_identity if self._config.aws.tls else None,
+            proxies=self._config.proxies,
+            until=self._aws_closes.wait,
             limits=port_limits(self.aws.limits),
             task_status=task_status,
         )

@@ -34,11 +34,15 @@ from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.request_server import FIRST_SERVER, INCARNATION_BYTES, RequestServer, ServerConfig
 from keycluster.node.services import NodeServices
 from keycluster.node.shared_counters import ALONE
+from keycluster.node.system.certificate_files import CertificateFiles
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.system.suspension import WatchedClock
 
 FATAL = (StoreError, StateDiverged, RolledBack, InvariantBroken)
 """Errors that stop the node from any actor: retrying can't help if a store or the state is corrupt."""
+
+CONNECTIONS_GRACE_S = 1.0
+"""Time that a stopping node with `drain_seconds` gives the AWS API's clients to leave their connections."""
 
 log = structlog.get_logger(__name__)
 
@@ -66,13 +70,20 @@ class Node:
         clock = WatchedClock(environment.clock)
         environment = replace(environment, clock=clock)
         sealed_file = SealedFile(secrets, seal, data=config.data, disk=environment.disk, entropy=environment.entropy)
+        self._certificate = certificate = CertificateFiles(config.balancing.certificate, clock)
+        self._is_stopping = False
         self._children = children = environment.children
         serve = ServerConfig.of(config, processes=1 if children is None else config.processes or 1)
         self.pool: ServerPool | None = None
         """The request server processes, or None if the node is a single process."""
         if children is not None and serve.processes > 1:
             self.pool = ServerPool(
-                serve, children=children, clock=clock, entropy=environment.entropy, secrets=self._secrets
+                serve,
+                children=children,
+                clock=clock,
+                entropy=environment.entropy,
+                secrets=self._secrets,
+                aws_identity=certificate.identity,
             )
         self.member = self.member_type(
             config,
@@ -83,6 +94,7 @@ class Node:
             release=release,
             retention=retention,
             borrowers=self.pool,
+            certificate_warning=certificate.warning,
         )
         self._clock = clock
         self.request_server = RequestServer(
@@ -95,6 +107,7 @@ class Node:
             duties=lambda: self.duties,
             incarnation=environment.entropy.random_bytes(INCARNATION_BYTES).hex(),
             tally=ALONE if self.pool is None else self.pool.tally,
+            aws_identity=certificate.identity,
         )
         self.duties: NodeServices = NodeServices(
             config,
@@ -128,6 +141,7 @@ class Node:
             while True:
                 if await drain.until_requested(stop):
                     log.info("this node is being removed: it stops serving and drains its audit spool")
+                await self._send_clients_away(is_removed=not stop.is_set())
                 await self._stop_serving(listeners)
                 if not stop.is_set():
                     self.member.stay_member()
@@ -145,6 +159,19 @@ class Node:
     async def _listen(self, listeners: Supervisor) -> None:
         for actor in self.request_server.listeners():
             await listeners.start(actor)
+        self._is_stopping = False
+
+    async def _send_clients_away(self, *, is_removed: bool) -> None:
+        """Moves the AWS API's clients to other nodes, while this one can still serve their last requests."""
+        self._is_stopping = True
+        drain_s = self.config.balancing.drain_seconds if self.member.consensus.may_serve() else 0
+        if drain_s and not is_removed:  # The leader waits only briefly for a node that it removes.
+            log.info("this node is stopping: it reports not ready, and keeps serving", seconds=drain_s)
+            await trio.sleep(drain_s)
+        grace_s = CONNECTIONS_GRACE_S if drain_s else 0.0
+        if self.pool is not None:
+            self.pool.drain_connections(grace_s)
+        await self.request_server.drain_connections(grace_s)
 
     async def _stop_serving(self, listeners: Supervisor) -> None:
         """Stops serving gracefully. Afterwards the audit records of all this node's responses are on its disk, awaiting
@@ -161,6 +188,8 @@ class Node:
 
     def _actors(self) -> list[ActorSpec]:
         actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors()]
+        if self.config.balancing.certificate is not None:
+            actors.append(ActorSpec("certificate files", self._certificate.run, OnFailure.RESTART))
         if self.pool is not None:
             host = RpcTargets(self.member.consensus, self.duties, self.request_server)
             run = partial(self.pool.run, host, self.member.driver.state.renew)
@@ -199,6 +228,8 @@ class Node:
                 clock=self._clock,
                 restarts=restarts,
                 children=self._children,
+                is_stopping=self._is_stopping,
+                certificate=self._certificate,
             )
 
         listener = MonitoringListener(self.config.metrics, network=self._network, identity=self._identity, look=look)

@@ -34,6 +34,7 @@ from keycluster.cli.region import (
     endpoints_command,
     env_command,
     node_commands,
+    ready_command,
     rotation_commands,
     seal_command,
 )
@@ -52,6 +53,7 @@ GROUPS: Final = (
             config_commands,
             seal_command,
             admin_commands,
+            ready_command,
             rotation_commands,
             endpoints_command,
             env_command,

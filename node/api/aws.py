@@ -101,10 +101,24 @@ class AwsServer:
         )
         self._date: tuple[int, bytes] = (0, b"")
         self._ids: list[str] = []
+        self.is_draining = False
+        """While this is set, each connection is closed after its next response."""
+        self.open: dict[_Connection, None] = {}
 
     async def serve(self, stream: ByteStream) -> None:
         """Serves one connection until the client closes it, breaks the protocol or exceeds a limit."""
         await serve_connection(self.connections, partial(_Connection, self, stream))
+
+    async def drain(self, grace_seconds: float) -> None:
+        """Makes the clients reconnect, so that they move to other nodes. Requests in flight still get their responses.
+
+        Closing an idle connection fails a request that is just being sent. So for `grace_seconds`, connections are
+        closed only by responses, which announce it. That leaves those on which a request is unlikely.
+        """
+        self.is_draining = True
+        await trio.sleep(grace_seconds)
+        for connection in list(self.open):
+            connection.close_if_idle()
 
     def next_request_id(self) -> str:
         """Returns a request id for a response and its logs: a random version 4 UUID.
@@ -159,14 +173,20 @@ class _Connection(ConnectionHandler):
     async def run(self) -> None:
         """Serves requests until the connection closes."""
         self.deadlines.read_within(self._idle_seconds)
+        self._server.open[self] = None
         try:
             await self.listen()
             await self._read_rest()
         except SessionInvalid:
             return
         finally:
+            del self._server.open[self]
             self._buffer.hold(0)
             self._parser.close()
+
+    def close_if_idle(self) -> None:
+        if not self.is_busy and not self._parser.is_within_request:
+            self._end()
 
     def take(self, content: bytes) -> None:
         parser = self._parser
@@ -355,9 +375,13 @@ class _Connection(ConnectionHandler):
     def _send(self, manners: list[_Manner], request_ids: list[str], came: float, released: Released) -> None:
         server = self._server
         server.counts.count(released, trio.current_time() - came)
-        date, content, keeps_alive = server.date_line(), [], True
-        for answer, (service, keeps, is_head), request_id in zip(released, manners, request_ids, strict=True):
+        date, keeps_alive = server.date_line(), True
+        content: list[bytes] = []
+        for answer, (service, wants_alive, is_head), request_id in zip(released, manners, request_ids, strict=True):
             status, body = service.encode(answer, request_id)
+            # After a server error, the SDK's retry needs a new connection to reach another node.
+            sends_away = (status >= 500 or server.is_draining) and len(content) == len(manners) - 1
+            keeps = wants_alive and not sends_away
             content.append(
                 encode_http(
                     status,

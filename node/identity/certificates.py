@@ -17,7 +17,7 @@ from keycluster.node.identity.pki import (
     is_issued_by,
     is_to_be_renewed,
     issue_certificate,
-    names_hosts,
+    names_exactly,
     public_key_of,
 )
 from keycluster.node.identity.sealing import NodeSecrets
@@ -39,8 +39,8 @@ def certified_for(
     """Returns `secrets` with certificates from the region's current CAs, renewing them if necessary.
 
     A node issues itself a new certificate once half of the old one's validity has passed or its CA has a new key. It
-    also renews its client-facing certificate if its addresses have changed. (Peers identify each other by their keys,
-    at any address.)
+    also renews its client-facing certificate if its addresses or names have changed. (Peers identify each other by
+    their keys, at any address.)
 
     A new node keeps the certificates that it got when it joined as long as its state is older than they are, or uses a
     domain key that it lacks.
@@ -62,7 +62,7 @@ def certified_for(
         )
 
     try:
-        has_moved = not names_hosts(secrets.native_certificate, native_hosts)
+        has_moved = not names_exactly(secrets.native_certificate, native_hosts)
         peer = renewed(peer_ca, secrets.peer_certificate, peer_hosts)
         native = renewed(client_ca, secrets.native_certificate, native_hosts, has_moved=has_moved)
     except KMSInternalException:

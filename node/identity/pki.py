@@ -236,8 +236,16 @@ def is_issued_by(certificate: bytes, authority_certificate: bytes) -> bool:
 
 def names_hosts(certificate: bytes, hosts: Iterable[str]) -> bool:
     """Whether the certificate's subject alternative names include all of `hosts`, as clients require."""
-    names = _load(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName).value
-    return {_general_name(host) for host in hosts} <= set(names)
+    return {_general_name(host) for host in hosts} <= _alternative_names(certificate)
+
+
+def names_exactly(certificate: bytes, hosts: Iterable[str]) -> bool:
+    """Whether the certificate's subject alternative names are `hosts`, and no others."""
+    return {_general_name(host) for host in hosts} == _alternative_names(certificate)
+
+
+def _alternative_names(certificate: bytes) -> set[x509.GeneralName]:
+    return set(_load(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
 
 
 def is_to_be_renewed(certificate: bytes, now: WallTime, validity: timedelta = NODE_VALIDITY) -> bool:

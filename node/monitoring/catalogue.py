@@ -132,6 +132,11 @@ METRICS: Final = (
         lambda seen: {(api,): counted.turned_away for api, counted in seen.apis.items()},
         kind=Kind.COUNTER,
     ),
+    _one(
+        "aws_certificate_remaining_seconds",
+        "Time until the certificate in use expires, if it is from the `certificate` setting of `[aws]`",
+        lambda seen: seen.certificate_left_s,
+    ),
     _each(
         "request_servers",
         "Request server processes by state: `ready`, `late`, `starting` or `down`",

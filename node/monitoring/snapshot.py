@@ -18,10 +18,13 @@ from keycluster.node.processes.messages import ApiLoad
 from keycluster.node.processes.supervised import ServerState, SupervisedServer
 from keycluster.node.request_server import RequestServer
 from keycluster.node.services import NodeServices
+from keycluster.node.system.certificate_files import CertificateFiles
 
 NO_LEASE = "it has no lease"
 NO_LEADER = "it can't reach a leader"
 NO_RECORDS = "it can't store audit records"
+STOPPING = "it is stopping"
+NO_CERTIFICATE = "it has no usable certificate for the AWS API"
 
 
 @dataclass(frozen=True, slots=True)
@@ -49,6 +52,8 @@ class MetricsSnapshot:
         clock: Clock,
         restarts: Callable[[], int],
         children: Children | None = None,
+        is_stopping: bool = False,
+        certificate: CertificateFiles | None = None,
     ) -> None:
         """`others` are the request servers besides `server`. Their statistics lag by up to half a second."""
         self.config = config
@@ -60,10 +65,16 @@ class MetricsSnapshot:
         self.now = clock.now()
         self.restarts = restarts()
         self._children = children
+        self._is_stopping = is_stopping
+        self._certificate = certificate
 
     def not_ready(self) -> str:
         """Returns why a load balancer should skip this node, or "" if it can serve both reads and writes."""
         consensus, node = self.member.consensus, self.config.node
+        if self._is_stopping:
+            return STOPPING
+        if self._certificate is not None and self._certificate.is_missing:
+            return NO_CERTIFICATE
         if not consensus.may_serve():
             return NO_LEASE
         if consensus.leader != node and consensus.leader not in self.member.peers.connected():
@@ -123,6 +134,10 @@ class MetricsSnapshot:
         """Returns the seconds of cluster time since `time`, or None if either time is unknown."""
         now = self.status.cluster_time
         return None if time is None or now is None else max(0, now - time) / SECOND
+
+    @property
+    def certificate_left_s(self) -> float | None:
+        return None if self._certificate is None else self._certificate.seconds_left()
 
     @property
     def clock_offset_s(self) -> float | None:

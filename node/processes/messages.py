@@ -7,6 +7,7 @@ Both run the same release, and the messages are never stored and never leave the
 
 from msgspec import Struct
 
+from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import LogIndex, RunningTime
 from keycluster.node.api.response_counts import CountsReport
@@ -28,6 +29,7 @@ class Begin(Message, frozen=True):
     number: int
     incarnation: str
     secrets: NodeSecrets
+    aws_identity: TlsIdentity | None = None
 
 
 class Follow(Message, frozen=True):
@@ -57,6 +59,18 @@ class RoomTaken(Message, frozen=True):
     sums: dict[str, int]
 
 
+class UseCertificate(Message, frozen=True):
+    """Gives a server the operator's new certificate for the AWS API."""
+
+    identity: TlsIdentity | None
+
+
+class DrainConnections(Message, frozen=True):
+    """Asks a server to close its connections to the AWS API because the node is about to stop."""
+
+    grace_seconds: float
+
+
 class ReportUses(Message, frozen=True):
     """Asks a server to report its key usage because the node is about to stop. It responds with `UsesReported`."""
 
@@ -70,7 +84,7 @@ class Finish(Message, frozen=True):
     """Asks a server to send its last responses and exit."""
 
 
-ToServer = Begin | Follow | Answered | RoomTaken | ReportUses | CutSpool | Finish
+ToServer = Begin | Follow | Answered | RoomTaken | UseCertificate | DrainConnections | ReportUses | CutSpool | Finish
 
 
 # From a server.

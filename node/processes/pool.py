@@ -11,13 +11,13 @@ from typing import Final
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster.environment import Children, Entropy
+from keycluster.cluster.environment import Children, Entropy, TlsIdentity
 from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex
 from keycluster.cluster.wire.admin import RequestServerStatus
 from keycluster.node.actors import next_look
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.node.identity.sealing import NodeSecrets
-from keycluster.node.processes.messages import CutSpool, Finish, ReportUses
+from keycluster.node.processes.messages import CutSpool, DrainConnections, Finish, ReportUses
 from keycluster.node.processes.rpc_server import RpcTargets
 from keycluster.node.processes.shared_memory import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET, SharedMemory
 from keycluster.node.processes.supervised import ServerProcess, ServerState, SupervisedServer, SupervisorContext
@@ -42,6 +42,7 @@ class ServerPool:
         clock: WatchedClock,
         entropy: Entropy,
         secrets: Callable[[], NodeSecrets],
+        aws_identity: Callable[[], TlsIdentity | None] = lambda: None,
     ) -> None:
         board = SharedMemory(children.share_memory(SharedMemory.size(config.processes)))
         self.tally = board.tally(FIRST_SERVER)
@@ -52,7 +53,9 @@ class ServerPool:
         self._until = 0
         self._retires = False
         self._renewal_wanted, self._resumed = trio.Event(), trio.Event()
-        shared = SupervisorContext(config, children, board, clock, entropy, self._secrets, self._want_renewal)
+        shared = SupervisorContext(
+            config, children, board, clock, entropy, self._secrets, self._want_renewal, aws_identity
+        )
         self.servers = [SupervisedServer(number, shared) for number in range(FIRST_SERVER + 1, config.processes + 1)]
 
     async def run(
@@ -153,6 +156,11 @@ class ServerPool:
             )
             for server in self.servers
         ]
+
+    def drain_connections(self, grace_seconds: float) -> None:
+        """Has all processes close their connections to the AWS API, before the node stops."""
+        for life in self._running():
+            life.link.send(DrainConnections(grace_seconds))
 
     async def report_uses(self) -> None:
         """Has all processes report their remaining key usage, before the node stops."""

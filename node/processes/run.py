@@ -22,6 +22,7 @@ from keycluster.node.processes.messages import (
     Condition,
     CutSpool,
     Damaged,
+    DrainConnections,
     Finish,
     Follow,
     Followed,
@@ -33,6 +34,7 @@ from keycluster.node.processes.messages import (
     SpoolCut,
     ToMember,
     ToServer,
+    UseCertificate,
     UsesReported,
 )
 from keycluster.node.processes.rpc_client import MemberRpcClient
@@ -81,6 +83,7 @@ class _Process:
         self._link = link
         self._words = board.words(begin.number)
         self._cut_every_s = begin.config.deliver_seconds
+        self._aws_identity = begin.aws_identity
         self._asking = asking = MemberRpcClient(link)
         self.consensus = consensus = ConsensusProxy(begin, environment=environment, words=self._words, asking=asking)
         self.server = RequestServer(
@@ -94,6 +97,7 @@ class _Process:
             incarnation=begin.incarnation,
             number=begin.number,
             tally=board.tally(begin.number),
+            aws_identity=lambda: self._aws_identity,
         )
         self._finishes = trio.Event()
         self._reported = Condition()
@@ -124,6 +128,10 @@ class _Process:
                         self._asking.take(message)
                     case RoomTaken():
                         self.server.room.be_told(message.sums)
+                    case UseCertificate():
+                        self._aws_identity = message.identity
+                    case DrainConnections():
+                        nursery.start_soon(self.server.drain_connections, message.grace_seconds)
                     case ReportUses():
                         nursery.start_soon(self._report_uses)
                     case CutSpool():

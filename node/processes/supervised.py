@@ -14,7 +14,7 @@ import msgspec
 import structlog
 import trio
 
-from keycluster.cluster.environment import Child, Children, Entropy
+from keycluster.cluster.environment import Child, Children, Entropy, TlsIdentity
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.state import FILE_NAME
@@ -39,6 +39,7 @@ from keycluster.node.processes.messages import (
     SpoolCut,
     ToMember,
     ToServer,
+    UseCertificate,
     UsesReported,
 )
 from keycluster.node.processes.rpc_server import MemberRpcServer, RpcTargets
@@ -91,6 +92,7 @@ class SupervisorContext:
     secrets: Callable[[], NodeSecrets]
     wants_renewal: Callable[[], None]
     """Callback that asks the member to bring new or late servers up to date (`StateApplier.renew`)."""
+    aws_identity: Callable[[], TlsIdentity | None]
 
 
 @dataclass(slots=True, eq=False)
@@ -106,6 +108,8 @@ class ServerProcess:
     """The rows changed since the last commit that the server confirmed in time, or None if any row may have changed."""
     secrets: NodeSecrets | None = None
     """The node's secrets as of the last commit that the server confirmed in time."""
+    aws_identity: TlsIdentity | None = None
+    """The operator's certificate that was last sent to the server."""
     room_sums: dict[str, int] = field(default_factory=dict)
     owes_answer: bool = False
     answered: trio.Event | None = None
@@ -213,7 +217,8 @@ class SupervisedServer:
             case Report():
                 self._count(life, message, host)
             case Hello():
-                life.link.send(Begin(shared.config, self.number, life.incarnation, shared.secrets()))
+                life.aws_identity = shared.aws_identity()
+                life.link.send(Begin(shared.config, self.number, life.incarnation, shared.secrets(), life.aws_identity))
             case Ready():
                 life.state, life.silent_looks = ServerState.LATE, 0
                 shared.wants_renewal()
@@ -285,7 +290,7 @@ class SupervisedServer:
     # Health checks.
 
     def look(self, room_sums: dict[str, int]) -> None:
-        """Kills the process if it hangs, and otherwise sends it the node's spool usage.
+        """Kills the process if it hangs, and otherwise sends it changes of the node's spool usage and certificate.
 
         A hung process leaves its callers waiting, and its view prevents the WAL from being reset.
         """
@@ -297,9 +302,13 @@ class SupervisedServer:
         life.alive_at = self.words[ALIVE_AT]
         if life.silent_looks >= (LOOKS_TO_START if is_starting else LOOKS_SILENT_MAX):
             self._kill(life)
-        elif room_sums != life.room_sums and not is_starting:
-            life.room_sums = room_sums
-            life.link.send(RoomTaken(room_sums))
+        elif not is_starting:
+            if room_sums != life.room_sums:
+                life.room_sums = room_sums
+                life.link.send(RoomTaken(room_sums))
+            if (identity := self._shared.aws_identity()) != life.aws_identity:
+                life.aws_identity = identity
+                life.link.send(UseCertificate(identity))
 
     def _kill(self, life: ServerProcess) -> None:
         _HANGS.hit()

@@ -16,8 +16,9 @@ import os
 import socket
 import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
-from contextlib import closing
+from contextlib import closing, suppress
 from dataclasses import dataclass
+from functools import partial
 
 import trio
 from cryptography import x509
@@ -46,6 +47,7 @@ from keycluster.node.addresses import join_address, split_address
 from keycluster.node.identity.pki import CertificateRefused
 from keycluster.node.system.descriptors import open_memory_file
 from keycluster.node.system.hand_over import Inlet, Outlet, hand_to_idlest
+from keycluster.node.system.proxy_protocol import ProxyHeaders
 from keycluster.node.system.ready_sockets import ReadySockets
 from keycluster.node.system.streams import PlainStream, TlsStream
 
@@ -154,13 +156,18 @@ class RealNetwork:
         *,
         identity: Renewable[TlsIdentity] | None = None,
         client_ca: bytes | None = None,
+        proxies: Sequence[str] | None = None,
+        until: Callable[[], Awaitable[None]] | None = None,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
         shake: Shake = _no_shake
         if identity is not None:
             shake = _ServerTls(identity, client_ca, oldest=ssl.TLSVersion.TLSv1_2).shake
-        await self._serve(address, _Port(handler, limits, shake), task_status, loopback_only=identity is None)
+        # Without proxies this only explains a stray header, which the HTTP parser of a plain port does well enough.
+        if proxies is not None and (proxies or identity is not None):
+            shake = partial(_shake_behind_proxy, ProxyHeaders(proxies), shake)
+        await self._serve(address, _Port(handler, limits, shake, until), task_status, loopback_only=identity is None)
 
     async def _serve(
         self, address: str, port: "_Port", task_status: AddressReport, *, loopback_only: bool = False
@@ -180,8 +187,7 @@ class RealNetwork:
             await port.run(listeners, lambda: task_status.started(bound))
         finally:
             for listener in listeners:
-                trio.lowlevel.notify_closing(listener)
-                listener.close()
+                _close_listener(listener)
 
 
 class _ServerTls:
@@ -225,7 +231,13 @@ class _ServerTls:
 class _Port:
     """One listening port: accepts connections, runs handshakes, calls the handler, and keeps statistics."""
 
-    def __init__(self, handler: StreamHandler, limits: ServeLimits, shake: Shake) -> None:
+    def __init__(
+        self,
+        handler: StreamHandler,
+        limits: ServeLimits,
+        shake: Shake,
+        until: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
         self.statistics = PortStatistics()
         self.outlets: Sequence[Outlet] = ()
         self.ended: Callable[[], None] = lambda: None
@@ -233,6 +245,7 @@ class _Port:
         self._handler = handler
         self._limits = limits
         self._shake = shake
+        self._until = until or trio.sleep_forever
         self._half_open: dict[PlainStream, trio.CancelScope] = {}  # In order of arrival: the oldest is first.
 
     async def run(self, listeners: Sequence[socket.socket | Inlet], listening: Callable[[], None]) -> None:
@@ -240,8 +253,22 @@ class _Port:
             async with trio.open_nursery() as nursery:
                 nursery.start_soon(ready.run)
                 for listener in listeners:
-                    nursery.start_soon(self._accept, listener, ready, nursery)
+                    if isinstance(listener, Inlet):  # The process that listens decides when to stop.
+                        nursery.start_soon(self._accept, listener, ready, nursery)
+                    else:
+                        nursery.start_soon(self._listen, listener, ready, nursery)
                 listening()
+
+    async def _listen(self, listener: socket.socket, ready: ReadySockets, nursery: trio.Nursery) -> None:
+        """Accepts connections until the port is to be closed."""
+        async with trio.open_nursery() as accepting:
+            accepting.start_soon(self._accept, listener, ready, nursery)
+            await self._until()
+            accepting.cancel_scope.cancel()
+        with suppress(OSError):  # Closing the listener would reset the connections that wait in its backlog.
+            for _ in range(LISTEN_BACKLOG):
+                self._admit(listener.accept()[0], ready, nursery)
+        _close_listener(listener)
 
     async def _accept(self, listener: socket.socket | Inlet, ready: ReadySockets, nursery: trio.Nursery) -> None:
         while True:
@@ -255,14 +282,16 @@ class _Port:
                     await trio.sleep(ACCEPT_RETRY_SECONDS)
                 # Any other error means that the connection failed before it was accepted, which accept(2) reports.
                 continue
-            if self.outlets and hand_to_idlest(self.outlets, accepted, here=self.statistics.connections):
-                accepted.close()
-                continue
-            if self.statistics.connections >= self._limits.connections_max:
-                self.statistics.over_limit += 1
-                accepted.close()
-                self.ended()
-                continue
+            self._admit(accepted, ready, nursery)
+
+    def _admit(self, accepted: socket.socket, ready: ReadySockets, nursery: trio.Nursery) -> None:
+        if self.outlets and hand_to_idlest(self.outlets, accepted, here=self.statistics.connections):
+            accepted.close()
+        elif self.statistics.connections >= self._limits.connections_max:
+            self.statistics.over_limit += 1
+            accepted.close()
+            self.ended()
+        else:
             self.statistics.accepted += 1
             self.statistics.connections += 1
             nursery.start_soon(self._connection, accepted, ready)
@@ -310,6 +339,11 @@ class _Port:
 
 async def _no_shake(plain: PlainStream) -> PlainStream:
     return plain
+
+
+async def _shake_behind_proxy(headers: ProxyHeaders, shake: Shake, plain: PlainStream) -> PlainStream | TlsStream:
+    await headers.receive(plain)
+    return await shake(plain)
 
 
 async def _shake(context: ssl.SSLContext, plain: PlainStream, server_hostname: str | None = None) -> TlsStream:
@@ -385,6 +419,12 @@ async def _listen(address: str) -> list[socket.socket]:
     return sockets
 
 
+def _close_listener(listener: socket.socket) -> None:
+    if listener.fileno() != -1:
+        trio.lowlevel.notify_closing(listener)
+        listener.close()
+
+
 def _is_loopback(listener: socket.socket) -> bool:
     host = str(listener.getsockname()[0])
     return ipaddress.ip_address(host.partition("%")[0]).is_loopback
@@ -413,6 +453,17 @@ def _server_context(identity: TlsIdentity, *, oldest: ssl.TLSVersion = ssl.TLSVe
     return context
 
 
+def check_identity(identity: TlsIdentity) -> None:
+    """Runs a TLS handshake in memory. Raises `ssl.SSLError` if a server can't use the identity."""
+    to_server, to_client = ssl.MemoryBIO(), ssl.MemoryBIO()
+    server = _server_context(identity).wrap_bio(to_server, to_client, server_side=True)
+    client = _client_context(None).wrap_bio(to_client, to_server)
+    for side in (client, server, client, server):
+        with suppress(ssl.SSLWantReadError):
+            side.do_handshake()
+    client.do_handshake()
+
+
 def _require_certificate(context: ssl.SSLContext, ca: Trusted) -> None:
     """Requires clients to present a certificate from `ca` (DER), and from no other CA."""
     context.verify_mode = ssl.CERT_REQUIRED
@@ -427,7 +478,8 @@ def _load_identity(context: ssl.SSLContext, identity: TlsIdentity) -> None:
     one-time password.
     """
     password = os.urandom(32).hex().encode()
-    private_key = load_der_private_key(identity.private_key, None)
+    # Validating a large RSA key would stall the event loop. `check_identity` has tried the operator's keys.
+    private_key = load_der_private_key(identity.private_key, None, unsafe_skip_rsa_key_validation=True)
     certificates = [x509.load_der_x509_certificate(der) for der in (identity.certificate, *identity.chain)]
     pem = b"".join(certificate.public_bytes(Encoding.PEM) for certificate in certificates)
     pem += private_key.private_bytes(Encoding.PEM, PrivateFormat.PKCS8, BestAvailableEncryption(password))

@@ -64,11 +64,18 @@ class PlainStream:
         self.peer_address = _peer_address(connected)
 
     async def receive_some(self, count_max: int) -> bytes:
+        return await self._receive(count_max, 0)
+
+    async def peek(self, count_max: int) -> bytes:
+        """Like `receive_some`, but leaves the bytes to be received again."""
+        return await self._receive(count_max, socket.MSG_PEEK)
+
+    async def _receive(self, count_max: int, flags: int) -> bytes:
         while not self._closed:
             # Waiting first avoids a read that nearly always finds nothing, and lets other tasks run.
             await trio.lowlevel.wait_readable(self._socket)
             try:
-                return self._socket.recv(min(count_max, SOCKET_READ_BYTES))
+                return self._socket.recv(min(count_max, SOCKET_READ_BYTES), flags)
             except BlockingIOError:
                 continue
             except OSError as error:

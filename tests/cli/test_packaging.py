@@ -111,9 +111,9 @@ def test_users_get_ranges_and_developers_pins() -> None:
     for requirement in [*project["dependencies"], *project["optional-dependencies"]["dev"]]:
         assert f"\n{requirement.partition('>=')[0].lower()}==" in f"\n{locked}"
     assert locked.count("--hash=sha256:") > locked.count("==")
-    pins, runtime_pins = (
+    pins, runtime_pins, image_pins = (
         {line.partition(" ")[0] for line in (ROOT / name).read_text().splitlines() if "==" in line}
-        for name in ("requirements.lock", "runtime.lock")
+        for name in ("requirements.lock", "runtime.lock", "deploy/extras.lock")
     )
     assert len(project["dependencies"]) <= len(runtime_pins) < len(pins)
-    assert runtime_pins < pins
+    assert runtime_pins < image_pins < pins

@@ -25,6 +25,7 @@ from keycluster.cluster.environment import Bucket, Disk, FolderInUse
 from keycluster.node.addresses import split_address
 from keycluster.node.config import (
     NODE_TABLES,
+    CertificatePaths,
     ConfigError,
     ListenerConfig,
     NodeConfig,
@@ -46,7 +47,8 @@ from keycluster.node.identity.sealing import (
     open_passphrase_seal,
     open_secrets,
 )
-from keycluster.node.system.environment import RealDisk
+from keycluster.node.system.certificate_files import CertificateFiles
+from keycluster.node.system.environment import RealClock, RealDisk
 
 OTHERS_WRITE: Final = 0o022
 _EVERYWHERE: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  # Only compared, never bound.
@@ -146,6 +148,7 @@ def _surroundings(config: Config, disk: Disk) -> Iterator[Finding]:
             yield Finding(f"token.module: {config.token.module} is not there")
     else:
         yield from _objects(config.audit.objects)
+        yield from _certificate(config.balancing.certificate)
 
 
 # Addresses.
@@ -292,6 +295,16 @@ def _objects(objects: Path | Bucket | None) -> Iterator[Finding]:
             yield Finding("audit.objects: a bucket needs the package obstore: pip install 'keycluster[s3]'")
     elif objects is not None and not _can_be_made(objects):
         yield Finding(f"audit.objects: {_user(os.geteuid())} can't write to {objects}")
+
+
+def _certificate(paths: CertificatePaths | None) -> Iterator[Finding]:
+    if paths is None:
+        return
+    files = CertificateFiles(paths, RealClock())
+    if files.problem:
+        yield Finding(f"aws.certificate: {files.problem}")
+    elif paths.private_key.stat().st_mode & stat.S_IROTH:
+        yield _warning(f"aws.private_key: others on this machine can read it: chmod o-r {paths.private_key}")
 
 
 def _can_be_made(path: Path) -> bool:

@@ -12,7 +12,7 @@ space.
 import errno
 import ipaddress
 import os
-from collections.abc import Callable, Collection
+from collections.abc import Awaitable, Callable, Collection, Sequence
 from contextvars import Context, copy_context
 from dataclasses import dataclass, field
 from itertools import count
@@ -312,14 +312,24 @@ class HostNetwork:
         *,
         identity: Renewable[TlsIdentity] | None = None,
         client_ca: bytes | None = None,
+        proxies: Sequence[str] | None = None,
+        until: Callable[[], Awaitable[None]] | None = None,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
         if identity is None and not _is_loopback(split_address(address)[0]):
             raise ValueError(f"{address} is not a loopback address, and without TLS no other is served")
-        await self._serve(address, _Listener(self.name, handler, limits, identity, client_ca), task_status)
+        if proxies:
+            raise ValueError("the simulated network has no proxies")
+        await self._serve(address, _Listener(self.name, handler, limits, identity, client_ca), task_status, until)
 
-    async def _serve(self, address: str, listener: _Listener, task_status: AddressReport) -> None:
+    async def _serve(
+        self,
+        address: str,
+        listener: _Listener,
+        task_status: AddressReport,
+        until: Callable[[], Awaitable[None]] | None = None,
+    ) -> None:
         if self.is_dead:
             await trio.sleep_forever()
         if listener.identity is not None:
@@ -334,6 +344,9 @@ class HostNetwork:
             listener.nursery, listener.context = nursery, copy_context()
             try:
                 task_status.started(bound)
+                if until is not None:
+                    await until()
+                    self._network.stop_listening(bound, listener)
                 await trio.sleep_forever()
             finally:  # Inside the nursery: it takes no new tasks once its own have ended, and may be paused there.
                 listener.nursery = None

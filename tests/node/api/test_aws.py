@@ -215,8 +215,8 @@ async def test_operators_operations_are_not_there(region: Region) -> None:
 async def test_node_without_a_lease_answers_500_retryably(region: Region) -> None:
     """With the error of the operation's model; a key it doesn't know may exist elsewhere."""
     region.applied.serving = False
-    async with connected(region) as client:
-        for signing in ({}, {"access_key_id": "AKIANEW"}):
+    for signing in ({}, {"access_key_id": "AKIANEW"}):
+        async with connected(region) as client:
             response = await client.post("Encrypt", {"KeyId": "a", "Plaintext": "AAAA"}, **signing)
             assert (response.status, response.json) == (
                 500,

@@ -1,4 +1,4 @@
-"""The backup alerts, evaluated by Prometheus' own rule tester."""
+"""The backup and certificate alerts, evaluated by Prometheus' own rule tester."""
 
 import json
 import subprocess
@@ -14,6 +14,8 @@ CASES = [
     ({"recovery_key": 1, "backup_verified": 1, "backup_age_seconds": 37 * HOUR_S}, "KeyclusterBackupOld"),
     ({"recovery_key": 1, "backup_verified": 1, "backup_age_seconds": 25 * HOUR_S}, None),
     ({"recovery_key": 1}, None),  # The region is being upgraded.
+    ({"aws_certificate_remaining_seconds": 8 * 24 * HOUR_S}, None),
+    ({"aws_certificate_remaining_seconds": 6 * 24 * HOUR_S}, "KeyclusterCertificateExpires"),
 ]
 
 
@@ -28,7 +30,7 @@ def test_each_unprotected_state_fires_exactly_its_alert(tmp_path: Path) -> None:
             ],
             "promql_expr_test": [
                 {
-                    "expr": 'sum by (alertname) (ALERTS{alertstate="firing"})',
+                    "expr": 'max by (alertname) (ALERTS{alertstate="firing"})',
                     "eval_time": "80m",
                     "exp_samples": [{"labels": f'{{alertname="{alert}"}}', "value": 1}] if alert else [],
                 }
