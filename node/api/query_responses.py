@@ -30,6 +30,8 @@ _FAILURES: Final = {"iam": "ServiceFailure", "sts": "InternalFailure"}
 """Each service's error code for a node that can't serve right now. Only IAM's model defines one."""
 _POLICIES: Final = frozenset({"Document", "PolicyDocument", "AssumeRolePolicyDocument"})
 """Fields that hold policies. IAM returns these URL-encoded (RFC 3986), and SDKs expect that."""
+_EMPTY_RESULTS: Final = frozenset({"UpdateRole"})
+"""Operations whose model has a result without fields. The SDK for Go fails if the empty element is missing."""
 
 _ESCAPES: Final[dict[int, str]] = {
     **dict.fromkeys([*range(0x20), *range(0xD800, 0xE000), 0xFFFE, 0xFFFF], "\N{REPLACEMENT CHARACTER}"),
@@ -41,7 +43,8 @@ _ESCAPES: Final[dict[int, str]] = {
 
 def encode_response(title: str, response: msgspec.Struct, *, namespace: str, request_id: str) -> bytes:
     """Encodes the body of a successful response. `title` is AWS's name for the operation."""
-    result = f"<{title}Result>{_members(response)}</{title}Result>" if response.__struct_fields__ else ""
+    has_result = response.__struct_fields__ or title in _EMPTY_RESULTS
+    result = f"<{title}Result>{_members(response)}</{title}Result>" if has_result else ""
     metadata = f"<ResponseMetadata><RequestId>{request_id}</RequestId></ResponseMetadata>"
     return f'<{title}Response xmlns="{namespace}">{result}{metadata}</{title}Response>'.encode()
 

@@ -28,7 +28,7 @@ from keycluster.cluster.wire.shape import UnixSeconds
 from keycluster.node.api.aws_services import NAMESPACES
 from keycluster.node.api.query_responses import encode_error, encode_response
 from keycluster.node.operations.registry import response_type
-from tests.support.node.api.botocore_query import MODELS, OPERATIONS_OF_IDENTITIES, parsed
+from tests.support.node.api.botocore_query import MODELS, OPERATIONS_OF_IDENTITIES, model_of, parsed
 
 TEXT = 'a <b> & "ç" \r\n\t;'
 SECONDS = 1_800_000_000.75
@@ -72,9 +72,10 @@ def test_botocore_reads_every_answer(name: str) -> None:
     operation = OPERATIONS_OF_IDENTITIES[name]
     response = sample(response_type(operation))
     namespace = NAMESPACES[operation.service]
-    found = parsed(
-        operation, 200, encode_response(operation.title, response, namespace=namespace, request_id=REQUEST_ID)
-    )
+    body = encode_response(operation.title, response, namespace=namespace, request_id=REQUEST_ID)
+    # botocore tolerates a missing result element, but the SDK for Go doesn't.
+    assert (f"<{operation.title}Result>".encode() in body) == (model_of(operation).output_shape is not None)
+    found = parsed(operation, 200, body)
     assert found.pop("ResponseMetadata") == {"RequestId": REQUEST_ID, "HTTPStatusCode": 200, "HTTPHeaders": {}}
     assert with_policies(found) == as_botocore_has_it(response)
 
