@@ -484,7 +484,8 @@ class Dispatch:
 
     def _check_identity(self, caller: Caller) -> None:
         """Raises KmsError if the caller's user or role was deleted, or its session is no longer valid."""
-        if caller.identity or caller.access_key_id.startswith(TEMPORARY_PREFIX):
+        is_root_key = not caller.identity and not caller.access_key_id.startswith(TEMPORARY_PREFIX)
+        if not is_root_key and not self._context.authoriser.is_still_valid(caller.access_key_id):
             credential = self._context.credential(caller.access_key_id)
             if credential is None:
                 raise UnrecognizedClientException(NOT_ACTIVE_TEXT)

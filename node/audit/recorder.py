@@ -72,6 +72,7 @@ class AuditRecorder:
         self._uses = (uses or KeyUses()).noted
         self._cluster_time = cluster_time
         self._session_of = session_of
+        self._latest: tuple[Caller, RecordedCaller] | None = None  # A connection's requests come in batches.
         self._numbers: dict[str, int] = {}
         self._copy_limit = CopyLimit()
 
@@ -199,8 +200,11 @@ class AuditRecorder:
         self._spool.when_kept(then)
 
     def _recorded(self, caller: Caller) -> RecordedCaller:
-        session = self._session_of(caller) if caller.access_key_id else None
-        return RecordedCaller(caller.principal, caller.identity, session)
+        latest = self._latest
+        if latest is None or latest[0] is not caller:
+            session = self._session_of(caller) if caller.access_key_id else None
+            self._latest = latest = caller, RecordedCaller(caller.principal, caller.identity, session)
+        return latest[1]
 
     def _next(self, account: str) -> int:
         self._numbers[account] = number = self._numbers.get(account, 0) + 1

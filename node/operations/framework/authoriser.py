@@ -55,6 +55,8 @@ PRINCIPALS_MAX: Final = 4_096
 """The size of the cache of users' and sessions' principals. One takes at most 2 kB."""
 SESSIONS_MAX: Final = 4_096
 """The size of the cache of sessions' roles and start times."""
+CALLERS_MAX: Final = 4_096
+"""The most access keys that have shortcuts to their rows."""
 GONE_TEXT: Final = "The security token included in the request is invalid."
 
 _IDENTITIES: Final = Table.IDENTITIES  # Looking up a global name is ten times as fast as an enum member.
@@ -99,20 +101,21 @@ class Authoriser:
         self._principals: dict[tuple[int, str], Principal] = {}
         self._grants = GrantCache(node.cache)
         self._sessions: dict[str, _Session] = {}
+        # These two are keyed by access key id, and valid only until the state changes (`forget_callers`).
+        self._numbers: dict[str, tuple[int, int]] = {}
+        self._expiries: dict[str, ClusterTime] = {}
 
     def check(self, caller: Caller, action: str, key: CachedKey, request: Any) -> None:
         """Raises AccessDeniedException unless the caller may perform `action` on `key`.
 
         `request` is the request's wire type, which supplies condition values.
         """
-        identity = self.identity(caller) if caller.identity else None
-        terms = self._terms(caller)
-        who = caller.principal if terms is None else terms.number
-        permission = (key.number, _ROOT if identity is None else identity.number, who, action)
+        of_identity, of_terms = self._numbers.get(caller.access_key_id) or self._find_numbers(caller)
+        permission = (key.number, of_identity, of_terms or caller.principal, action)
         kept = self._kept.get(permission)
         if kept is not None:
             allowed = kept.find(caller, request, self._now)
-            if allowed or (allowed is False and self._granted(caller, identity, action, key, request)):
+            if allowed or (allowed is False and self._granted(caller, action, key, request)):
                 return
         asked: set[tuple[str, str]] = set()
         verdict = authorise_on_key(
@@ -122,7 +125,7 @@ class Authoriser:
             arn=key.arn,
             policy=key.policy,
             context=_noting(self._context(caller, action, request, key), asked),
-            grant=lambda: self._granted(caller, identity, action, key, request),
+            grant=lambda: self._granted(caller, action, key, request),
         )
         if self._verdict_bytes >= VERDICT_BYTES_MAX:
             self._kept.clear()
@@ -133,16 +136,29 @@ class Authoriser:
             self._kept[permission] = kept
             self._verdict_bytes += size
 
+    def _find_numbers(self, caller: Caller) -> tuple[int, int]:
+        """Returns the numbers of the caller's identity and of its session's terms. Each is 0 if there is none."""
+        if not caller.identity:
+            return _ROOT, 0
+        identity, terms = self.identity(caller), self._terms(caller)
+        if len(self._numbers) >= CALLERS_MAX:
+            self._numbers.clear()
+        self._numbers[caller.access_key_id] = numbers = identity.number, 0 if terms is None else terms.number
+        return numbers
+
+    def forget_callers(self) -> None:
+        """Drops the shortcuts to callers' rows. Called for every change of the state, whichever rows it wrote."""
+        self._numbers.clear()
+        self._expiries.clear()
+
     def forget_decisions(self) -> None:
         """Drops all cached decisions, after a write to a row that they depend on but don't refer to."""
         self._kept.clear()
         self._verdict_bytes = 0
 
-    def _granted(
-        self, caller: Caller, identity: CachedIdentity | None, action: str, key: CachedKey, request: Any
-    ) -> str:
+    def _granted(self, caller: Caller, action: str, key: CachedKey, request: Any) -> str:
         """Returns the id of a grant that allows the request, or "" if there is none."""
-        principal = self._principal(caller, identity)
+        principal = self._principal(caller, self.identity(caller) if caller.identity else None)
         context = encryption_context_of(action, request)
         return self._grants.allowing(self._node.view, key.record.key_id, principal, action, context)
 
@@ -182,6 +198,14 @@ class Authoriser:
             self.identity(access_key)
         if access_key.expires:
             check_end(access_key, self._now())
+        if len(self._expiries) >= CALLERS_MAX:
+            self._expiries.clear()
+        self._expiries[access_key.access_key_id] = access_key.expires
+
+    def is_still_valid(self, access_key_id: str) -> bool:
+        """Whether the access key has passed `check_credential` in the current state, and hasn't expired since."""
+        expires = self._expiries.get(access_key_id)
+        return expires is not None and (not expires or self._now() < expires)
 
     def identity(self, caller: Caller | AccessKeyRecord) -> CachedIdentity:
         """Returns the caller's user or role. Raises UnrecognizedClientException if it has been deleted."""

@@ -273,9 +273,11 @@ class NodeContext:
                 self.authoriser.forget_decisions()
             elif row[0] == Table.REVOCATIONS:
                 self._unrevoked.clear()
+        self.authoriser.forget_callers()
 
     def clear(self) -> None:
         """Empties all caches, after a snapshot has replaced the whole state."""
         self.cache.clear()
         self._unrevoked.clear()
         self._resolutions.clear()
+        self.authoriser.forget_callers()
