@@ -402,10 +402,12 @@ class Network(Protocol):
         client_ca: bytes | None = None,
         proxies: Sequence[str] | None = None,
         until: Callable[[], Awaitable[None]] | None = None,
+        for_tests: bool = False,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        """Serves TLS with an `identity`, else plain TCP. Raises `ValueError` for plain TCP beyond loopback.
+        """Serves TLS with an `identity`, else plain TCP. Raises `ValueError` for plain TCP beyond loopback, unless
+        it is `for_tests`.
 
         TLS is 1.2 or newer here. With a `client_ca`, clients must present a certificate from that CA. In TLS 1.2 a
         client may resume a session, whose certificate isn't checked again: the handler must check its dates.

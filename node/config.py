@@ -9,6 +9,7 @@ The file never contains a secret: for the seal it gives the path of a key file, 
 import difflib
 import ipaddress
 import json
+import os
 import re
 import tomllib
 from collections.abc import Iterator, Mapping, Sequence
@@ -28,6 +29,9 @@ from keycluster.cluster.types import MILLISECOND, NodeId
 from keycluster.node.addresses import AddressMalformed, split_address
 
 CONFIG_BYTES_MAX = 65_536
+
+DEV_SETTINGS = "dev.json"
+"""The file that marks a `keycluster dev` directory, whose nodes are in REGION/NODE/ below it."""
 
 NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,62}[A-Za-z0-9])?", re.ASCII)
 """Node ids and AZs: safe in file names and log lines. An X.509 common name has at most 64 characters (RFC 5280)."""
@@ -122,6 +126,8 @@ class ListenerConfig:
     advertised: str
     tls: bool
     connections_max: int
+    is_dev: bool = False
+    """Whether this is the AWS API of a `keycluster dev` node, which may be plain HTTP beyond loopback."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -381,6 +387,11 @@ def read_toml(content: bytes) -> dict[str, Any]:
         text = read_text(content)
     except ValueError as error:
         raise ConfigError(str(error)) from None
+    return parse_toml(text)
+
+
+def parse_toml(text: str) -> dict[str, Any]:
+    """Raises `ConfigError` if the text isn't TOML."""
     try:
         return tomllib.loads(text)
     except (tomllib.TOMLDecodeError, RecursionError) as error:
@@ -505,7 +516,9 @@ def _checked(file: _File, folder: Path) -> NodeConfig:
         seal=checked_seal(file.seal, folder, data),
         peer=checked_listener("peer", file.peer, tls=True, connections_default=PEER_CONNECTIONS_MAX),
         native=checked_listener("native", file.native, tls=True, connections_default=NATIVE_CONNECTIONS_MAX),
-        aws=checked_listener("aws", file.aws, tls=file.aws.tls, connections_default=AWS_CONNECTIONS_MAX),
+        aws=checked_listener(
+            "aws", file.aws, tls=file.aws.tls, connections_default=AWS_CONNECTIONS_MAX, is_dev=_is_in_dev(folder)
+        ),
         timing=_timing(file.timing),
         audit=_audit(file.audit, folder),
         metrics=_metrics(file.metrics),
@@ -513,6 +526,10 @@ def _checked(file: _File, folder: Path) -> NodeConfig:
         processes=_optional("serve.processes", file.serve.processes, 1, PROCESSES_MAX),
         balancing=_balancing(file.aws, folder),
     )
+
+
+def _is_in_dev(folder: Path) -> bool:
+    return os.path.isfile(folder.parent.parent / DEV_SETTINGS)  # Unlike pathlib, also without permission to look.
 
 
 NAME_TEXT = "at most 64 ASCII letters, digits or _ . -, starting and ending with a letter or digit"
@@ -555,15 +572,17 @@ def checked_seal(seal: SealTable, folder: Path, data: Path) -> SealConfig:
     return SealConfig(kind=kind, path=path, descriptor=descriptor)
 
 
-def checked_listener(place: str, server: ListenerTable, *, tls: bool, connections_default: int) -> ListenerConfig:
+def checked_listener(
+    place: str, server: ListenerTable, *, tls: bool, connections_default: int, is_dev: bool = False
+) -> ListenerConfig:
     connections = connections_default if isinstance(server.connections_max, UnsetType) else server.connections_max
-    _check_port(place, server.listen, tls=tls, connections=connections)
+    _check_port(place, server.listen, may_be_exposed=tls or is_dev, connections=connections)
     advertised = server.listen if isinstance(server.advertised, UnsetType) else server.advertised
     if _is(_host(f"{place}.advertised", advertised), "is_unspecified"):
         raise ConfigError(
             f"{place}.advertised: must be an address at which others can reach this node, not {advertised!r}"
         )
-    return ListenerConfig(listen=server.listen, advertised=advertised, tls=tls, connections_max=connections)
+    return ListenerConfig(server.listen, advertised, tls=tls, connections_max=connections, is_dev=is_dev)
 
 
 def _balancing(aws: _AwsListener, folder: Path) -> BalancingConfig:
@@ -609,13 +628,13 @@ def _metrics(metrics: _Metrics | UnsetType) -> MetricsConfig | None:
         return MetricsConfig(METRICS_LISTEN_DEFAULT, is_default=True)
     if not metrics.listen:
         return None
-    _check_port("metrics", metrics.listen, tls=metrics.tls, connections=metrics.connections_max)
+    _check_port("metrics", metrics.listen, may_be_exposed=metrics.tls, connections=metrics.connections_max)
     return MetricsConfig(metrics.listen, metrics.tls, metrics.connections_max)
 
 
-def _check_port(place: str, listen: str, *, tls: bool, connections: int) -> None:
+def _check_port(place: str, listen: str, *, may_be_exposed: bool, connections: int) -> None:
     host = _host(f"{place}.listen", listen)
-    if not tls and not (host == "localhost" or _is(host, "is_loopback")):
+    if not may_be_exposed and not (host == "localhost" or _is(host, "is_loopback")):
         raise ConfigError(f"{place}.listen: must be a loopback address unless TLS is on, not {listen!r}")
     if not 1 <= connections <= CONNECTIONS_LIMIT:
         raise ConfigError(f"{place}.connections_max: must be 1 to {CONNECTIONS_LIMIT}, not {connections}")

@@ -53,7 +53,9 @@ def test_measurements_can_be_imported():
 def test_installed_package_needs_no_tests():
     package = TESTS.parent / "keycluster"
     paths = [path for entry in package.iterdir() for path in (entry, *entry.rglob("*")) if path.suffix == ".py"]
-    importers = {
-        path.parent.name for path in paths if re.search(r"^ *(from|import) (tests|pytest)\b", path.read_text(), re.M)
-    }
-    assert importers == {"measurements"}
+
+    def importers(module):
+        found = [path for path in paths if re.search(rf"^ *(from|import) {module}\b", path.read_text(), re.M)]
+        return {path.name for path in found if path.parent.name != "measurements"}
+
+    assert (importers("tests"), importers("pytest")) == (set(), {"testing.py"})  # The latter is a pytest plugin.

@@ -2,7 +2,7 @@
 
 They have the same form as AWS's, so that AWS's tools accept them. An id is `AKIA`, or `ASIA` for a session, followed by
 16 characters of Base32. A secret has 40 characters of Base64. Secrets are generated here, shown once and stored sealed.
-Users may choose their own only in `dev` (security.md, 9).
+Users may choose their own only in `dev`.
 """
 
 import base64

@@ -5,6 +5,7 @@ with two entries: the command that founds the region, and a membership with one 
 first start, like any other entries.
 """
 
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 
 from keycluster.cluster.crypto.hierarchy import GENERATION_BYTES, Keyring
@@ -19,6 +20,7 @@ from keycluster.cluster.raft.messages import (
 )
 from keycluster.cluster.schema.commands import (
     Caller,
+    CommandBody,
     FoundRegion,
     NewMember,
     SetRecoveryKey,
@@ -68,11 +70,16 @@ def found_region(
     access_key: AccessKeySecret | None,
     environment: Environment,
     recovery: NewRecoveryKey | None = None,
+    version: int = FIRST,
+    first_commands: Callable[[Keyring], Sequence[CommandBody]] = lambda _: (),
 ) -> FoundedRegion:
     """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
 
     The recovery key's shares are handed out last, and if that fails the region is not founded. So there are never
     shares without a region, or a region whose shares nobody holds.
+
+    The region starts in `version`, or in a later one if the recovery key needs that. `first_commands` returns commands
+    that the operator's account runs before the region serves.
 
     After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
     Raises `DirectoryTaken`, `SealError`, `InvalidAccessKey`, `ConfigError` or `OSError`.
@@ -81,6 +88,8 @@ def found_region(
         raise ConfigError("role: a region's first node must be a voter")
     access_key = access_key or generate_access_key(environment.entropy)
     check_access_key(account, access_key)
+    if recovery is not None:
+        version = max(version, SetRecoveryKey.since)
     with new_data_folder(config.data, environment.disk, keep_pending=False):
         seal = new_seal(config, disk=environment.disk, entropy=environment.entropy)
         now = environment.clock.wall()
@@ -91,7 +100,7 @@ def found_region(
             config,
             authorities,
             ((FIRST_GENERATION, environment.entropy.random_bytes(GENERATION_BYTES)),),
-            version=FIRST if recovery is None else SetRecoveryKey.since,
+            version=version,
             entropy=environment.entropy,
             now=now,
         )
@@ -107,12 +116,14 @@ def found_region(
                 access_key, account=account, operator=True, keyring=keyring, entropy=environment.entropy
             ),
         )
-        set_recovery_key = None
+        bodies = list(first_commands(keyring))
         if recovery is not None:
-            set_recovery_key = seal_recovery_key(
-                recovery.key, secrets.generations, replaces=b"", keyring=keyring, entropy=environment.entropy
+            bodies.append(
+                seal_recovery_key(
+                    recovery.key, secrets.generations, replaces=b"", keyring=keyring, entropy=environment.entropy
+                )
             )
-        _create_stores(config, founding, set_recovery_key, keyring, environment=environment, now=now)
+        _create_stores(config, founding, bodies, keyring, version=version, environment=environment, now=now)
         write_secrets(secrets, seal, data=config.data, disk=environment.disk, entropy=environment.entropy)
         if recovery is not None:
             recovery.hand_out()
@@ -181,20 +192,20 @@ def first_member(config: NodeConfig, secrets: NodeSecrets) -> NewMember:
 def _create_stores(
     config: NodeConfig,
     founding: FoundRegion,
-    set_recovery_key: SetRecoveryKey | None,
+    bodies: Sequence[CommandBody],
     keyring: Keyring,
     *,
+    version: int,
     environment: Environment,
     now: WallTime,
 ) -> None:
     """Creates the initial log and an empty state.
 
     Entry 1 founds the region and entry 2 sets its membership, so the member's row exists when the membership is
-    applied. A region starts in the first version. If it has a recovery key, two more entries raise it to the version
-    that supports recovery keys and set the key.
+    applied. Further entries raise the region to `version`, and run `bodies` with the operator's access key.
     """
 
-    def command(body: FoundRegion | SetRecoveryKey, caller: Caller) -> tuple[EntryKind, bytes]:
+    def command(body: CommandBody, caller: Caller) -> tuple[EntryKind, bytes]:
         return EntryKind.COMMAND, stamp(encode_command(body, caller), ClusterTime(now), 0)
 
     keys = keyring.state_keys(FIRST_GENERATION)
@@ -202,10 +213,11 @@ def _create_stores(
         command(founding, region_caller(config.node)),
         (EntryKind.MEMBERSHIP, encode_membership_entry(Membership(voters=(config.node,)))),
     ]
-    if set_recovery_key is not None:
-        new = founding.access_key
-        operator = Caller(new.account, new.principal, new.access_key_id, credential_version=1, source=config.node)
-        first += [(EntryKind.VERSION, encode_version(SetRecoveryKey.since)), command(set_recovery_key, operator)]
+    if version > FIRST:
+        first.append((EntryKind.VERSION, encode_version(version)))
+    new = founding.access_key
+    operator = Caller(new.account, new.principal, new.access_key_id, credential_version=1, source=config.node)
+    first += [command(body, operator) for body in bodies]
     entries = [
         Entry(FIRST_TERM, LogIndex(index), kind, payload) for index, (kind, payload) in enumerate(first, start=1)
     ]

@@ -158,6 +158,7 @@ class RealNetwork:
         client_ca: bytes | None = None,
         proxies: Sequence[str] | None = None,
         until: Callable[[], Awaitable[None]] | None = None,
+        for_tests: bool = False,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
@@ -167,7 +168,8 @@ class RealNetwork:
         # Without proxies this only explains a stray header, which the HTTP parser of a plain port does well enough.
         if proxies is not None and (proxies or identity is not None):
             shake = partial(_shake_behind_proxy, ProxyHeaders(proxies), shake)
-        await self._serve(address, _Port(handler, limits, shake, until), task_status, loopback_only=identity is None)
+        loopback_only = identity is None and not for_tests
+        await self._serve(address, _Port(handler, limits, shake, until), task_status, loopback_only=loopback_only)
 
     async def _serve(
         self, address: str, port: "_Port", task_status: AddressReport, *, loopback_only: bool = False

@@ -53,7 +53,7 @@ def test_the_wheel_holds_keycluster_alone(built: Path) -> None:
         for path in folder.rglob("*.py")
         if path.parent.name != "measurements"  # They run only from a checkout.
     }
-    assert modules == expected | {"keycluster/__init__.py", "keycluster/__main__.py"}
+    assert modules == expected | {"keycluster/__init__.py", "keycluster/__main__.py", "keycluster/testing.py"}
     assert "keycluster/py.typed" in names
     assert not any(name.endswith(".so") for name in names)
 

@@ -164,6 +164,16 @@ def test_audit_records_go_to_a_folder_or_a_bucket(objects: str, place: Path | Bu
     assert parse(GOOD).audit == AuditConfig(None, sync=True, keep_days=400, keep_bytes=None, deliver_seconds=300)
 
 
+def test_only_a_node_in_a_dev_directory_may_serve_plain_http_beyond_loopback(tmp_path: Path) -> None:
+    exposed, folder = GOOD.replace("127.0.0.1:7730", "10.0.0.1:7730").encode(), tmp_path / "us-east-1" / "n1"
+    with pytest.raises(ConfigError, match="must be a loopback address"):
+        parse_config(exposed, folder=folder)
+    (tmp_path / "dev.json").touch()
+    assert parse_config(exposed, folder=folder).aws.is_dev
+    with pytest.raises(ConfigError, match=r"metrics\.listen"):
+        parse_config(exposed + b"[metrics]\nlisten = '10.0.0.1:7900'", folder=folder)
+
+
 def test_metrics_are_served_at_a_loopback_address_unless_the_file_says_otherwise() -> None:
     """Files of older releases don't know them. Then the node mustn't need the port."""
     assert parse(GOOD).metrics == MetricsConfig("127.0.0.1:7900", is_default=True)

@@ -81,7 +81,7 @@ OTHERS = {
     "text that goes through the same functions as some of `TEXTS`": {
         "--config", "join --token-file", "--password-file", "key-store create --trust-anchor", "--public-key",
         "audit verify --head", "usage --prices", "simulate --replay", "hsm kmip-client --csr", "--so-pin-file",
-        "--user-pin-file",
+        "--user-pin-file", "dev --seed",
     },
 }  # fmt: skip
 SHARED = {"--config", "--dir", "--endpoints", "--passphrase-file", "--password-file", "--public-key", "--shares-file"}

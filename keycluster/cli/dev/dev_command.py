@@ -2,14 +2,9 @@
 
 import argparse
 from pathlib import Path
-from typing import TYPE_CHECKING
 
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, hardened
 from keycluster.cli.common.output import Output
-
-if TYPE_CHECKING:
-    pass
-
 
 DEV_DESCRIPTION = (
     "Starts one or more regions as node processes on this machine, and runs until it is stopped or all nodes have "
@@ -21,7 +16,22 @@ DEV_DESCRIPTION = (
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     dev = commands.add_parser("dev", help="run a local region for development and testing", description=DEV_DESCRIPTION)
     dev.add_argument(
-        "--dir", type=Path, required=True, metavar="DIR", help="the directory for all data, logs and settings"
+        "--dir",
+        type=Path,
+        metavar="DIR",
+        help="the directory for all data, logs and settings (default: a temporary one, removed on exit)",
+    )
+    dev.add_argument(
+        "--seed",
+        type=Path,
+        metavar="FILE",
+        help="a TOML file of keys with fixed ids and material, aliases, users and roles to create in each region",
+    )
+    dev.add_argument(
+        "--listen",
+        metavar="HOST",
+        help="serve both APIs on this IPv4 address or host name, or with 0.0.0.0 on all addresses, for tests in other "
+        "containers (default: 127.0.0.1; not saved)",
     )
     dev.add_argument(
         "--nodes", type=int, metavar="N", help="nodes per region, 1 to 9 (default: the saved setting, or 3)"
@@ -68,11 +78,15 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--secret-access-key", metavar="SECRET", help="the operator's secret access key (default: generated)"
     )
     dev.add_argument("--json", action="store_true", help="print JSON")
+    dev.add_argument("--parent", type=int, help=argparse.SUPPRESS)  # Set by `keycluster.testing`.
     dev.set_defaults(run=_dev)
 
 
 def _dev(options: argparse.Namespace, output: Output) -> None:
     hardening = hardened()
     from keycluster.cli.dev.runner import run_dev
+    from keycluster.node.system.hardening import die_with_parent
 
+    if options.parent is not None:
+        die_with_parent(options.parent)
     run_dev(options, output, hardening)

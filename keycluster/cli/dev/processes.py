@@ -54,12 +54,12 @@ class Processes:
             said = lines[-1].removeprefix("keycluster: ") if lines else f"status {child.returncode}"
             raise CommandFailed(f"node {name} exited: {said}", hint=f"see {self._logs[name]}")
 
-    async def until_it_listens(self, name: str, port: int) -> None:
+    async def until_it_listens(self, name: str, port: int, host: str = HOST) -> None:
         """Waits until the port accepts connections. Raises CommandFailed if the process exits first."""
         while True:
             self.check_alive(name)
             try:
-                stream = await trio.open_tcp_stream(HOST, port)
+                stream = await trio.open_tcp_stream(host, port)
             except OSError:
                 await trio.sleep(LOOK_AGAIN_S)
             else:

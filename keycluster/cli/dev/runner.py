@@ -23,7 +23,9 @@ import sys
 import time
 from collections.abc import Iterator, Sequence
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import trio
 
@@ -46,8 +48,11 @@ from keycluster.cli.dev.directory import (
 from keycluster.cli.dev.hsm_nodes import FOLDER as HSM_FOLDER
 from keycluster.cli.dev.hsm_nodes import DevHsms
 from keycluster.cli.dev.key_store import provide_store
+from keycluster.cli.dev.listening import LOOPBACK, PLAIN_HTTP_WARNING, ApiHosts, api_hosts
 from keycluster.cli.dev.processes import STOP_S_MAX, Processes
-from keycluster.cli.dev.settings import HOST, DevNode, DevSettings, is_free, remember, settle
+from keycluster.cli.dev.seed_file import Seed, read_seed
+from keycluster.cli.dev.seeding import apply_seed, check_fixed, first_commands
+from keycluster.cli.dev.settings import HOST, DevNode, DevSettings, Seeded, is_free, remember, settle
 from keycluster.cluster.environment import Bucket, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.types import AccountId, NodeId
@@ -89,14 +94,36 @@ Key = tuple[str, str]  # A region's name and a node's id.
 
 def run_dev(options: argparse.Namespace, output: Output, hardening: Hardening) -> None:
     """Runs until a signal arrives or all nodes have exited. Raises CommandFailed or OSError."""
-    folder: Path = options.dir.absolute()
+    seed = None if options.seed is None else read_seed(options.seed)
+    hosts = api_hosts(options.listen)
+    if options.dir is not None:
+        _run_in(options.dir.absolute(), options, output, hardening, seed=seed, hosts=hosts)
+        return
+    with TemporaryDirectory(prefix="keycluster-dev-") as folder:
+        try:
+            _run_in(Path(folder), options, output, hardening, seed=seed, hosts=hosts)
+        except CommandFailed as failure:
+            if folder in (failure.hint or ""):
+                failure.hint = "run it with --dir DIR to keep the nodes' logs"
+            raise
+
+
+def _run_in(
+    folder: Path,
+    options: argparse.Namespace,
+    output: Output,
+    hardening: Hardening,
+    *,
+    seed: Seed | None,
+    hosts: ApiHosts,
+) -> None:
     folder.mkdir(mode=0o700, parents=True, exist_ok=True)
     check_new(folder)
     with locked(folder):
         settings = settle(options, folder)
         check_own(folder, settings)
         remove_endpoints(folder, settings)  # A killed run leaves it behind.
-        dev = Dev(folder, settings, output, hardening)
+        dev = Dev(folder, settings, output, hardening, seed=seed, hosts=hosts)
         dev.check_place()
         try:
             with (folder / LOG).open("a") as log:
@@ -109,8 +136,19 @@ def run_dev(options: argparse.Namespace, output: Output, hardening: Hardening) -
 class Dev:
     """One run of `keycluster dev`."""
 
-    def __init__(self, folder: Path, settings: DevSettings, output: Output, hardening: Hardening) -> None:
+    def __init__(
+        self,
+        folder: Path,
+        settings: DevSettings,
+        output: Output,
+        hardening: Hardening,
+        *,
+        seed: Seed | None = None,
+        hosts: ApiHosts = LOOPBACK,
+    ) -> None:
         self._folder = folder
+        self._seed = seed
+        self._hosts = hosts
         self._settings = settings
         self._output = output
         self._hardening = hardening
@@ -134,6 +172,7 @@ class Dev:
                 self._environment.open_bucket(self._objects)
             except ObjectStoreUnfit as error:
                 raise CommandFailed(str(error)) from None
+        self._check_seed()
         deadline = time.monotonic() + STOP_S_MAX
         for region, node, folder, ports in self._places():
             data = folder / "data"
@@ -142,12 +181,24 @@ class Dev:
                     raise CommandFailed(f"another process is using {data}", hint="is the node still running?")
                 time.sleep(LOOK_AGAIN_S)
             for port in ports:
-                if not is_free(port):
+                if not (is_free(port) and is_free(port, self._hosts.listen)):
                     raise CommandFailed(
                         f"port {port} of node {node} in {region} is taken by another program",
                         hint=f"the nodes' ports can't change: stop that program (`ss -ltnp 'sport = :{port}'` shows "
                         "it)",
                     )
+
+    def _check_seed(self) -> None:
+        """Checks the seed against existing regions, and records it for new ones. Raises CommandFailed."""
+        seed, settings = self._seed, self._settings
+        if seed is not None and any(user.access_key_id == settings.access_key_id for user in seed.users):
+            raise CommandFailed(f"{seed.path}: a user has the operator's access key id, {settings.access_key_id}")
+        for region in settings.regions:
+            if not self._existing(region):
+                settings.seeded[region] = Seeded({} if seed is None else seed.fingerprints())
+            elif seed is not None:
+                check_fixed(seed, settings.seeded.setdefault(region, Seeded({})).fixed, region=region)
+        remember(settings, self._folder)
 
     def _places(self) -> Iterator[tuple[str, str, Path, Sequence[int]]]:
         """Yields each node's region, name, directory and ports."""
@@ -224,9 +275,14 @@ class Dev:
         with trio.move_on_after(RISE_S_MAX), suppress(errors.KmsError, errors.KeyClientError):
             for node in self._serving(region):
                 await self._until_it_has_risen(region, node)
+        if self._seed is not None and self._settings.seeded[region].applied != self._seed.digest:
+            async with self._client(region, self._serving(region)) as client:
+                await apply_seed(self._seed, client)
+            self._settings.seeded[region].applied = self._seed.digest
+            remember(self._settings, self._folder)
 
     async def _until_it_has_risen(self, region: str, node: DevNode) -> None:
-        """Waits for the newest region version, so that all operations are available. A new region starts at 1."""
+        """Waits for the newest region version, which a region from an older release reaches after its start."""
         async with self._client(region, [node]) as client:
             while ((await client.node_status()).version or 0) < KNOWN.newest:
                 await trio.sleep(LOOK_AGAIN_S)
@@ -236,18 +292,20 @@ class Dev:
 
         If only the first node's directory was removed, that node joins again instead of creating a second region.
         """
-        nodes = self._settings.regions[region]
-        made = [node for node in nodes if self._is_made(self._config(region, node))]
-        node = made[0] if made else nodes[0]
+        made = self._existing(region)
+        node = (made or self._settings.regions[region])[0]
         config = self._config(region, node)
         disk = self._environment.disk
         try:
             if not made:
+                account = AccountId(self._settings.account)
                 found_region(
                     config,
-                    account=AccountId(self._settings.account),
+                    account=account,
                     access_key=self._settings.access_key,
                     environment=self._environment,
+                    version=KNOWN.newest,
+                    first_commands=partial(first_commands, self._seed, account, self._environment.entropy),
                 )
             secrets = open_secrets(
                 open_seal(config, disk=disk), region=region, node=config.node, data=config.data, disk=disk
@@ -272,9 +330,8 @@ class Dev:
         self._serves[region].set()
 
     async def _join(self, region: str, node: DevNode) -> None:
-        made = [n for n in self._settings.regions[region] if self._is_made(self._config(region, n))]
         try:
-            async with self._client(region, made) as client:
+            async with self._client(region, self._existing(region)) as client:
                 issued = await client.issue_join_token(az=node.az, role=node.role)
             await join_region(self._config(region, node), parse_join_token(issued.token), environment=self._environment)
         except (JoinFailed, DirectoryTaken, SealError, errors.KmsError, errors.KeyClientError) as error:
@@ -307,7 +364,7 @@ class Dev:
 
     async def _until_it_serves(self, region: str, node: DevNode) -> None:
         """Waits until the node has a lease and its configured role. Raises CommandFailed if it exits first."""
-        await self._processes.until_it_listens(self._name(region, node.id), node.native_port)
+        await self._processes.until_it_listens(self._name(region, node.id), node.native_port, self._hosts.advertised)
         patience = PATIENCE_S_MIN
         while True:
             try:
@@ -355,6 +412,10 @@ class Dev:
             settings.has_store = True
             remember(self._settings, self._folder)
 
+    def _existing(self, region: str) -> list[DevNode]:
+        """The region's nodes that have a data directory."""
+        return [node for node in self._settings.regions[region] if self._is_made(self._config(region, node))]
+
     def _serving(self, region: str) -> list[DevNode]:
         """The region's nodes that were started and not removed from it."""
         return [node for node in self._settings.regions[region] if (region, node.id) in self._pids]
@@ -364,7 +425,8 @@ class Dev:
     def _config(self, region: str, node: DevNode) -> NodeConfig:
         folder = self._node_folder(region, node)
         folder.mkdir(mode=0o700, parents=True, exist_ok=True)
-        peer, native, aws = (f"{HOST}:{port}" for port in node.ports)
+        peer = f"{HOST}:{node.peer_port}"
+        native, aws = self._hosts.addresses(node.native_port), self._hosts.addresses(node.aws_port)
         return NodeConfig(
             region=region,
             node=NodeId(node.id),
@@ -373,8 +435,8 @@ class Dev:
             data=folder / "data",
             seal=SealConfig(SealKind.KEY_FILE, path=folder / "seal.key"),
             peer=ListenerConfig(peer, peer, tls=True, connections_max=PEER_CONNECTIONS_MAX),
-            native=ListenerConfig(native, native, tls=True, connections_max=NATIVE_CONNECTIONS_MAX),
-            aws=ListenerConfig(aws, aws, tls=self._settings.tls, connections_max=AWS_CONNECTIONS_MAX),
+            native=ListenerConfig(*native, tls=True, connections_max=NATIVE_CONNECTIONS_MAX),
+            aws=ListenerConfig(*aws, tls=self._settings.tls, connections_max=AWS_CONNECTIONS_MAX, is_dev=True),
             audit=AuditConfig(objects=self._objects, deliver_seconds=DELIVER_SECONDS, digest_seconds=DIGEST_SECONDS),
             metrics=MetricsConfig(f"{HOST}:{node.metrics_port}"),
             processes=self._settings.processes,
@@ -412,7 +474,9 @@ class Dev:
         settings = self._settings
         endpoints = ClientEndpoints(
             region=region,
-            nodes=tuple(NodeAddress(NodeId(node.id), node.az, HOST, node.native_port) for node in nodes),
+            nodes=tuple(
+                NodeAddress(NodeId(node.id), node.az, self._hosts.advertised, node.native_port) for node in nodes
+            ),
             credentials=Credentials(settings.access_key_id, settings.secret_access_key),
             ca_file=str(self._folder / CA_FILE),
         )
@@ -434,6 +498,8 @@ class Dev:
         if self._hsms is not None:
             lines += self._hsms.lines(self._store)
         lines += [f"endpoints and credentials: {path}", "stop with Ctrl-C"]
+        if self._hosts.is_exposed and not self._settings.tls:
+            print(PLAIN_HTTP_WARNING.format(host=self._hosts.listen), file=sys.stderr, flush=True)
         self._output.result({"Endpoints": str(path)}, lines=lines)
         sys.stdout.flush()
 

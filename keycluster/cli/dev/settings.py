@@ -18,7 +18,7 @@ from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
-from keycluster.node.config import PROCESSES_MAX, REGION, ConfigError, parse_objects
+from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX, REGION, ConfigError, parse_objects
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.identity.access_keys import (
@@ -30,7 +30,7 @@ from keycluster.node.identity.access_keys import (
 from keycluster.node.system.environment import RealEntropy
 
 HOST = "127.0.0.1"
-FILE_NAME = "dev.json"
+FILE_NAME = DEV_SETTINGS
 DEFAULT_ACCOUNT = "123456789012"
 DEFAULT_REGION = "us-east-1"
 DEFAULT_NODES = 3
@@ -85,6 +85,15 @@ class DevHsmCluster(Struct):
     """Whether `dev` has created and connected a store. Afterwards the user manages it."""
 
 
+class Seeded(Struct):
+    """The parts of a seed file that a region has received."""
+
+    fixed: dict[str, str]
+    """The fingerprints of the keys and users with which the region was created."""
+    applied: str = ""
+    """The digest of the last seed file that was applied in full."""
+
+
 class DevSettings(Struct):
     """The content of dev.json."""
 
@@ -99,6 +108,8 @@ class DevSettings(Struct):
     """Whether the AWS API uses TLS."""
     processes: int = 1
     """Processes per node. The default is 1, because several nodes already share this machine's cores."""
+    seeded: dict[str, Seeded] = {}
+    """By region."""
 
     @property
     def access_key(self) -> AccessKeySecret:
@@ -149,12 +160,12 @@ def remember(settings: DevSettings, folder: Path) -> None:
     write_private(folder / FILE_NAME, msgspec.json.encode(settings).decode())
 
 
-def is_free(port: int) -> bool:
+def is_free(port: int, host: str = HOST) -> bool:
     """Whether a node could listen on this port now."""
     with socket.socket(socket.AF_INET, socket.SOCK_STREAM) as probe:
         probe.setsockopt(socket.SOL_SOCKET, socket.SO_REUSEADDR, 1)
         try:
-            probe.bind((HOST, port))
+            probe.bind((host, port))
         except OSError:
             return False
     return True

@@ -314,10 +314,11 @@ class HostNetwork:
         client_ca: bytes | None = None,
         proxies: Sequence[str] | None = None,
         until: Callable[[], Awaitable[None]] | None = None,
+        for_tests: bool = False,
         limits: ServeLimits = DEFAULT_LIMITS,
         task_status: AddressReport = ADDRESS_NOT_REPORTED,
     ) -> None:
-        if identity is None and not _is_loopback(split_address(address)[0]):
+        if identity is None and not for_tests and not _is_loopback(split_address(address)[0]):
             raise ValueError(f"{address} is not a loopback address, and without TLS no other is served")
         if proxies:
             raise ValueError("the simulated network has no proxies")

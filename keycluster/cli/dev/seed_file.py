@@ -1,0 +1,213 @@
+"""Reads the file of `keycluster dev --seed`: keys with fixed ids and material, users and roles (docs/testing.md)."""
+
+import hashlib
+import json
+from collections import Counter
+from collections.abc import Iterable
+from dataclasses import dataclass, field
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.serialization import load_pem_private_key
+from msgspec import Struct
+
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.text_files import read_text_file
+from keycluster.cluster.authorisation.resolve import UUID_PATTERN
+from keycluster.cluster.crypto.key_pairs import pkcs8
+from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT, KeySpec
+from keycluster.cluster.schema.identities import (
+    ACCESS_KEY_ID_PATTERN,
+    NAME_CHARACTERS_MAX,
+    NAME_PATTERN,
+    USER_KEY_PREFIX,
+)
+from keycluster.cluster.schema.limits import check_kind, check_new_alias_name
+from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.config import ConfigError, parse_toml, refuse_unknown_names
+from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey, check_access_key
+from keycluster.node.operations import private_key_check
+
+SEED_BYTES_MAX: Final = 4 << 20
+ENTRIES_MAX: Final = 1_000
+"""The limit for keys, for users and for roles."""
+
+
+class KeyEntry(Struct, forbid_unknown_fields=True, kw_only=True):
+    id: str
+    spec: str = SYMMETRIC_DEFAULT
+    usage: str | None = None
+    material: str | None = None
+    aliases: tuple[str, ...] = ()
+    description: str = ""
+    tags: dict[str, str] = {}
+    policy: str | None = None
+    enabled: bool = True
+
+    def __repr__(self) -> str:
+        return f"KeyEntry({self.id})"
+
+
+class UserEntry(Struct, forbid_unknown_fields=True, kw_only=True):
+    name: str
+    access_key_id: str
+    secret_access_key: str
+    policy: str | None = None
+
+    def __repr__(self) -> str:
+        return f"UserEntry({self.name})"
+
+
+class RoleEntry(Struct, forbid_unknown_fields=True, kw_only=True):
+    name: str
+    trust_policy: str
+    policy: str | None = None
+
+
+class _File(Struct, forbid_unknown_fields=True, kw_only=True):
+    keys: tuple[KeyEntry, ...] = ()
+    users: tuple[UserEntry, ...] = ()
+    roles: tuple[RoleEntry, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class SeedKey:
+    """A key's entry with its validated spec, usage and material."""
+
+    entry: KeyEntry
+    spec: KeySpec
+    usage: str
+    material: bytes = field(repr=False)
+
+    @property
+    def fingerprint(self) -> bytes:
+        """Identifies the key and its material. Ciphertexts contain it, as the id of the backing key."""
+        return _hash("backing key id", self.entry.id, self.spec.name, self.usage, self.material.hex())[:16]
+
+
+@dataclass(frozen=True, slots=True)
+class Seed:
+    """A validated seed file. Policies, descriptions and tags are left for the region to check."""
+
+    path: Path
+    digest: str
+    """A hash of the file's text."""
+    keys: tuple[SeedKey, ...]
+    users: tuple[UserEntry, ...]
+    roles: tuple[RoleEntry, ...]
+
+    def fingerprints(self) -> dict[str, str]:
+        """Returns a hash for each key and user, by its name in messages. These can be set only in a new region."""
+        keys = {f"key {key.entry.id}": key.fingerprint.hex() for key in self.keys}
+        return keys | {
+            f"user {user.name}": _hash("user", user.access_key_id, user.secret_access_key)[:16].hex()
+            for user in self.users
+        }
+
+
+def read_seed(path: Path) -> Seed:
+    """Reads and validates a seed file. Raises CommandFailed, whose message contains no material or secret."""
+    text = read_text_file(path, "seed file", bytes_max=SEED_BYTES_MAX)
+    try:
+        file = _parse(text)
+        for user in file.users:
+            _check_user(user)
+        _check_unique("key", (key.id for key in file.keys))
+        _check_unique("alias", (alias for key in file.keys for alias in key.aliases))
+        _check_unique("user", (user.name.lower() for user in file.users))
+        _check_unique("access key", (user.access_key_id for user in file.users))
+        _check_unique("role", (role.name.lower() for role in file.roles))
+        return Seed(path, _hash("file", text)[:16].hex(), tuple(map(_key, file.keys)), file.users, file.roles)
+    except ConfigError as error:
+        raise CommandFailed(f"{path}: {error}") from None
+
+
+def _parse(text: str) -> _File:
+    table = parse_toml(text)
+    refuse_unknown_names(table, {"": _File})
+    for name, kind in (("keys", KeyEntry), ("users", UserEntry), ("roles", RoleEntry)):
+        entries = table.get(name, [])
+        if not isinstance(entries, list):
+            raise ConfigError(f"begin each entry of {name} with [[{name}]]")
+        if len(entries) > ENTRIES_MAX:
+            raise ConfigError(f"at most {ENTRIES_MAX} {name}, not {len(entries)}")
+        for entry in entries:
+            refuse_unknown_names({name: entry}, {name: kind})
+    try:
+        return msgspec.convert(table, _File)
+    except msgspec.ValidationError as error:
+        raise ConfigError(str(error).replace("`$.", "`")) from None
+
+
+def _check_unique(noun: str, names: Iterable[str]) -> None:
+    for name, count in Counter(names).items():
+        if count > 1:
+            raise ConfigError(f"{noun} {name[:100]!r} appears {count} times")
+
+
+def _check_user(user: UserEntry) -> None:
+    if not NAME_PATTERN.fullmatch(user.name) or len(user.name) > NAME_CHARACTERS_MAX:
+        raise ConfigError(f"user {user.name[:100]!r}: a name has 1 to {NAME_CHARACTERS_MAX} letters, digits or _+=,.@-")
+    if not (user.access_key_id.startswith(USER_KEY_PREFIX) and ACCESS_KEY_ID_PATTERN.fullmatch(user.access_key_id)):
+        raise ConfigError(f"user {user.name}: an access key id is {USER_KEY_PREFIX} and 16 characters of A-Z and 2-7")
+    try:
+        check_access_key(AccountId("0" * 12), AccessKeySecret(user.access_key_id, user.secret_access_key))
+    except InvalidAccessKey as error:
+        raise ConfigError(f"user {user.name}: {error}") from None
+
+
+def _key(entry: KeyEntry) -> SeedKey:
+    if not UUID_PATTERN.fullmatch(entry.id):
+        raise ConfigError(f"key {entry.id[:100]!r}: an id must be a lower-case UUID")
+    try:
+        usage = entry.usage or _only_usage(entry.spec)
+        spec = check_kind(entry.spec, usage, is_imported=False)
+        for alias in entry.aliases:
+            check_new_alias_name(alias)
+        material = _private_key(spec, entry.material) if spec.is_pair else _secret_key(spec, entry)
+    except (ConfigError, KmsError) as error:
+        raise ConfigError(f"key {entry.id}: {error}") from None
+    return SeedKey(entry, spec, usage, material)
+
+
+def _only_usage(spec: str) -> str:
+    if spec not in KEY_SPECS:
+        raise ConfigError(f"unknown spec {spec[:100]!r}; valid specs: {', '.join(KEY_SPECS)}")
+    usages = list(KEY_SPECS[spec].algorithms)
+    if len(usages) > 1:
+        raise ConfigError(f"{spec} needs a usage: {' or '.join(usages)}")
+    return usages[0]
+
+
+def _secret_key(spec: KeySpec, entry: KeyEntry) -> bytes:
+    size = spec.size // 8
+    if entry.material is None:
+        return _hash("material", entry.id)[:size]
+    try:
+        material = bytes.fromhex(entry.material)
+    except ValueError:
+        material = b""
+    if len(material) not in spec.material_bytes:
+        raise ConfigError(f"material must be {size} bytes in hexadecimal, as from `openssl rand -hex {size}`")
+    return material
+
+
+def _private_key(spec: KeySpec, pem: str | None) -> bytes:
+    if not spec.is_importable:
+        raise ConfigError(f"{spec.name} keys can't be seeded")
+    try:
+        der = pkcs8(load_pem_private_key((pem or "").strip().encode(), None, unsafe_skip_rsa_key_validation=True))
+    except (ValueError, TypeError, UnsupportedAlgorithm):
+        raise ConfigError("material must be an unencrypted private key in PEM, as from `openssl genpkey`") from None
+    checked = private_key_check.answer(private_key_check.question(spec, der))
+    if not checked:
+        raise ConfigError(f"material is not a valid {spec.name} private key")
+    return checked
+
+
+def _hash(*parts: str) -> bytes:
+    """Users keep ciphertexts that depend on this hash, so it must never change (docs/formats.md, "Seeded keys")."""
+    return hashlib.sha512(json.dumps(["keycluster/seed/1", *parts]).encode()).digest()

@@ -1,0 +1,118 @@
+"""Puts the content of a seed file into a `dev` region.
+
+No API accepts a key id, key material or a user's secret from its caller. So keys and users are written into the log of
+a new region before its first start. Everything else is set through the API, and again if the file has changed.
+"""
+
+from collections.abc import Iterator, Mapping
+from contextlib import contextmanager
+from typing import Final
+
+from keycluster import KeyClient, Tag, errors
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.dev.seed_file import KeyEntry, RoleEntry, Seed, SeedKey
+from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.crypto.key_pairs import PrivateKey
+from keycluster.cluster.crypto.token import TokenMeta
+from keycluster.cluster.environment import Entropy
+from keycluster.cluster.schema.command_parts import NewBackingKey
+from keycluster.cluster.schema.commands import CommandBody, CreateKey
+from keycluster.cluster.schema.identities import IdentityKind
+from keycluster.cluster.schema.identity_commands import CreateUser, CreateUserAccessKey
+from keycluster.cluster.schema.records import AWS_KMS
+from keycluster.cluster.types import AccountId, KeyId
+from keycluster.node.backing_keys import key_token
+from keycluster.node.identity.access_keys import AccessKeySecret, generate_unique_id, seal_credential
+
+POLICY_NAME: Final = "seed"
+"""The name of a seeded user's or role's inline policy."""
+
+
+def check_fixed(seed: Seed, fixed: Mapping[str, str], *, region: str) -> None:
+    """Raises CommandFailed unless an existing region was created with each of the seed's keys and users."""
+    for name, fingerprint in seed.fingerprints().items():
+        if fixed.get(name) != fingerprint:
+            raise CommandFailed(
+                f"{seed.path}: {name} {'differs from the one' if name in fixed else 'is not'} in region {region}",
+                hint="keys and users can be seeded only into a new region: leave out --dir, or name a new directory",
+            )
+
+
+def first_commands(seed: Seed | None, account: AccountId, entropy: Entropy, keyring: Keyring) -> list[CommandBody]:
+    """Returns the commands that create the seed's keys and users in a new region."""
+    if seed is None:
+        return []
+    commands: list[CommandBody] = [_create_key(key, keyring, account, entropy) for key in seed.keys]
+    for user in seed.users:
+        access_key = AccessKeySecret(user.access_key_id, user.secret_access_key)
+        commands += [
+            CreateUser(user.name, "/", generate_unique_id(IdentityKind.USER, entropy)),
+            CreateUserAccessKey(user.name, seal_credential(access_key, keyring=keyring, entropy=entropy)),
+        ]
+    return commands
+
+
+def _create_key(key: SeedKey, keyring: Keyring, account: AccountId, entropy: Entropy) -> CreateKey:
+    key_id, spec = KeyId(key.entry.id), key.spec.name
+    meta = TokenMeta(
+        account=account, key_id=key_id, backing_key_id=key.fingerprint, spec=spec, usage=key.usage, origin=AWS_KMS
+    )
+    return CreateKey(
+        key_id=key_id,
+        backing=NewBackingKey(key.fingerprint, key_token(key.material, meta, keyring, keyring.newest, entropy)),
+        description="",
+        policy=None,
+        tags=(),
+        key_spec=spec,
+        key_usage=key.usage,
+        public_key=PrivateKey(key.spec, key.material).public_der() if key.spec.is_pair else b"",
+    )
+
+
+async def apply_seed(seed: Seed, client: KeyClient) -> None:
+    """Sets the seed's roles, policies, aliases, descriptions, tags and key states. Idempotent. Raises CommandFailed."""
+    for role in seed.roles:
+        with _naming(seed, f"role {role.name[:100]}"):
+            await _put_role(role, client)
+    for user in seed.users:
+        if user.policy is not None:
+            with _naming(seed, f"user {user.name}"):
+                await client.iam.put_user_policy(
+                    user_name=user.name, policy_name=POLICY_NAME, policy_document=user.policy
+                )
+    for key in seed.keys:
+        with _naming(seed, f"key {key.entry.id}"):
+            await _configure_key(key.entry, client)
+
+
+@contextmanager
+def _naming(seed: Seed, entry: str) -> Iterator[None]:
+    try:
+        yield
+    except (errors.KmsError, errors.KeyClientError) as error:
+        raise CommandFailed(f"{seed.path}: {entry}: {error}") from None
+
+
+async def _put_role(role: RoleEntry, client: KeyClient) -> None:
+    try:
+        await client.iam.create_role(role_name=role.name, assume_role_policy_document=role.trust_policy)
+    except errors.EntityAlreadyExistsException:
+        await client.iam.update_assume_role_policy(role_name=role.name, policy_document=role.trust_policy)
+    if role.policy is not None:
+        await client.iam.put_role_policy(role_name=role.name, policy_name=POLICY_NAME, policy_document=role.policy)
+
+
+async def _configure_key(key: KeyEntry, client: KeyClient) -> None:
+    for alias in key.aliases:
+        try:
+            await client.create_alias(alias_name=alias, target_key_id=key.id)
+        except errors.AlreadyExistsException:
+            await client.update_alias(alias_name=alias, target_key_id=key.id)
+    if key.description:
+        await client.update_key_description(key_id=key.id, description=key.description)
+    if key.tags:
+        tags = [Tag(tag_key=name, tag_value=value) for name, value in key.tags.items()]
+        await client.tag_resource(key_id=key.id, tags=tags)
+    await (client.enable_key if key.enabled else client.disable_key)(key_id=key.id)
+    if key.policy is not None:  # Last, because it may take away permissions that the calls above need.
+        await client.put_key_policy(key_id=key.id, policy=key.policy)
