@@ -84,7 +84,12 @@ _ASSUME_ROLE: Final = "sts:AssumeRole"
 _ASSUME_AS_BEARER: Final = "sts:AssumeRoleWithWebIdentity"
 _NO_KEY_POLICY: Final = frozenset({"kms:ListAliases"})
 """Actions that only identity policies decide, although their requests may name a key."""
-_LISTS: Final = {"iam:ListUsers": "user/", "iam:ListRoles": "role/"}
+_LISTS: Final = {
+    "iam:ListUsers": "user/",
+    "iam:ListRoles": "role/",
+    "iam:ListGroups": "group/",
+    "iam:ListPolicies": "policy/",
+}
 """Maps each IAM list action to the last part of the resource ARN that it is authorised against."""
 _PLAIN: Final[dict[str, Body]] = {
     "kms:CreateKey": commands.CreateKey(NO_KEY, NewBackingKey(b"", b""), "", None, ()),
@@ -115,6 +120,8 @@ class SimulatedAction:
     resource: str | None
     encryption_context: Mapping[str, str]
     conditions: Conditions
+    target: tuple[str, Values] | None = None
+    """The ARN and the condition values of an IAM action's resource, if the caller has looked them up."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -254,17 +261,20 @@ class SimulatedRequest:
         action, resource = self.asked.action, self.asked.resource
         if action in _LISTS:
             return f"arn:{self.region.partition}:iam::{self.who.caller.account}:{_LISTS[action]}"
-        if not action.startswith("iam:") and action != "kms:ListRetirableGrants":
+        if resource == "*" or (not action.startswith("iam:") and action != "kms:ListRetirableGrants"):
             return "*"
+        if self.asked.target is not None:
+            return self.asked.target[0]
         if resource is None:
-            raise ValidationException(f"{action} needs a user or role as its resource")
+            raise ValidationException(f"{action} needs a user, role, group or policy as its resource")
         return find_principal(self.state, self.region, self.who.caller, resource)[0]
 
     def _on(self, resource: str) -> SimulationResult:
         """Simulates an action on a resource that has no policy of its own."""
         subject, action = self.who.subject, self.asked.action
         of_request = {**values_of_command(_PLAIN.get(action)), **self.asked.conditions.values_for(action, NO_VALUES)}
-        question, verdict = judge_on(subject, action, resource, self._context(of_request, NO_VALUES))
+        of_target = NO_VALUES if self.asked.target is None else self.asked.target[1]
+        question, verdict = judge_on(subject, action, resource, self._context(of_request, of_target))
         return SimulationResult(question, verdict, subject.policies, subject.limits)
 
     def _on_role(self, reference: str) -> SimulationResult:

@@ -10,6 +10,7 @@ from typing import Final
 
 from keycluster.cluster.authorisation.assuming import TAG_SESSION
 from keycluster.cluster.authorisation.authorise import unseen
+from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.authorisation.simulated_request import (
     SimulatedAction,
@@ -22,9 +23,11 @@ from keycluster.cluster.authorisation.simulated_request import (
 )
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
 from keycluster.cluster.policies import Decision, PolicyKind, Reason, refusal
+from keycluster.cluster.schema.aws_policies import is_aws_policy
 from keycluster.cluster.schema.groups import groups_of_user
 from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, load_issuer, load_user
 from keycluster.cluster.schema.sessions import NO_TERMS, SessionTermsRecord
+from keycluster.cluster.state_machine.iam_targets import IamTargets
 from keycluster.cluster.state_machine.session_terms import check_session_policies, session_terms
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import access
@@ -55,9 +58,28 @@ def simulate_access(call: Invocation, request: access.SimulateAccessRequest) -> 
         resource=request.resource,
         encryption_context=request.encryption_context or {},
         conditions=Conditions.read((said.name, said.values) for said in request.conditions or ()),
+        target=_iam_target(call, request.resource or "") if request.action_name.startswith("iam:") else None,
     )
     found = SimulatedRequest(call.node.view, call.node.region_record, now, who, asked).simulate()
     return _hidden(found) if found.is_hidden else _explained(call, found, who)
+
+
+def _iam_target(call: Invocation, reference: str) -> tuple[str, Values] | None:
+    """Returns the ARN and condition values that a real IAM request on this resource of the account would have."""
+    found: list[tuple[str, Values]] = []
+    partition, account = call.node.region_record.partition, call.caller.account
+    targets = IamTargets(call.node.view, partition, account, lambda arn, values: found.append((arn, values)))
+    arn = reference if reference.startswith("arn:") else targets.arn(reference)
+    kind, _, path = arn.removeprefix(targets.arn("")).partition("/")
+    by_name = {"user": targets.user, "role": targets.role, "group": targets.group}
+    try:
+        if kind in by_name:
+            by_name[kind](path.rpartition("/")[2])
+        elif kind == "policy" or is_aws_policy(arn):
+            targets.policy(arn)
+    except NoSuchEntityException:
+        return arn, NO_VALUES  # The action may be the one that creates it.
+    return found[0] if found else (arn, NO_VALUES) if kind == "oidc-provider" else None
 
 
 def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTime) -> SimulatedCaller:

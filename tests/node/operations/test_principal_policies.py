@@ -342,6 +342,21 @@ def test_a_session_that_doesnt_exist_yet_can_be_simulated(account):
     assert account.node.call(account.root, "SimulateAccess", **asked).code == "ValidationException"
 
 
+def test_iam_actions_are_simulated_with_the_tags_of_their_resource(account):
+    name, user = account.user(allow("iam:*", Condition={"StringEquals": {"aws:ResourceTag/team": "red"}}))
+    arn, group = account.managed(allow("*")), account.group(name)
+    account.ask("iam:TagPolicy", PolicyArn=arn, Tags=tags(team="red"))
+    role = account.role(allow("*"), Path="/team/", Tags=tags(team="red")).rpartition("/")[2]
+    for action, resource, fields, allowed in (
+        ("iam:GetPolicy", arn, {"PolicyArn": arn}, True),
+        ("iam:GetRole", f"role/{role}", {"RoleName": role}, True),
+        ("iam:GetGroup", f"group/{group}", {"GroupName": group}, False),
+    ):
+        simulated = account.ask("SimulateAccess", Principal=user.principal, ActionName=action, Resource=resource)
+        error = account.node.call(user, action, **fields).answer.error
+        assert (simulated["Allowed"], simulated.get("Message")) == (allowed, error and error.message)
+
+
 def realistic(count):
     """Returns statements like those of real policies. Nineteen of them are 6 kB, the limit for a managed policy."""
     actions = ["kms:Encrypt", "kms:EnableKey", "kms:GenerateDataKey*", "kms:DescribeKey"]
@@ -408,3 +423,13 @@ def test_a_roots_session_token_is_revoked_with_its_access_key(account, node):
     node.ask(node.operator, "DeactivateAccessKey", AccessKeyId=access_key_id)
     assert node.call(session, "Encrypt", KeyId=account.key, Plaintext=b"x").code == INVALID
     assert node.call(session, "EnableKey", KeyId=account.key).code == INVALID
+
+
+@pytest.mark.parametrize("is_root", [False, True])
+def test_a_node_rejects_an_expired_session_token_that_it_has_cached(account, node, monkeypatch, is_root):
+    caller = account.root if is_root else account.user(allow("*"))[1]
+    session = account.holder(node.call(caller, "sts:GetSessionToken", DurationSeconds=900))
+    assert node.call(session, "Encrypt", KeyId=account.key, Plaintext=b"x").code == ""
+    later = now(node) + 901 * SECOND
+    monkeypatch.setattr(node.server.context.authoriser, "_now", lambda: later)
+    assert node.call(session, "Encrypt", KeyId=account.key, Plaintext=b"x").code == "ExpiredTokenException"
