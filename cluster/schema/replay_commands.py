@@ -31,6 +31,32 @@ class Revocation(StrEnum):
     NARROW_ISSUER = "NarrowIssuer"  # URL, the SHA-256 of its keys, its audiences; both newline-separated
     DEREGISTER_ISSUER = "DeregisterIssuer"  # URL
     REPLACE_AUTHORITIES = "ReplaceAuthorities"
+    NARROW_GROUP_POLICY = "NarrowGroupPolicy"  # group, policy name, policy or None
+    NARROW_MANAGED_POLICY = "NarrowManagedPolicy"  # policy ARN, -, the last default version's document
+    DELETE_POLICY = "DeletePolicy"  # policy ARN
+    DELETE_POLICY_VERSION = "DeletePolicyVersion"  # policy ARN, version id
+    # A holder is `user/NAME`, `role/NAME` or `group/NAME`.
+    DETACH_POLICY = "DetachPolicy"  # holder, policy ARN
+    COPY_POLICY_DENIALS = "CopyPolicyDenials"  # holder, policy ARN, its document or None for the stored one
+    LEAVE_GROUP = "LeaveGroup"  # holder, group
+    COPY_GROUP_DENIALS = "CopyGroupDenials"  # holder, group
+    SET_BOUNDARY = "SetBoundary"  # holder, policy ARN, its document in case the backup lacks the policy
+    SET_IAM_TAG = "SetIamTag"  # holder or policy ARN, tag key, tag value or None
+    RENAME_USER = "RenameUser"  # holder, new name or -, new path or None
+    LIMIT_SESSIONS = "LimitSessions"  # holder; `time` is the longest session, in seconds
+
+
+BY_ID: Final = "id:"
+"""This prefix and a unique id can stand in place of the name of a user, role or group. No name has a colon."""
+NOUNS: Final = {
+    Revocation.NARROW_USER_POLICY: "user",
+    Revocation.DELETE_USER: "user",
+    Revocation.NARROW_ROLE_POLICY: "role",
+    Revocation.NARROW_TRUST_POLICY: "role",
+    Revocation.DELETE_ROLE: "role",
+    Revocation.NARROW_GROUP_POLICY: "group",
+}
+"""The kinds of revocation whose target is a bare name, and the kind of resource that has the name."""
 
 
 class ReplayRevocation(Body, frozen=True, tag=210):

@@ -8,6 +8,7 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.policies.document import check_current_language
 from keycluster.cluster.schema import iam_commands as commands
 from keycluster.cluster.schema.aws_policies import is_aws_policy
 from keycluster.cluster.schema.identities import (
@@ -111,7 +112,7 @@ def add_policy(transition: Transition, new: ManagedPolicyRecord, document: str) 
     _check_document(transition, document)
     if _count(transition, new, 1) > POLICIES_MAX:
         raise LimitExceededException(f"Cannot exceed quota for PoliciesPerAccount: {POLICIES_MAX}")
-    _put_policy(transition, new)
+    put_policy(transition, new)
     put_version(transition, new, new.default_version, document)
 
 
@@ -142,13 +143,13 @@ def drop_policy(transition: Transition, policy: ManagedPolicyRecord) -> None:
 
 def tag_policy(transition: Transition, body: commands.TagPolicy) -> iam.TagPolicyResponse:
     policy = _policy(transition, body.policy_arn, body.operation, request_tag_values(body.tags))
-    _put_policy(transition, replace(policy, tags=with_tags(policy.tags, body.tags, ignore_case=False)))
+    put_policy(transition, replace(policy, tags=with_tags(policy.tags, body.tags, ignore_case=False)))
     return iam.TagPolicyResponse()
 
 
 def untag_policy(transition: Transition, body: commands.UntagPolicy) -> iam.UntagPolicyResponse:
     policy = _policy(transition, body.policy_arn, body.operation, tag_key_values(body.tag_keys))
-    _put_policy(transition, replace(policy, tags=without_tags(policy.tags, body.tag_keys, ignore_case=False)))
+    put_policy(transition, replace(policy, tags=without_tags(policy.tags, body.tag_keys, ignore_case=False)))
     return iam.UntagPolicyResponse()
 
 
@@ -168,7 +169,7 @@ def create_policy_version(
     new = VersionRecord(policy.last_version + 1, transition.now)
     default = new.number if body.set_as_default else policy.default_version
     policy = replace(policy, versions=(*policy.versions, new), last_version=new.number, default_version=default)
-    _put_policy(transition, policy)
+    put_policy(transition, policy)
     put_version(transition, policy, new.number, body.document)
     return iam.CreatePolicyVersionResponse(policy_version=version_description(policy, new))
 
@@ -181,7 +182,7 @@ def set_default_policy_version(
     if load_version(transition.state, policy, number).document != body.document:
         raise KMSInternalException(PROPOSER_BEHIND)
     policy = replace(policy, default_version=number)
-    _put_policy(transition, policy)
+    put_policy(transition, policy)
     put_version(transition, policy, number, body.document)
     return iam.SetDefaultPolicyVersionResponse()
 
@@ -207,7 +208,7 @@ def put_version(transition: Transition, policy: ManagedPolicyRecord, number: int
 
 def drop_version(transition: Transition, policy: ManagedPolicyRecord, version: VersionRecord) -> None:
     transition.state.delete(Table.POLICY_VERSIONS, version_row(policy, version.number))
-    _put_policy(transition, replace(policy, versions=tuple(other for other in policy.versions if other != version)))
+    put_policy(transition, replace(policy, versions=tuple(other for other in policy.versions if other != version)))
 
 
 # Attachments.
@@ -324,14 +325,14 @@ def _policy(transition: Transition, arn: str, action: str, values: Values = NO_V
     return targets_of(transition, action).policy(arn, values)
 
 
-def _put_policy(transition: Transition, policy: ManagedPolicyRecord) -> None:
+def put_policy(transition: Transition, policy: ManagedPolicyRecord) -> None:
     store(transition.state, Table.MANAGED_POLICIES, policy_row(policy.account, policy.name), policy)
 
 
 def _check_document(transition: Transition, document: str) -> None:
     if len(_WHITE_SPACE.sub("", document)) > DOCUMENT_CHARACTERS_MAX:
         raise LimitExceededException(f"Cannot exceed quota for PolicySize: {DOCUMENT_CHARACTERS_MAX}")
-    read_new_policy(document, PolicyKind.IDENTITY, transition.version)
+    check_current_language(read_new_policy(document, PolicyKind.IDENTITY, transition.version))
 
 
 def _count(transition: Transition, policy: ManagedPolicyRecord, change: int) -> int:

@@ -19,9 +19,10 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
 from keycluster.cluster.authorisation.sharing import accounts_allowed
-from keycluster.cluster.authorisation.stored_policies import check_identity_budget
+from keycluster.cluster.authorisation.stored_policies import check_identity_budget, read_new_policy
 from keycluster.cluster.policies import Document, NamedIdentity, PolicyKind, read_policy
 from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.aws_policies import ALLOWS_NOTHING
 from keycluster.cluster.schema.grants import load_grant
 from keycluster.cluster.schema.identities import (
     POLICIES_BYTES_MAX,
@@ -30,14 +31,11 @@ from keycluster.cluster.schema.identities import (
     RoleRecord,
     UserRecord,
     load_issuer,
-    load_role,
-    load_user,
-    role_arn,
     unique_id_of,
-    user_arn,
 )
 from keycluster.cluster.schema.identity_commands import DeregisterIssuer
 from keycluster.cluster.schema.limits import check_alias_name, check_tags, merge_tags
+from keycluster.cluster.schema.managed_policies import ManagedPolicyRecord, load_version
 from keycluster.cluster.schema.organisations import MembershipRecord, load_membership
 from keycluster.cluster.schema.records import (
     AliasRecord,
@@ -54,14 +52,17 @@ from keycluster.cluster.schema.records import (
     load_key,
     store,
 )
-from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
+from keycluster.cluster.schema.replay_commands import NOUNS, ReplayRevocation, Revocation
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_rotation
 from keycluster.cluster.state_machine import apply_grants, apply_identities, apply_imports
+from keycluster.cluster.state_machine.apply_managed_policies import put_version
 from keycluster.cluster.state_machine.apply_organisations import check_membership, put_membership
 from keycluster.cluster.state_machine.apply_region import deactivate_access_key
 from keycluster.cluster.state_machine.apply_sessions import deregister_issuer
 from keycluster.cluster.state_machine.describe import days_from
+from keycluster.cluster.state_machine.iam_targets import Holder, holder_arn
 from keycluster.cluster.state_machine.policy_holders import delete_holder, put_holder
+from keycluster.cluster.state_machine.replay_iam import IAM_FINDERS, Change, IamReplay, find_holder
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Transition
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId
 from keycluster.cluster.wire import admin
@@ -81,16 +82,10 @@ POLICY_KINDS: Final = {
     Revocation.NARROW_KEY_POLICY: PolicyKind.KEY,
     Revocation.NARROW_USER_POLICY: PolicyKind.IDENTITY,
     Revocation.NARROW_ROLE_POLICY: PolicyKind.IDENTITY,
+    Revocation.NARROW_GROUP_POLICY: PolicyKind.IDENTITY,
+    Revocation.NARROW_MANAGED_POLICY: PolicyKind.IDENTITY,
     Revocation.NARROW_TRUST_POLICY: PolicyKind.TRUST,
 }
-
-
-class Change(NamedTuple):
-    """A revocation that isn't in effect yet."""
-
-    resource: str | None
-    """The ARN of the key, alias, user or role that it changes."""
-    make: Callable[[Transition], object]
 
 
 class StoredPolicy(NamedTuple):
@@ -117,6 +112,8 @@ def find_change(state: StateReader, region: RegionRecord, body: ReplayRevocation
         raise ConflictException("Revocations can only be replayed between a restore and its confirmation")
     if not 0 <= body.time * SECOND <= commands.TIME_MAX:
         raise ValidationException("The command's time is malformed")
+    if body.kind in IAM_FINDERS:
+        return IAM_FINDERS[body.kind](IamReplay(state, region, body))
     return _FINDERS[body.kind](_Replay(state, region, body))
 
 
@@ -263,6 +260,8 @@ class _Replay:
                 return None
             text = key.policy or default_policy(key.account, self.region.partition)
             return StoredPolicy(self._arn(key), text, key.policy_names)
+        if (managed := self._managed_policy) is not None:
+            return StoredPolicy(self.body.target, load_version(self.state, managed, managed.default_version).document)
         owner = self._identity
         if owner is None:
             return None
@@ -272,12 +271,16 @@ class _Replay:
         return StoredPolicy(self._identity_arn(owner), text)
 
     def narrow_policy(self) -> Change | None:
-        stored, text = self.stored_policy(), self.body.narrowed
+        stored, managed = self.stored_policy(), self._managed_policy
+        text = self.body.narrowed or ("" if managed is None else ALLOWS_NOTHING)
         if stored is None or stored.text == text:
             return None
         if sha256(stored.text.encode()).digest() != self.body.replaces:
             raise DependencyTimeoutException(PROPOSER_BEHIND)
         kind, key, owner = POLICY_KINDS[self.body.kind], self._key, self._identity
+        if managed is not None:
+            read_new_policy(text, kind, self.region.version)
+            return Change(stored.resource, lambda change: put_version(change, managed, managed.default_version, text))
         if kind is PolicyKind.KEY and key is not None:
             document = read_policy(text, kind)
             shared_with = accounts_allowed(document, key.account)
@@ -288,7 +291,12 @@ class _Replay:
             owner = replace(owner, policies=self._policies_of(owner))
         return None if owner is None else Change(stored.resource, partial(_put_identity, owner))
 
-    def _policies_of(self, owner: UserRecord | RoleRecord) -> tuple[PolicyRecord, ...]:
+    @property
+    def _managed_policy(self) -> ManagedPolicyRecord | None:
+        is_managed = self.body.kind is Revocation.NARROW_MANAGED_POLICY
+        return IamReplay(self.state, self.region, self.body).policy if is_managed else None
+
+    def _policies_of(self, owner: Holder) -> tuple[PolicyRecord, ...]:
         policies = [policy for policy in owner.policies if policy.name != self.body.name]
         if self.body.narrowed:
             read_policy(self.body.narrowed, PolicyKind.IDENTITY)
@@ -306,17 +314,16 @@ class _Replay:
     # Users, roles and access keys.
 
     @property
-    def _identity(self) -> UserRecord | RoleRecord | None:
-        is_user = self.body.kind in (Revocation.NARROW_USER_POLICY, Revocation.DELETE_USER)
-        return (load_user if is_user else load_role)(self.state, AccountId(self.body.account), self.body.target)
+    def _identity(self) -> Holder | None:
+        noun = NOUNS.get(self.body.kind)
+        return None if noun is None else find_holder(self.state, AccountId(self.body.account), noun, self.body.target)
 
-    def _identity_arn(self, owner: UserRecord | RoleRecord) -> str:
-        partition = self.region.partition
-        return user_arn(partition, owner) if isinstance(owner, UserRecord) else role_arn(partition, owner)
+    def _identity_arn(self, owner: Holder) -> str:
+        return holder_arn(self.region.partition, owner)
 
     def delete_identity(self) -> Change | None:
         owner = self._identity
-        if owner is None or owner.unique_id == self.body.value:
+        if not isinstance(owner, UserRecord | RoleRecord) or owner.unique_id == self.body.value:
             return None
         return Change(self._identity_arn(owner), partial(_delete_identity, owner))
 
@@ -395,8 +402,8 @@ def _has_imported_material(key: KeyRecord) -> bool:
     return key.imported is not None and bool(key.backing_keys) and bool(key.current.token)
 
 
-def _put_identity(owner: UserRecord | RoleRecord, transition: Transition) -> None:
-    """Writes a user or role of which only policies have changed."""
+def _put_identity(owner: Holder, transition: Transition) -> None:
+    """Writes a user, role or group of which only policies have changed."""
     put_holder(transition.state, owner, replacing=owner)
 
 

@@ -336,7 +336,7 @@ class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):
 
     kind: Annotated[str, Length(1, 64)]
     account: AccountText | None = None
-    target: Annotated[str, Length(1, 256)] | None = None
+    target: Annotated[str, Length(1, 2_048)] | None = None
     name: Annotated[str, Length(1, 4_096)] | None = None
     value: Annotated[str, Length(0, 32_768)] | None = None
     time: Annotated[int, Range(0, 2**32 - 1)] | None = None

@@ -12,6 +12,7 @@ import trio
 
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.audit_tools.reading.catalogue import WRITES
+from tests.support.region import every_iam_write
 from tests.support.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Scene
 from tests.support.region.machines import WAIT_S_MAX, Machines
 
@@ -28,12 +29,15 @@ REVOKED = {
     ("grantee", "role/retrusted"),
     ("keeper", "role/deleted"),
     ("service", "role"),
+    ("heir", "plain"),
+    *((user, "aliased") for user in every_iam_write.LOSERS),
 }
 GRANTED = {
     *(("gainer", what) for what in ("plain", "shared", "granted", "role/retrusted")),
     ("namesake", "login"),
     ("new_root", "login"),
     ("keeper", "role/new"),
+    *((user, "aliased") for user in every_iam_write.GAINERS),
 }
 
 
@@ -161,6 +165,7 @@ async def remove_node(scene):
 
 async def check_keys(scene):
     async with scene.client("root") as root:
+        await every_iam_write.check_restored(root.iam)
         found = {
             name: (await root.describe_key(key_id=scene.keys[name])).key_metadata
             for name in ("saved", "doomed", "expiring")

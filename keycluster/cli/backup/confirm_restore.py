@@ -102,6 +102,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     tasks = review.tasks(Status.TO_REPLAY)
     if not options.yes:
         _ask(len(tasks), will_confirm=not review.obstacles())
+    tasks += (task for task in review.tasks(Status.NOTHING_TO_REVOKE) if task.is_dependent)
     for phase in sorted({task.phase for task in tasks}):
         _send(options, [task for task in tasks if task.phase == phase], dry_run=False)
     obstacles = review.obstacles()
@@ -260,6 +261,8 @@ async def _send_one(client: "KeyClient", task: "Task", *, dry_run: bool, seconds
         errors.InvalidAliasNameException,
         errors.InvalidGrantIdException,
         errors.TagException,
+        errors.InvalidInputException,
+        errors.EntityAlreadyExistsException,
     ) as refusal:  # These errors concern only this revocation. Any other error aborts the replay.
         task.status, task.note = Status.FAILED, refusal.message or refusal.code
         return

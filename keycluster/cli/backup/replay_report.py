@@ -15,8 +15,8 @@ from keycluster.node.audit_tools.replay.plan import Status, Task, Write
 COLUMNS: Final = ("TIME", "ACCOUNT", "CALLER", "OPERATION", "TARGET", "EFFECT", "SIGNED", "STATUS", "EVENT")
 TARGET_CHARACTERS_MAX: Final = 80
 TARGETS: Final = (
-    "aliasName", "userName", "roleName", "roleArn", "policyName", "accessKeyId", "awsServiceName", "url", "nodeId",
-    "customKeyStoreId", "clusterId", "account",
+    "aliasName", "userName", "roleName", "roleArn", "groupName", "policyName", "policyArn", "accessKeyId",
+    "awsServiceName", "url", "nodeId", "customKeyStoreId", "clusterId", "account",
 )  # fmt: skip
 """The request parameters that identify a write's target, besides its key."""
 OBSTACLES: Final = {
@@ -63,6 +63,9 @@ class Review:
                 yield f"{write.status}: {write.record.event.event_id}: {note}"
         if any(task.step.kind in (Revocation.SET_TAG, Revocation.SET_ALIAS) for task in self.tasks(Status.TO_REPLAY)):
             yield "note: tags and aliases get their last values. A policy with conditions on them may then allow more"
+        of_iam = (Revocation.SET_IAM_TAG, Revocation.SET_BOUNDARY, Revocation.RENAME_USER)
+        if any(task.step.kind in of_iam for task in self.tasks(Status.TO_REPLAY)):
+            yield "note: users and roles get their last tags, boundaries and names. They may then be allowed more"
         if any(task.step.kind is Revocation.SET_ORGANISATION for task in self.tasks(Status.TO_REPLAY)):
             yield "note: accounts are put into their last organisations. A policy that tests those may then allow more"
         advice = Counter((write.record.event.operation, write.rule.advice) for write in listed if write.rule.advice)

@@ -9,7 +9,7 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from keycluster.cluster.schema.replay_commands import Revocation
+from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, Revocation
 from keycluster.cluster.schema.services import linked_role, name_in
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
@@ -49,7 +49,13 @@ class Step(NamedTuple):
     def slot(self) -> tuple[str, ...]:
         """The part of the state that the step sets. A later step in the same slot supersedes it."""
         name = "" if self.kind in (Revocation.NARROW_ISSUER, Revocation.SET_ORGANISATION) else self.name
-        target = self.target.lower() if self.kind in _OF_IDENTITIES else self.target
+        target = self.target
+        if self.kind in NOUNS or target.startswith(("user/", "role/", "group/")):  # Their names ignore case.
+            target, name = target.lower(), name.lower() if self.kind in _CASELESS_NAMES else name
+        if self.kind is Revocation.SET_BOUNDARY:
+            name = ""
+        if self.kind is Revocation.RENAME_USER:
+            name = "name" if name else "path"
         return _SLOTS.get(self.kind, self.kind), self.account, target, name
 
 
@@ -57,16 +63,11 @@ _SLOTS: Final = {
     Revocation.CANCEL_KEY_DELETION: Revocation.SCHEDULE_KEY_DELETION,
     Revocation.EXPIRE_KEY_MATERIAL: Revocation.DELETE_KEY_MATERIAL,
     Revocation.NARROW_ISSUER: Revocation.DEREGISTER_ISSUER,
+    Revocation.DELETE_POLICY: Revocation.NARROW_MANAGED_POLICY,
+    Revocation.COPY_POLICY_DENIALS: Revocation.DETACH_POLICY,
+    Revocation.COPY_GROUP_DENIALS: Revocation.LEAVE_GROUP,
 }
-_OF_IDENTITIES: Final = frozenset(
-    {
-        Revocation.DELETE_USER,
-        Revocation.DELETE_ROLE,
-        Revocation.NARROW_USER_POLICY,
-        Revocation.NARROW_ROLE_POLICY,
-        Revocation.NARROW_TRUST_POLICY,
-    }
-)
+_CASELESS_NAMES: Final = (Revocation.LEAVE_GROUP, Revocation.COPY_GROUP_DENIALS, Revocation.SET_IAM_TAG)
 
 Steps = Callable[[WriteRecord], Iterable[Step]]
 """A function that turns a record into steps. It may raise `Incomplete`."""
@@ -237,6 +238,97 @@ def _named_by(kind: Revocation, parameter: str) -> Steps:
     return lambda record: [Step(kind, _text(record.parameters, parameter))]
 
 
+# Managed policies, groups, boundaries and IAM's tags.
+
+
+def _holder(record: WriteRecord, noun: str) -> str:
+    asked = record.parameters
+    return _text(asked, "policyArn") if noun == "policy" else f"{noun}/{_text(asked, f'{noun}Name')}"
+
+
+def _on_holder(kind: Revocation, noun: str, name: str = "", *, is_undo: bool = False) -> Steps:
+    """Returns a `Steps` function for a write to a user, role, group or policy. `name` names a request parameter."""
+
+    def steps(record: WriteRecord) -> Iterable[Step]:
+        named = name and _text(record.parameters, name)
+        return [Step(kind, _holder(record, noun), named, account=_account(record), is_undo=is_undo)]
+
+    return steps
+
+
+def _new_default(record: WriteRecord, arn: str, fields: dict[str, Any]) -> Iterable[Step]:
+    return [Step(Revocation.NARROW_MANAGED_POLICY, arn, value=_text(fields, _DOCUMENT), account=_account(record))]
+
+
+def _create_policy(record: WriteRecord) -> Iterable[Step]:
+    """Returns the step for CreatePolicy. The backup may have an earlier policy with this ARN."""
+    return _new_default(record, _text(record.response.get("policy"), "arn"), record.parameters)
+
+
+def _create_policy_version(record: WriteRecord) -> Iterable[Step]:
+    is_default = record.parameters.get("setAsDefault")
+    return _new_default(record, _holder(record, "policy"), record.parameters) if is_default else []
+
+
+def _set_default_policy_version(record: WriteRecord) -> Iterable[Step]:
+    return _new_default(record, _holder(record, "policy"), record.response)
+
+
+def _tag_iam(noun: str) -> Steps:
+    def steps(record: WriteRecord) -> Iterable[Step]:
+        step, tags = (
+            Step(Revocation.SET_IAM_TAG, _holder(record, noun), account=_account(record)),
+            record.parameters.get("tags") or [],
+        )
+        if not isinstance(tags, list):
+            raise Incomplete("tags")
+        return [step._replace(name=_text(tag, "key"), value=_text(tag, "value")) for tag in tags]
+
+    return steps
+
+
+def _untag_iam(noun: str) -> Steps:
+    def steps(record: WriteRecord) -> Iterable[Step]:
+        step = Step(Revocation.SET_IAM_TAG, _holder(record, noun), account=_account(record))
+        return [step._replace(name=key) for key in _texts(record.parameters, "tagKeys")]
+
+    return steps
+
+
+def _update_user(record: WriteRecord) -> Iterable[Step]:
+    """Returns a step for the new name and one for the new path, because later writes may supersede only one."""
+    asked, target = record.parameters, f"user/{BY_ID}{_text(record.response, 'userId')}"
+    step = Step(Revocation.RENAME_USER, target, account=_account(record))
+    renamed = [step._replace(name=_text(asked, "newUserName"))] if "newUserName" in asked else []
+    return renamed + ([step._replace(value=_text(asked, "newPath"))] if "newPath" in asked else [])
+
+
+def _update_role(record: WriteRecord) -> Iterable[Step]:
+    seconds = record.parameters.get("maxSessionDuration")
+    if not isinstance(seconds, int):
+        return []
+    return [Step(Revocation.LIMIT_SESSIONS, _holder(record, "role"), account=_account(record), time=seconds)]
+
+
+def _holder_rules(noun: str) -> dict[str, Rule]:
+    title = noun.title()
+    attachments = {
+        f"iam:Attach{title}Policy": Rule(Effect.BOTH, _on_holder(Revocation.COPY_POLICY_DENIALS, noun, "policyArn")),
+        f"iam:Detach{title}Policy": Rule(Effect.REVOKES, _on_holder(Revocation.DETACH_POLICY, noun, "policyArn")),
+    }
+    if noun == "group":
+        return attachments
+    put = _on_holder(Revocation.SET_BOUNDARY, noun, "permissionsBoundary")
+    return attachments | {
+        f"iam:Put{title}PermissionsBoundary": Rule(Effect.BOTH, put),
+        f"iam:Delete{title}PermissionsBoundary": Rule(
+            Effect.GRANTS, _on_holder(Revocation.SET_BOUNDARY, noun, is_undo=True)
+        ),
+        f"iam:Tag{title}": Rule(Effect.BOTH, _tag_iam(noun)),
+        f"iam:Untag{title}": Rule(Effect.BOTH, _untag_iam(noun)),
+    }
+
+
 # The region.
 
 
@@ -334,37 +426,30 @@ RULES: Final[dict[str, Rule]] = {
     "iam:CreateAccessKey": Rule(_GRANTS),
     "iam:UpdateAccessKey": Rule(_REVOKES, _update_access_key),
     "iam:DeleteAccessKey": Rule(_REVOKES, _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId")),
-    "iam:CreatePolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:DeletePolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:CreatePolicyVersion": Rule(_BOTH, advice="repeat it"),
-    "iam:DeletePolicyVersion": Rule(_BOTH, advice="repeat it"),
-    "iam:SetDefaultPolicyVersion": Rule(_BOTH, advice="repeat it"),
-    "iam:TagPolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:UntagPolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:AttachUserPolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:DetachUserPolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:AttachRolePolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:DetachRolePolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:AttachGroupPolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:DetachGroupPolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:PutUserPermissionsBoundary": Rule(_BOTH, advice="repeat it"),
-    "iam:DeleteUserPermissionsBoundary": Rule(_BOTH, advice="repeat it"),
-    "iam:TagUser": Rule(_BOTH, advice="repeat it"),
-    "iam:UntagUser": Rule(_BOTH, advice="repeat it"),
-    "iam:PutRolePermissionsBoundary": Rule(_BOTH, advice="repeat it"),
-    "iam:DeleteRolePermissionsBoundary": Rule(_BOTH, advice="repeat it"),
-    "iam:TagRole": Rule(_BOTH, advice="repeat it"),
-    "iam:UntagRole": Rule(_BOTH, advice="repeat it"),
-    "iam:UpdateUser": Rule(_BOTH, advice="repeat it"),
-    "iam:UpdateRole": Rule(_BOTH, advice="repeat it"),
-    "iam:UpdateRoleDescription": Rule(_BOTH, advice="repeat it"),
-    "iam:CreateGroup": Rule(_BOTH, advice="repeat it"),
-    "iam:DeleteGroup": Rule(_BOTH, advice="repeat it"),
-    "iam:UpdateGroup": Rule(_BOTH, advice="repeat it"),
-    "iam:AddUserToGroup": Rule(_BOTH, advice="repeat it"),
-    "iam:RemoveUserFromGroup": Rule(_BOTH, advice="repeat it"),
-    "iam:PutGroupPolicy": Rule(_BOTH, advice="repeat it"),
-    "iam:DeleteGroupPolicy": Rule(_BOTH, advice="repeat it"),
+    "iam:UpdateUser": Rule(_BOTH, _update_user),
+    "iam:UpdateRole": Rule(_BOTH, _update_role),
+    "iam:UpdateRoleDescription": Rule(_NEITHER),
+    **_holder_rules("user"),
+    **_holder_rules("role"),
+    **_holder_rules("group"),
+    "iam:CreatePolicy": Rule(_BOTH, _create_policy),
+    "iam:CreatePolicyVersion": Rule(_BOTH, _create_policy_version),
+    "iam:SetDefaultPolicyVersion": Rule(_BOTH, _set_default_policy_version),
+    "iam:DeletePolicyVersion": Rule(_REVOKES, _on_holder(Revocation.DELETE_POLICY_VERSION, "policy", "versionId")),
+    "iam:DeletePolicy": Rule(_REVOKES, _on_holder(Revocation.DELETE_POLICY, "policy")),
+    "iam:TagPolicy": Rule(_BOTH, _tag_iam("policy")),
+    "iam:UntagPolicy": Rule(_BOTH, _untag_iam("policy")),
+    "iam:CreateGroup": Rule(_NEITHER),
+    "iam:UpdateGroup": Rule(_NEITHER, advice="the group has the name and path of the backup: change them again"),
+    "iam:DeleteGroup": Rule(_NEITHER, advice="the group is back, without its users and permissions: delete it again"),
+    "iam:AddUserToGroup": Rule(_BOTH, _on_holder(Revocation.COPY_GROUP_DENIALS, "user", "groupName")),
+    "iam:RemoveUserFromGroup": Rule(_REVOKES, _on_holder(Revocation.LEAVE_GROUP, "user", "groupName")),
+    "iam:PutGroupPolicy": Rule(
+        _BOTH, _on_identity(Revocation.NARROW_GROUP_POLICY, "groupName", name="policyName", value=_DOCUMENT)
+    ),
+    "iam:DeleteGroupPolicy": Rule(
+        _REVOKES, _on_identity(Revocation.NARROW_GROUP_POLICY, "groupName", name="policyName")
+    ),
     "sts:AssumeRole": Rule(_GRANTS),
     "sts:AssumeRoleWithWebIdentity": Rule(_GRANTS),
     "sts:GetSessionToken": Rule(_GRANTS),

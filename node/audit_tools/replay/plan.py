@@ -9,9 +9,10 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
 
-from keycluster.cluster.schema.replay_commands import Revocation
+from keycluster.cluster.schema.replay_commands import BY_ID, Revocation
 from keycluster.node.audit_tools.reading.events import CALL
 from keycluster.node.audit_tools.replay.effects import RULES, Effect, Incomplete, Rule, Step
+from keycluster.node.audit_tools.replay.renames import Entry, follow_renames
 from keycluster.node.audit_tools.replay.writes import Moment, WriteRecord
 
 MARGIN: Final = timedelta(minutes=1)
@@ -23,11 +24,16 @@ _DELETIONS: Final = (Revocation.DELETE_USER, Revocation.DELETE_ROLE)
 _EXCLUSIVE: Final = (
     Revocation.SET_TAG,
     Revocation.SET_ALIAS,
+    Revocation.SET_IAM_TAG,
+    Revocation.SET_BOUNDARY,
+    Revocation.RENAME_USER,
     Revocation.SET_ORGANISATION,
     Revocation.SCHEDULE_KEY_DELETION,
 )
 """Revocations that overwrite a single value, so that only the last one counts. All other kinds accumulate: each only
 narrows access further."""
+_DEPENDENT: Final = (Revocation.COPY_GROUP_DENIALS, Revocation.DELETE_POLICY)
+"""Revocations whose effect depends on what other revocations have changed."""
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 
 
@@ -62,12 +68,20 @@ class Task:
     """Whether this step, which no digest proves, would overwrite the value that a signed step sets. That must be
     reported even if the backup already has the unproven value."""
     note: str = ""
+    is_dependent: bool = False
+    """Whether to replay this trusted step even if a dry run finds nothing to revoke, because earlier phases may change
+    that."""
+    turn: int = 0
+    """The position of a rename, which may take a name that an earlier one gives up."""
 
     @property
-    def phase(self) -> int:
-        """The replay order: users and roles are deleted before policies name them, and tags are removed before
-        added."""
-        return 0 if self.step.kind in _DELETIONS else 1 if self.step.value is None else 2
+    def phase(self) -> tuple[int, int]:
+        """The replay order: users and roles are deleted and renamed before policies name them, and tags are removed
+        before others are added."""
+        kind = self.step.kind
+        if kind in _DELETIONS or kind is Revocation.RENAME_USER:
+            return 0, self.turn
+        return 3 if kind in _DEPENDENT else 1 if self.step.value is None else 2, 0
 
 
 @dataclass(slots=True)
@@ -123,17 +137,56 @@ def plan_replay(
     """
     writes = _writes_of(record for record in records if not _is_part_of_restore(record, restore_time))
     slots: dict[tuple[str, ...], list[tuple[Write, Step]]] = {}
+    recent = []
     for write in writes:
         write.is_ignored = write.record.event.event_id in ignored
         is_exact = write.last.is_exact
         begin = backup_time + SAME_TIME if is_exact else backup_time.replace(microsecond=0)
         write.is_in_backup = write.last.time < begin
-        if not write.is_ignored and not (is_exact and write.last.time < backup_time - SAME_TIME):
-            for step in write.steps:
-                slots.setdefault(step.slot, []).append((write, step))
+        if not (is_exact and write.last.time < backup_time - SAME_TIME):
+            recent.append(write)
+    history = [
+        Entry(one.record, one.steps, one.is_signed or (accepts_unsigned and not one.is_ignored), one.is_ignored)
+        for one in recent
+    ]
+    for write, steps in zip(recent, follow_renames(history), strict=True):
+        for step in () if write.is_ignored else steps:
+            slots.setdefault(step.slot, []).append((write, step))
     for entries in slots.values():
         _plan_slot(entries, accepts_unsigned=accepts_unsigned)
+    _link_tasks(recent)
     return writes
+
+
+def _link_tasks(writes: Sequence[Write]) -> None:
+    """Completes the tasks that need something from other writes: a policy or group that is newer than the backup."""
+    tasks = [task for write in writes for task in write.tasks if task.status in (Status.TO_REPLAY, Status.UNSIGNED)]
+    trusted = [task.step for task in tasks if task.status is Status.TO_REPLAY]
+    documents = {step.target: step.value for step in trusted if step.kind is Revocation.NARROW_MANAGED_POLICY}
+    of_groups: dict[tuple[str, str], list[Task]] = {}
+    for turn, task in enumerate(tasks, start=1):
+        step = task.step
+        task.is_dependent = step.kind in _DEPENDENT and task.status is Status.TO_REPLAY
+        task.turn = turn if step.kind is Revocation.RENAME_USER else 0
+        if step.kind in (Revocation.COPY_POLICY_DENIALS, Revocation.SET_BOUNDARY) and step.name in documents:
+            task.step = step._replace(value=documents[step.name])
+        is_attached = step.kind is Revocation.COPY_POLICY_DENIALS and step.target.startswith("group/")
+        if is_attached or (step.kind is Revocation.NARROW_GROUP_POLICY and step.value is not None):
+            of_groups.setdefault((step.account, step.target.removeprefix("group/")), []).append(task)
+    created = (write.record.response.get("group") for write in writes)
+    new_groups = {f"{BY_ID}{group.get('groupId')}" for group in created if isinstance(group, dict)}
+    for write in writes:
+        for joining in [task for task in write.tasks if task.status in (Status.TO_REPLAY, Status.UNSIGNED)]:
+            if joining.step.kind is Revocation.COPY_GROUP_DENIALS and joining.step.name in new_groups:
+                write.tasks += (
+                    _inherited(joining, task) for task in of_groups.get((joining.step.account, joining.step.name), ())
+                )
+
+
+def _inherited(joining: Task, of_group: Task) -> Task:
+    """Returns the task that gives a user the Deny statements of one policy of a group that the backup lacks."""
+    step = of_group.step._replace(kind=Revocation.COPY_POLICY_DENIALS, target=joining.step.target)
+    return Task(step, joining.event_id, joining.status if of_group.status is Status.TO_REPLAY else Status.UNSIGNED)
 
 
 def _is_part_of_restore(record: WriteRecord, restore_time: datetime) -> bool:

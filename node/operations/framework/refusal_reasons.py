@@ -26,7 +26,13 @@ def reason_for(refusal: KmsError, request: Any, node: NodeContext) -> str:
     match request:
         case wire.CreateKeyRequest() | wire.PutKeyPolicyRequest():
             return _policy_fault(refusal, request.policy or "", PolicyKind.KEY, node)
-        case iam.PutUserPolicyRequest() | iam.PutRolePolicyRequest():
+        case (
+            iam.PutUserPolicyRequest()
+            | iam.PutRolePolicyRequest()
+            | iam.PutGroupPolicyRequest()
+            | iam.CreatePolicyRequest()
+            | iam.CreatePolicyVersionRequest()
+        ):
             return _policy_fault(refusal, request.policy_document, PolicyKind.IDENTITY, node)
         case iam.CreateRoleRequest():
             return _policy_fault(refusal, request.assume_role_policy_document, PolicyKind.TRUST, node)

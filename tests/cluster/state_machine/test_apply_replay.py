@@ -1,12 +1,13 @@
 """ReplayRevocation works in any account, but only for an operator and only until a restore is confirmed."""
 
+import json
 from hashlib import sha256
 
 import pytest
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.policy import default_policy
-from keycluster.cluster.schema import commands
+from keycluster.cluster.schema import commands, iam_commands
 from keycluster.cluster.schema.identities import load_user
 from keycluster.cluster.schema.organisations import AddAccountToOrganisation, load_membership
 from keycluster.cluster.schema.records import KeyState, Table, alias_row, load_access_key
@@ -15,8 +16,10 @@ from keycluster.cluster.schema.rotation import Renewal, load_rotation
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import ReplayRevocationResponse
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.iam_machine import IamMachine
 from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import caller_of, new_access_key, new_member
+from tests.support.policy_region import allow, policy
 
 OPERATOR, NEW_ROOT = "AKIANEWOPERATOR00000", "AKIANEWROOT000000000"
 DAY_S = 86_400
@@ -133,3 +136,32 @@ def test_the_authorities_of_a_stolen_node_are_replaced_again():
     restore(machine)
     assert changes(machine, revocation(Revocation.REPLACE_AUTHORITIES))
     assert load_rotation(machine.state).renewal_due is Renewal.REPLACE
+
+
+def test_a_replay_copies_denials_but_attaches_nothing():
+    machine = IamMachine()
+    mixed = policy(allow("kms:*"), allow("kms:Decrypt") | {"Effect": "Deny"})
+    arn = machine.create_policy("mixed", mixed)
+    machine.create_user("ann"), machine.create_user("bob"), machine.create_group("staff")
+    machine.ok(iam_commands.AttachGroupPolicy("staff", arn))
+    restore(machine)
+    assert changes(machine, revocation(Revocation.COPY_POLICY_DENIALS, "user/ann", account=ACCOUNT, name=arn))
+    assert changes(machine, revocation(Revocation.COPY_GROUP_DENIALS, "user/bob", account=ACCOUNT, name="staff"))
+    for user in map(machine.user, ("ann", "bob")):
+        [copy] = user.policies
+        assert json.loads(copy.document)["Statement"] == json.loads(mixed)["Statement"][1:]
+        assert (user.attached, user.groups) == ((), ())
+
+
+def test_deleting_a_user_releases_its_policies_and_groups():
+    machine = IamMachine()
+    arn = machine.create_policy("p")
+    machine.create_user("ann", permissions_boundary=arn), machine.create_group("staff")
+    machine.ok(iam_commands.AttachUserPolicy("ann", arn))
+    machine.ok(iam_commands.AddUserToGroup("staff", "ann"))
+    restore(machine)
+    deletion = revocation(Revocation.DELETE_POLICY, arn, account=ACCOUNT)
+    assert not changes(machine, deletion)
+    assert changes(machine, revocation(Revocation.DELETE_USER, "ann", account=ACCOUNT))
+    assert changes(machine, deletion)
+    assert not {Table.ATTACHMENTS, Table.GROUP_MEMBERS, Table.POLICY_VERSIONS} & machine.rows().keys()

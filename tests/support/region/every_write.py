@@ -16,6 +16,7 @@ from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.system.environment import RealEntropy
 from tests.support.key_material import RSA_AES, prepared_import, wrap
 from tests.support.ports import free_port
+from tests.support.region import every_iam_write
 from tests.support.token_issuer import AUDIENCE, TokenIssuer, key_set
 
 ACCOUNT, GUEST = "777788889999", "444455556666"
@@ -80,10 +81,11 @@ class Scene:
             await operator.add_account_to_organisation(account=GUEST, organisation_id="o-left")
         async with self.client("root") as root:
             await self._set_up_identities(root.iam)
+            await every_iam_write.set_up(root.iam, ACCOUNT)
             await self._set_up_keys(root)
 
     async def _set_up_identities(self, iam):
-        for user in USERS:
+        for user in (*USERS, *every_iam_write.USERS):
             await iam.create_user(user_name=user)
             self._keep(user, (await iam.create_access_key(user_name=user)).access_key)
         for user in ("keeper", "leaver", "narrowed", "denied", "unlisted", "suspended", "keyless"):
@@ -126,6 +128,7 @@ class Scene:
             await self._write_as_operator(operator)
             await self._write_keys(root)
             await self._write_identities(root)
+            await every_iam_write.write(root.iam, ACCOUNT)
             await self._write_key_stores(root)
 
     async def _write_as_operator(self, operator):
@@ -163,6 +166,10 @@ class Scene:
         await root.cancel_key_deletion(key_id=keys["saved"])
         await root.update_key_description(key_id=keys["plain"], description="new")
         await root.put_key_policy(key_id=keys["shared"], policy=key_policy("by_tag", "gainer"))
+        denial = allow("kms:Encrypt", Principal={"AWS": arn_of("user/heir")}) | {"Effect": "Deny"}  # Renamed later.
+        await root.put_key_policy(
+            key_id=keys["plain"], policy=policy(allow("kms:*", Principal={"AWS": ACCOUNT}), denial)
+        )
         await root.tag_resource(key_id=keys["tagged"], tags=[{"TagKey": "team", "TagValue": "blue"}])
         await root.untag_resource(key_id=keys["untagged"], tag_keys=["team"])
         await root.create_alias(alias_name="alias/new", target_key_id=keys["new"])

@@ -1,0 +1,135 @@
+"""Follows users and groups through renames, so that each step of a replay reaches the one that its write was about.
+
+Records name users and groups, and the backup may know them by older names. The records of a creation and of a rename
+also have the unique id. Steps refer to it wherever a name could mislead.
+"""
+
+from collections.abc import Sequence
+from dataclasses import dataclass
+from typing import Final, NamedTuple
+
+from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, Revocation
+from keycluster.node.audit_tools.replay.effects import Step
+from keycluster.node.audit_tools.replay.writes import WriteRecord
+from keycluster.node.policy_narrowing.principals import with_renamed_principals
+
+_FOLLOWED: Final = ("user", "group")
+_MEMBERSHIPS: Final = (Revocation.LEAVE_GROUP, Revocation.COPY_GROUP_DENIALS)
+
+_Name = tuple[str, str, str]
+"""An account, "user" or "group", and a name in lower case."""
+
+
+class Entry(NamedTuple):
+    record: WriteRecord
+    steps: tuple[Step, ...]
+    is_trusted: bool
+    """Whether the write is known to have happened. A forged rename must not redirect a revocation."""
+    is_ignored: bool
+
+
+@dataclass(slots=True)
+class _Entity:
+    """One user or group, under whichever name."""
+
+    unique_id: str = ""
+    is_deleted: bool = False
+    """Whether the replay will delete it."""
+
+
+def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...]]:
+    """Returns each entry's steps with unique ids in place of ambiguous names. `entries` must be in time order."""
+    history = _History()
+    found = [history.add(entry) for entry in entries]
+    resolved = [tuple(filter(None, (history.resolved(step, entities) for step, entities in steps))) for steps in found]
+    later: list[WriteRecord] = []
+    for place, entry in reversed(list(enumerate(entries))):
+        if later:
+            resolved[place] = tuple(_with_last_arns(step, later) for step in resolved[place])
+        if entry.record.event.operation == "iam:UpdateUser" and entry.is_trusted and not entry.is_ignored:
+            later.insert(0, entry.record)
+    return resolved
+
+
+def _with_last_arns(step: Step, renames: Sequence[WriteRecord]) -> Step:
+    """Applies the renames that followed a key policy or trust policy to its principals. They are replayed first."""
+
+    def last_arn(arn: str) -> str:
+        prefix, is_user, rest = arn.partition(":user/")
+        path, _, name = f"/{rest}".rpartition("/")
+        for record in renames if is_user else ():
+            asked, is_own = record.parameters, prefix.endswith(f":{record.event.recipient_account_id}")
+            if is_own and _text(asked, "userName").lower() == name.lower():
+                name, path = _text(asked, "newUserName") or name, (_text(asked, "newPath") or f"{path}/")[:-1]
+        return f"{prefix}:user{path}/{name}" if is_user else arn
+
+    if step.value is None or step.kind not in (Revocation.NARROW_KEY_POLICY, Revocation.NARROW_TRUST_POLICY):
+        return step
+    return step._replace(value=with_renamed_principals(step.value, last_arn))
+
+
+class _History:
+    def __init__(self) -> None:
+        self._current: dict[_Name, _Entity] = {}
+        self._renamed: set[_Name] = set()
+        """The names that a rename has given up or taken."""
+
+    def add(self, entry: Entry) -> list[tuple[Step, dict[_Name, _Entity]]]:
+        """Returns each step of the next write, with the entities that its names stand for at that time."""
+        record = entry.record
+        verb, name = _verb_and_name(record) if entry.is_trusted else ("", ("", "", ""))
+        account, noun, _ = name
+        if verb == "Create":
+            self._current[name] = _Entity(_text(record.response.get(noun), f"{noun}Id"))
+        found = [
+            (step, {one: self._current.setdefault(one, _Entity()) for one in _names(step)}) for step in entry.steps
+        ]
+        if verb == "Delete":
+            self._current.pop(name, _Entity()).is_deleted = noun == "user" and not entry.is_ignored
+        if verb == "Update":
+            new = (account, noun, _text(record.parameters, f"new{noun.title()}Name").lower() or name[2])
+            self._current[new] = entity = self._current.pop(name, _Entity())
+            entity.unique_id = _text(record.response, f"{noun}Id")
+            self._renamed |= {name, new}
+        return found
+
+    def resolved(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
+        """Returns the step to replay, or None if it could only reach a later user of the same name."""
+        for place, name in enumerate(_names(step)):
+            entity, noun = entities[name], name[1]
+            if noun == "user" and name not in self._renamed:
+                continue
+            if entity.unique_id and place:
+                step = step._replace(name=BY_ID + entity.unique_id)
+            elif entity.unique_id:
+                step = step._replace(target=("" if step.kind in NOUNS else f"{noun}/") + BY_ID + entity.unique_id)
+            elif step.kind is Revocation.DELETE_USER and not step.is_undo and name in self._current:
+                step = step._replace(value=self._current[name].unique_id or None)
+            elif entity.is_deleted and step.kind is not Revocation.DELETE_USER:
+                return None
+        return step
+
+
+def _verb_and_name(record: WriteRecord) -> tuple[str, _Name]:
+    """Returns Create, Update or Delete, and the name that the write gives. The verb is empty for other writes."""
+    for noun in _FOLLOWED:
+        verb = record.event.operation.removeprefix("iam:").removesuffix(noun.title())
+        if verb in ("Create", "Update", "Delete"):
+            return verb, (record.event.recipient_account_id, noun, _text(record.parameters, f"{noun}Name").lower())
+    return "", ("", "", "")
+
+
+def _names(step: Step) -> list[_Name]:
+    """Returns the step's target if it is a user or group, and then the group of a membership."""
+    noun, _, name = (
+        f"{NOUNS[step.kind]}/{step.target}".partition("/") if step.kind in NOUNS else step.target.partition("/")
+    )
+    if noun not in _FOLLOWED or not step.account:
+        return []
+    group = [(step.account, "group", step.name.lower())] if step.kind in _MEMBERSHIPS else []
+    return [(step.account, noun, name.lower()), *group]
+
+
+def _text(fields: object, name: str) -> str:
+    value = fields.get(name) if isinstance(fields, dict) else None
+    return value if isinstance(value, str) else ""

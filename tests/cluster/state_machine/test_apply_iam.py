@@ -1,0 +1,367 @@
+"""Managed policies, groups, boundaries and tags have AWS's errors and limits. A rejection changes nothing."""
+
+import json
+
+import pytest
+from hypothesis import given, settings
+from hypothesis import strategies as st
+
+from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.schema import iam_commands as commands
+from keycluster.cluster.schema.aws_policies import ALLOWS_NOTHING, BUILT_IN
+from keycluster.cluster.schema.commands import CountKeys, NoteKeyUses, SetAccountQuota
+from keycluster.cluster.schema.groups import groups_of, member_ids
+from keycluster.cluster.schema.identities import IdentityCountsRecord, load_identity_counts, roles_of, users_of
+from keycluster.cluster.schema.identity_commands import DeleteRole, DeleteUser, DeleteUserAccessKey
+from keycluster.cluster.schema.records import KeyUseRecord, Table, load_access_key, load_account, load_key_use, store
+from keycluster.cluster.state_machine.row_charges import CHARGED_TABLES, charge_for, is_surveyed
+from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.wire import iam
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.iam_machine import ADMINISTRATOR, ENCRYPTS, IamMachine
+from tests.support.policy_region import allow, policy
+
+LISTS = policy(allow("kms:ListKeys"))
+DENIED, MISSING, CONFLICT = "AccessDeniedException", "NoSuchEntityException", "DeleteConflictException"
+LIMIT, INVALID, EXISTS = "LimitExceededException", "InvalidInputException", "EntityAlreadyExistsException"
+IAM_TABLES = [table for table in Table if 70 <= table <= 77]
+
+
+def arn_of(name):
+    return f"arn:aws:iam::{ACCOUNT}:policy/{name}"
+
+
+def when(action, operator, key, value):
+    return allow(action) | {"Condition": {operator: {key: value}}}
+
+
+def many_tags(count):
+    return tuple((f"k{number}", "") for number in range(count))
+
+
+def iam_rows(machine):
+    rows = machine.rows()
+    return {table: rows.get(table) for table in (*IAM_TABLES, Table.USERS, Table.ROLES, Table.IDENTITY_COUNTS)}
+
+
+def refused(machine, body, **how):
+    """Returns the error code, after checking that nothing changed."""
+    before = iam_rows(machine)
+    code = machine.code(body, **how)
+    assert iam_rows(machine) == before
+    return code
+
+
+@pytest.fixture
+def machine():
+    made = IamMachine()
+    while not is_surveyed(made.state):
+        made.ok(CountKeys(), caller=made.region_speaks)
+    made.create_user("ann"), made.create_role("app"), made.create_group("staff"), made.create_policy("p")
+    return made
+
+
+P = arn_of("p")
+
+
+@pytest.mark.parametrize(
+    ("before", "body", "code"),
+    [
+        ([commands.AttachUserPolicy("ann", P)], commands.DeletePolicy(P), CONFLICT),
+        ([commands.AttachGroupPolicy("staff", P)], commands.DeletePolicy(P), CONFLICT),
+        ([commands.PutRolePermissionsBoundary("app", P)], commands.DeletePolicy(P), CONFLICT),
+        ([commands.CreatePolicyVersion(P, LISTS, False)], commands.DeletePolicy(P), CONFLICT),
+        ([commands.CreatePolicyVersion(P, LISTS, False)] * 4, commands.CreatePolicyVersion(P, LISTS, True), LIMIT),
+        ([], commands.DeletePolicyVersion(P, "v1"), CONFLICT),
+        ([], commands.DeletePolicyVersion(P, "v2"), MISSING),
+        ([], commands.SetDefaultPolicyVersion(P, "v1", LISTS), "KMSInternalException"),
+        ([], commands.CreatePolicyVersion(P, "{}", True), "MalformedPolicyDocumentException"),
+        (
+            [],
+            commands.CreatePolicyVersion(P, ENCRYPTS.replace("2012", "2008"), True),
+            "MalformedPolicyDocumentException",
+        ),
+        ([], commands.CreatePolicyVersion(P, policy(allow("kms:*") | {"Sid": "x" * 6_144}), True), LIMIT),
+        ([commands.AttachUserPolicy("ann", P)], DeleteUser("ann"), CONFLICT),
+        ([commands.AttachRolePolicy("app", P)], DeleteRole("app"), CONFLICT),
+        ([commands.AddUserToGroup("staff", "ann")], DeleteUser("ann"), CONFLICT),
+        ([commands.AddUserToGroup("staff", "ann")], commands.DeleteGroup("staff"), CONFLICT),
+        ([commands.AttachGroupPolicy("staff", P)], commands.DeleteGroup("staff"), CONFLICT),
+        ([commands.PutGroupPolicy("staff", "i", LISTS)], commands.DeleteGroup("staff"), CONFLICT),
+        ([], commands.DeleteGroupPolicy("staff", "i"), MISSING),
+        ([], commands.AddUserToGroup("staff", "bob"), MISSING),
+        ([], commands.DetachUserPolicy("ann", P), MISSING),
+        ([], commands.DeleteUserPermissionsBoundary("ann"), MISSING),
+        ([], commands.AttachUserPolicy("ann", arn_of("P")), MISSING),
+        ([], commands.AttachUserPolicy("ann", arn_of("team/p")), MISSING),
+        ([], commands.AttachUserPolicy("ann", P.replace(ACCOUNT, OTHER_ACCOUNT)), MISSING),
+        ([], commands.PutUserPermissionsBoundary("ann", ADMINISTRATOR.replace("arn:aws", "arn:aws-cn")), MISSING),
+        ([], commands.AttachUserPolicy("ann", f"arn:aws:iam::{ACCOUNT}:role/p"), INVALID),
+        ([], commands.DeletePolicy(ADMINISTRATOR), DENIED),
+        ([], commands.TagPolicy(ADMINISTRATOR, (("a", "b"),)), DENIED),
+        ([commands.TagUser("ann", many_tags(50))], commands.TagUser("ann", (("more", ""),)), LIMIT),
+        ([commands.TagPolicy(P, many_tags(50))], commands.TagPolicy(P, (("K0", ""),)), LIMIT),
+        ([], commands.TagRole("app", (("team", "a"), ("Team", "b"))), INVALID),
+        ([], commands.TagRole("app", (("AWS:team", "a"),)), INVALID),
+        ([], commands.UpdateRole("app", "d", 60), "ValidationException"),
+        ([], commands.UpdateUser("ann", "bob", None, "AIDASTALE"), "KMSInternalException"),
+    ],
+)
+def test_rejected_command_changes_nothing(machine, before, body, code):
+    for earlier in before:
+        machine.ok(earlier)
+    assert refused(machine, body) == code
+
+
+def test_names_are_unique_whatever_their_case_and_path(machine):
+    machine.create_user("bob")
+    other = machine.create_group("other")
+    assert refused(machine, machine.new_policy("P", path="/team/")) == EXISTS
+    assert refused(machine, machine.new_group("STAFF", "/team/")) == EXISTS
+    assert refused(machine, commands.UpdateGroup("other", "Staff", None, other)) == EXISTS
+    assert refused(machine, commands.UpdateUser("bob", "ANN", None, machine.user("bob").unique_id)) == EXISTS
+
+
+def test_attaching_twice_succeeds_and_counts_once(machine):
+    for body in (commands.AttachUserPolicy("ann", P), commands.AddUserToGroup("staff", "ann")):
+        machine.ok(body)
+        before = iam_rows(machine)
+        machine.ok(body)
+        assert iam_rows(machine) == before
+    machine.ok(commands.DetachUserPolicy("ann", P))
+    assert machine.uses(P) == (0, 0)
+
+
+def test_only_the_default_version_is_in_effect_and_numbers_are_not_reused(machine):
+    machine.ok(commands.CreatePolicyVersion(P, LISTS, False))
+    assert machine.document(P) == ENCRYPTS
+    machine.ok(commands.SetDefaultPolicyVersion(P, "v2", LISTS))
+    assert machine.document(P) == LISTS
+    machine.ok(commands.SetDefaultPolicyVersion(P, "v1", ENCRYPTS))
+    machine.ok(commands.DeletePolicyVersion(P, "v2"))
+    created = machine.ok(commands.CreatePolicyVersion(P, LISTS + " " * 7_000, True), iam.CreatePolicyVersionResponse)
+    assert (created.policy_version.version_id, machine.document(P).strip()) == ("v3", LISTS)
+
+
+@pytest.mark.parametrize(
+    ("attach", "name", "most"),
+    [
+        (commands.AttachUserPolicy, "ann", 20),
+        (commands.AttachRolePolicy, "app", 25),
+        (commands.AttachGroupPolicy, "staff", 10),
+    ],
+)
+def test_attachments_are_limited(machine, attach, name, most):
+    for number in range(most):
+        machine.ok(attach(name, f"arn:aws:iam::aws:policy/Other{number}"))
+    assert refused(machine, attach(name, P)) == LIMIT
+
+
+def test_groups_and_policies_are_limited(machine):
+    for number in range(10):
+        machine.create_group(f"g{number}")
+        machine.ok(commands.AddUserToGroup(f"g{number}", "ann"))
+    assert refused(machine, commands.AddUserToGroup("staff", "ann")) == LIMIT
+    store(machine.state, Table.IDENTITY_COUNTS, ACCOUNT.encode(), IdentityCountsRecord(1, 1, 0, 499, 4_999))
+    machine.create_group("last"), machine.create_policy("last")
+    assert refused(machine, machine.new_group("more")) == refused(machine, machine.new_policy("more")) == LIMIT
+
+
+@pytest.mark.slow
+def test_policies_that_are_too_costly_together_cannot_be_combined(machine):
+    """Otherwise the attachment would succeed, and every request of the user would be denied."""
+    patterns = {"StringLike": {"kms:EncryptionContext:a": [f"*a{number}*b*" for number in range(60)]}}
+    costly = [
+        machine.create_policy(f"c{number}", policy(allow("kms:*") | {"Condition": patterns})) for number in range(20)
+    ]
+    errors = [machine.apply(commands.AttachUserPolicy("ann", arn)).error() for arn in costly]
+    assert errors[0] is None
+    assert "too complex together" in errors[-1].message
+    machine.ok(commands.AttachGroupPolicy("staff", costly[-1]))
+    assert refused(machine, commands.AddUserToGroup("staff", "ann")) == LIMIT
+
+
+def test_a_full_quota_blocks_growth_but_no_revocation(machine):
+    grants = (
+        commands.AttachUserPolicy("ann", P),
+        commands.AddUserToGroup("staff", "ann"),
+        commands.CreatePolicyVersion(P, LISTS + " " * 2_000, False),
+    )
+    for body in grants:
+        machine.ok(body)
+    machine.ok(SetAccountQuota(ACCOUNT, None, None, load_account(machine.state, ACCOUNT).bytes_used))
+    growing = (
+        machine.new_policy("q"),
+        machine.new_group("g"),
+        commands.AttachRolePolicy("app", P),
+        commands.TagPolicy(P, (("a" * 128, "b" * 256), ("c" * 128, "d" * 256))),
+    )
+    assert {refused(machine, body) for body in (*growing, commands.CreatePolicyVersion(P, LISTS, True))} == {LIMIT}
+    machine.ok(commands.SetDefaultPolicyVersion(P, "v2", LISTS + " " * 2_000))
+    machine.ok(commands.DetachUserPolicy("ann", P))
+    machine.ok(commands.RemoveUserFromGroup("staff", "ann"))
+
+
+def test_a_renamed_user_keeps_its_id_keys_and_groups(machine):
+    access_key, user = machine.create_access_key("ann"), machine.user("ann")
+    machine.ok(commands.AddUserToGroup("staff", "ann"))
+    machine.ok(commands.UpdateUser("ann", "anna", "/team/", user.unique_id))
+    renamed = load_access_key(machine.state, access_key.access_key_id)
+    assert [(one.name, one.unique_id, len(one.groups)) for one in users_of(machine.state, ACCOUNT, limit=9)] == [
+        ("anna", user.unique_id, 1)
+    ]
+    assert renamed.principal == f"arn:aws:iam::{ACCOUNT}:user/team/anna"
+    assert machine.code(machine.new_group("g"), caller=machine.caller_with(access_key)) == "UnrecognizedClientException"
+    assert machine.code(machine.new_group("g"), caller=machine.caller_with(renamed)) == DENIED
+
+
+def test_tag_keys_of_users_ignore_case(machine):
+    machine.ok(commands.TagUser("ann", (("team", "red"), ("b", ""))))
+    machine.ok(commands.TagUser("ann", (("Team", "blue"),)))
+    machine.ok(commands.UntagUser("ann", ("B", "absent")))
+    assert machine.user("ann").tags == (("Team", "blue"),)
+
+
+# Condition keys.
+
+
+def test_a_delegate_attaches_only_the_policies_that_it_may(machine):
+    delegate = machine.delegate("dan", when("iam:*", "ArnEquals", "iam:PolicyARN", P))
+    machine.ok(commands.AttachUserPolicy("ann", P), caller=delegate)
+    for body in (commands.AttachUserPolicy("dan", ADMINISTRATOR), commands.AttachGroupPolicy("absent", ADMINISTRATOR)):
+        assert refused(machine, body, caller=delegate) == DENIED
+
+
+def test_a_delegate_manages_only_identities_within_a_boundary(machine):
+    delegate = machine.delegate("dan", when("iam:*", "StringEquals", "iam:PermissionsBoundary", P))
+    machine.ok(machine.new_role("bounded", permissions_boundary=P), caller=delegate)
+    machine.ok(commands.AttachRolePolicy("bounded", ADMINISTRATOR), caller=delegate)
+    for body in (
+        machine.new_user("free"),
+        machine.new_role("free", permissions_boundary=ADMINISTRATOR),
+        commands.PutRolePermissionsBoundary("bounded", ADMINISTRATOR),
+        commands.AttachRolePolicy("app", ADMINISTRATOR),
+    ):
+        assert refused(machine, body, caller=delegate) == DENIED
+
+
+def test_tags_at_creation_need_the_permission_to_tag(machine):
+    creator = machine.delegate(
+        "cat", allow("iam:Create*"), when("iam:Tag*", "StringEquals", "aws:RequestTag/team", "red")
+    )
+    for tags, code in (((("team", "red"),), None), ((("team", "blue"),), DENIED)):
+        name = tags[0][1]
+        for body in (
+            machine.new_user(name, tags=tags),
+            machine.new_role(name, tags=tags),
+            machine.new_policy(name, tags=tags),
+        ):
+            assert machine.apply(body, caller=creator).error_code == code
+
+
+@pytest.mark.parametrize("key", ["aws:ResourceTag/TEAM", "iam:ResourceTag/team"])
+def test_conditions_see_the_tags_of_the_target_and_of_the_request(machine, key):
+    protected = when("iam:Untag*", "ForAnyValue:StringEquals", "aws:TagKeys", "team") | {"Effect": "Deny"}
+    delegate = machine.delegate("dan", when("iam:*", "StringEquals", key, "red"), protected)
+    for tag, untag, name in (
+        (commands.TagUser, commands.UntagUser, "ann"),
+        (commands.TagPolicy, commands.UntagPolicy, P),
+    ):
+        assert refused(machine, tag(name, (("team", "red"),)), caller=delegate) == DENIED
+        machine.ok(tag(name, (("team", "red"),)))
+        machine.ok(untag(name, ("other",)), caller=delegate)
+        assert refused(machine, untag(name, ("team",)), caller=delegate) == DENIED
+
+
+def test_a_rename_needs_permission_on_both_names(machine):
+    delegate = machine.delegate("dan", allow("iam:UpdateUser") | {"Resource": f"arn:aws:iam::{ACCOUNT}:user/ann*"})
+    unique_id = machine.user("ann").unique_id
+    assert refused(machine, commands.UpdateUser("ann", None, "/admins/", unique_id), caller=delegate) == DENIED
+    machine.ok(commands.UpdateUser("ann", "anna", None, unique_id), caller=delegate)
+
+
+# The rest.
+
+
+@pytest.mark.parametrize("document", [*BUILT_IN.values(), ALLOWS_NOTHING])
+def test_built_in_policies_are_valid(document):
+    assert read_policy(document, PolicyKind.IDENTITY, within_budget=True)
+    assert json.loads(document)["Version"] == "2012-10-17"
+
+
+@pytest.mark.parametrize(("version", "is_stored"), [(2, False), (3, True)])
+def test_the_last_use_of_an_access_key_is_stored_until_it_is_deleted(version, is_stored):
+    machine = IamMachine(version=version)
+    machine.create_user("ann")
+    access_key_id = machine.create_access_key("ann").access_key_id
+    note = NoteKeyUses(((access_key_id, KeyUseRecord(ClusterTime(1), "Encrypt", bytes(16))),))
+    machine.ok(note, caller=machine.region_speaks)
+    assert (load_key_use(machine.state, access_key_id) is not None) is is_stored
+    machine.ok(DeleteUserAccessKey("ann", access_key_id))
+    machine.ok(note, caller=machine.region_speaks)
+    assert load_key_use(machine.state, access_key_id) is None
+
+
+def test_version_2_knows_none_of_this():
+    machine = IamMachine(version=2)
+    for body in (machine.new_policy("p"), machine.new_group("g"), machine.new_user("u", tags=(("a", "b"),))):
+        assert refused(machine, body) == "KMSInternalException"
+
+
+arns = st.sampled_from([P, arn_of("q"), ADMINISTRATOR])
+users, groups = st.sampled_from(["ann", "bob"]), st.sampled_from(["staff", "other"])
+steps = st.one_of(
+    *(
+        st.builds(kind, users, arns)
+        for kind in (commands.AttachUserPolicy, commands.DetachUserPolicy, commands.PutUserPermissionsBoundary)
+    ),
+    *(
+        st.builds(kind, st.just("app"), arns)
+        for kind in (commands.AttachRolePolicy, commands.DetachRolePolicy, commands.PutRolePermissionsBoundary)
+    ),
+    *(st.builds(kind, groups, arns) for kind in (commands.AttachGroupPolicy, commands.DetachGroupPolicy)),
+    *(st.builds(kind, groups, users) for kind in (commands.AddUserToGroup, commands.RemoveUserFromGroup)),
+    *(st.builds(kind, users) for kind in (DeleteUser, commands.DeleteUserPermissionsBoundary)),
+    st.builds(commands.DeletePolicy, arns),
+    st.builds(commands.DeleteGroup, groups),
+    st.builds(commands.CreatePolicyVersion, arns, st.just(LISTS), st.booleans()),
+    st.sampled_from([DeleteRole("app"), "rename user", "rename group", "new policy"]),
+)
+
+
+@pytest.mark.slow
+@given(st.lists(steps, min_size=10, max_size=40))
+@settings(derandomize=True, max_examples=60, deadline=None)
+def test_indexes_counts_and_charges_follow_the_rows(script):
+    machine = IamMachine()
+    while not is_surveyed(machine.state):
+        machine.ok(CountKeys(), caller=machine.region_speaks)
+    user_id = machine.ok(machine.new_user("ann"), iam.CreateUserResponse).user.user_id
+    group_id, _, _ = machine.create_group("staff"), machine.create_role("app"), machine.create_policy("p")
+    special = {
+        "rename user": commands.UpdateUser("ann", "bob", "/x/", user_id),
+        "rename group": commands.UpdateGroup("staff", "other", None, group_id),
+        "new policy": machine.new_policy("q"),
+    }
+    for step in script:
+        machine.apply(special.get(step, step))
+    state, rows = machine.state, machine.rows()
+    all_users, all_roles, all_groups = (list(of(state, ACCOUNT, limit=9)) for of in (users_of, roles_of, groups_of))
+    uses = {
+        arn: (
+            sum(arn in holder.attached for holder in (*all_users, *all_roles, *all_groups)),
+            sum(arn == holder.boundary for holder in (*all_users, *all_roles)),
+        )
+        for arn in (P, arn_of("q"), ADMINISTRATOR)
+    }
+    assert {arn: machine.uses(arn) for arn in uses} == uses
+    assert all(machine.document(arn) for arn, counts in uses.items() if any(counts))
+    assert len(rows.get(Table.ATTACHMENTS, ())) == sum(map(sum, uses.values()))
+    assert len(rows.get(Table.ATTACHMENT_COUNTS, ())) == sum(map(any, uses.values()))
+    members = [(group.unique_id, member) for group in all_groups for member in member_ids(state, group, limit=9)]
+    assert members == [(group, user.unique_id) for user in all_users for group in user.groups]
+    counts = load_identity_counts(state, ACCOUNT)
+    assert counts.groups == len(all_groups) == len(rows.get(Table.GROUPS, ()))
+    assert counts.policies == len(rows.get(Table.MANAGED_POLICIES, ())) == len(rows.get(Table.POLICY_DOCUMENTS, ()))
+    charges = (charge_for(table, *row)[1] for table in CHARGED_TABLES for row in state.scan(table, limit=99))
+    assert load_account(state, ACCOUNT).bytes_used == sum(charges)

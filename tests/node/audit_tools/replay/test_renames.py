@@ -1,0 +1,72 @@
+"""A replay reaches the user or group that a write was about, whatever its name was at the time."""
+
+import json
+from types import SimpleNamespace
+
+from keycluster.node.audit_tools.replay.effects import RULES
+from keycluster.node.audit_tools.replay.renames import Entry, follow_renames
+from tests.support.policy_region import allow, policy
+
+ACCOUNT = "123456789012"
+USER = f"arn:aws:iam::{ACCOUNT}:user"
+
+
+def entry(operation, parameters, response=None, *, is_trusted=True, is_ignored=False):
+    event = SimpleNamespace(operation=operation, recipient_account_id=ACCOUNT, key="")
+    record = SimpleNamespace(event=event, parameters=parameters, response=response or {})
+    return Entry(record, tuple(RULES[operation].steps(record)), is_trusted, is_ignored)
+
+
+def rename(old, new, unique_id="AIDA1", **how):
+    return entry("iam:UpdateUser", {"userName": old, "newUserName": new}, {"userId": unique_id}, **how)
+
+
+def create(name, unique_id):
+    return entry("iam:CreateUser", {"userName": name}, {"user": {"userId": unique_id}})
+
+
+def untag(name):
+    return entry("iam:UntagUser", {"userName": name, "tagKeys": ["team"]})
+
+
+def delete(name):
+    return entry("iam:DeleteUser", {"userName": name})
+
+
+def targets(*entries):
+    steps = (step for steps in follow_renames(entries) for step in steps)
+    return [
+        (step.target, step.value) for step in steps if step.kind in ("SetIamTag", "DeleteUser") and not step.is_undo
+    ]
+
+
+def test_writes_before_and_after_a_rename_reach_the_same_user():
+    found = targets(
+        untag("ann"), rename("Ann", "bob"), create("ann", "AIDA2"), untag("ann"), untag("cat"), delete("BOB")
+    )
+    assert found == [("user/id:AIDA1", None), ("user/id:AIDA2", None), ("user/cat", None), ("id:AIDA1", None)]
+
+
+def test_a_user_that_takes_a_deleted_users_name_is_spared():
+    """A second run of the replay finds the renamed user under that name."""
+    assert targets(untag("bob"), delete("bob"), rename("ann", "bob")) == [("bob", "AIDA1")]
+
+
+def test_an_unproven_rename_redirects_nothing():
+    assert targets(rename("ann", "bob", is_trusted=False), delete("bob")) == [("bob", None)]
+
+
+def test_a_policy_names_its_principals_as_they_are_called_after_the_replay():
+    def put(name):
+        return entry("PutKeyPolicy", {"keyId": "k", "policy": policy(allow("kms:*", f"{USER}/team/{name}"))})
+
+    def principals(*entries):
+        documents = (
+            step.value for steps in follow_renames(entries) for step in steps if step.kind == "NarrowKeyPolicy"
+        )
+        return [str(json.loads(document)["Statement"][0]["Principal"]["AWS"]).strip("[']") for document in documents]
+
+    move = entry("iam:UpdateUser", {"userName": "bob", "newPath": "/x/"}, {"userId": "AIDA1"})
+    found = principals(put("ann"), rename("ann", "bob"), put("bob"), move, put("ann"))
+    assert found == [f"{USER}/x/bob", f"{USER}/x/bob", f"{USER}/team/ann"]
+    assert principals(put("ann"), rename("ann", "bob", is_ignored=True)) == [f"{USER}/team/ann"]
