@@ -1,8 +1,12 @@
 """IAM's managed policies, renames and access key uses at a real region, through boto3 and an open native connection."""
 
 import json
+import re
+import subprocess
+import sys
 import time
 from dataclasses import replace
+from pathlib import Path
 
 import pytest
 import trio
@@ -47,7 +51,6 @@ def test_a_policy_version_comes_back_unchanged(region):
     assert iam.get_policy_version(PolicyArn=arn, VersionId="v2")["PolicyVersion"]["Document"] == json.loads(document)
 
 
-@pytest.mark.timeout(180)
 def test_every_node_learns_the_last_use_of_an_access_key(region):
     callers = Callers(region)
     user = callers.user("used", allow("kms:ListKeys"))
@@ -58,8 +61,24 @@ def test_every_node_learns_the_last_use_of_an_access_key(region):
 
     assert last_use() == {"ServiceName": "N/A", "Region": "N/A"}
     user.boto3("kms").list_keys()
-    deadline = time.monotonic() + 150
+    deadline = time.monotonic() + 60
     while "LastUsedDate" not in last_use():
         assert time.monotonic() < deadline
         time.sleep(0.2)
     assert (last_use()["ServiceName"], last_use()["Region"]) == ("kms", "us-east-1")
+
+
+def test_the_example_of_the_manual_gives_a_team_its_keys(region):
+    callers = Callers(region)
+    [program] = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/iam.md").read_text(), re.DOTALL)
+    subprocess.run([sys.executable, "-c", program], env=callers.root.variables, check=True, timeout=60)
+    created = callers.root.boto3("iam").create_access_key(UserName="alice")["AccessKey"]
+    alice = replace(callers.root, access_key_id=created["AccessKeyId"], secret_access_key=created["SecretAccessKey"])
+    kms = alice.boto3("kms")
+    own, other = (
+        callers.root.boto3("kms").create_key(Tags=[{"TagKey": "team", "TagValue": team}])["KeyMetadata"]["Arn"]
+        for team in ("payments", "search")
+    )
+    kms.encrypt(KeyId=own, Plaintext=b"x")
+    with pytest.raises(kms.exceptions.ClientError, match="AccessDenied"):
+        kms.encrypt(KeyId=other, Plaintext=b"x")

@@ -216,6 +216,7 @@ class Scene:
         await iam.delete_service_linked_role(role_name=self.service_role.role_name)
         await iam.create_service_linked_role(aws_service_name="queues.amazonaws.com")
         await root.revoke_role_sessions(role_name="narrowed")
+        await root.sts.get_session_token()
 
     async def _write_key_stores(self, root):
         """No HSM runs, so the store stays in the connecting state."""
@@ -267,6 +268,10 @@ class Scene:
             async with AsyncExitStack() as stack:
                 client = await attempt(who, "login", stack.enter_async_context(self.client(who)))
                 if client is None:
+                    continue
+                if who in every_iam_write.USERS:
+                    for name in ("plain", "aliased"):
+                        await attempt(who, name, client.encrypt(key_id=self.keys[name], plaintext=b"x"))
                     continue
                 for name, key in (self.keys | {alias: alias for alias in ("alias/moved", "alias/deleted")}).items():
                     await attempt(who, name, client.encrypt(key_id=key, plaintext=b"x"))
