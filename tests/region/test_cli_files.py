@@ -60,6 +60,8 @@ TEXTS = {
     "iam role create --trust-policy": ("iam role create {0} --trust-policy {0}", "trust.json"),
     "iam role trust --trust-policy": ("iam role trust deploy --trust-policy {}", "trust.json"),
     "iam policy put --document": ("iam policy put p --user alice --document {}", "identity.json"),
+    "iam managed-policy create --document": ("iam managed-policy create {0} --document {0}", "identity.json"),
+    "iam managed-policy update --document": ("iam managed-policy update p --document {}", "identity.json"),
     "iam issuer register --keys": (f"iam issuer register {URL} --keys {{}}", "jwks.json"),
     "--passphrase-file": ("hsm status --tenant {tenant} --passphrase-file {}", "passphrase"),
 }
@@ -172,6 +174,7 @@ def create_files(cli: CommandLine, region: DevRegion) -> None:
         "iam role create deploy --trust-policy trust.json",
         "iam user create alice",
         "iam policy put p --user alice --document identity.json",
+        "iam managed-policy create p --document identity.json",
         "iam access-key create --user alice --save alice.json",
         "iam access-key create --user alice --save-env alice.env",
     ):

@@ -43,6 +43,8 @@ WITH_ALIAS = {
     "public-key --key": "public-key --key {p256}",
     "mac --key": "mac --key {hmac} --in plain",
     "iam policy put --on": "iam policy put p --user {user} --allow kms:Encrypt --on {aes}",
+    "iam managed-policy create --on": "iam managed-policy create {user} --allow kms:Encrypt --on {aes}",
+    "iam managed-policy update --on": "iam managed-policy update {user} --allow kms:Decrypt --on {aes}",
     "iam simulate KEY": "iam simulate user/{user} kms:Encrypt {aes}",
     "grant create KEY": "grant create {aes} user/{user} --allow Encrypt > first",
     "grant revoke KEY": "grant revoke {aes} {first}",

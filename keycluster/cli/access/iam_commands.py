@@ -1,8 +1,4 @@
-"""The arguments of `keycluster iam …`: users, roles, policies, access keys, sessions, issuers and simulation.
-
-The commands are implemented in `iam_identities.py`, `iam_policies.py`, `iam_credentials.py`, `iam_sessions.py`,
-`iam_temporary.py`, `iam_issuers.py` and `iam_simulate.py`.
-"""
+"""Assembles `keycluster iam …` from the commands in the `iam_…` modules."""
 
 import argparse
 from pathlib import Path
@@ -10,8 +6,10 @@ from typing import Final
 
 from keycluster.cli.access import (
     iam_credentials,
+    iam_groups,
     iam_identities,
     iam_issuers,
+    iam_managed_policies,
     iam_policies,
     iam_sessions,
     iam_simulate,
@@ -21,14 +19,9 @@ from keycluster.cli.common.connection import region_command
 from keycluster.cli.common.new_credentials import add_file_options
 
 DESCRIPTION: Final = "Manages IAM users, roles and policies, which work as in AWS. See docs/access.md for examples."
-WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or service/objects"
 REVOKE_DESCRIPTION: Final = (
     "Revokes sessions, and all sessions chained from them. When the command returns, no node accepts them. To keep a "
     "caller from starting new ones, deactivate its access key or change the role's trust policy."
-)
-ROLE_DESCRIPTION: Final = (
-    "A role has permissions that other principals assume temporarily. Specify who may assume it with --trusts, with "
-    "--issuer and --subject, or with --trust-policy."
 )
 
 
@@ -37,9 +30,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "iam", help="manage IAM users, roles, policies and access keys", description=DESCRIPTION
     )
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
-    _add_users(_group(group, "user", "manage IAM users"))
-    _add_roles(_group(group, "role", "manage IAM roles"))
-    _add_policies(_group(group, "policy", "manage the inline policies of users and roles"))
+    iam_identities.add_users(_group(group, "user", "manage IAM users"))
+    iam_identities.add_roles(_group(group, "role", "manage IAM roles"))
+    iam_groups.add_to(_group(group, "group", "manage groups of users"))
+    iam_policies.add_to(_group(group, "policy", "manage the inline policies of users, roles and groups"))
+    iam_managed_policies.add_to(_group(group, "managed-policy", "manage policies that can be shared and have versions"))
     _add_access_keys(_group(group, "access-key", "manage a user's access keys (at most two)"))
     _add_sessions(_group(group, "session", "list and revoke the temporary credentials of roles"))
     _add_issuers(_group(group, "issuer", "manage OIDC identity providers (operators only)"))
@@ -55,104 +50,13 @@ def _group(
     return parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
 
 
-def _add_users(users: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    create = region_command(users, "create", "create a user without permissions", iam_identities.create_user)
-    create.add_argument("name", metavar="NAME", help="the user name")
-    create.add_argument(
-        "--path", metavar="/PATH/", help="the path in the user's ARN, which lets policies match groups of users"
-    )
-    region_command(users, "list", "list the account's users", iam_identities.list_users)
-    show = region_command(
-        users, "describe", "show a user with its policies and access keys", iam_identities.describe_user
-    )
-    show.add_argument("name", metavar="NAME", help="the user name")
-    delete = region_command(users, "delete", "delete a user", iam_identities.delete_user)
-    delete.add_argument("name", metavar="NAME", help="the user name")
-    delete.add_argument("--all", action="store_true", help="also delete the user's policies and access keys")
-
-
-def _add_roles(roles: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    create = region_command(
-        roles,
-        "create",
-        "create a role without permissions",
-        iam_identities.create_role,
-        description=f"Creates a role. {ROLE_DESCRIPTION}",
-    )
-    create.add_argument("name", metavar="NAME", help="the role name")
-    create.add_argument("--path", metavar="/PATH/", help="the path in the role's ARN")
-    create.add_argument("--description", help="a description of the role")
-    create.add_argument("--hours", type=int, metavar="N", help="maximum session duration, 1 to 12 (default: 1)")
-    _add_trust_options(create)
-    region_command(roles, "list", "list the account's roles", iam_identities.list_roles)
-    show = region_command(roles, "describe", "show a role with its policies", iam_identities.describe_role)
-    show.add_argument("name", metavar="NAME", help="the role name")
-    trust = region_command(
-        roles,
-        "trust",
-        "replace a role's trust policy",
-        iam_identities.change_trust,
-        description=f"Replaces a role's trust policy. {ROLE_DESCRIPTION}",
-    )
-    trust.add_argument("name", metavar="NAME", help="the role name")
-    _add_trust_options(trust)
-    delete = region_command(roles, "delete", "delete a role and revoke its sessions", iam_identities.delete_role)
-    delete.add_argument("name", metavar="NAME", help="the role name")
-    delete.add_argument("--all", action="store_true", help="also delete the role's policies")
-
-
-def _add_trust_options(parser: argparse.ArgumentParser) -> None:
-    whom = parser.add_mutually_exclusive_group(required=True)
-    whom.add_argument("--trust-policy", type=Path, metavar="FILE", help="the trust policy, in JSON")
-    whom.add_argument(
-        "--trusts",
-        action="append",
-        metavar="WHO",
-        help=f"trust this principal (repeatable): {WHO}. root trusts every principal in the account whose own policy "
-        "allows assuming the role",
-    )
-    whom.add_argument("--issuer", metavar="URL", help="trust this issuer's identity tokens for --subject")
-    parser.add_argument(
-        "--subject",
-        metavar="SUB",
-        help="the token's subject, such as system:serviceaccount:NAMESPACE:NAME; * matches any characters",
-    )
-
-
-def _add_policies(policies: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    put = region_command(policies, "put", "add a policy to a user or role, or replace it", iam_policies.put_policy)
-    put.add_argument("name", metavar="NAME", help="the policy name")
-    what = put.add_mutually_exclusive_group(required=True)
-    what.add_argument("--document", type=Path, metavar="FILE", help="the policy document, in JSON")
-    what.add_argument(
-        "--allow",
-        metavar="ACTION[,ACTION]",
-        help="allow these actions on the keys in --on, such as kms:Encrypt,kms:Decrypt",
-    )
-    put.add_argument(
-        "--on",
-        action="append",
-        metavar="KEY",
-        help="key id, ARN or alias, or * for all resources (repeatable)",
-    )
-    show = region_command(policies, "show", "print a policy", iam_policies.show_policy)
-    show.add_argument("name", metavar="NAME", help="the policy name")
-    delete = region_command(policies, "delete", "delete a policy from a user or role", iam_policies.delete_policy)
-    delete.add_argument("name", metavar="NAME", help="the policy name")
-    listed = region_command(policies, "list", "list a user's or role's policies", iam_policies.list_policies)
-    for parser in (put, show, delete, listed):
-        whose = parser.add_mutually_exclusive_group(required=True)
-        whose.add_argument("--user", metavar="NAME", help="the user that the policy belongs to")
-        whose.add_argument("--role", metavar="NAME", help="the role that the policy belongs to")
-
-
 def _add_access_keys(keys: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     create = region_command(
         keys, "create", "create an access key; its secret is shown only once", iam_credentials.create_access_key
     )
     add_file_options(create)
     listed = region_command(
-        keys, "list", "list a user's access keys, without their secrets", iam_credentials.list_access_keys
+        keys, "list", "list a user's access keys with their last use", iam_credentials.list_access_keys
     )
     others = [
         region_command(keys, name, help_text, run)

@@ -1,11 +1,16 @@
 """`keycluster iam access-key …` and `iam whoami`."""
 
 import argparse
+from typing import TYPE_CHECKING, Any
 
+from keycluster.cli.access.iam_holders import OptionalLists
 from keycluster.cli.access.iam_identities import user_access_keys
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.new_credentials import NewCredentials, hand_over
 from keycluster.cli.common.output import Output, when
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
 
 
 def whoami(options: argparse.Namespace, output: Output) -> None:
@@ -22,9 +27,32 @@ def create_access_key(options: argparse.Namespace, output: Output) -> None:
 
 
 def list_access_keys(options: argparse.Namespace, output: Output) -> None:
-    keys = with_client(options, lambda client: user_access_keys(client, options.user))
-    rows = [[key.access_key_id, key.user_name, key.status, when(key.create_date)] for key in keys]
-    output.table(["ACCESS KEY", "USER", "STATE", "CREATED"], rows, value={"AccessKeyMetadata": keys})
+    lists = OptionalLists()
+
+    async def act(client: "KeyClient") -> tuple[list[Any], dict[str, Any]]:
+        keys = await user_access_keys(client, options.user)
+        return keys, dict(await lists.read("AccessKeyLastUsed", _last_uses(client, keys)))
+
+    keys, uses = with_client(options, act)
+    rows = [
+        [key.access_key_id, key.user_name, key.status, when(key.create_date), _use(uses.get(key.access_key_id))]
+        for key in keys
+    ]
+    value = {"AccessKeyMetadata": keys, "AccessKeyLastUsed": uses, **lists.json}
+    output.table(["ACCESS KEY", "USER", "STATE", "CREATED", "LAST USED"], rows, value=value)
+
+
+async def _last_uses(client: "KeyClient", keys: list[Any]) -> list[tuple[str, Any]]:
+    names = [key.access_key_id for key in keys]
+    return [
+        (name, (await client.iam.get_access_key_last_used(access_key_id=name)).access_key_last_used) for name in names
+    ]
+
+
+def _use(use: Any) -> str:
+    if use is None:
+        return "?"
+    return "-" if use.last_used_date is None else f"{when(use.last_used_date)}, {use.service_name}"
 
 
 def activate_access_key(options: argparse.Namespace, output: Output) -> None:

@@ -1,12 +1,24 @@
 """`keycluster iam user …` and `iam role …`."""
 
 import argparse
-from collections.abc import Awaitable, Callable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar
+from collections.abc import Awaitable, Callable, Iterator
+from functools import partial
+from pathlib import Path
+from typing import TYPE_CHECKING, Any, Final, TypeVar
 
-from keycluster.cli.common.connection import with_client
+from keycluster.cli.access.iam_holders import POLICY, Holder, OptionalLists, all_pages, with_policy
+from keycluster.cli.access.iam_tags import add_tag_commands, add_tag_option, tag_lines, tags_of
+from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.output import CommandFailed, Output, when
-from keycluster.cli.common.policy_documents import read_document, trusting, trusting_tokens, whole_arn, whose_account
+from keycluster.cli.common.policy_documents import (
+    WHO,
+    read_document,
+    trusting,
+    trusting_tokens,
+    warn_of_unknown_keys,
+    whole_arn,
+    whose_account,
+)
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -14,27 +26,45 @@ if TYPE_CHECKING:
 T = TypeVar("T")
 
 HOUR_S = 3_600
-
-
-async def all_pages(page: Callable[[str | None], Awaitable[Any]], member: str) -> list[Any]:
-    """Collects the field `member` from all pages of an IAM list operation. `page` fetches the page at a marker."""
-    found: list[Any] = []
-    marker, more = None, True
-    while more:
-        answer = await page(marker)
-        found += getattr(answer, member)
-        marker, more = answer.marker, answer.is_truncated
-    return found
+ROLE_DESCRIPTION: Final = (
+    "A role has permissions that other principals assume temporarily. Specify who may assume it with --trusts, with "
+    "--issuer and --subject, or with --trust-policy."
+)
 
 
 # Users.
 
 
-def create_user(options: argparse.Namespace, output: Output) -> None:
-    answer = with_client(
-        options,
-        lambda client: client.iam.create_user(user_name=options.name, path=options.path),
+def add_users(users: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    create = region_command(users, "create", "create a user without permissions", create_user)
+    region_command(users, "list", "list the account's users", list_users)
+    describe = region_command(users, "describe", "show a user with its policies, groups and access keys", describe_user)
+    update = region_command(users, "update", "change a user's name, path or permissions boundary", update_user)
+    add_tag_commands(users, "user", partial(_call_tagging, "user"))
+    delete = region_command(users, "delete", "delete a user", delete_user)
+    for parser in (create, describe, update, delete):
+        parser.add_argument("name", metavar="NAME", help="the user name")
+    update.add_argument("--name", dest="new_name", metavar="NEW", help="the new name; access keys stay valid")
+    for parser in (create, update):
+        parser.add_argument(
+            "--path", metavar="/PATH/", help="the path in the user's ARN, which lets policies match sets of users"
+        )
+    _add_boundary_options(create, update)
+    add_tag_option(create)
+    delete.add_argument(
+        "--all", action="store_true", help="also delete its access keys, and remove its policies and groups"
     )
+
+
+def create_user(options: argparse.Namespace, output: Output) -> None:
+    tags = tags_of(options.tag)
+
+    async def act(client: "KeyClient", boundary: str | None) -> Any:
+        return await client.iam.create_user(
+            user_name=options.name, path=options.path, permissions_boundary=boundary, tags=tags
+        )
+
+    answer = with_client(options, lambda client: _with_boundary(client, options, partial(act, client)))
     output.result(answer, lines=[answer.user.arn])
 
 
@@ -48,33 +78,55 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
 
 
 def describe_user(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> tuple[Any, list[str], list[Any]]:
-        user = (await client.iam.get_user(user_name=options.name)).user
-        return (
-            user,
-            await _user_policies(client, options),
-            await user_access_keys(client, options.name),
-        )
+    holder, lists = Holder("user", options.name), OptionalLists()
 
-    user, policies, keys = with_client(options, act)
+    async def act(client: "KeyClient") -> dict[str, Any]:
+        return {
+            "User": (await client.iam.get_user(user_name=options.name)).user,
+            "PolicyNames": await holder.inline_policies(client),
+            "AttachedPolicies": await lists.read("AttachedPolicies", holder.attached_policies(client)),
+            "Groups": await lists.read("Groups", _groups(client, options.name)),
+            "AccessKeyMetadata": await user_access_keys(client, options.name),
+        }
+
+    found = with_client(options, act)
+    user, keys = found["User"], found["AccessKeyMetadata"]
     rows = [
         ["user", user.user_name],
         ["ARN", user.arn],
         ["created", when(user.create_date)],
-        ["policies", ", ".join(policies) or "-"],
+        *_permission_rows(user, found, lists),
+        *lists.rows("groups", "Groups", [group.group_name for group in found["Groups"]]),
         *(["access key", f"{key.access_key_id}, {key.status}, {when(key.create_date)}"] for key in keys),
     ]
-    output.table(["", ""], rows, value={"User": user, "PolicyNames": policies, "AccessKeyMetadata": keys})
+    output.table(["", ""], rows, value=found | lists.json)
+
+
+def update_user(options: argparse.Namespace, output: Output) -> None:
+    moves = options.new_name is not None or options.path is not None
+    if not (moves or options.boundary is not None or options.no_boundary):
+        raise CommandFailed("nothing to change: give --name, --path, --boundary or --no-boundary", status=2)
+
+    async def act(client: "KeyClient") -> None:
+        await _update_boundary(client, Holder("user", options.name), options)
+        if moves:
+            await client.iam.update_user(user_name=options.name, new_user_name=options.new_name, new_path=options.path)
+
+    with_client(options, act)
+    name = options.new_name or options.name
+    output.result({"UserName": name}, lines=[f"user {name} is updated"])
 
 
 def delete_user(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> None:
         iam, name = client.iam, options.name
         if options.all:
+            # Access keys go first, so that the user can't use an Allow after a Deny has been removed.
             for key in await user_access_keys(client, name):
                 await iam.delete_access_key(access_key_id=key.access_key_id, user_name=name)
-            for policy in await _user_policies(client, options):
-                await iam.delete_user_policy(user_name=name, policy_name=policy)
+            for group in await OptionalLists().read("Groups", _groups(client, name)):
+                await iam.remove_user_from_group(group_name=group.group_name, user_name=name)
+            await Holder("user", name).remove_policies(client)
         await iam.delete_user(user_name=name)
 
     with_client(options, act)
@@ -88,36 +140,97 @@ async def user_access_keys(client: "KeyClient", name: str | None) -> list[Any]:
     )
 
 
-async def _user_policies(client: "KeyClient", options: argparse.Namespace) -> list[str]:
-    return await all_pages(
-        lambda marker: client.iam.list_user_policies(user_name=options.name, marker=marker),
-        "policy_names",
-    )
+async def _groups(client: "KeyClient", name: str) -> list[Any]:
+    return await all_pages(lambda marker: client.iam.list_groups_for_user(user_name=name, marker=marker), "groups")
 
 
 # Roles.
 
 
-def create_role(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> Any:
-        return await client.iam.create_role(
-            role_name=options.name,
-            assume_role_policy_document=await _trust_policy(client, options),
-            path=options.path,
-            description=options.description,
-            max_session_duration=None if options.hours is None else options.hours * HOUR_S,
-        )
+def add_roles(roles: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    create = region_command(
+        roles,
+        "create",
+        "create a role without permissions",
+        create_role,
+        description=f"Creates a role. {ROLE_DESCRIPTION}",
+    )
+    region_command(roles, "list", "list the account's roles", list_roles)
+    describe = region_command(roles, "describe", "show a role with its policies", describe_role)
+    trust = region_command(
+        roles,
+        "trust",
+        "replace a role's trust policy",
+        change_trust,
+        description=f"Replaces a role's trust policy. {ROLE_DESCRIPTION}",
+    )
+    update = region_command(
+        roles, "update", "change a role's description, session duration or permissions boundary", update_role
+    )
+    add_tag_commands(roles, "role", partial(_call_tagging, "role"))
+    delete = region_command(roles, "delete", "delete a role and revoke its sessions", delete_role)
+    for parser in (create, describe, trust, update, delete):
+        parser.add_argument("name", metavar="NAME", help="the role name")
+    create.add_argument("--path", metavar="/PATH/", help="the path in the role's ARN")
+    for parser, default in ((create, " (default: 1)"), (update, "")):
+        parser.add_argument("--description", help="a description of the role")
+        parser.add_argument("--hours", type=int, metavar="N", help=f"maximum session duration, 1 to 12{default}")
+    for parser in (create, trust):
+        _add_trust_options(parser)
+    _add_boundary_options(create, update)
+    add_tag_option(create)
+    delete.add_argument("--all", action="store_true", help="also remove the role's inline and managed policies")
 
-    answer = with_client(options, act)
+
+def _add_trust_options(parser: argparse.ArgumentParser) -> None:
+    whom = parser.add_mutually_exclusive_group(required=True)
+    whom.add_argument("--trust-policy", type=Path, metavar="FILE", help="the trust policy, in JSON")
+    whom.add_argument(
+        "--trusts",
+        action="append",
+        metavar="WHO",
+        help=f"trust this principal (repeatable): {WHO}. root trusts every principal in the account whose own policy "
+        "allows assuming the role",
+    )
+    whom.add_argument("--issuer", metavar="URL", help="trust this issuer's identity tokens for --subject")
+    parser.add_argument(
+        "--subject",
+        metavar="SUB",
+        help="the token's subject, such as system:serviceaccount:NAMESPACE:NAME; * matches any characters",
+    )
+
+
+def create_role(options: argparse.Namespace, output: Output) -> None:
+    tags = tags_of(options.tag)
+
+    async def act(client: "KeyClient") -> tuple[Any, str]:
+        policy = await _trust_policy(client, options)
+
+        async def create(boundary: str | None) -> Any:
+            return await client.iam.create_role(
+                role_name=options.name,
+                assume_role_policy_document=policy,
+                path=options.path,
+                description=options.description,
+                max_session_duration=_session_seconds(options),
+                permissions_boundary=boundary,
+                tags=tags,
+            )
+
+        return await _with_boundary(client, options, create), policy
+
+    answer, policy = with_client(options, act)
+    warn_of_unknown_keys(policy, "TRUST")
     output.result(answer, lines=[answer.role.arn])
 
 
 def change_trust(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> None:
+    async def act(client: "KeyClient") -> str:
         policy = await _trust_policy(client, options)
         await client.iam.update_assume_role_policy(role_name=options.name, policy_document=policy)
+        return policy
 
-    with_client(options, act)
+    warn_of_unknown_keys(with_client(options, act), "TRUST")
     output.result({"RoleName": options.name}, lines=[f"role {options.name} has a new trust policy"])
 
 
@@ -134,6 +247,10 @@ async def _trust_policy(client: "KeyClient", options: argparse.Namespace) -> str
     return trusting([await whole_arn(client, who) for who in options.trusts])
 
 
+def _session_seconds(options: argparse.Namespace) -> int | None:
+    return None if options.hours is None else options.hours * HOUR_S
+
+
 def list_roles(options: argparse.Namespace, output: Output) -> None:
     roles = with_client(
         options,
@@ -144,35 +261,89 @@ def list_roles(options: argparse.Namespace, output: Output) -> None:
 
 
 def describe_role(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> tuple[Any, Sequence[str]]:
-        role = (await client.iam.get_role(role_name=options.name)).role
-        return role, await _role_policies(client, options)
+    holder, lists = Holder("role", options.name), OptionalLists()
 
-    role, policies = with_client(options, act)
+    async def act(client: "KeyClient") -> dict[str, Any]:
+        return {
+            "Role": (await client.iam.get_role(role_name=options.name)).role,
+            "PolicyNames": await holder.inline_policies(client),
+            "AttachedPolicies": await lists.read("AttachedPolicies", holder.attached_policies(client)),
+        }
+
+    found = with_client(options, act)
+    role = found["Role"]
     rows = [
         ["role", role.role_name],
         ["ARN", role.arn],
         ["description", role.description or "-"],
         ["created", when(role.create_date)],
-        ["taken for", f"{role.max_session_duration // HOUR_S} h at most"],
-        ["policies", ", ".join(policies) or "-"],
+        ["sessions", f"{role.max_session_duration // HOUR_S} h at most"],
+        *_permission_rows(role, found, lists),
         ["trusts", " ".join(role.assume_role_policy_document.split())],
     ]
-    output.table(["", ""], rows, value={"Role": role, "PolicyNames": policies})
+    output.table(["", ""], rows, value=found | lists.json)
+
+
+def update_role(options: argparse.Namespace, output: Output) -> None:
+    changes = options.description is not None or options.hours is not None
+    if not (changes or options.boundary is not None or options.no_boundary):
+        raise CommandFailed("nothing to change: give --description, --hours, --boundary or --no-boundary", status=2)
+
+    async def act(client: "KeyClient") -> None:
+        if changes:
+            await client.iam.update_role(
+                role_name=options.name, description=options.description, max_session_duration=_session_seconds(options)
+            )
+        await _update_boundary(client, Holder("role", options.name), options)
+
+    with_client(options, act)
+    output.result({"RoleName": options.name}, lines=[f"role {options.name} is updated"])
 
 
 def delete_role(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> None:
-        for policy in await _role_policies(client, options) if options.all else ():
-            await client.iam.delete_role_policy(role_name=options.name, policy_name=policy)
+        if options.all:
+            await Holder("role", options.name).remove_policies(client)
         await client.iam.delete_role(role_name=options.name)
 
     with_client(options, act)
     output.result({"RoleName": options.name}, lines=[f"role {options.name} is deleted, and its sessions are revoked"])
 
 
-async def _role_policies(client: "KeyClient", options: argparse.Namespace) -> list[str]:
-    return await all_pages(
-        lambda marker: client.iam.list_role_policies(role_name=options.name, marker=marker),
-        "policy_names",
-    )
+# Parts that users and roles share.
+
+
+def _add_boundary_options(create: argparse.ArgumentParser, update: argparse.ArgumentParser) -> None:
+    either = update.add_mutually_exclusive_group()
+    for parser in (create, either):
+        parser.add_argument(
+            "--boundary", metavar="POLICY", help=f"the permissions boundary, which limits its policies: {POLICY}"
+        )
+    either.add_argument("--no-boundary", action="store_true", help="remove the permissions boundary")
+
+
+async def _with_boundary(
+    client: "KeyClient", options: argparse.Namespace, act: Callable[[str | None], Awaitable[T]]
+) -> T:
+    return await (act(None) if options.boundary is None else with_policy(client, options.boundary, act))
+
+
+async def _update_boundary(client: "KeyClient", holder: Holder, options: argparse.Namespace) -> None:
+    if options.no_boundary:
+        await holder.call(client, "delete_{}_permissions_boundary")
+    elif options.boundary is not None:
+        method = "put_{}_permissions_boundary"
+        await with_policy(client, options.boundary, lambda arn: holder.call(client, method, permissions_boundary=arn))
+
+
+async def _call_tagging(kind: str, client: "KeyClient", name: str, verb: str, arguments: dict[str, Any]) -> None:
+    await Holder(kind, name).call(client, verb + "_{}", **arguments)
+
+
+def _permission_rows(identity: Any, found: dict[str, Any], lists: OptionalLists) -> Iterator[list[str]]:
+    boundary = identity.permissions_boundary
+    yield from lists.rows("tags", "Tags", tag_lines(identity.tags))
+    yield ["policies", ", ".join(found["PolicyNames"]) or "-"]
+    attached = [policy.policy_arn for policy in found["AttachedPolicies"]]
+    yield from lists.rows("managed policies", "AttachedPolicies", attached)
+    yield ["boundary", "-" if boundary is None else boundary.permissions_boundary_arn]

@@ -35,6 +35,9 @@ HINTS: Final = (
     ("Alias must start with", "an alias begins with alias/, as in alias/app"),
     ("Algorithm SYMMETRIC_DEFAULT is incompatible", "an RSA key can't encrypt files or generate data keys"),
     ("Cannot delete entity", "--all deletes these too"),
+    ("Cannot delete a policy attached", "--all detaches it too"),
+    ("This policy has more than one version", "--all deletes them too"),
+    ("A managed policy can have up to", "`iam managed-policy describe` lists them, and `delete --version` deletes one"),
     ("The security token included in the request is expired", "assume the role again: `keycluster iam assume-role`"),
     ("Roles may not be assumed by root", "use --endpoints FILE with the access key of a user that the role trusts"),
 )

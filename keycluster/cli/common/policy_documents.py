@@ -13,6 +13,8 @@ if TYPE_CHECKING:
 
 POLICY_BYTES_MAX: Final = 131_072  # Allows for a policy of 32 KiB in UTF-16 or with CRLF line endings.
 VERSION: Final = "2012-10-17"
+WHO: Final = "an ARN, or its resource part, such as user/alice, role/backup or service/objects"
+"""The help text for an argument that `whole_arn` expands."""
 
 
 def read_document(path: Path) -> str:

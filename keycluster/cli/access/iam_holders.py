@@ -1,0 +1,133 @@
+"""Helpers for the `keycluster iam` commands on users, roles and groups, which all hold policies."""
+
+import argparse
+import sys
+from collections.abc import Awaitable, Callable, Iterator
+from dataclasses import dataclass, field
+from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
+
+import keycluster
+from keycluster.cli.common.output import CommandFailed, printable
+from keycluster.cli.common.policy_documents import whose_account
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+
+T = TypeVar("T")
+
+KINDS: Final = ("user", "role", "group")
+POLICY: Final = "a managed policy's name or ARN, or aws/NAME for one of AWS's, such as aws/ReadOnlyAccess"
+
+
+async def all_pages(page: Callable[[str | None], Awaitable[Any]], member: str) -> list[Any]:
+    """Collects the field `member` from all pages of an IAM list operation. `page` fetches the page at a marker."""
+    found: list[Any] = []
+    marker, more = None, True
+    while more:
+        answer = await page(marker)
+        found += getattr(answer, member)
+        marker, more = answer.marker, answer.is_truncated
+    return found
+
+
+class Holder(NamedTuple):
+    """A user, role or group. IAM has the same operations for each, with the kind in their names."""
+
+    kind: str
+    name: str
+
+    def __str__(self) -> str:
+        return f"{self.kind} {self.name}"
+
+    async def call(self, client: "KeyClient", method: str, **arguments: Any) -> Any:
+        """Calls an IAM method on this holder. `{}` in the method's name stands for the kind."""
+        return await getattr(client.iam, method.format(self.kind))(**{f"{self.kind}_name": self.name}, **arguments)
+
+    async def inline_policies(self, client: "KeyClient") -> list[str]:
+        return await all_pages(lambda marker: self.call(client, "list_{}_policies", marker=marker), "policy_names")
+
+    async def attached_policies(self, client: "KeyClient") -> list[Any]:
+        return await all_pages(
+            lambda marker: self.call(client, "list_attached_{}_policies", marker=marker), "attached_policies"
+        )
+
+    async def remove_policies(self, client: "KeyClient") -> None:
+        """Detaches the managed policies and deletes the inline ones."""
+        attached = await OptionalLists().read("AttachedPolicies", self.attached_policies(client))
+        inline = await self.inline_policies(client)
+        for policy in attached:
+            await self.call(client, "detach_{}_policy", policy_arn=policy.policy_arn)
+        for name in inline:
+            await self.call(client, "delete_{}_policy", policy_name=name)
+
+
+def add_holder_options(parser: argparse.ArgumentParser, help_text: str) -> None:
+    """Adds --user, --role and --group, of which one is required. `{}` in `help_text` stands for the kind."""
+    options = parser.add_mutually_exclusive_group(required=True)
+    for kind in KINDS:
+        options.add_argument(f"--{kind}", metavar="NAME", help=help_text.format(kind))
+
+
+def holder_of(options: argparse.Namespace) -> Holder:
+    return next(Holder(kind, getattr(options, kind)) for kind in KINDS if getattr(options, kind) is not None)
+
+
+@dataclass(slots=True)
+class OptionalLists:
+    """Reads lists that a command can do without: the caller may lack the permission, or the node the operation."""
+
+    errors: dict[str, str] = field(default_factory=dict)
+    """The error code of each list that couldn't be read, by its name in JSON."""
+
+    async def read(self, name: str, listing: Awaitable[list[T]]) -> list[T]:
+        try:
+            return await listing
+        except (keycluster.errors.AccessDeniedException, keycluster.errors.UnknownOperationException) as refusal:
+            self.errors[name] = refusal.code
+            return []
+
+    def rows(self, label: str, name: str, lines: list[str]) -> Iterator[list[str]]:
+        """Yields a list's rows for `describe`, one for each line."""
+        shown = [f"? ({self.errors[name]})"] if name in self.errors else lines or ["-"]
+        for number, line in enumerate(shown):
+            yield ["" if number else label, line]
+
+    @property
+    def json(self) -> dict[str, Any]:
+        return {"Errors": self.errors} if self.errors else {}
+
+
+def warn_if_empty(arn: str) -> None:
+    """Prints a warning for one of AWS's managed policies that isn't built in."""
+    from keycluster.cluster.schema.aws_policies import ALLOWS_NOTHING, aws_policy_document, is_aws_policy
+
+    if is_aws_policy(arn) and aws_policy_document(arn) == ALLOWS_NOTHING:
+        print(f"warning: {printable(arn)} allows nothing here; see `managed-policy list --aws`", file=sys.stderr)
+
+
+async def with_policy(client: "KeyClient", policy: str, act: Callable[[str], Awaitable[T]]) -> T:
+    """Calls `act` with the ARN of a managed policy that is named as `POLICY` says.
+
+    A name lacks the policy's path. Listing policies needs a permission of its own, so it is done only if the policy
+    isn't found at the path `/`.
+    """
+    if policy.startswith("arn:"):
+        return await act(policy)
+    partition, account = await whose_account(client)
+    if policy.startswith("aws/"):
+        return await act(f"arn:{partition}:iam::aws:policy/{policy.removeprefix('aws/')}")
+    arn = f"arn:{partition}:iam::{account}:policy/{policy.removeprefix('/')}"
+    try:
+        return await act(arn)
+    except keycluster.errors.NoSuchEntityException as missing:
+        if arn not in missing.message:
+            raise
+        listing = all_pages(lambda marker: client.iam.list_policies(scope="Local", marker=marker), "policies")
+        policies = await OptionalLists().read("Policies", listing)
+        named = [one.arn for one in policies if one.policy_name.lower() == policy.rpartition("/")[2].lower()]
+        if not named:
+            hint = "`keycluster iam managed-policy list` shows the account's policies; AWS's are named aws/NAME"
+            raise CommandFailed(missing.message, code=missing.code, hint=hint) from None
+        if named == [arn] or "/" in policy:
+            raise
+    return await act(named[0])
