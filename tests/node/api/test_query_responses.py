@@ -36,7 +36,9 @@ REQUEST_ID = "b25f48e8-84fd-11e6-80d9-574e0c4664cb"
 
 
 def sample(hint: Any) -> Any:
-    """Returns a value with all fields set."""
+    """Returns a value with all fields set, except maps and blobs: only features that aren't offered have those."""
+    if hint is bytes or typing.get_origin(hint) is dict:
+        return None
     options = [option for option in typing.get_args(hint) if option is not types.NoneType]
     if typing.get_origin(hint) is tuple:
         return (sample(options[0]), sample(options[0]))
@@ -50,7 +52,7 @@ def sample(hint: Any) -> Any:
 
 def as_botocore_has_it(value: Any) -> Any:
     if isinstance(value, msgspec.Struct):
-        fields = msgspec.structs.fields(type(value))
+        fields = [field for field in msgspec.structs.fields(type(value)) if getattr(value, field.name) is not None]
         return {field.encode_name: as_botocore_has_it(getattr(value, field.name)) for field in fields}
     if isinstance(value, tuple):
         return [as_botocore_has_it(member) for member in value]
@@ -63,7 +65,7 @@ def with_policies(value: Any) -> Any:
         return [with_policies(member) for member in value]
     if not isinstance(value, dict):
         return value
-    return {name: unquote(one) if "PolicyDocument" in name else with_policies(one) for name, one in value.items()}
+    return {name: unquote(one) if name.endswith("Document") else with_policies(one) for name, one in value.items()}
 
 
 @pytest.mark.parametrize("name", OPERATIONS_OF_IDENTITIES)
