@@ -7,6 +7,7 @@ from math import ceil
 
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import PolicyKind, fold
+from keycluster.cluster.schema.limits import RESERVED_TAG_PREFIX, TAG_KEY_CHARACTERS_MAX, TAG_VALUE_CHARACTERS_MAX
 from keycluster.cluster.schema.managed_policies import load_default_version
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.sessions import NO_TERMS, POLICY_ARNS_MAX, TAGS_MAX, TERMS_BYTES_MAX, SessionTermsRecord
@@ -46,10 +47,16 @@ def session_terms(asked: SessionTermsRecord, of_caller: SessionTermsRecord | Non
 
 def _transitive_keys(asked: SessionTermsRecord, inherited: tuple[str, ...]) -> tuple[str, ...]:
     """Validates the requested tags, and returns the keys of the transitive ones as the tags spell them."""
+    for key, value in asked.tags:  # An identity token's tags haven't passed a request's validation.
+        if not 1 <= len(key) <= TAG_KEY_CHARACTERS_MAX or len(value) > TAG_VALUE_CHARACTERS_MAX:
+            raise ValidationException(
+                f"A session tag's key must have 1 to {TAG_KEY_CHARACTERS_MAX} characters, and its value at most "
+                f"{TAG_VALUE_CHARACTERS_MAX}"
+            )
     keys = {fold(key): key for key, _ in asked.tags}
     if len(keys) < len(asked.tags):
         raise ValidationException("Duplicate tag keys found. Please note that Tag keys are case insensitive.")
-    if any(key.startswith("aws:") for key in keys):
+    if any(key.startswith(RESERVED_TAG_PREFIX) for key in keys):
         raise ValidationException("Tag keys that begin with aws: are reserved")
     for key in inherited:
         if fold(key) in keys:

@@ -30,6 +30,8 @@ OUTPUTS = {
     "iam access-key create --save-env": ("iam access-key create --user alice --save-env {}", FileKind.EMPTY),
     "iam assume-role --save": ("iam assume-role deploy --save {}", FileKind.EMPTY),
     "iam assume-role --save-env": ("iam assume-role deploy --save-env {}", FileKind.EMPTY),
+    "iam get-session-token --save": ("iam get-session-token --save {}", FileKind.EMPTY),
+    "iam get-session-token --save-env": ("iam get-session-token --save-env {}", FileKind.EMPTY),
     "service create --save": ("service create objects --save {}", FileKind.EMPTY),
     "service create --save-env": ("service create objects --save-env {}", FileKind.EMPTY),
     "sign --out": ("sign --key alias/p256 --in notes.txt --out {}", FileKind.EMPTY),
@@ -62,6 +64,7 @@ TEXTS = {
     "iam policy put --document": ("iam policy put p --user alice --document {}", "identity.json"),
     "iam managed-policy create --document": ("iam managed-policy create {0} --document {0}", "identity.json"),
     "iam managed-policy update --document": ("iam managed-policy update p --document {}", "identity.json"),
+    "iam simulate --policy": ("iam simulate role/deploy kms:ListKeys --policy {}", "identity.json"),
     "iam issuer register --keys": (f"iam issuer register {URL} --keys {{}}", "jwks.json"),
     "--passphrase-file": ("hsm status --tenant {tenant} --passphrase-file {}", "passphrase"),
 }
@@ -83,7 +86,7 @@ OTHERS = {
     "text that goes through the same functions as some of `TEXTS`": {
         "--config", "join --token-file", "--password-file", "key-store create --trust-anchor", "--public-key",
         "audit verify --head", "usage --prices", "simulate --replay", "hsm kmip-client --csr", "--so-pin-file",
-        "--user-pin-file", "dev --seed",
+        "--user-pin-file", "dev --seed", "iam assume-role --policy",
     },
 }  # fmt: skip
 SHARED = {"--config", "--dir", "--endpoints", "--passphrase-file", "--password-file", "--public-key", "--shares-file"}

@@ -2,6 +2,7 @@
 
 import pytest
 
+from keycluster.cluster.schema.commands import Tick
 from keycluster.cluster.schema.identity_commands import GetSessionToken
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import SECOND
@@ -22,7 +23,7 @@ def test_only_sessions_with_policies_or_tags_need_version_3():
 def test_a_session_token_lasts_15_minutes_to_36_hours(seconds, code):
     machine = IdentityMachine()
     outcome = machine.apply(GetSessionToken(seconds, machine.credential("ASIA")), caller=machine.traveller())
-    assert outcome.error_code == code
+    assert (outcome.error_code or "") == code
 
 
 def test_expired_sessions_leave_no_rows():
@@ -34,7 +35,7 @@ def test_expired_sessions_leave_no_rows():
     machine.time += 901 * SECOND
     for token in tokens:
         assert machine.code(machine.new_session("a"), caller=machine.caller_with(token)) == "ExpiredTokenException"
-    machine.tick()
+    machine.ok(Tick(), caller=machine.region_speaks)
     tables = (
         Table.SESSION_TERMS,
         Table.SESSION_ENDS,

@@ -312,7 +312,7 @@ def test_an_identity_token_names_and_tags_its_session(account, node):
     assert account.denial(account.holder(assuming([web, TAG], "blue")))
     assert "session policy" in account.denial(account.holder(assuming([web, TAG], "red", Policy=policy(deny("*")))))
     assert assuming([web], "red").code == DENIED
-    assert assuming([web, TAG], "r" * 257).code == "InvalidIdentityTokenException"
+    assert assuming([web, TAG], "r" * 257).code == "ValidationException"
     assert assuming([web, TAG], "red", RoleSessionName="other").code == "ValidationException"
 
 
