@@ -27,6 +27,10 @@ from keycluster.cluster.schema.records import MemberRole
 from keycluster.cluster.text import name_of, read_text
 from keycluster.cluster.types import MILLISECOND, NodeId
 from keycluster.node.addresses import AddressMalformed, split_address
+from keycluster.node.seal_config import SealConfig as SealConfig  # noqa: PLC0414
+from keycluster.node.seal_config import SealKind as SealKind  # noqa: PLC0414
+from keycluster.node.seal_config import SealSettingError, parse_seals, settings_of
+from keycluster.node.seal_config import SealTable as SealTable  # noqa: PLC0414
 
 CONFIG_BYTES_MAX = 65_536
 
@@ -69,7 +73,6 @@ METRICS_LISTEN_DEFAULT = "127.0.0.1:7900"
 """Default address of the metrics port. A second node on the same machine runs without metrics until it is given another
 port."""
 
-DESCRIPTOR_MAX = 1_023
 
 DRAIN_SECONDS_MAX = 60
 """Leaves time for the rest of a shutdown within the systemd unit's `TimeoutStopSec`."""
@@ -100,22 +103,6 @@ E = TypeVar("E", bound=StrEnum)
 
 class ConfigError(Exception):
     """The configuration is invalid. The message is one line that gives the file, the setting and the remedy."""
-
-
-class SealKind(StrEnum):
-    KEY_FILE = "key-file"
-    PASSPHRASE = "passphrase"  # noqa: S105
-
-
-@dataclass(frozen=True, slots=True)
-class SealConfig:
-    """The source of the seal. The seal itself is never part of the configuration."""
-
-    kind: SealKind
-    path: Path | None = None
-    """The key file's path, or a named pipe to read a passphrase from. None means the terminal or stdin."""
-    descriptor: int | None = None
-    """An open file descriptor to read the passphrase from, as an alternative to `path`."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -213,18 +200,6 @@ class NodeConfig:
     processes: int | None = None
     """Number of processes that serve requests, including the member process, or None if the file doesn't set it."""
     balancing: BalancingConfig = BalancingConfig()
-
-
-class SealTable(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The seal, which unlocks the node's secrets at each start."""
-
-    kind: str
-    """`"key-file"` or `"passphrase"`. A passphrase has at least 12 bytes and is read at each start."""
-    path: str | UnsetType = UNSET
-    """The key file's path, which must be outside the data directory. With a passphrase: a named pipe to read it from,
-    instead of the terminal or the first line of standard input."""
-    descriptor: int | UnsetType = UNSET
-    """An open file descriptor to read the passphrase from."""
 
 
 class ListenerTable(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -328,7 +303,7 @@ class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     """`"voter"` or `"learner"`. A learner serves requests but doesn't vote."""
     data: str
     """The node's data directory. `init` and `join` create it."""
-    seal: SealTable
+    seal: SealTable | tuple[SealTable, ...]
     peer: ListenerTable
     """The port for the region's other nodes."""
     native: ListenerTable
@@ -416,13 +391,8 @@ def write_config(config: NodeConfig) -> str:
         toml_line("az", config.az),
         toml_line("role", config.role.value),
         toml_line("data", str(config.data)),
-        "\n[seal]\n",
-        toml_line("kind", config.seal.kind.value),
+        *seal_lines(config.seal),
     ]
-    if config.seal.path is not None:
-        lines.append(toml_line("path", str(config.seal.path)))
-    if config.seal.descriptor is not None:
-        lines.append(toml_line("descriptor", config.seal.descriptor))
     for name, server in (("peer", config.peer), ("native", config.native), ("aws", config.aws)):
         lines += [f"\n[{name}]\n", toml_line("listen", server.listen), toml_line("advertised", server.advertised)]
         lines.append(toml_line("connections_max", server.connections_max))
@@ -446,6 +416,12 @@ def _balancing_lines(balancing: BalancingConfig) -> Iterator[str]:
     for name in ("names", "proxies", "drain_seconds"):
         if value := getattr(balancing, name):
             yield toml_line(name, value)
+
+
+def seal_lines(seal: SealConfig) -> Iterator[str]:
+    for one in seal.each:
+        yield "\n[[seal]]\n" if seal.spares else "\n[seal]\n"
+        yield from (toml_line(name, value) for name, value in settings_of(one))
 
 
 def _audit_lines(audit: AuditConfig) -> Iterator[str]:
@@ -490,11 +466,10 @@ def unknown_names(
     In `tables`, the top-level table has the empty name.
     """
     for place, kind in tables.items():
-        inner = table if not place else table.get(place)
+        found = table if not place else table.get(place)
         known = [field.encode_name for field in msgspec.structs.fields(kind)]
-        if not isinstance(inner, dict):
-            continue
-        for name in inner:
+        each = [item for item in (found if isinstance(found, list) else [found]) if isinstance(item, dict)]
+        for inner, name in [(item, key) for item in each for key in item]:
             if name not in known:
                 close = difflib.get_close_matches(name, known, n=1)
                 meant = f"did you mean {close[0]!r}?" if close else f"valid names: {', '.join(known)}"
@@ -554,22 +529,11 @@ def checked_path(place: str, value: str, folder: Path) -> Path:
     return folder / value
 
 
-def checked_seal(seal: SealTable, folder: Path, data: Path) -> SealConfig:
-    path = None if isinstance(seal.path, UnsetType) else checked_path("seal.path", seal.path, folder)
-    descriptor = None if isinstance(seal.descriptor, UnsetType) else seal.descriptor
-    kind = one_of("seal.kind", seal.kind, SealKind)
-    if kind is SealKind.KEY_FILE:
-        if path is None or descriptor is not None:
-            raise ConfigError("seal: a key-file needs a path and no descriptor")
-        if path.resolve().is_relative_to(data.resolve()):
-            raise ConfigError(
-                "seal.path: the key file is inside the data directory, so stealing the directory would reveal it"
-            )
-    elif path is not None and descriptor is not None:
-        raise ConfigError("seal: a passphrase comes from a path or a descriptor, not from both")
-    elif descriptor is not None and not 0 <= descriptor <= DESCRIPTOR_MAX:
-        raise ConfigError("seal.descriptor: the number of an open file descriptor is needed")
-    return SealConfig(kind=kind, path=path, descriptor=descriptor)
+def checked_seal(seal: SealTable | Sequence[SealTable], folder: Path, data: Path) -> SealConfig:
+    try:
+        return parse_seals(seal, folder, data)
+    except SealSettingError as error:
+        raise ConfigError(str(error)) from None
 
 
 def checked_listener(

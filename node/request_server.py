@@ -35,6 +35,7 @@ from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, NodeContext
 from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.seal_config import sealing_regions
 from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
 
@@ -64,6 +65,7 @@ class ServerConfig(Struct, frozen=True, array_like=True):
     cache_bytes: int
     """The cache size for one process."""
     proxies: tuple[str, ...] = ()
+    sealed_by: tuple[str, ...] = ()
 
     @classmethod
     def of(cls, config: NodeConfig, *, processes: int) -> "ServerConfig":
@@ -81,6 +83,7 @@ class ServerConfig(Struct, frozen=True, array_like=True):
             processes=processes,
             cache_bytes=config.cache_bytes // processes if config.cache_bytes else CACHE_BYTES_MAX,
             proxies=config.balancing.proxies,
+            sealed_by=sealing_regions(config.seal),
         )
 
     @property
@@ -140,6 +143,7 @@ class RequestServer:
             consensus=consensus,
             uses=uses,
             cache_bytes_max=config.cache_bytes,
+            sealed_by=config.sealed_by,
         )
         consensus.subscribe(self.context)
         self.key_stores = KeyStoreSessions(

@@ -114,7 +114,7 @@ def test_commands_in_tables_exist() -> None:
 
 def test_commands_of_the_runbook_are_understood() -> None:
     """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
-    pages = "\n".join((ROOT / f"docs/{name}.md").read_text() for name in ("operations", "install", "recovery"))
+    pages = "\n".join((ROOT / f"docs/{name}.md").read_text() for name in ("operations", "install", "recovery", "seals"))
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
     commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#\n]+)", scripts, re.MULTILINE)
     commands += re.findall(r"`keycluster ([a-z-]+ [^`…\[]*(?:--|[A-Z])[^`…\[]*)`", pages)

@@ -27,3 +27,5 @@ class ListNodesResponse(Shape, frozen=True, kw_only=True):
     nodes: tuple[RegionNode, ...]
     authority: bytes | None = None
     """The certificate of the CA that clients should trust for these nodes (X.509, DER)."""
+    sealed_by: tuple[str, ...] | None = None
+    """The regions whose keys seal the responding node. Absent if it can start without any of them."""

@@ -47,6 +47,7 @@ from keycluster.node.config import (
     one_of,
     read_toml,
     refuse_unknown_names,
+    seal_lines,
     toml_line,
 )
 from keycluster.node.hsm.token.interface import TokenKind
@@ -132,7 +133,7 @@ class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     """The node's availability zone (failure domain). A key becomes usable once it is stored in two."""
     data: str
     """The node's data directory. `hsm init` and `hsm join` create it."""
-    seal: SealTable
+    seal: SealTable | tuple[SealTable, ...]
     token: _Token
     link: ListenerTable
     """The listener for the other members, the officer, and the regions that use the keys."""
@@ -175,11 +176,7 @@ def hsm_config_of(table: dict[str, Any], *, folder: Path) -> HsmConfig:
 def write_hsm_config(config: HsmConfig) -> str:
     """Serialises `config` as TOML; the inverse of `parse_hsm_config`."""
     lines = [toml_line("node", config.node), toml_line("az", config.az), toml_line("data", str(config.data))]
-    lines += ["\n[seal]\n", toml_line("kind", config.seal.kind.value)]
-    if config.seal.path is not None:
-        lines.append(toml_line("path", str(config.seal.path)))
-    if config.seal.descriptor is not None:
-        lines.append(toml_line("descriptor", config.seal.descriptor))
+    lines += seal_lines(config.seal)
     lines += ["\n[token]\n", toml_line("kind", config.token.kind.value), toml_line("label", config.token.label)]
     if config.token.module is not None:
         lines.append(toml_line("module", str(config.token.module)))
@@ -209,18 +206,25 @@ def _checked(file: _File, folder: Path) -> HsmConfig:
     if not isinstance(file.kmip, UnsetType):
         active_keys_of = file.kmip.active_keys_of
         kmip = checked_listener("kmip", file.kmip, tls=True, connections_default=KMIP_CONNECTIONS_MAX)
+    seal, token = checked_seal(file.seal, folder, data), _token(file.token, file.node, folder)
+    refuse_own_token(seal, token)
     return HsmConfig(
         node=NodeId(file.node),
         az=file.az,
         data=data,
-        seal=checked_seal(file.seal, folder, data),
-        token=_token(file.token, file.node, folder),
+        seal=seal,
+        token=token,
         link=checked_listener("link", file.link, tls=True, connections_default=LINK_CONNECTIONS_MAX),
         kmip=kmip,
         active_keys_of=active_keys_of,
         uses_per_second=limits.uses_per_second,
         log_bytes=limits.log_bytes,
     )
+
+
+def refuse_own_token(seal: SealConfig, token: TokenConfig) -> None:
+    if any((one.module, one.token) == (token.module, token.label) for one in seal.each):
+        raise ConfigError("seal.token: the node can erase its own token, so the seal needs another one")
 
 
 def _token(token: _Token, node: str, folder: Path) -> TokenConfig:

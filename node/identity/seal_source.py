@@ -1,4 +1,6 @@
-"""Creates or opens the seal that a node's configuration names: a key file or a passphrase.
+"""Creates or opens the seals that a node's configuration names.
+
+A single key file or passphrase encrypts the sealed file directly. Any other choice goes through slots (seal_slots.py).
 
 A passphrase is read from a file descriptor, a named pipe, the terminal or standard input. It never comes from the
 command line or the environment, because other processes on the machine can read both (security.md, 11). A path to a
@@ -6,25 +8,29 @@ regular file is rejected too: that would be a key file without a key file's stre
 be regular files, because release 0.1.0 accepted them, but the node then logs a warning.
 """
 
-import codecs
 import getpass
 import os
 import stat
 import sys
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import Final, Protocol
 
 from keycluster.cluster.environment import Disk, Entropy
-from keycluster.cluster.text import read_text
-from keycluster.node.config import SealConfig, SealKind
+from keycluster.node.config import NodeConfig, SealConfig, SealKind
+from keycluster.node.identity.seal_devices import SealOwner
+from keycluster.node.identity.seal_slots import Unsealer, decoded_passphrase, enrol, enrolment_problems, slots_of
 from keycluster.node.identity.sealing import (
     PASSPHRASE_BYTES_MAX,
     PENDING_NAME,
+    RESEALED_NAME,
     SEALED_NAME,
     Seal,
     SealError,
+    SealTag,
     create_key_file,
+    header_of,
     new_passphrase_seal,
     open_bytes,
     open_key_file,
@@ -33,12 +39,13 @@ from keycluster.node.identity.sealing import (
 )
 
 OTHERS_MODE: Final = 0o077
-RESEALED_NAME: Final = "node.resealed"
-"""A copy of `node.sealed` under the new seal. It exists only during a change of seal (seal_change.py)."""
 
 
 class HasSeal(Protocol):
-    """The settings that any node with a seal has: its data directory and its seal."""
+    """The settings that any node with a seal has: its name, its data directory and its seal."""
+
+    @property
+    def node(self) -> str: ...
 
     @property
     def data(self) -> Path: ...
@@ -50,8 +57,13 @@ class HasSeal(Protocol):
 def new_seal(config: HasSeal, *, disk: Disk, entropy: Entropy) -> Seal:
     """Returns the seal for a new node, and creates the key file if it doesn't exist. Blocking.
 
-    Raises `SealError`.
+    Every configured seal must be available. Raises `SealError`.
     """
+    if disk.size(config.data / PENDING_NAME) and uses_slots(config, disk, PENDING_NAME):
+        return Unsealer(config.seal, owner_of(config, disk), passphrase=read_passphrase).open(PENDING_NAME)
+    if not config.seal.is_simple:
+        passphrase = partial(read_passphrase, confirm=True)
+        return enrol(config.seal, owner_of(config, disk), passphrase=passphrase, entropy=entropy)
     if config.seal.kind is SealKind.PASSPHRASE:
         if disk.size(config.data / PENDING_NAME):  # An interrupted join: the same passphrase and salt open its keys.
             return open_passphrase_seal(read_passphrase(config.seal), data=config.data, disk=disk, name=PENDING_NAME)
@@ -63,13 +75,30 @@ def new_seal(config: HasSeal, *, disk: Disk, entropy: Entropy) -> Seal:
 
 def open_seal(config: HasSeal, *, disk: Disk) -> Seal:
     """Opens the seal of an existing node. Blocks until a passphrase is entered, if needed. Raises `SealError`."""
+    if uses_slots(config, disk):
+        return Unsealer(config.seal, owner_of(config, disk), passphrase=read_passphrase).open()
     passphrase = read_passphrase(config.seal) if config.seal.kind is SealKind.PASSPHRASE else b""
     settle_change(config, passphrase, disk=disk)
     return seal_of(config, passphrase, disk=disk)
 
 
+def uses_slots(config: HasSeal, disk: Disk, name: str = SEALED_NAME) -> bool:
+    """Whether the configuration or the sealed file has anything but a single key file or passphrase."""
+    if not config.seal.is_simple:
+        return True
+    for candidate in (name, RESEALED_NAME):
+        with suppress(SealError):
+            if header_of(read_sealed(config.data, disk, candidate))[0] is SealTag.SLOTS:
+                return True
+    return False
+
+
+def owner_of(config: HasSeal, disk: Disk) -> SealOwner:
+    return SealOwner(config.region if isinstance(config, NodeConfig) else "", config.node, config.data, disk)
+
+
 def seal_of(config: HasSeal, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> Seal:
-    """Returns the configured seal for the sealed file `name`. Key files ignore `passphrase`. Raises `SealError`."""
+    """Returns the simple seal for the sealed file `name`. Key files ignore `passphrase`. Raises `SealError`."""
     if config.seal.kind is SealKind.PASSPHRASE:
         return _passphrase_seal(config, passphrase, disk=disk, name=name)
     return open_key_file(_key_file(config.seal), data=config.data, disk=disk)
@@ -82,7 +111,7 @@ def _passphrase_seal(config: HasSeal, passphrase: bytes, *, disk: Disk, name: st
     PowerShell, which add one.
     """
     seal = open_passphrase_seal(passphrase, data=config.data, disk=disk, name=name)
-    decoded = _decoded(passphrase)
+    decoded = decoded_passphrase(passphrase)
     if decoded == passphrase:
         return seal
     try:
@@ -90,18 +119,6 @@ def _passphrase_seal(config: HasSeal, passphrase: bytes, *, disk: Disk, name: st
     except SealError:
         return open_passphrase_seal(decoded, data=config.data, disk=disk, name=name)
     return seal
-
-
-def _decoded(line: bytes) -> bytes:
-    """Returns the line in UTF-8 without a BOM, or unchanged if it has no BOM or can't be decoded."""
-    if not line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
-        return line
-    # The line was cut at the byte 0x0A, which in big-endian UTF-16 leaves the first half of the line feed.
-    whole = line[:-1] if line.startswith(codecs.BOM_UTF16_BE) and len(line) % 2 else line
-    try:
-        return read_text(whole).removesuffix("\n").encode()
-    except ValueError:
-        return line
 
 
 def opens(config: HasSeal, passphrase: bytes, *, disk: Disk, name: str = SEALED_NAME) -> bool:
@@ -131,15 +148,28 @@ def settle_change(config: HasSeal, passphrase: bytes, *, disk: Disk) -> bool:
 
 
 def seal_warning(config: HasSeal) -> str | None:
-    """Returns a warning if others may be able to read the seal, otherwise None. Call it after `open_seal`."""
-    seal = config.seal
+    """Returns a warning if others may be able to read a seal, otherwise None. Call it after `open_seal`."""
+    return "; ".join(filter(None, (exposure(seal, is_only=config.seal.is_simple) for seal in config.seal.each))) or None
+
+
+def exposure(seal: SealConfig, *, is_only: bool = False) -> str | None:
+    """Returns a warning if others may be able to read one seal's secret. `is_only`: a passphrase has been read."""
+    files = {"PIN file": seal.pin_file, "endpoints file": seal.endpoints}
+    if seal.kind is SealKind.KEY_FILE:
+        files = {"key file": seal.path}
     with suppress(OSError):
-        if seal.kind is SealKind.KEY_FILE and seal.path is not None:
-            if seal.path.stat().st_mode & OTHERS_MODE:
-                return f"others on this machine can read the seal's key file: chmod 600 {seal.path}"
-        elif seal.path is None and stat.S_ISREG(os.fstat(seal.descriptor or 0).st_mode):
+        for noun, path in files.items():
+            if path is not None and path.stat().st_mode & OTHERS_MODE:
+                return f"others on this machine can read the seal's {noun}: chmod 600 {path}"
+        is_from_descriptor = is_only and seal.kind is SealKind.PASSPHRASE and seal.path is None
+        if is_from_descriptor and stat.S_ISREG(os.fstat(seal.descriptor or 0).st_mode):
             return "the seal's passphrase came from a file, which could be stolen with the disk: use a key-file seal"
     return None
+
+
+def unenrolled(config: HasSeal, disk: Disk) -> list[str]:
+    """Lists the differences between the configured seals and those that open the node. Raises `SealError`."""
+    return list(enrolment_problems(config.seal, slots_of(read_sealed(config.data, disk))))
 
 
 def _key_file(seal: SealConfig) -> Path:
@@ -156,7 +186,7 @@ def read_passphrase(seal: SealConfig, *, confirm: bool = False) -> bytes:
     if seal.kind is not SealKind.PASSPHRASE:
         raise SealError("this node's seal is not a passphrase")
     if seal.descriptor is not None:
-        return _from_descriptor(seal.descriptor)
+        return passphrase_from(seal.descriptor)
     if seal.path is not None:
         return _from_pipe(seal.path)
     return ask_passphrase(confirm=confirm)
@@ -171,7 +201,7 @@ def ask_passphrase(prompt: str = "Passphrase of this node's seal: ", *, confirm:
             return _from_terminal(prompt, confirm=confirm)
         except EOFError:
             raise SealError("no passphrase was given") from None
-    return _from_descriptor(sys.stdin.fileno())
+    return passphrase_from(sys.stdin.fileno())
 
 
 def _from_terminal(prompt: str, *, confirm: bool) -> bytes:
@@ -194,7 +224,8 @@ def _from_pipe(path: Path) -> bytes:
         os.close(descriptor)
 
 
-def _from_descriptor(descriptor: int) -> bytes:
+def passphrase_from(descriptor: int) -> bytes:
+    """Reads a passphrase from the descriptor's next line. Raises `SealError`."""
     try:
         return _read_line(descriptor)
     except OSError as error:

@@ -1,4 +1,4 @@
-"""Stores a node's own secrets in one file, encrypted under its seal: a key file or a passphrase (security.md, 1).
+"""Stores a node's own secrets in one file, encrypted under its seal (security.md, 1).
 
 `node.sealed` in the data directory holds the node's TLS keys, the key pair that domain keys are wrapped to, and every
 domain key generation that the node has accepted. Without the seal nothing that is encrypted on the disk can be read.
@@ -8,6 +8,9 @@ domain key generation that the node has accepted. Without the seal nothing that 
     seal secret = the key file's 32 bytes, or Argon2id of the passphrase and its salt, 32 bytes
     file key    = HKDF-SHA-256(seal secret, salt = file salt, info = b"keycluster/node-sealed/1")
     ciphertext  = AES-256-GCM under the file key, nonce zero, AAD = all preceding bytes
+
+With several seals, or any but a key file or a passphrase, the seal secret is random and the kind is SLOTS. The file
+salt is then followed by length u32 ‖ slots, which hold that secret encrypted under each seal (seal_slots.py).
 
 The nonce may be fixed, because each write draws a fresh file salt, so a file key encrypts only once. The file is
 always replaced as a whole. A wrong seal, a file under another node's seal and a changed byte give the same error.
@@ -36,6 +39,8 @@ from keycluster.cluster.versions import FIRST, KNOWN, Since, encode
 SEALED_NAME = "node.sealed"
 PENDING_NAME = "join.sealed"
 """A sealed file with the keys of a node that has asked to join and has no response yet (joining.py)."""
+RESEALED_NAME = "node.resealed"
+"""A copy of `node.sealed` under the new seal. It exists only during a change of seal (seal_change.py)."""
 SEALED_BYTES_MAX = 1_048_576  # Far more than a node needs: keys, four certificates and contacts take a few KiB.
 
 MAGIC = b"KCSEAL\x00\x01"
@@ -48,6 +53,7 @@ FILE_SALT_BYTES = 32
 FIXED_NONCE = bytes(12)
 TAG_BYTES = 16
 _HEADER = struct.Struct(f">8sB{PASSPHRASE_SALT_BYTES}s{FILE_SALT_BYTES}s")
+_SLOTS_LENGTH = struct.Struct(">I")
 
 PASSPHRASE_BYTES_MIN = 12
 PASSPHRASE_BYTES_MAX = 1_024
@@ -64,11 +70,16 @@ class SealError(Exception):
     """The seal is missing or invalid, or doesn't open this node's file. The message is one line for the operator."""
 
 
+class SealUnavailable(SealError):
+    """The seal's device or service failed, and a later attempt may succeed."""
+
+
 class SealTag(IntEnum):
     """The kind of a seal, as the sealed file encodes it."""
 
     KEY_FILE = 1
     PASSPHRASE = 2
+    SLOTS = 3
 
 
 @dataclass(frozen=True, slots=True)
@@ -77,8 +88,10 @@ class Seal:
 
     tag: SealTag
     secret: bytes
-    """32 bytes: the key file's content, or the Argon2id hash of the passphrase."""
+    """32 bytes: the key file's content, the Argon2id hash of the passphrase, or the secret in the slots."""
     passphrase_salt: bytes = bytes(PASSPHRASE_SALT_BYTES)
+    slots: bytes = b""
+    """The encoded slots. Each write copies them, so a running node needs none of its seals."""
 
     def __repr__(self) -> str:
         return f"Seal({self.tag.name})"
@@ -258,6 +271,11 @@ def open_passphrase_seal(passphrase: bytes, *, data: Path, disk: Disk, name: str
     return _passphrase_seal(passphrase, salt)
 
 
+def passphrase_seal_for(sealed: bytes, passphrase: bytes) -> Seal:
+    """Derives the seal with the salt in a sealed file's header. This doesn't check that the passphrase is right."""
+    return _passphrase_seal(passphrase, _parse_header(sealed)[1])
+
+
 def write_secrets(secrets: NodeSecrets, seal: Seal, *, data: Path, disk: Disk, entropy: Entropy) -> None:
     """Seals `secrets` into the data directory. The file is replaced atomically and durably. Blocking."""
     disk.replace(data / SEALED_NAME, seal_bytes(encode(secrets), seal, entropy=entropy))
@@ -336,6 +354,8 @@ def open_secrets(seal: Seal, *, region: str, node: NodeId, data: Path, disk: Dis
 def seal_bytes(content: bytes, seal: Seal, *, entropy: Entropy) -> bytes:
     """Encrypts `content` as a sealed file."""
     header = _HEADER.pack(MAGIC, seal.tag, seal.passphrase_salt, entropy.random_bytes(FILE_SALT_BYTES))
+    if seal.tag is SealTag.SLOTS:
+        header += _SLOTS_LENGTH.pack(len(seal.slots)) + seal.slots
     return header + AESGCM(_file_key(seal, header)).encrypt(FIXED_NONCE, content, header)
 
 
@@ -348,6 +368,12 @@ def open_bytes(sealed: bytes, seal: Seal) -> bytes:
         return AESGCM(_file_key(seal, header)).decrypt(FIXED_NONCE, sealed[len(header) :], header)
     except InvalidTag:
         raise _does_not_open() from None
+
+
+def header_of(sealed: bytes) -> tuple[SealTag, bytes]:
+    """Returns a sealed file's kind and encoded slots, which aren't authenticated yet. Raises `SealError`."""
+    tag, _, header = _parse_header(sealed)
+    return tag, header[_HEADER.size + _SLOTS_LENGTH.size :]
 
 
 def parse_secrets(content: bytes) -> NodeSecrets:
@@ -383,7 +409,7 @@ def _passphrase_seal(passphrase: bytes, salt: bytes) -> Seal:
 
 
 def _file_key(seal: Seal, header: bytes) -> bytes:
-    file_salt = header[-FILE_SALT_BYTES:]
+    file_salt = header[_HEADER.size - FILE_SALT_BYTES : _HEADER.size]
     return HKDF(algorithm=SHA256(), length=32, salt=file_salt, info=FILE_INFO).derive(seal.secret)
 
 
@@ -407,9 +433,14 @@ def _parse_header(sealed: bytes) -> tuple[SealTag, bytes, bytes]:
     magic, tag, salt, _ = _HEADER.unpack_from(sealed)
     if magic != MAGIC or tag not in set(SealTag):
         raise _does_not_open()
-    if tag == SealTag.KEY_FILE and any(salt):
+    if tag != SealTag.PASSPHRASE and any(salt):
         raise _does_not_open()
-    return SealTag(tag), salt, sealed[: _HEADER.size]
+    length = _HEADER.size
+    if tag == SealTag.SLOTS:
+        length += _SLOTS_LENGTH.size + _SLOTS_LENGTH.unpack_from(sealed, _HEADER.size)[0]
+        if len(sealed) < length + TAG_BYTES:
+            raise _does_not_open()
+    return SealTag(tag), salt, sealed[:length]
 
 
 def _does_not_open() -> SealError:

@@ -36,25 +36,13 @@ Answer = tuple[HTTPStatus, bytes, str]
 log = structlog.get_logger(__name__)
 
 
-class MonitoringListener:
-    """The node's HTTP server for health checks and metrics. `run` is a supervised actor."""
+class ProbeListener:
+    """An HTTP server on the monitoring port. A subclass supplies the responses. `run` is a supervised actor."""
 
-    def __init__(
-        self,
-        config: MetricsConfig,
-        *,
-        network: Network,
-        identity: Renewable[TlsIdentity],
-        look: Callable[[], MetricsSnapshot],
-    ) -> None:
-        """`look` returns a current snapshot of the node."""
+    def __init__(self, config: MetricsConfig, *, network: Network, identity: Renewable[TlsIdentity] | None) -> None:
         self._config = config
         self._network = network
         self._identity = identity if config.tls else None
-        self._look = look
-        self._writes = trio.Lock()
-        self._written: dict[Format, tuple[float, bytes]] = {}
-        """The cached metrics in each format, with the time when they were rendered."""
 
     async def run(self, task_status: AddressReport) -> None:
         """Serves until cancelled, retrying if the port is in use.
@@ -95,6 +83,28 @@ class MonitoringListener:
                 with trio.move_on_after(READ_REST_S):
                     while await stream.receive_some(READ_BYTES):
                         pass
+
+    async def _answer(self, request: HttpRequest) -> Answer:
+        raise NotImplementedError
+
+
+class MonitoringListener(ProbeListener):
+    """The running node's health checks and metrics."""
+
+    def __init__(
+        self,
+        config: MetricsConfig,
+        *,
+        network: Network,
+        identity: Renewable[TlsIdentity],
+        look: Callable[[], MetricsSnapshot],
+    ) -> None:
+        """`look` returns a current snapshot of the node."""
+        super().__init__(config, network=network, identity=identity)
+        self._look = look
+        self._writes = trio.Lock()
+        self._written: dict[Format, tuple[float, bytes]] = {}
+        """The cached metrics in each format, with the time when they were rendered."""
 
     async def _answer(self, request: HttpRequest) -> Answer:
         if request.method not in (b"GET", b"HEAD"):

@@ -1,8 +1,8 @@
 """The production implementations of `cluster/environment.py`: this machine's clocks, random bytes and files.
 
 The others are in `network.py`, `helpers.py` and `children.py`. Invariant: code that also runs in a simulation uses
-clocks, random bytes, files and sockets only through these. Four modules that do their work before a node runs are
-exceptions: `config.py` reads the configuration, `seal_source.py` reads a passphrase from a pipe or terminal, and
+clocks, random bytes, files and sockets only through these. Some modules that do their work before a node runs are
+exceptions: `config.py` reads the configuration, `identity/seal_*.py` read passphrases and run seals' programs, and
 `hardening.py` and `resources.py` query the kernel about the process.
 """
 

@@ -13,7 +13,7 @@ from keycluster.node.config import SealConfig, SealKind, load_config
 from keycluster.node.data_directory import lock_data
 from keycluster.node.identity.seal_source import new_seal, opens
 from keycluster.node.identity.sealing import write_secrets
-from tests.support.node.identity.seals import BY_KEY_FILE, DISK, ENTROPY, SECRETS, TEXT
+from tests.support.node.identity.seals import BY_KEY_FILE, DISK, ENTROPY, SECRETS, TEXT, command_seal, key_file_seal
 
 FILE = Path("node.toml")
 CHANGE = ("seal", "change", "--config", str(FILE))
@@ -84,3 +84,84 @@ def test_config_check_finds_no_error_in_a_change_that_lacks_its_last_step(typed:
     sealed.write_bytes(old)
     about_seal = [finding for finding in check_config(FILE) if finding.text.startswith("seal")]
     assert [(finding.is_error, "interrupted" in finding.text) for finding in about_seal] == [(False, True)]
+
+
+def listed(capsys: pytest.CaptureFixture[str]) -> dict[str, str]:
+    capsys.readouterr()
+    assert main(["seal", "list", "--config", str(FILE), "--json"]) == 0
+    return {seal["Name"]: seal["State"] for seal in json.loads(capsys.readouterr().out)["Seals"]}
+
+
+def add(tables: str, *words: str) -> int:
+    Path("add.toml").write_text(tables)
+    return main([*CHANGE, "--add", "add.toml", *words])
+
+
+@pytest.mark.slow
+def test_seals_are_added_tested_and_removed(typed: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    Path("secret").write_text("s" * 32)
+    typed += ["the spare passphrase"] * 2
+    assert add(command_seal("tang", "cat secret") + '[[seal]]\nkind = "passphrase"\n') == 0
+    assert listed(capsys) == dict.fromkeys(("key-file", "tang", "passphrase"), "enrolled")
+    assert all(comment in FILE.read_text() for comment in ("# under the stairs", "# Open in the firewall.\n[peer]"))
+
+    Path("secret").unlink()
+    unlock = lock_data(Path("data"), DISK)
+    assert main(["seal", "test", "--config", str(FILE)]) == 1
+    assert capsys.readouterr().out.splitlines() == [
+        "key-file: ok",
+        "tang: failed: sh exited with status 1: cat: secret: No such file or directory",
+        "passphrase: skipped: name it to enter the passphrase",
+    ]
+    typed += ["the spare passphrase"]
+    assert main(["seal", "test", "--config", str(FILE), "passphrase"]) == 0
+    unlock()
+
+    before = FILE.read_text(), Path("data/node.sealed").read_bytes()
+    typed += ["a mistyped passphrase"]
+    for words, complaint in (
+        (("--remove", "key-file"), "seal tang: sh exited"),
+        (("--remove", "tang"), "wrong passphrase"),
+        (("--remove", "tnag"), "no seal named 'tnag'"),
+        (("--remove", "tang", "--remove", "key-file", "--remove", "passphrase"), "no seal would be left"),
+        (("--key-file", "new.key"), "several seals"),
+    ):
+        assert main([*CHANGE, *words]) == 1
+        assert complaint in capsys.readouterr().err
+        assert (FILE.read_text(), Path("data/node.sealed").read_bytes()) == before
+
+    assert main([*CHANGE, "--remove", "tang", "--remove", "passphrase"]) == 0
+    assert FILE.read_text() == TEXT % BY_KEY_FILE
+    assert opens(load_config(FILE), b"", disk=DISK)
+
+
+def test_an_edited_configuration_is_applied_by_sync(typed: list[str], capsys: pytest.CaptureFixture[str]) -> None:
+    old = '[[seal]]\nkind = "key-file"\npath = "old.key"\n'
+    for tables, states in (
+        (old + key_file_seal("b"), {"key-file": "enrolled", "b": "not enrolled"}),
+        (old + key_file_seal("b").replace("b.key", "c.key"), {"key-file": "enrolled", "b": "edited"}),
+        (old, {"key-file": "enrolled", "b": "not configured"}),
+    ):
+        FILE.write_text(TEXT % tables)
+        assert listed(capsys) == states
+        assert [finding.is_error for finding in check_config(FILE) if "--sync" in finding.text] == [False]
+        for is_changed in (True, False):
+            assert main([*CHANGE, "--sync", "--json"]) == 0
+            assert json.loads(capsys.readouterr().out)["Changed"] is is_changed
+        assert set(listed(capsys).values()) == {"enrolled"}
+        assert FILE.read_text() == TEXT % tables
+
+
+@pytest.mark.slow
+def test_config_check_fails_only_if_no_seal_can_work(typed: list[str]) -> None:
+    def about_seals() -> list[bool]:
+        return [finding.is_error for finding in check_config(FILE) if finding.text.startswith("seal")]
+
+    Path("unseal").write_text(f"#!/bin/sh\necho {'s' * 32}\n")
+    Path("unseal").chmod(0o700)
+    assert add('[seal]\nkind = "command"\ncommand = ["./unseal"]\n[seal.variables]\nA = "b"\n') == 0
+    assert about_seals() == []
+    Path("unseal").unlink()
+    assert about_seals() == [False]
+    Path("old.key").unlink()
+    assert about_seals() == [True, True]

@@ -97,7 +97,7 @@ def test_loaded_file_is_named_in_errors(tmp_path: Path) -> None:
         ('path = "seal.key"', 'path = "/var/lib/x/../keycluster/seal"', "inside the data directory"),
         ('kind = "key-file"', 'kind = "passphrase"\ndescriptor = 3', "from a path or a descriptor, not from both"),
         ('kind = "key-file"\npath = "seal.key"', 'kind = "passphrase"\ndescriptor = -1', "open file descriptor"),
-        ('kind = "key-file"', 'kind = "pkcs11"', "seal.kind: 'pkcs11' is not \"key-file\" or"),
+        ('kind = "key-file"', 'kind = "card"', "seal.kind: 'card' is not \"key-file\" or"),
         ('advertised = "10.0.0.1:7710"', "", "peer.advertised: must be an address at which others can reach"),
         ('advertised = "10.0.0.1:7710"', 'advertised = "[::]:7710"', "peer.advertised: must be an address"),
         ('listen = "10.0.0.1:7720"', 'listen = "10.0.0.1"', "native.listen: '10.0.0.1' is not an address"),

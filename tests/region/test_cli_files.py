@@ -84,7 +84,8 @@ OTHERS = {
         "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",
     },
     "text that goes through the same functions as some of `TEXTS`": {
-        "--config", "join --token-file", "--password-file", "key-store create --trust-anchor", "--public-key",
+        "--config", "join --token-file", "--password-file",
+        "seal change --add", "key-store create --trust-anchor", "--public-key",
         "audit verify --head", "usage --prices", "simulate --replay", "hsm kmip-client --csr", "--so-pin-file",
         "--user-pin-file", "dev --seed", "iam assume-role --policy",
     },

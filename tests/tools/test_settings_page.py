@@ -18,7 +18,7 @@ def test_page_names_every_setting_with_what_it_does() -> None:
     rows = [line.split(" | ") for line in write_settings_page().splitlines() if line.startswith("| `")]
     assert len(rows) == sum(1 for tables in (NODE_TABLES, HSM_TABLES) for _ in settings(tables))
     assert all(len(row) == 5 and row[1] and len(row[4]) > 10 for row in rows), rows
-    by_name = {row[0]: row for row in rows}
+    by_name = {row[0]: row for row in reversed(rows)}  # The first of each name.
     assert by_name["| `deliver_seconds`"][1:4] == ["integer", "`300`", "0.2.0"]
     assert by_name["| `lease_ms`"][1:4] == ["integer", "`1000`", "0.1.0"]
     assert by_name["| `region`"][1:4] == ["string", "required", "0.1.0"]

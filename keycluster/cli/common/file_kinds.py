@@ -24,7 +24,7 @@ _VARIABLES: Final = re.compile(
     r"AWS_ACCESS_KEY_ID=.*\nAWS_SECRET_ACCESS_KEY=.*\n(AWS_SESSION_TOKEN=.*\n)?AWS_REGION=.*\nAWS_DEFAULT_REGION=.*\n"
     r"AWS_ENDPOINT_URL="
 )
-_SEAL_TABLE: Final = re.compile(r"^[ \t]*(\[seal\]|seal[ \t]*[=.])", re.MULTILINE)
+_SEAL_TABLE: Final = re.compile(r"^[ \t]*(\[?\[seal\]|seal[ \t]*[=.])", re.MULTILINE)
 _DATA_SETTING: Final = re.compile(r"^[ \t]*data[ \t]*=", re.MULTILINE)
 _AUTHORITY_NAME: Final = re.compile(r"CN=keycluster \S+ client CA")
 

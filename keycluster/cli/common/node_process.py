@@ -7,7 +7,7 @@ continues without it. Faults that a restart may fix have other statuses (`exit_s
 
 import sys
 from collections.abc import Callable
-from contextlib import ExitStack
+from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib.metadata import version
@@ -17,6 +17,7 @@ import structlog
 import trio
 
 from keycluster.cli.common.output import CommandFailed, reason
+from keycluster.cli.common.seal_wait import Unsealed, wait_for_seal
 from keycluster.cli.common.server_process import SWITCH_S, Logging, run_until_signal, spare_collector
 from keycluster.cluster.environment import Environment, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.invariant import InvariantBroken
@@ -31,6 +32,7 @@ from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.data_directory import Stores, holds_node, lock_data, open_stores
 from keycluster.node.identity.seal_source import open_seal, seal_warning
 from keycluster.node.identity.sealing import NodeSecrets, Seal, SealError, open_secrets
+from keycluster.node.monitoring.sealed import SealedListener
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX
 from keycluster.node.run import Node
 from keycluster.node.system.children import RealChildren, outlive_children
@@ -60,18 +62,25 @@ class OpenDataDirectory:
     secrets: NodeSecrets
     stores: Stores
     close: Callable[[], None]
+    seal_warning: str | None = None
 
 
 def open_node(
-    config: NodeConfig, *, environment: Environment, hardening: Hardening, logging: Logging | None = None
+    config: NodeConfig,
+    *,
+    environment: Environment,
+    hardening: Hardening,
+    logging: Logging | None = None,
+    waits: bool = False,
 ) -> tuple[Node, Callable[[], None]]:
     """Opens a node without starting it. Returns it and a function that closes it. Blocking. Raises CommandFailed.
 
-    `logging` configures its request servers. Without it the node runs as a single process.
+    `logging` configures its request servers. Without it the node runs as a single process. `waits` is passed to
+    `open_folder`.
     """
     sys.setswitchinterval(SWITCH_S)
     with ExitStack() as opened:
-        folder = open_folder(config, environment=environment)
+        folder = open_folder(config, environment=environment, waits=waits)
         opened.callback(folder.close)
         memory, processes = usable_memory(), 1
         # The processes share 64-bit words, which must be written atomically.
@@ -88,7 +97,7 @@ def open_node(
                 secrets=folder.secrets,
                 seal=folder.seal,
                 stores=folder.stores,
-                hardening=replace(hardening, seal_warning=seal_warning(config)),
+                hardening=replace(hardening, seal_warning=folder.seal_warning),
             )
         except (SealError, StoreError, ObjectStoreUnfit) as error:
             raise CommandFailed(str(error)) from None
@@ -111,8 +120,11 @@ def default_cache_bytes(memory: int) -> int:
     return max(CACHE_BYTES_MAX, min(memory // CACHE_PART, CACHE_BYTES_DEFAULT_MAX))
 
 
-def open_folder(config: NodeConfig, *, environment: Environment) -> OpenDataDirectory:
-    """Opens, locks and unseals the node's data directory; the caller closes it. Blocking. Raises CommandFailed."""
+def open_folder(config: NodeConfig, *, environment: Environment, waits: bool = False) -> OpenDataDirectory:
+    """Opens, locks and unseals the node's data directory; the caller closes it. Blocking. Raises CommandFailed.
+
+    With `waits`, which needs the main thread, unavailable seals are retried.
+    """
     learn_struct_types()
     if not holds_node(config.data, environment.disk):
         raise CommandFailed(f"{config.data} holds no node yet", hint="run `keycluster init` or `keycluster join`")
@@ -126,7 +138,8 @@ def open_folder(config: NodeConfig, *, environment: Environment) -> OpenDataDire
         raise CommandFailed(str(error)) from None
     try:
         outlive_children(config.data)
-        seal = open_seal(config, disk=environment.disk)
+        unsealed = _unseal(config, environment, waits=waits)
+        seal = unsealed.seal
         secrets = open_secrets(seal, region=config.region, node=config.node, data=config.data, disk=environment.disk)
         on_all_cores = partial(sum_on_all_cores, environment.helpers)
         stores = open_stores(config, secrets, environment=environment, sum_elsewhere=on_all_cores)
@@ -142,7 +155,16 @@ def open_folder(config: NodeConfig, *, environment: Environment) -> OpenDataDire
         stores.state.close()
         unlock()
 
-    return OpenDataDirectory(seal, secrets, stores, close)
+    return OpenDataDirectory(seal, secrets, stores, close, unsealed.warning)
+
+
+def _unseal(config: NodeConfig, environment: Environment, *, waits: bool) -> Unsealed:
+    if not waits:
+        return Unsealed(open_seal(config, disk=environment.disk), seal_warning(config))
+    if config.metrics is None or config.metrics.tls:
+        return wait_for_seal(config, environment.disk)
+    with closing(SealedListener(config.metrics, network=RealNetwork())) as listener:
+        return wait_for_seal(config, environment.disk, report=listener.report)
 
 
 async def run_node(node: Node) -> None:
@@ -164,7 +186,7 @@ def failure_of(node: Node, group: BaseExceptionGroup[BaseException]) -> CommandF
 
 def run_node_process(config: NodeConfig, *, environment: Environment, hardening: Hardening, logging: Logging) -> None:
     """Opens, runs and closes the node. Blocks until it stops. Raises CommandFailed."""
-    node, close = open_node(config, environment=environment, hardening=hardening, logging=logging)
+    node, close = open_node(config, environment=environment, hardening=hardening, logging=logging, waits=True)
     try:
         spare_collector()
         trio.run(run_node, node)

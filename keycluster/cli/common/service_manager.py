@@ -37,9 +37,19 @@ async def report(serves: Callable[[], bool], stop: trio.Event) -> None:
     await _tell(address, "STOPPING=1\nSTATUS=stops")
 
 
+def report_status(status: str) -> None:
+    """Sets the line that `systemctl status` shows, before the event loop has started. Never blocks."""
+    if address := os.environ.get(VARIABLE):
+        with suppress(OSError), socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
+            sender.sendto(f"STATUS={status}".encode(errors="replace"), socket.MSG_DONTWAIT, _socket_name(address))
+
+
 async def _tell(address: str, state: str) -> None:
     """Sends a notification. Errors are ignored: an unresponsive service manager must not stop the node."""
-    name = f"\0{address[1:]}" if address.startswith("@") else address  # Linux's abstract sockets.
     with suppress(OSError), trio.socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as sender:
         with trio.move_on_after(TELL_SECONDS):
-            await sender.sendto(state.encode(), name)
+            await sender.sendto(state.encode(), _socket_name(address))
+
+
+def _socket_name(address: str) -> str:
+    return f"\0{address[1:]}" if address.startswith("@") else address  # Linux's abstract sockets.

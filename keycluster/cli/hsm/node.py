@@ -7,6 +7,7 @@ import structlog
 import trio
 
 from keycluster.cli.common.output import CommandFailed, reason
+from keycluster.cli.common.seal_wait import wait_for_seal
 from keycluster.cli.common.server_process import run_until_signal
 from keycluster.cluster.environment import Environment, FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
@@ -18,7 +19,7 @@ from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.run import HsmNode, open_facts
 from keycluster.node.hsm.secrets import LOCK_NAME, open_hsm_secrets
 from keycluster.node.hsm.token.interface import TokenError
-from keycluster.node.identity.seal_source import open_seal, seal_warning
+from keycluster.node.identity.seal_source import seal_warning
 from keycluster.node.identity.sealing import SealError
 from keycluster.node.system.environment import real_environment
 
@@ -53,7 +54,7 @@ def run_hsm_node_process(path: Path) -> None:
 def _run(config: HsmConfig, environment: Environment) -> None:
     disk = environment.disk
     try:
-        secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
+        secrets = open_hsm_secrets(wait_for_seal(config, disk).seal, data=config.data, disk=disk)
         if not secrets.is_joined:
             raise CommandFailed(f"{config.data} isn't a member yet", hint="run `keycluster hsm init` or `join` again")
         if (secrets.node, secrets.az) != (config.node, config.az):

@@ -21,6 +21,7 @@ import trio
 from msgspec import Struct
 
 from keycluster.cli.common.output import reason
+from keycluster.cli.region.seal_check import check_seals
 from keycluster.cluster.environment import Bucket, Disk, FolderInUse
 from keycluster.node.addresses import split_address
 from keycluster.node.config import (
@@ -38,8 +39,9 @@ from keycluster.node.consensus.store_executor import LOW_BYTES
 from keycluster.node.data_directory import LOCK_NAME, is_unfinished
 from keycluster.node.hsm.config import HSM_TABLES, HsmConfig, hsm_config_of
 from keycluster.node.hsm.secrets import open_hsm_secrets
-from keycluster.node.identity.seal_source import OTHERS_MODE, RESEALED_NAME, seal_warning
+from keycluster.node.identity.seal_source import OTHERS_MODE, seal_warning, uses_slots
 from keycluster.node.identity.sealing import (
+    RESEALED_NAME,
     SEALED_NAME,
     Seal,
     SealError,
@@ -256,6 +258,9 @@ def _seal(config: Config, disk: Disk) -> Iterator[Finding]:
                 "seal: a change was interrupted. The next start keeps the file that the configured seal opens"
             )
             is_made = False  # Either of the two sealed files may be the valid one.
+        if uses_slots(config, disk):
+            yield from (Finding(*found) for found in check_seals(config, disk, is_made=is_made))
+            return
         if seal.kind is SealKind.KEY_FILE and seal.path is not None:
             if is_made:
                 _open(config, open_key_file(seal.path, data=data, disk=disk), disk)

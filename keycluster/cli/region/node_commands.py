@@ -17,7 +17,7 @@ if TYPE_CHECKING:
 NODE_DESCRIPTION = (
     "Runs a node that `init` or `join` created, until SIGINT or SIGTERM. A leader transfers leadership before it "
     "exits. If the node is sealed with a passphrase, that is read from the configured named pipe, the terminal, or "
-    "the first line of standard input."
+    "the first line of standard input. A seal whose device or service is unavailable is retried."
 )
 INIT_DESCRIPTION = (
     "Creates the first node of a new region in its data directory, with the region's keys and CAs, and writes an "

@@ -1,39 +1,76 @@
-"""`keycluster seal change`: replaces a stopped node's key file or passphrase."""
+"""`keycluster seal`: lists, tests and changes the seals of a node or an HSM node."""
 
 import argparse
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from keycluster.cli.common.node_setup import check_owner, config_and_environment, hardened
+from keycluster.cli.common.node_setup import check_owner, hardened
 from keycluster.cli.common.output import CommandFailed, Output
 
 if TYPE_CHECKING:
-    from keycluster.node.config import SealConfig
+    from keycluster.cluster.environment import Environment
+    from keycluster.node.identity.seal_slots import Slot
+    from keycluster.node.identity.seal_source import HasSeal
+    from keycluster.node.seal_config import SealConfig
 
 CHANGE_DESCRIPTION: Final = (
-    "Re-encrypts a stopped KMS node's secrets under a new key file or passphrase, and updates [seal] in its "
-    "configuration. Passphrases are read from the terminal, or as lines of standard input: first the old one, if "
-    "any, then the new one. If it is interrupted, the node still starts, and running it again resumes. Earlier "
-    "copies of the disk still open with the old seal. Run it as the node's user."
+    "Re-encrypts a stopped node's secrets under other seals, and updates its configuration. One current seal must open "
+    "the node, and all seals that it keeps or gets must be available. Passphrases are read from the terminal, or as "
+    "lines of standard input: first the old one, if needed, then the new one. If it is interrupted, the node still "
+    "starts, and running it again resumes. Earlier copies of the disk still open with the old seals. Run it as the "
+    "node's user."
+)
+LIST_DESCRIPTION: Final = (
+    "Lists the seals in a node's configuration and in its data directory, without using them. The node may be running."
+)
+TEST_DESCRIPTION: Final = (
+    "Opens the node's secrets with each seal, as a start would, and exits with status 1 if any fails. The node may be "
+    "running. A passphrase is tested only if you name it; it is read from the terminal or standard input. Run it as "
+    "the node's user."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    group = commands.add_parser(
-        "seal", help="manage the key file or passphrase that protects a node's secrets"
-    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
-    change = group.add_parser(
-        "change", help="change a stopped node's key file or passphrase", description=CHANGE_DESCRIPTION
+    group = commands.add_parser("seal", help="manage the seals that protect a node's secrets").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
     )
-    change.add_argument("--config", type=Path, required=True, metavar="FILE", help="the node's configuration (TOML)")
-    kind = change.add_mutually_exclusive_group(required=True)
+    parsers = {}
+    for name, help_text, description, run in (
+        ("list", "list a node's seals", LIST_DESCRIPTION, _list),
+        ("test", "check that each seal opens the node", TEST_DESCRIPTION, _test),
+        ("change", "add, remove or replace seals of a stopped node", CHANGE_DESCRIPTION, _change),
+    ):
+        parser = parsers[name] = group.add_parser(name, help=help_text, description=description)
+        parser.add_argument(
+            "--config", type=Path, required=True, metavar="FILE", help="the node's configuration (TOML)"
+        )
+        parser.add_argument("--json", action="store_true", help="print JSON")
+        parser.set_defaults(run=run)
+    parsers["test"].add_argument("names", nargs="*", metavar="NAME", help="the seals to test (default: all)")
+
+    change = parsers["change"]
+    kind = change.add_mutually_exclusive_group()
     kind.add_argument(
         "--key-file",
         type=Path,
         metavar="FILE",
-        help="the new key file, outside the data directory; created if it doesn't exist",
+        help="replace the node's only seal with this key file, outside the data directory; created if it doesn't exist",
     )
-    kind.add_argument("--passphrase", action="store_true", help="seal with a passphrase of at least 12 bytes")
+    kind.add_argument(
+        "--passphrase", action="store_true", help="replace the node's only seal with a passphrase of at least 12 bytes"
+    )
+    kind.add_argument(
+        "--add",
+        type=Path,
+        metavar="FILE",
+        help="add the seals in this file's [seal] or [[seal]] tables, as if they were in the node's configuration",
+    )
+    kind.add_argument(
+        "--sync", action="store_true", help="apply an edited configuration: enrol its new seals and remove the others"
+    )
+    change.add_argument(
+        "--remove", action="append", default=[], metavar="NAME", help="remove this seal; repeatable, also with --add"
+    )
     change.add_argument(
         "--pipe",
         type=Path,
@@ -41,26 +78,119 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         help="the named pipe from which the node reads the passphrase at startup; required for a service (default: "
         "the current setting, or the terminal or standard input)",
     )
-    change.add_argument("--json", action="store_true", help="print JSON")
-    change.set_defaults(run=_change)
+
+
+def _load(path: Path) -> "tuple[HasSeal, Environment]":
+    """Loads the configuration of an existing node or HSM node. Raises CommandFailed or OSError."""
+    from keycluster.node.config import ConfigError, config_of, read_toml
+    from keycluster.node.data_directory import holds_node
+    from keycluster.node.hsm.config import hsm_config_of
+    from keycluster.node.system.environment import real_environment
+
+    try:
+        table = read_toml(path.read_bytes())
+        parse = hsm_config_of if "link" in table or "token" in table else config_of
+        config: HasSeal = parse(table, folder=path.absolute().parent)
+    except ConfigError as error:
+        raise CommandFailed(f"{path}: {error}") from None
+    environment = real_environment()
+    if not holds_node(config.data, environment.disk):
+        raise CommandFailed(f"{config.data} holds no node yet")
+    return config, environment
+
+
+def _list(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.node.identity.seal_slots import pair_slots, slots_of
+    from keycluster.node.identity.sealing import SealError, read_sealed
+
+    config, environment = _load(options.config)
+    try:
+        slots = slots_of(read_sealed(config.data, environment.disk))
+    except SealError as error:
+        raise CommandFailed(str(error)) from None
+    paired = pair_slots(config.seal, slots)
+    rows = [
+        (seal.name, seal.kind.value, _state(seal, paired.get(seal.name)), _source(seal)) for seal in config.seal.each
+    ]
+    rows += [(slot.name, slot.kind.value, "not configured", "") for slot in slots if slot not in paired.values()]
+    seals = [dict(zip(("Name", "Kind", "State", "Source"), row, strict=True)) for row in rows]
+    output.table(("NAME", "KIND", "STATE", "SOURCE"), rows, value={"Node": config.node, "Seals": seals})
+
+
+def _state(seal: "SealConfig", slot: "Slot | None") -> str:
+    if slot is None:
+        return "not enrolled"
+    return "enrolled" if slot.is_current(seal) else "edited"
+
+
+def _source(seal: "SealConfig") -> str:
+    from keycluster.node.seal_config import SealKind, key_region
+
+    if seal.kind is SealKind.KMS:
+        return f"{seal.key} in {'region' if seal.endpoints else 'AWS region'} {key_region(seal)}"
+    if seal.kind is SealKind.PKCS11:
+        return f"key {seal.key} in token {seal.token}"
+    if seal.kind is SealKind.COMMAND:
+        return seal.command[0]
+    return str(seal.path or ("standard input" if seal.descriptor is None else f"descriptor {seal.descriptor}"))
+
+
+def _test(options: argparse.Namespace, output: Output) -> int:
+    hardened()
+    from keycluster.cli.common.output import printable
+    from keycluster.node.identity.seal_slots import Unsealer
+    from keycluster.node.identity.seal_source import ask_passphrase, owner_of
+    from keycluster.node.identity.sealing import RESEALED_NAME, SEALED_NAME, SealError
+    from keycluster.node.seal_config import SealKind
+
+    config, environment = _load(options.config)
+    check_owner(config.data)
+    _check_names(options.names, config)
+    unsealer = Unsealer(config.seal, owner_of(config, environment.disk), passphrase=lambda _: ask_passphrase())
+    results = []
+    for seal in config.seal.each:
+        if options.names and seal.name not in options.names:
+            continue
+        result, why = "ok", None
+        if seal.kind is SealKind.PASSPHRASE and not options.names:
+            result, why = "skipped", "name it to enter the passphrase"
+        else:
+            try:
+                unsealer.test(seal, RESEALED_NAME, SEALED_NAME)
+            except SealError as error:
+                result, why = "failed", str(error).removeprefix(f"seal {seal.name}: ")
+        results.append({"Name": seal.name, "Kind": seal.kind.value, "Result": result, "Reason": why})
+        if not output.json:
+            print(printable(": ".join(filter(None, (seal.name, result, why)))), flush=True)
+    output.result({"Node": config.node, "Seals": results})
+    return int(any(result["Result"] == "failed" for result in results))
+
+
+def _check_names(names: list[str], config: "HasSeal") -> None:
+    known = [seal.name for seal in config.seal.each]
+    for name in names:
+        if name not in known:
+            raise CommandFailed(f"the configuration has no seal named {name!r}; it has: {', '.join(known)}")
 
 
 def _change(options: argparse.Namespace, output: Output) -> None:
+    replaces = options.key_file is not None or options.passphrase
     if options.pipe is not None and not options.passphrase:
         raise CommandFailed("--pipe needs --passphrase", status=2)
+    if options.remove and (replaces or options.sync):
+        raise CommandFailed("--remove can be combined only with --add", status=2)
+    if not (replaces or options.add or options.remove or options.sync):
+        raise CommandFailed("give --add, --remove, --sync, --key-file or --passphrase", status=2)
     hardened()
     from keycluster.cluster.environment import FolderInUse
-    from keycluster.node.config import SealKind
-    from keycluster.node.data_directory import holds_node, lock_data
+    from keycluster.node.data_directory import lock_data
     from keycluster.node.identity.seal_change import change_seal
     from keycluster.node.identity.seal_source import ask_passphrase
     from keycluster.node.identity.sealing import SealError
 
-    config, environment = config_and_environment(options)
-    wanted = _wanted(options, config.seal)
-    if not holds_node(config.data, environment.disk):
-        raise CommandFailed(f"{config.data} holds no node yet")
+    config, environment = _load(options.config)
     check_owner(config.data)
+    wanted = _replacement(options, config.seal) if replaces else _edited(options, config, environment)
     try:
         unlock = lock_data(config.data, environment.disk)
     except FolderInUse as error:
@@ -74,27 +204,43 @@ def _change(options: argparse.Namespace, output: Output) -> None:
             ask_new=_ask_new,
             disk=environment.disk,
             entropy=environment.entropy,
+            renewed=None if replaces else [seal.name for seal in wanted.each if seal.name in options.remove],
         )
     except SealError as error:
         raise CommandFailed(str(error)) from None
     finally:
         unlock()
+    _report_change(options, output, config, wanted, is_changed=is_changed)
 
-    key_file = None if options.passphrase else str(wanted.path)
-    sealed = f"{config.node} is sealed by {key_file or 'the new passphrase'}"
+
+def _report_change(
+    options: argparse.Namespace, output: Output, config: "HasSeal", wanted: "SealConfig", *, is_changed: bool
+) -> None:
+    from keycluster.node.seal_config import SealKind
+
+    names = [seal.name for seal in wanted.each]
+    key_file = str(wanted.path) if wanted.is_simple and wanted.kind is SealKind.KEY_FILE else None
+    by = key_file or ("the new passphrase" if options.passphrase else " or ".join(names))
+    sealed = f"{config.node} is sealed by {by}"
     lines = [f"{sealed} now" if is_changed else f"nothing was changed: {sealed} already"]
     if wanted != config.seal:
         lines.append(f"updated [seal] in {options.config}")
-        if config.seal.kind is SealKind.KEY_FILE:
-            lines.append(f"erase {config.seal.path} and its copies: it still opens earlier copies of this disk")
-    output.result(
-        {"Node": config.node, "Kind": wanted.kind.value, "KeyFile": key_file, "Changed": is_changed}, lines=lines
-    )
+    kept_paths = {seal.path for seal in wanted.each}
+    for seal in config.seal.each:
+        if seal.kind is SealKind.KEY_FILE and seal.path not in kept_paths:
+            lines.append(f"erase {seal.path} and its copies: it still opens earlier copies of this disk")
+        elif seal.kind is not SealKind.KEY_FILE and seal.name not in names:
+            lines.append(f"seal {seal.name} still opens earlier copies of this disk")
+    result = {"Node": config.node, "Kind": wanted.kind.value, "KeyFile": key_file, "Changed": is_changed}
+    output.result(result | {"Seals": names}, lines=lines)
 
 
-def _wanted(options: argparse.Namespace, present: "SealConfig") -> "SealConfig":
-    from keycluster.node.config import SealConfig, SealKind
+def _replacement(options: argparse.Namespace, present: "SealConfig") -> "SealConfig":
+    """Returns the seal that --key-file or --passphrase describes."""
+    from keycluster.node.seal_config import SealConfig, SealKind
 
+    if present.spares:
+        raise CommandFailed("this node has several seals: change them with --add and --remove")
     if options.key_file is not None:
         return SealConfig(SealKind.KEY_FILE, options.key_file.absolute())
     if options.pipe is None:
@@ -102,6 +248,41 @@ def _wanted(options: argparse.Namespace, present: "SealConfig") -> "SealConfig":
     if not options.pipe.is_fifo():
         raise CommandFailed(f"{options.pipe} is not a named pipe: create one with `mkfifo -m 600`")
     return SealConfig(SealKind.PASSPHRASE, options.pipe.absolute())
+
+
+def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Environment") -> "SealConfig":
+    """Returns the configured seals after --remove and --add. Raises CommandFailed or OSError."""
+    from keycluster.node.config import ConfigError, read_toml
+    from keycluster.node.hsm.config import HsmConfig, refuse_own_token
+    from keycluster.node.identity.seal_change import seals_in
+    from keycluster.node.identity.sealing import RESEALED_NAME
+    from keycluster.node.seal_config import SealConfig, SealKind, SealSettingError
+
+    if not environment.disk.size(config.data / RESEALED_NAME):  # An interrupted call may have removed them already.
+        _check_names(options.remove, config)
+    added: tuple[SealConfig, ...] = ()
+    if options.add is not None:
+        try:
+            table = read_toml(options.add.read_bytes())
+            if "seal" not in table:
+                raise CommandFailed(f"{options.add} has no [seal] or [[seal]] table")
+            new = seals_in(table, folder=options.config.absolute().parent, data=config.data)
+            if isinstance(config, HsmConfig):
+                refuse_own_token(new, config.token)
+        except ConfigError as error:
+            raise CommandFailed(f"{options.add}: {error}") from None
+        added = new.each
+    for seal in added:
+        if seal.kind is SealKind.PASSPHRASE and seal.path is not None and not seal.path.is_fifo():
+            raise CommandFailed(f"{seal.path} is not a named pipe: create one with `mkfifo -m 600`")
+    seals = [seal for seal in config.seal.each if seal.name not in options.remove or seal in added]
+    seals += [seal for seal in added if seal not in seals]
+    if not seals:
+        raise CommandFailed("no seal would be left to open the node", hint="add another one with --add FILE")
+    try:
+        return SealConfig.of(seals)
+    except SealSettingError as error:
+        raise CommandFailed(str(error), hint="to replace a seal, give --remove NAME too") from None
 
 
 def _ask_new() -> bytes:

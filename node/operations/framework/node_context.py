@@ -83,10 +83,12 @@ class NodeContext:
         consensus: ServerConsensus,
         uses: KeyUses | None = None,
         cache_bytes_max: int = CACHE_BYTES_MAX,
+        sealed_by: tuple[str, ...] = (),
     ) -> None:
         """`uses` tracks when this node last used each key."""
         self.region = region
         self.node = node
+        self.sealed_by = sealed_by
         self.keyring = keyring
         self.entropy = entropy
         self.consensus = consensus

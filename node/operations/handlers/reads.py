@@ -348,6 +348,7 @@ def list_nodes(call: Invocation, request: nodes.ListNodesRequest) -> nodes.ListN
     authority = load_authority(call.node.view, AuthorityName.CLIENT)
     return nodes.ListNodesResponse(
         authority=None if authority is None else authority.certificate,
+        sealed_by=call.node.sealed_by or None,
         nodes=tuple(
             nodes.RegionNode(
                 node_id=member.node,

@@ -1,17 +1,18 @@
-"""Extracts the commands from docs/operations.md, and makes their output safe to print."""
+"""Extracts the commands from docs/operations.md and the end of docs/seals.md, and makes their output safe to print."""
 
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-TEXT = (ROOT / "docs/operations.md").read_text()
+_, SEAL_PROCEDURES = (ROOT / "docs/seals.md").read_text().split("## Add and remove seals\n")
+TEXT = (ROOT / "docs/operations.md").read_text() + SEAL_PROCEDURES
 SHARE = re.compile(r"(?:^ ?\d+ [a-z]+(?: +\d+ [a-z]+)*\n){6}", re.MULTILINE)
 TERMINAL_CODE = re.compile(r"\x1b\[\??\d*[A-Za-z]")
 
 
-def blocks(language: str) -> dict[str, list[str]]:
+def blocks(language: str, page: str = TEXT) -> dict[str, list[str]]:
     """Returns the page's code blocks in this language, by heading."""
-    _, *parts = re.split(r"^##+ (.+)$", TEXT, flags=re.MULTILINE)
+    _, *parts = re.split(r"^##+ (.+)$", page, flags=re.MULTILINE)
     found = (re.findall(rf"```{language}\n(.*?)```", text, re.DOTALL) for text in parts[1::2])
     return {heading: texts for heading, texts in zip(parts[::2], found, strict=True) if texts}
 

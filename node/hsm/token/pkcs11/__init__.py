@@ -4,6 +4,7 @@ token.py       `Pkcs11Token`, the token that an HSM node opens
 worker_pool.py the pool of worker processes that load the module: queue, batches, deadlines, restarts
 messages.py    requests to the workers, and their responses
 worker.py      a worker's main loop; the modules below run in the worker
+seal_helper.py the process that uses a token as a node's seal
 key_admin.py   generates and imports keys, and performs the security officer's operations
 key_user.py    encrypts and decrypts
 objects.py     keys as token objects, and authentication of the node's own keys

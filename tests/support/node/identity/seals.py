@@ -1,9 +1,16 @@
 """Sample node secrets and seals."""
 
+import json
+from pathlib import Path
+
 from keycluster.cluster.types import NodeId
+from keycluster.node.config import NodeConfig, load_config
+from keycluster.node.identity.seal_source import new_seal, open_seal
 from keycluster.node.identity.sealing import (
     Contact,
     NodeSecrets,
+    open_secrets,
+    write_secrets,
 )
 from keycluster.node.system.environment import RealDisk, RealEntropy
 
@@ -44,3 +51,26 @@ listen = "127.0.0.1:2"
 [aws]
 listen = "127.0.0.1:3"
 """
+
+
+def command_seal(name: str, script: str, seconds: int = 30) -> str:
+    """Returns a `[[seal]]` table that runs a shell script."""
+    command = json.dumps(["sh", "-c", script])
+    return f'[[seal]]\nname = "{name}"\nkind = "command"\ncommand = {command}\ntimeout_seconds = {seconds}\n'
+
+
+def key_file_seal(name: str) -> str:
+    return f'[[seal]]\nname = "{name}"\nkind = "key-file"\npath = "{name}.key"\n'
+
+
+def sealed_node(folder: Path, tables: str) -> NodeConfig:
+    """Writes `node.toml` with these seals, and a data directory with only the sealed secrets."""
+    (folder / "node.toml").write_text(TEXT % tables)
+    config = load_config(folder / "node.toml")
+    config.data.mkdir(mode=0o700, exist_ok=True)
+    write_secrets(SECRETS, new_seal(config, disk=DISK, entropy=ENTROPY), data=config.data, disk=DISK, entropy=ENTROPY)
+    return config
+
+
+def secrets_in(config: NodeConfig) -> NodeSecrets:
+    return open_secrets(open_seal(config, disk=DISK), region=REGION, node=NODE, data=config.data, disk=DISK)

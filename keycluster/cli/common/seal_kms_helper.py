@@ -1,0 +1,121 @@
+"""The helper process of a `kms` seal (node/identity/seal_programs.py): one Encrypt or Decrypt in another Keycluster
+region or in AWS KMS.
+
+It is in this package because it uses the client, which a node's own code must not import.
+"""
+
+import os
+import ssl
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from keycluster.client import errors
+from keycluster.client.endpoints import Endpoints, read_endpoints
+from keycluster.client.key_client import KeyClient
+from keycluster.node.identity.seal_programs import HelperRequest, HelperResponse, serve_helper
+from keycluster.node.identity.sealing import SealError, SealUnavailable
+from keycluster.node.system.hardening import harden
+
+CALL_SHARE: Final = 1 / 6
+"""The part of the seal's timeout that one call gets, so that the helper reports its own error before it is killed."""
+
+_WRONG_KEY: Final = {
+    "IncorrectKeyException": "another key sealed this node; if this is an alias, it has been moved",
+    "InvalidCiphertextException": "the key didn't seal this node, or the node's name or region was edited",
+    "InvalidKeyUsageException": "the seal needs a symmetric encryption key",
+}
+"""Errors that no retry fixes. After all others, the key's owner may still enable the key or allow the call."""
+_REMEDIES: Final = {
+    "DisabledException": "the key is disabled",
+    "KMSInvalidStateException": "the key is pending deletion or has no key material",
+    "NotFoundException": "the key was deleted, never existed, or is hidden from this access key",
+}
+
+
+def handle(request: HelperRequest) -> HelperResponse:
+    return _call_keycluster(request) if request.endpoints else _call_aws(request)
+
+
+def _call_keycluster(request: HelperRequest) -> HelperResponse:
+    try:
+        endpoints = read_endpoints(request.endpoints, request.region)
+        client = KeyClient(endpoints, timeout=request.seconds * CALL_SHARE, discover_nodes=False)
+    except ssl.SSLError:
+        raise SealError(f"the CA file that {request.endpoints} names contains no certificate") from None
+    except OSError as error:
+        raise SealError(f"{error.filename or f'the CA file of {request.endpoints}'}: {error.strerror}") from None
+    except ValueError as error:
+        raise SealError(str(error)) from None
+    try:
+        return trio.run(_use_client, client, endpoints, request)
+    except errors.KmsError as error:
+        raise _refusal(request, error.code, error.message) from None
+    except errors.KeyClientError as error:
+        raise SealUnavailable(
+            f"region {request.region} is unreachable: {error}. If it is sealed by this node's region, one of the two "
+            "needs another seal to start"
+        ) from None
+
+
+async def _use_client(client: KeyClient, endpoints: Endpoints, request: HelperRequest) -> HelperResponse:
+    async with client:
+        if not request.encrypts:
+            decrypted = await client.decrypt(
+                ciphertext_blob=request.content, key_id=request.key, encryption_context=request.context
+            )
+            return HelperResponse(content=decrypted.plaintext or b"")
+        encrypted = await client.encrypt(
+            key_id=request.key, plaintext=request.content, encryption_context=request.context
+        )
+        sealed_by: list[tuple[str, ...]] = []
+
+        async def ask(node: str) -> None:
+            with suppress(errors.KeyclusterError):  # The node is down.
+                sealed_by.append((await client.at(node).list_nodes()).sealed_by or ())
+
+        async with trio.open_nursery() as nursery:
+            for node in endpoints.nodes:
+                nursery.start_soon(ask, node.node)
+        return HelperResponse(content=encrypted.ciphertext_blob, sealed_by=tuple(sealed_by))
+
+
+def _call_aws(request: HelperRequest) -> HelperResponse:
+    os.environ.update(request.variables)  # Set here, so that /proc/PID/environ shows no credentials.
+    try:
+        import boto3
+        from botocore.config import Config
+        from botocore.exceptions import BotoCoreError, ClientError
+    except ImportError:
+        raise SealError("a key in AWS KMS needs the package boto3: pip install 'keycluster[aws]'") from None
+    seconds = request.seconds * CALL_SHARE
+    config = Config(
+        connect_timeout=seconds,
+        read_timeout=seconds,
+        retries={"mode": "standard", "total_max_attempts": 2},
+        ignore_configured_endpoint_urls=True,  # Only `url` is checked for TLS.
+    )
+    arguments = {"KeyId": request.key, "EncryptionContext": request.context}
+    try:
+        kms = boto3.client("kms", region_name=request.region, endpoint_url=request.url or None, config=config)
+        if request.encrypts:
+            return HelperResponse(content=kms.encrypt(Plaintext=request.content, **arguments)["CiphertextBlob"])
+        return HelperResponse(content=kms.decrypt(CiphertextBlob=request.content, **arguments)["Plaintext"])
+    except ClientError as error:
+        details = error.response.get("Error", {})
+        raise _refusal(request, details.get("Code", ""), details.get("Message", "")) from None
+    except BotoCoreError as error:
+        raise SealUnavailable(f"AWS KMS in {request.region}: {error}") from None
+
+
+def _refusal(request: HelperRequest, code: str, message: str) -> SealError:
+    reason = _WRONG_KEY.get(code) or _REMEDIES.get(code) or message[:500] or "the request was rejected"
+    return (SealError if code in _WRONG_KEY else SealUnavailable)(
+        f"{request.key} in {request.region}: {code}: {reason}"
+    )
+
+
+if __name__ == "__main__":
+    harden()
+    serve_helper(handle)

@@ -1,0 +1,220 @@
+"""The recipes of docs/seals.md, with Clevis, Tang, systemd-creds, a software TPM, SoftHSM2 and a second region."""
+
+import json
+import shutil
+import subprocess
+import sys
+import time
+
+import pytest
+
+from tests.support.integrations.seal_devices import follow_recipe, software_tpm, tang
+from tests.support.node.hsm.node_processes import CONFIG, until
+from tests.support.node.hsm.token.tokens import softhsm_or_skip
+from tests.support.node.identity.seals import command_seal
+from tests.support.ports import free_address
+from tests.support.region.sealed_machines import sealed_machines
+
+pytestmark = pytest.mark.timeout(600)
+
+
+@pytest.fixture
+def machines(tmp_path):
+    with sealed_machines(tmp_path / "region") as machines:
+        yield machines
+
+
+@pytest.fixture
+def root(tmp_path):
+    """A second region, `root-1`, whose one node runs."""
+    with sealed_machines(tmp_path / "root") as root:
+        root.prepare("r", region="root-1")
+        root.init("r")
+        root.start("r")
+        root.until_ready_says("r")
+        yield root
+
+
+@pytest.fixture
+def servers(tmp_path):
+    servers = tang(tmp_path / "tang"), software_tpm(tmp_path / "tpm")
+    try:
+        for server in servers:
+            server.start()
+        yield servers
+    finally:
+        for server in servers:
+            server.stop()
+
+
+def by_tang(folder, server):
+    return follow_recipe("Tang", folder, {"tang.example.net": f"127.0.0.1:{server.port}"})
+
+
+def by_tpm(heading, folder, server):
+    tcti = f"swtpm:host=127.0.0.1,port={server.port}"
+    return follow_recipe(heading, folder, {"device:/dev/tpmrm0": tcti, "/dev/tpmrm0": tcti})
+
+
+def by_token(folder, device):
+    device.mkdir()
+    places = {"/mnt/token": str(device), "/usr/lib/softhsm/libsofthsm2.so": softhsm_or_skip()}
+    return follow_recipe("PKCS #11 token", folder, places | {"--free": "--free --so-pin officer --pin user-pin"})
+
+
+def by_region(folder, other, region="root-1"):
+    return follow_recipe("Another region", folder, {"root-1": region}, KEYCLUSTER_ENDPOINTS=str(other.endpoints))
+
+
+def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, machines, root, servers):
+    tang_server, tpm = servers
+    a, b, c = map(machines.prepare, "abc")
+    machines.set_seals("a", by_tang(a, tang_server) + by_tpm("TPM", a, tpm))
+    machines.set_seals("b", by_token(b, tmp_path / "token"))
+    machines.set_seals("c", by_region(c, root))
+    for name in "abc":
+        machines.run("config", "check", str(machines.folder / name / "node.toml"))
+    machines.init("a")
+    machines.start("a")
+    machines.until_ready_says("a")
+    for name in "bc":
+        machines.run("join", *machines.config(name), given=machines.run("token", "--az", name).encode())
+        machines.list_node(name)
+        machines.start(name)
+        machines.until_ready_says(name)
+    for name in "abc":
+        machines.until_serves(name, "voter")
+        assert "failed" not in machines.run("seal", "test", *machines.config(name))
+    machines.run("key", "create", "--alias", "alias/app")
+    ciphertext = machines.run("encrypt", "--key", "alias/app", given=b"before the power cut")
+
+    def restart_all():
+        began = time.monotonic()
+        for name in "abc":
+            machines.start(name)
+        for name in "abc":
+            machines.until_ready_says(name)
+        print(f"three nodes ready after {time.monotonic() - began:.1f} s")
+        assert "before the power cut" in machines.run("decrypt", given=ciphertext.encode())
+        for name in "abc":
+            machines.kill(name)
+
+    for name in "abc":
+        machines.kill(name)
+    root.run("key", "rotate", "alias/seal")
+    restart_all()
+    assert "seal=tang" in machines.log("a")
+    tang_server.stop()
+    restart_all()
+    assert "seal=tpm" in machines.log("a")
+
+    # The thief has every file of the three machines, but another TPM, no token, and no route to Tang or the region.
+    tpm.stop()
+    tpm.folder.rename(tmp_path / "real-tpm")
+    tpm.folder.mkdir()
+    tpm.start()
+    (tmp_path / "token/tokens").rename(tmp_path / "real-tokens")
+    (tmp_path / "token/tokens").mkdir()
+    root.stop("r")
+    shutil.copytree(machines.folder, tmp_path / "stolen")
+    with sealed_machines(tmp_path / "stolen") as stolen:
+        for name in "abc":
+            stolen.start(name)
+        for name, reason in (("a", "; seal tpm: sh exited"), ("b", "no tokens labelled"), ("c", "is unreachable")):
+            print(stolen.until_ready_says(name, reason), end="")
+            assert stolen.stop(name) == 0
+            stolen.run("seal", "test", *stolen.config(name), status=1)
+            stolen.run("recover", *stolen.config(name), "--yes", status=1)
+
+    # The real nodes wait, and open once their devices are back.
+    for name in "abc":
+        machines.start(name)
+    for name in "abc":
+        machines.until_ready_says(name, "sealed")
+    tang_server.start()
+    shutil.rmtree(tmp_path / "token/tokens")
+    (tmp_path / "real-tokens").rename(tmp_path / "token/tokens")
+    root.start("r")
+    for name in "abc":
+        machines.until_ready_says(name)
+    assert "before the power cut" in machines.run("decrypt", given=ciphertext.encode())
+    secrets = ("user-pin", json.loads((c / "root-1.json").read_text())["secret_access_key"], "Traceback")
+    assert not any(secret in machines.log(name) for secret in secrets for name in "abc")
+
+
+def test_systemd_creds_seals_a_recovered_and_a_restored_node(machines, servers):
+    table = by_tpm("systemd-creds", machines.prepare("a"), servers[1])
+    machines.set_seals("a", table)
+    words = ("--endpoints", str(machines.endpoints), "--shares", "1/1", "--shares-to", "shares")
+    machines.run("init", *machines.config("a"), *words)
+    machines.start("a")
+    machines.until_ready_says("a")
+    machines.run("key", "create", "--alias", "alias/app")
+    machines.stop("a")
+    machines.run("recover", *machines.config("a"), "--yes")
+    machines.run("access-key", "recover", *machines.config("a"), "--save", "recovered.json")
+
+    machines.set_seals("b", by_tang(machines.prepare("b"), servers[0]))
+    machines.endpoints = machines.folder / "restored.json"
+    words = ("--endpoints", str(machines.endpoints), "--shares-file", "shares/share-1.txt")
+    machines.run("restore", "a/data", *machines.config("b"), "--account", "123456789012", *words)
+    machines.start("b")
+    machines.until_ready_says("b")
+    assert "alias/app" in machines.run("key", "list")
+
+
+def test_a_disabled_key_and_regions_that_seal_each_other(machines, root):
+    machines.set_seals("a", by_region(machines.prepare("a"), root))
+    file = machines.folder / "a/node.toml"
+    file.write_text(file.read_text().replace("processes = 1", "processes = 2"))
+    machines.init("a")
+    root.run("key", "disable", "alias/seal")
+    machines.start("a")
+    machines.until_ready_says("a", "DisabledException: the key is disabled")
+    root.run("key", "enable", "alias/seal")
+    machines.until_ready_says("a")
+
+    root.stop("r")
+    before = (root.folder / "r/data/node.sealed").read_bytes()
+    table = by_region(root.folder / "r", machines, "on-prem-1")
+    complaint = root.add_seals("r", table, "--remove", "key-file", status=1)
+    assert "regions root-1 and on-prem-1 would seal each other" in complaint
+    own = table.replace('"on-prem-1"', '"root-1"').replace("on-prem-1.json", str(root.endpoints))
+    assert "can't be sealed by its own key" in root.add_seals("r", own, status=1)
+    assert (root.folder / "r/data/node.sealed").read_bytes() == before
+    root.add_seals("r", table)
+    assert "would seal each other" in root.run("seal", "change", *root.config("r"), "--remove", "key-file", status=1)
+
+    root.start("r")
+    root.until_ready_says("r")
+    machines.stop("a")
+    root.run("key", "schedule-deletion", "alias/seal")
+    machines.start("a")
+    machines.until_ready_says("a", "pending deletion")
+
+
+def test_an_hsm_node_changes_its_seal_and_waits_for_it(machines, servers):
+    folder = machines.folder
+    (folder / "h.toml").write_text(CONFIG.format(name="h", address=free_address()))
+    (folder / "passphrase").write_text("the officer's passphrase")
+    (folder / "password").write_text("the password of kmsuser")
+    config = ("--config", "h.toml")
+    files = ("--passphrase-file", "passphrase", "--password-file", "password")
+    machines.run("hsm", "init", *config, "--tenant", "tenant", *files)
+    (folder / "add.toml").write_text(by_tang(folder, servers[0]) + command_seal("spare", "exit 1"))
+    assert "seal spare" in machines.run("seal", "change", *config, "--add", "add.toml", status=1)
+    (folder / "add.toml").write_text(by_tang(folder, servers[0]))
+    machines.run("seal", "change", *config, "--add", "add.toml", "--remove", "key-file")
+    (folder / "h.key").unlink()
+    servers[0].stop()
+    log = folder / "h.log"
+    with log.open("wb") as output:
+        node = subprocess.Popen([sys.executable, "-m", "keycluster", "hsm", "node", *config], cwd=folder, stderr=output)
+    try:
+        until(lambda: "node is sealed" in log.read_text())
+        servers[0].start()
+        until(lambda: "node is unsealed" in log.read_text())
+        machines.run("hsm", "status", "--tenant", "tenant", *files[:2])
+    finally:
+        node.terminate()
+        node.wait(30)

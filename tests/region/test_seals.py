@@ -1,0 +1,60 @@
+"""A real node waits for its seals, says why, and stops on request."""
+
+import os
+import socket
+
+import psutil
+
+from tests.support.node.hsm.node_processes import until
+from tests.support.node.identity.seals import command_seal
+from tests.support.region.sealed_machines import sealed_machines
+
+SECRET, PASSPHRASE = "0123456789abcdef" * 4, "correct horse battery staple"
+
+
+def test_a_node_waits_for_any_of_its_seals(tmp_path, monkeypatch):
+    with sealed_machines(tmp_path) as machines, socket.socket(socket.AF_UNIX, socket.SOCK_DGRAM) as systemd:
+        systemd.bind(f"\0keycluster-seals-{os.getpid()}")
+        systemd.settimeout(30)
+        monkeypatch.setenv("NOTIFY_SOCKET", f"@keycluster-seals-{os.getpid()}")
+        folder = machines.prepare("a")
+        secret, pipe = folder / "secret", folder / "pipe"
+        secret.write_text(SECRET)
+        os.mkfifo(pipe)
+        machines.set_seals("a", command_seal("tang", "test -e hang && echo $$ > pid && sleep 60; cat secret"))
+        machines.init("a")
+
+        secret.unlink()
+        machines.start("a")
+        reason = "sealed: seal tang: sh exited with status 1: cat: secret: No such file or directory"
+        assert machines.until_ready_says("a", "503") == f"503 not ready: {reason}\n"
+        assert machines.probe("a", "/health") == "200 alive\n"
+        assert systemd.recv(1_000).decode() == f"STATUS={reason}"
+        assert reason.removeprefix("sealed: ") in machines.log("a")
+        secret.write_text(SECRET)
+        machines.until_ready_says("a")
+        assert machines.stop("a") == 0
+
+        (folder / "hang").touch()
+        machines.start("a")
+        until(lambda: (folder / "pid").exists() and (folder / "pid").read_text())
+        assert machines.stop("a") == 0
+        assert not psutil.pid_exists(int((folder / "pid").read_text()))
+        (folder / "hang").unlink()
+
+        secret.write_text(SECRET[::-1])
+        machines.start("a")
+        assert machines.end_of("a") == 1
+        assert "the program printed the wrong secret" in machines.log("a")
+
+        secret.write_text(SECRET)
+        machines.add_seals("a", '[seal]\nkind = "passphrase"\npath = "pipe"\n', given=PASSPHRASE.encode())
+        secret.unlink()
+        machines.start("a")
+        machines.until_ready_says("a", "the passphrase opens it too")
+        pipe.write_text("not the right passphrase\n")
+        machines.until_ready_says("a", "wrong passphrase")
+        pipe.write_text(PASSPHRASE)
+        machines.until_ready_says("a")
+        assert "at startup, seal tang: sh exited" in str(machines.status()["a"]["warnings"])
+        assert not any(text in machines.log("a") for text in (SECRET, SECRET[::-1], PASSPHRASE, "Traceback"))
