@@ -8,7 +8,7 @@ from keycluster.client import system
 
 SERVER_COMMANDS: Final = (
     "dev", "node", "init", "join", "recover", "restore", "config", "seal", "access-key recover",
-    "hsm", "bench", "simulate", "torture",
+    "hsm", "bench", "simulate", "torture", "kubernetes-kms", "kubernetes-init",
 )  # fmt: skip
 """Commands that run a node, open its data directory, or use its network stack. Subcommands are included."""
 

@@ -27,6 +27,7 @@ from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.dev import dev_command
 from keycluster.cli.hsm import hsm_commands, key_store_commands
 from keycluster.cli.keys import data_commands, key_commands, signature_commands
+from keycluster.cli.kubernetes import kubernetes_commands
 from keycluster.cli.linux_only import check_system, mark_server_commands
 from keycluster.cli.region import (
     admin_commands,
@@ -63,6 +64,7 @@ GROUPS: Final = (
     ("keys and data", (key_commands, data_commands, signature_commands)),
     ("access control", (account_commands, organisation_commands, iam_commands, grant_commands, service_commands)),
     ("dedicated HSMs", (hsm_commands, key_store_commands)),
+    ("Kubernetes", (kubernetes_commands,)),
     ("audit trail and usage", (audit_commands, usage_command)),
     ("tests and benchmarks of Keycluster itself", (bench_command, simulate_command, torture_command)),
     ("shell integration", (completion_command,)),

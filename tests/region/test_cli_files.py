@@ -84,6 +84,7 @@ OTHERS = {
         "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",
     },
     "text that goes through the same functions as some of `TEXTS`": {
+        "kubernetes-init --settings",
         "--config", "join --token-file", "--password-file",
         "seal change --add", "key-store create --trust-anchor", "--public-key",
         "audit verify --head", "usage --prices", "simulate --replay", "hsm kmip-client --csr", "--so-pin-file",

@@ -54,6 +54,7 @@ WITH_ALIAS = {
 }
 """A command that succeeds for each argument that names a key, in an order that works."""
 NOT_LOOKED_UP = {
+    "kubernetes-kms --key": "it passes the alias to every Encrypt; tests/region/test_kubernetes_kms.py moves one",
     "hsm keys delete KEY": "a key in an HSM has no alias",
     "audit query --key": "it reads files without a region; tests/node/audit_tools/reading has its aliases",
 }

@@ -123,15 +123,18 @@ def region_names(path: Path) -> list[str]:
     return list(read_region_names(path))
 
 
-def client_for(endpoints: "Endpoints", seconds_max: float, *, az: str | None = None) -> "KeyClient":
+def client_for(
+    endpoints: "Endpoints", seconds_max: float, *, az: str | None = None, discover_nodes: bool = False
+) -> "KeyClient":
     """Returns an unopened client that prefers nodes in `az`. Raises CommandFailed if the CA file is unusable.
 
-    Node discovery is off: a command is short-lived, and only the requested calls should appear in the audit trail.
+    Node discovery is off by default: most commands are short-lived, and only the requested calls should appear in the
+    audit trail.
     """
     import ssl
 
     try:
-        return keycluster.KeyClient(endpoints, az=az, timeout=seconds_max, follows=False)
+        return keycluster.KeyClient(endpoints, az=az, timeout=seconds_max, discover_nodes=discover_nodes)
     except FileNotFoundError:
         raise CommandFailed(
             f"{endpoints.ca_file} does not exist: it is the CA certificate that verifies the region's nodes",

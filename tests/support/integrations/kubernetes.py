@@ -1,4 +1,4 @@
-"""Runs a real etcd and kube-apiserver on loopback. There is no kubelet and no controller manager."""
+"""Runs a real etcd and kube-apiserver on loopback. There is no kubelet."""
 
 import base64
 import contextlib
@@ -50,6 +50,7 @@ class ControlPlane:
         self.environment = {"HOME": str(directory), "KUBECONFIG": str(self.kubeconfig)}
         self._token = secrets.token_hex(16)
         self._etcd = self._api_server = None
+        self._controllers = []
         (directory / "tokens.csv").write_text(f"{self._token},admin,admin,system:masters\n")
         self._write_kubeconfig()
         self.flags = {
@@ -67,8 +68,8 @@ class ControlPlane:
             "service-account-signing-key-file": self.signing_key,
         }
 
-    def start(self):
-        """Starts etcd if it isn't running, and the API server. Returns when the API server is ready."""
+    def start(self, ready="/readyz"):
+        """Starts etcd if it isn't running, and the API server. Returns when the path `ready` gives status 200."""
         if self._etcd is None:
             self._start_etcd()
         flags = [
@@ -77,16 +78,28 @@ class ControlPlane:
             for value in (values if isinstance(values, list) else [values])
         ]
         self._api_server = self._spawn("kube-apiserver", flags)
-        self._wait(self._api_server, "kube-apiserver", lambda: self.request("GET", "/readyz")[0] == 200)
+        self._wait(self._api_server, "kube-apiserver", lambda: self.request("GET", ready)[0] == 200)
 
-    def restart(self):
+    def restart(self, ready="/readyz"):
         """Kills the API server and starts it with the current `flags`. etcd keeps running."""
         _kill(self._api_server)
-        self.start()
+        self.start(ready)
+
+    def start_controllers(self):
+        """Starts the scheduler, and the controllers that create pods and bind their volumes."""
+        shared = [f"--kubeconfig={self.kubeconfig}", "--leader-elect=false", "--secure-port=0"]
+        controllers = "statefulset,job,serviceaccount,root-ca-cert-publisher,persistentvolume-binder,pvc-protection"
+        own = [
+            f"--controllers={controllers}",
+            f"--root-ca-file={self.ca_file}",
+            f"--flex-volume-plugin-dir={self.directory / 'plugins'}",
+        ]
+        self._controllers.append(self._spawn("kube-controller-manager", shared + own))
+        self._controllers.append(self._spawn("kube-scheduler", shared))
 
     def stop(self):
-        _kill(self._api_server)
-        _kill(self._etcd)
+        for process in (*self._controllers, self._api_server, self._etcd):
+            _kill(process)
         self._etcd = self._api_server = None
 
     def request(self, method, path, body=None):

@@ -1,0 +1,110 @@
+"""`keycluster kubernetes-kms` and `keycluster kubernetes-init`."""
+
+import argparse
+import os
+from pathlib import Path
+from typing import Final
+
+from keycluster.cli.common.arguments import context_of
+from keycluster.cli.common.connection import client_for, endpoints_file, read_region, region_command
+from keycluster.cli.common.key_names import KEY_HELP
+from keycluster.cli.common.node_setup import hardened
+from keycluster.cli.common.output import CommandFailed, Output
+
+KMS_DESCRIPTION: Final = (
+    "Runs a KMS v2 plugin for kube-apiserver on a Unix socket, until SIGINT or SIGTERM. Kubernetes then encrypts its "
+    "Secrets under a key of this region. The plugin fails over between nodes, and needs kms:Encrypt and kms:Decrypt."
+)
+INIT_DESCRIPTION: Final = (
+    "Runs as the init container of the Helm chart's pods. It writes the node's configuration and, if the volume is "
+    "empty, founds the region or joins it. It waits until that is possible, and is idempotent."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    kms = region_command(
+        commands, "kubernetes-kms", "run a KMS plugin that encrypts Secrets", _kms, description=KMS_DESCRIPTION
+    )
+    kms.add_argument("--key", required=True, metavar="KEY", help=f"a symmetric encryption key: {KEY_HELP}")
+    kms.add_argument(
+        "--socket",
+        type=_socket_path,
+        required=True,
+        metavar="PATH",
+        help="the socket to create (mode 0600), in an existing directory",
+    )
+    kms.add_argument("--group", metavar="GROUP", help="let this group, a name or a number, connect too (mode 0660)")
+    kms.add_argument(
+        "--context",
+        action="append",
+        default=[],
+        metavar="KEY=VALUE",
+        help="a pair of the encryption context, such as cluster=prod; stored Secrets need it unchanged (repeatable)",
+    )
+    kms.add_argument("--az", metavar="NAME", help="prefer the nodes in this availability zone")
+
+    init = commands.add_parser(
+        "kubernetes-init", help="prepare the node of a Helm chart's pod", description=INIT_DESCRIPTION
+    )
+    init.add_argument(
+        "--settings", type=Path, required=True, metavar="FILE", help="the settings that the chart renders (JSON)"
+    )
+    init.add_argument("--pod", required=True, metavar="NAME", help="this pod's name")
+    init.add_argument("--host", required=True, metavar="NAME", help="the Kubernetes node that runs this pod")
+    init.add_argument("--json", action="store_true", help="log in JSON")
+    init.set_defaults(run=_init)
+
+
+def _kms(options: argparse.Namespace, output: Output) -> None:
+    hardened()
+    try:
+        from keycluster.cli.kubernetes.kms_plugin import PURPOSE, KmsPlugin, serve
+    except ModuleNotFoundError as error:
+        if (error.name or "").partition(".")[0] not in ("h2", "google"):
+            raise
+        raise CommandFailed("the KMS plugin needs h2 and protobuf: pip install 'keycluster[kubernetes]'") from None
+    import trio
+
+    from keycluster.cli.common.server_process import set_up_logging
+
+    context = context_of(options.context) or {}
+    if PURPOSE in context:
+        raise CommandFailed(f"--context: the plugin sets {PURPOSE} itself", status=2)
+    group = None if options.group is None else _group_id(options.group)
+    endpoints = read_region(endpoints_file(options), options.region)
+    client = client_for(endpoints, options.timeout, az=options.az, discover_nodes=True)
+    set_up_logging("info", json=output.json)
+    plugin = KmsPlugin(client, options.key, context)
+    trio.run(lambda: serve(plugin, client, options.socket, group=group, call_s_max=options.timeout))
+
+
+def _init(options: argparse.Namespace, output: Output) -> None:
+    hardened()
+    from keycluster.cli.common.server_process import set_up_logging
+    from keycluster.cli.kubernetes.api_client import KubernetesApi
+    from keycluster.cli.kubernetes.pod_setup import PodSetup, read_settings
+    from keycluster.node.system.environment import real_environment
+
+    settings = read_settings(options.settings)
+    api = KubernetesApi.in_pod(os.environ)
+    set_up_logging("info", json=output.json)
+    PodSetup(settings, pod=options.pod, host=options.host, api=api, environment=real_environment()).run()
+
+
+def _socket_path(text: str) -> Path:
+    """Also accepts the `endpoint` of an EncryptionConfiguration."""
+    path = Path(text.removeprefix("unix://"))
+    if path.name.startswith("@"):
+        raise argparse.ArgumentTypeError("an abstract socket has no permissions, so any process could use the key")
+    return path
+
+
+def _group_id(name: str) -> int:
+    import grp
+
+    if name.isascii() and name.isdecimal() and int(name) < 2**32 - 1:
+        return int(name)
+    try:
+        return grp.getgrnam(name).gr_gid
+    except KeyError:
+        raise CommandFailed(f"--group: there is no group {name}", status=2) from None

@@ -1,0 +1,265 @@
+"""`keycluster kubernetes-init`: gives a StatefulSet's pod its node, by founding the region or joining it.
+
+A second region is never founded. The first pod founds one only if the operator Secret has no credentials *and* every
+other pod has confirmed that its volume is empty. So either the Secret or any one volume prevents it.
+
+The region is founded in a staging directory, which becomes the data directory only after the credentials are in the
+Secret. Until then no node has run, so an interrupted attempt can be discarded.
+
+A node's id is the pod's name and a random suffix, because a pod that has lost its volume needs a new id. A pod that has
+its node makes no request, so nodes restart without the Kubernetes API or the region.
+"""
+
+import os
+import shutil
+import signal
+import time
+from dataclasses import replace
+from pathlib import Path
+from string import Template
+from tempfile import TemporaryDirectory
+from typing import Annotated, Any, Final, TypeVar
+
+import msgspec
+import structlog
+import trio
+
+from keycluster.cli.common.bootstrap import EXPECTED
+from keycluster.cli.common.connection import client_for, read_region, run_calls
+from keycluster.cli.common.endpoints_file import EndpointNode
+from keycluster.cli.common.file_kinds import FileKind
+from keycluster.cli.common.files import write_file
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.kubernetes.api_client import ApiError, KubernetesApi, Record
+from keycluster.cli.kubernetes.region_secrets import CA, ENDPOINTS, FOUNDER, RegionSecrets
+from keycluster.client.key_client import KeyClient
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.schema.records import MemberState
+from keycluster.cluster.text import read_text
+from keycluster.cluster.types import AccountId
+from keycluster.node.config import NodeConfig, parse_config
+from keycluster.node.data_directory import holds_node
+from keycluster.node.identity.access_keys import AccessKeySecret
+from keycluster.node.identity.pki import to_pem
+from keycluster.node.membership.bootstrap import found_region
+from keycluster.node.membership.join_token import parse_join_token
+from keycluster.node.membership.joining import JoinFailed, join_region
+
+RETRY_S_MIN: Final = 0.5
+RETRY_S_MAX: Final = 10.0
+REQUEST_S_MAX: Final = 10.0
+SUFFIX_BYTES: Final = 4
+
+T = TypeVar("T")
+
+log = structlog.get_logger(__name__)
+
+
+class Settings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
+    """The chart's settings for this command."""
+
+    pods: Annotated[list[str], msgspec.Meta(min_length=2)]
+    """All pods. The first founds the region, and the second creates the access key for backups."""
+    may_found: bool
+    """False if the region must come from a restore."""
+    account: str
+    zone_label: str
+    """The label of a Kubernetes node whose value becomes the AZ."""
+    operator_secret: str
+    backup_secret: str
+    ca_config_map: str
+    template: str
+    """The path of node.toml with the placeholders ${NODE}, ${AZ} and ${POD}."""
+    seal_key: str | None = None
+    """The path of a mounted key file. It is copied to `runtime`, because a mounted Secret is readable by its group."""
+    volume: str
+    """The persistent volume. The node's data directory must be `data` in it."""
+    runtime: str
+    """A directory in memory, which receives node.toml and seal.key."""
+
+
+class Identity(msgspec.Struct):
+    node: str
+    az: str
+
+
+class NotYet(Exception):
+    """The pod must wait. The message says for what."""
+
+
+def read_settings(path: Path) -> Settings:
+    """Raises CommandFailed or OSError."""
+    return _read_json(path, Settings)
+
+
+class PodSetup:
+    def __init__(
+        self, settings: Settings, *, pod: str, host: str, api: KubernetesApi, environment: Environment
+    ) -> None:
+        """`host` is the name of the Kubernetes node that runs the pod."""
+        self._settings, self._pod, self._host = settings, pod, host
+        self._api, self._environment = api, environment
+        self._secrets = RegionSecrets(
+            api, operator=settings.operator_secret, backup=settings.backup_secret, ca=settings.ca_config_map
+        )
+        self._volume, self._runtime = Path(settings.volume), Path(settings.runtime)
+        self._staging = self._volume / "founding"
+        self._config: NodeConfig | None = None
+        self._backup_key: AccessKeySecret | None = None
+        """Kept between attempts, so that a retry doesn't create another key."""
+
+    def run(self) -> None:
+        """Returns once the node can start. Raises CommandFailed for errors that waiting can't fix."""
+        # A container's first process ignores SIGTERM unless it has a handler. Every step survives an abrupt exit.
+        signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
+        reason, pause = "", RETRY_S_MIN
+        while (waiting := self.attempt()) is not None:
+            if waiting != reason:
+                log.info("waiting", reason=waiting)
+            reason, pause = waiting, min(2 * pause, RETRY_S_MAX) if waiting == reason else RETRY_S_MIN
+            time.sleep(pause)
+
+    def attempt(self) -> str | None:
+        """Advances as far as possible. Returns the reason to wait, or None if the node can start."""
+        try:
+            config = self._config = self._config or self._configure()
+            self._advance(config)
+        except (NotYet, ApiError, JoinFailed) as waiting:
+            return str(waiting)
+        except EXPECTED as error:
+            raise CommandFailed(str(error)) from None
+        log.info("node can start", node=config.node, az=config.az)
+        return None
+
+    def _configure(self) -> NodeConfig:
+        """Writes the node's configuration and key file to the runtime directory."""
+        identity = self._identity()
+        template = Template(read_text(Path(self._settings.template).read_bytes()))
+        content = template.safe_substitute(NODE=identity.node, AZ=identity.az, POD=self._pod).encode()
+        if self._settings.seal_key is not None:
+            _overwrite(self._runtime / "seal.key", Path(self._settings.seal_key).read_bytes())
+        _overwrite(self._runtime / "node.toml", content)
+        config = parse_config(content, folder=self._runtime)
+        if config.data != self._volume / "data":
+            raise CommandFailed(f"{self._settings.template}: data must be {self._volume / 'data'}")
+        return config
+
+    def _identity(self) -> Identity:
+        """Returns the identity that is stored on the volume, or a new one if no node may have used that."""
+        path = self._volume / "identity.json"
+        if (self._volume / "data").exists() or self._staging.exists():
+            return _read_json(path, Identity)
+        az = self._api.node_labels(self._host).get(self._settings.zone_label)
+        if not az:
+            raise NotYet(f"Kubernetes node {self._host} has no label {self._settings.zone_label}")
+        identity = Identity(f"{self._pod}-{self._random()}", az)
+        _overwrite(path, msgspec.json.encode(identity))
+        return identity
+
+    def _advance(self, config: NodeConfig) -> None:
+        if (self._volume / "hold").exists():
+            raise NotYet(f"the pod is held for maintenance until {self._volume / 'hold'} is removed")
+        has_node = holds_node(config.data, self._environment.disk)  # First: a restore writes its file before the node.
+        if (self._runtime / "operator.json").exists():
+            self._publish_saved(self._runtime / "operator.json", has_node=has_node)
+        if has_node:
+            return
+        operator = self._secrets.read()
+        if ENDPOINTS not in operator.data:
+            self._found(config, operator)
+        if operator.data.get(FOUNDER) == config.node and self._staging.exists():
+            self._environment.disk.rename(self._staging, config.data)
+            log.info("region founded", region=config.region, credentials=f"Secret {self._secrets.operator_name}")
+        else:
+            self._join(config, operator)
+
+    def _found(self, config: NodeConfig, operator: Record) -> None:
+        """Founds the region in the staging directory and publishes its credentials. Raises `NotYet` in other pods."""
+        founder, *others = self._settings.pods
+        lacking = f"Secret {self._secrets.operator_name} has no {ENDPOINTS}"
+        if not self._settings.may_found:
+            raise NotYet(f"{lacking}, and foundRegion is false: restore a backup")
+        if config.data.exists():
+            raise NotYet(f"{lacking}, but this pod has begun to join a region")
+        if self._pod != founder:
+            self._secrets.confirm_empty(operator, self._pod)
+            raise NotYet(f"{lacking}; {founder} founds the region if all volumes are empty")
+        if pods := self._secrets.unconfirmed(operator, candidate=config.node, pods=others):
+            raise NotYet(
+                f"{lacking}; a region is founded only if these pods start with empty volumes: {', '.join(pods)}"
+            )
+        self._secrets.fence(operator, self._random())
+        if self._staging.exists():
+            shutil.rmtree(self._staging)
+        account = AccountId(self._settings.account)
+        founded = found_region(
+            replace(config, data=self._staging), account=account, access_key=None, environment=self._environment
+        )
+        self._secrets.publish_founded(
+            operator,
+            region=config.region,
+            node=EndpointNode.of(config, pid=None),
+            account=account,
+            key=founded.access_key,
+            ca=to_pem(founded.client_ca),
+        )
+
+    def _publish_saved(self, path: Path, *, has_node: bool) -> None:
+        """Moves an endpoints file into the Secret, after an operator's `restore` or `access-key recover`."""
+        ca_file = path.with_suffix(".ca.pem")
+        if not has_node or not ca_file.exists():
+            raise NotYet("`keycluster restore` hasn't finished")
+        self._secrets.publish(self._secrets.read(), _read_json(path, dict[str, Any]), ca_file.read_text())
+        path.unlink()
+        ca_file.unlink()
+        log.info("operator credentials stored", secret=self._secrets.operator_name)
+
+    def _join(self, config: NodeConfig, operator: Record) -> None:
+        needs_backup_key = self._pod == self._settings.pods[1] and not self._secrets.has_backup_key()
+        try:
+            client = self._client(config, operator)
+            token = run_calls(lambda: self._prepare_join(client, config, needs_backup_key=needs_backup_key))
+        except CommandFailed as failure:
+            raise NotYet(f"can't join the region in Secret {self._secrets.operator_name}: {failure}") from None
+        node = EndpointNode.of(config, pid=None)
+        self._secrets.add_node(operator, region=config.region, node=node, backup_key=self._backup_key)
+        trio.run(lambda: join_region(config, parse_join_token(token), environment=self._environment))
+        log.info("region joined", region=config.region)
+
+    async def _prepare_join(self, client: KeyClient, config: NodeConfig, *, needs_backup_key: bool) -> str:
+        """Removes the node that this pod had on a lost volume, and returns a join token.
+
+        That node can never return. As a voter it would still count towards the quorum.
+        """
+        async with client:
+            for member in (await client.node_status()).members:
+                is_predecessor = member.native_address == config.native.advertised and member.node_id != config.node
+                if is_predecessor and member.state in (MemberState.JOINING, MemberState.ACTIVE):
+                    await client.remove_node(node_id=member.node_id)
+                    log.warning("removed this pod's previous node, whose volume is lost", node=member.node_id)
+            if needs_backup_key and self._backup_key is None:
+                key = await client.create_scoped_access_key(account=self._settings.account, scope="backup")
+                self._backup_key = AccessKeySecret(key.access_key_id, key.secret_access_key)
+            return (await client.issue_join_token(az=config.az, role=config.role.value)).token
+
+    def _client(self, config: NodeConfig, operator: Record) -> KeyClient:
+        with TemporaryDirectory(dir=self._runtime) as directory:
+            for name in (ENDPOINTS, CA):
+                _overwrite(Path(directory, name), operator.data.get(name, "").encode())
+            endpoints = read_region(Path(directory, ENDPOINTS), config.region)
+            return client_for(replace(endpoints, ca_file=str(Path(directory, CA))), REQUEST_S_MAX)
+
+    def _random(self) -> str:
+        return self._environment.entropy.random_bytes(SUFFIX_BYTES).hex()
+
+
+def _overwrite(path: Path, content: bytes) -> None:
+    path.unlink(missing_ok=True)
+    write_file(path, content, replaces=FileKind.EMPTY)
+
+
+def _read_json(path: Path, kind: type[T]) -> T:
+    try:
+        return msgspec.json.decode(read_text(path.read_bytes()), type=kind)
+    except (msgspec.MsgspecError, ValueError) as error:
+        raise CommandFailed(f"{path}: {error}") from None
