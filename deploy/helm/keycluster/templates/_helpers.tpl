@@ -1,0 +1,157 @@
+{{/* The prefix of all names. A node's id is this, an ordinal and a suffix; a CronJob's name has at most 52 characters. */}}
+{{- define "keycluster.name" -}}
+{{- $name := ternary .Release.Name (printf "%s-keycluster" .Release.Name) (contains "keycluster" .Release.Name) -}}
+{{- if gt (len $name) 45 }}{{ fail (printf "the name %s is longer than 45 characters: use a shorter release name" $name) }}{{ end -}}
+{{- $name -}}
+{{- end }}
+
+{{/* The DNS domain of the pods. */}}
+{{- define "keycluster.domain" -}}
+{{ include "keycluster.name" . }}-nodes.{{ .Release.Namespace }}.svc.{{ .Values.clusterDomain }}
+{{- end }}
+
+{{- define "keycluster.instance" -}}
+app.kubernetes.io/name: keycluster
+app.kubernetes.io/instance: {{ .Release.Name | quote }}
+{{- end }}
+
+{{- define "keycluster.labels" -}}
+{{ include "keycluster.instance" . }}
+app.kubernetes.io/version: {{ .Chart.AppVersion | quote }}
+app.kubernetes.io/managed-by: {{ .Release.Service }}
+{{- end }}
+
+{{/* Selects the nodes' pods, but not those of backups. */}}
+{{- define "keycluster.nodes" -}}
+{{ include "keycluster.instance" . }}
+app.kubernetes.io/component: node
+{{- end }}
+
+{{/* The pod settings that nodes and backups share. They meet the restricted Pod Security Standard. */}}
+{{- define "keycluster.pod" -}}
+automountServiceAccountToken: false
+enableServiceLinks: false
+securityContext:
+  runAsNonRoot: true
+  runAsUser: 780
+  runAsGroup: 780
+  fsGroup: 780
+  fsGroupChangePolicy: OnRootMismatch
+  seccompProfile: {type: RuntimeDefault}
+imagePullSecrets: {{ toJson .Values.image.pullSecrets }}
+nodeSelector: {{ toJson .Values.nodeSelector }}
+tolerations: {{ toJson .Values.tolerations }}
+{{- with .Values.priorityClassName }}
+priorityClassName: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{- define "keycluster.container" -}}
+image: "{{ .Values.image.repository }}:{{ .Values.image.tag | default .Chart.AppVersion }}"
+imagePullPolicy: {{ .Values.image.pullPolicy }}
+terminationMessagePolicy: FallbackToLogsOnError
+securityContext:
+  allowPrivilegeEscalation: false
+  readOnlyRootFilesystem: true
+  capabilities: {drop: [ALL]}
+{{- end }}
+
+{{/* A container that opens the node's data. Takes the chart's root, and its own env and mounts. */}}
+{{- define "keycluster.nodeContainer" -}}
+{{- $values := .root.Values -}}
+{{ include "keycluster.container" .root }}
+resources: {{ toJson $values.resources }}
+env:
+  - {name: TMPDIR, value: /var/tmp}
+  {{- range concat (.env | default list) $values.extraEnv }}
+  - {{ toJson . }}
+  {{- end }}
+envFrom: {{ toJson $values.extraEnvFrom }}
+volumeMounts:
+  - {name: data, mountPath: /var/lib/keycluster}
+  - {name: runtime, mountPath: /run/keycluster}
+  - {name: tmp, mountPath: /var/tmp}
+  {{- range $name, $path := .mounts }}
+  - {name: {{ $name }}, mountPath: {{ $path }}, readOnly: true}
+  {{- end }}
+  {{- if $values.service.tlsSecret }}
+  - {name: tls, mountPath: /run/keycluster-tls, readOnly: true}
+  {{- end }}
+  {{- range $values.extraVolumeMounts }}
+  - {{ toJson . }}
+  {{- end }}
+{{- end }}
+
+{{- define "keycluster.claim" -}}
+accessModes: [ReadWriteOnce]
+resources:
+  requests: {storage: {{ .size }}}
+{{- with .className }}
+storageClassName: {{ quote . }}
+{{- end }}
+{{- end }}
+
+{{/* The lines of a TOML table. toToml would write Helm's numbers as floats. */}}
+{{- define "keycluster.table" -}}
+{{- range $name, $value := . }}
+{{- if kindIs "map" $value }}
+{{- range $inner, $text := $value }}
+{{ $name }}.{{ toJson $inner }} = {{ toJson $text }}
+{{- end }}
+{{- else }}
+{{ $name }} = {{ toJson $value }}
+{{- end }}
+{{- end }}
+{{- end }}
+
+{{/* `keycluster kubernetes-init` fills in ${NODE}, ${AZ} and ${POD}. */}}
+{{- define "keycluster.nodeConfig" -}}
+{{- if not (or .Values.seal.keySecret .Values.seal.others) }}{{ fail "a seal is required: set seal.keySecret or seal.others" }}{{ end -}}
+{{- $name := include "keycluster.name" . -}}
+{{- $service := printf "%s.%s" $name .Release.Namespace -}}
+{{- $names := list $name $service (printf "%s.svc" $service) (printf "%s.svc.%s" $service .Values.clusterDomain) -}}
+{{- $host := printf "${POD}.%s" (include "keycluster.domain" .) -}}
+region = {{ toJson .Values.region }}
+node = "${NODE}"
+az = "${AZ}"
+data = "/var/lib/keycluster/data"
+{{- range .Values.seal.others }}
+
+[[seal]]
+{{- include "keycluster.table" . }}
+{{- end }}
+{{- if .Values.seal.keySecret }}
+
+[[seal]]
+kind = "key-file"
+path = "/run/keycluster/seal.key"
+{{- end }}
+
+[peer]
+listen = "0.0.0.0:7801"
+advertised = "{{ $host }}:7801"
+
+[native]
+listen = "0.0.0.0:7802"
+advertised = "{{ $host }}:7802"
+
+[aws]
+listen = "0.0.0.0:7803"
+advertised = "{{ $host }}:7803"
+tls = true
+names = {{ concat $names .Values.service.names | toJson }}
+drain_seconds = {{ toJson .Values.service.drainSeconds }}
+{{- if .Values.service.tlsSecret }}
+certificate = "/run/keycluster-tls/tls.crt"
+private_key = "/run/keycluster-tls/tls.key"
+{{- end }}
+
+[metrics]
+listen = "0.0.0.0:7900"
+tls = true
+{{- range $table, $settings := .Values.config }}
+
+[{{ $table }}]
+{{- include "keycluster.table" $settings }}
+{{- end }}
+{{- end }}

@@ -1,0 +1,30 @@
+{{- $name := include "keycluster.name" . }}
+# The AWS API of the nodes that are ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}
+  labels: {{- include "keycluster.labels" . | nindent 4 }}
+  annotations: {{ toJson .Values.service.annotations }}
+spec:
+  type: {{ .Values.service.type }}
+  selector: {{- include "keycluster.nodes" . | nindent 4 }}
+  ports:
+    - {name: https, port: {{ .Values.service.port }}, targetPort: aws}
+---
+# A DNS name for each pod. Nodes must find each other before any of them is ready.
+apiVersion: v1
+kind: Service
+metadata:
+  name: {{ $name }}-nodes
+  labels: {{- include "keycluster.labels" . | nindent 4 }}
+    app.kubernetes.io/component: node
+spec:
+  clusterIP: None
+  publishNotReadyAddresses: true
+  selector: {{- include "keycluster.nodes" . | nindent 4 }}
+  ports:
+    - {name: peer, port: 7801, targetPort: peer}
+    - {name: native, port: 7802, targetPort: native}
+    - {name: aws, port: 7803, targetPort: aws}
+    - {name: metrics, port: 7900, targetPort: metrics}

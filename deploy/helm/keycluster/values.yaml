@@ -1,0 +1,93 @@
+# docs/kubernetes.md explains how to install and operate the chart.
+
+# The region's name, as in ARNs. Required, and fixed once the region is founded.
+region: ""
+# The account whose root user owns the first access key. Quote it.
+account: "123456789012"
+# The number of nodes, all of them voters: 3, 5 or 7.
+replicas: 3
+# Whether pods with empty volumes found a new region. With false, they wait for you to restore a backup.
+foundRegion: true
+
+image:
+  # Required. Build the image from deploy/Containerfile, and push it to your registry.
+  repository: ""
+  # Defaults to the chart's appVersion.
+  tag: ""
+  pullPolicy: IfNotPresent
+  pullSecrets: []
+
+# The node label whose value becomes a node's AZ. Pods are spread evenly over at least three of its values.
+# In a cluster without zones, use kubernetes.io/hostname.
+zoneLabel: topology.kubernetes.io/zone
+clusterDomain: cluster.local
+
+# At least one seal is required. Any one of them opens a node's data.
+seal:
+  # An existing Secret whose entry seal.key has 32 random bytes.
+  keySecret: ""
+  # Seals of other kinds, each with the settings of a [[seal]] table. Mount their files with extraVolumes.
+  others: []
+
+storage:
+  size: 10Gi
+  # Defaults to the cluster's default class. Its volumeBindingMode should be WaitForFirstConsumer.
+  className: ""
+
+# The Service in front of the AWS API.
+service:
+  type: ClusterIP
+  port: 443
+  annotations: {}
+  # More host names or IP addresses for the certificates from the region's CA. The Service's own names are included.
+  names: []
+  # An existing Secret of type kubernetes.io/tls, to serve the AWS API with your own certificate.
+  tlsSecret: ""
+  # The time for which a stopping node keeps serving, while the Service's proxies learn that it is terminating.
+  drainSeconds: 5
+
+# Settings of the tables [audit], [serve] and [timing] (docs/configuration.md).
+config:
+  audit: {}
+  serve:
+    # The default depends on the machine's cores, and may not fit the memory limit below.
+    processes: 2
+  timing: {}
+
+resources:
+  requests: {cpu: 500m, memory: 1Gi}
+  # A CPU limit would throttle heartbeats, and so cause elections.
+  limits: {memory: 1Gi}
+
+podAnnotations: {}
+podLabels: {}
+nodeSelector: {}
+tolerations: []
+priorityClassName: ""
+serviceAccountAnnotations: {}
+# For the node and its init containers: for example the credentials of the audit bucket, or the files of a seal.
+extraEnv: []
+extraEnvFrom: []
+extraVolumes: []
+extraVolumeMounts: []
+
+backup:
+  enabled: true
+  schedule: "0 3 * * *"
+  keep: 14
+  # s3://BUCKET[/PREFIX]. Without it, backups go to a volume, which may be lost together with the cluster.
+  bucket: ""
+  # An existing Secret with the bucket's AWS_* environment variables.
+  bucketSecret: ""
+  storage:
+    size: 10Gi
+    className: ""
+  resources:
+    requests: {cpu: 100m, memory: 256Mi}
+    limits: {memory: 512Mi}
+
+# Needs the Prometheus Operator.
+serviceMonitor:
+  enabled: false
+  interval: 30s
+  labels: {}

@@ -1,0 +1,39 @@
+# A static pod that runs the KMS plugin beside kube-apiserver (docs/kubernetes-kms.md).
+# Set the image, and copy this file to /etc/kubernetes/manifests/ on each control plane machine.
+apiVersion: v1
+kind: Pod
+metadata:
+  name: keycluster-kms
+  namespace: kube-system
+spec:
+  # The plugin starts before the cluster's network and DNS.
+  hostNetwork: true
+  priorityClassName: system-node-critical
+  securityContext:
+    runAsNonRoot: true
+    runAsUser: 780
+    runAsGroup: 780
+    seccompProfile: {type: RuntimeDefault}
+  containers:
+    - name: plugin
+      image: registry.example.net/keycluster:0.3.0
+      args:
+        - kubernetes-kms
+        - --endpoints=/etc/keycluster-kms/plugin.json
+        - --key=alias/kubernetes
+        - --socket=/var/lib/keycluster-kms/kms.sock
+      resources:
+        requests: {cpu: 50m, memory: 128Mi}
+        limits: {memory: 512Mi}
+      securityContext:
+        allowPrivilegeEscalation: false
+        readOnlyRootFilesystem: true
+        capabilities: {drop: [ALL]}
+      volumeMounts:
+        - {name: credentials, mountPath: /etc/keycluster-kms, readOnly: true}
+        - {name: socket, mountPath: /var/lib/keycluster-kms}
+  volumes:
+    - name: credentials
+      hostPath: {path: /etc/keycluster-kms, type: Directory}
+    - name: socket
+      hostPath: {path: /var/lib/keycluster-kms, type: Directory}

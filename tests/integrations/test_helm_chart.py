@@ -1,0 +1,362 @@
+"""The Helm chart, on a real control plane. The pods' own commands run in namespaces, because there is no kubelet.
+
+The tests that use `chart` follow one region through its life, and depend on each other.
+"""
+
+import itertools
+import json
+import os
+import re
+import signal
+import ssl
+import sys
+import time
+
+import pytest
+import yaml
+
+from keycluster.cli.main import build_parser
+from keycluster.node.config import parse_config
+from tests.support.integrations.kubernetes import control_plane
+from tests.support.integrations.pod_runner import pod_runner
+from tests.support.paths import TESTS
+
+pytestmark = pytest.mark.timeout(900)
+
+CHART = TESTS.parent / "deploy/helm/keycluster"
+NAMESPACE = "kms"
+PODS = ("keycluster-0", "keycluster-1", "keycluster-2")
+REQUIRED = "region=on-prem-1,image.repository=registry.example/keycluster,seal.keySecret=keycluster-seal"
+ZONES = {"host-1": "a", "host-2": "a", "host-3": "a", "host-4": "b", "host-5": "c"}
+WAIT_S_MAX = 240
+# The Prometheus Operator isn't installed, so the API server accepts any ServiceMonitor.
+SERVICE_MONITORS = {
+    "apiVersion": "apiextensions.k8s.io/v1",
+    "kind": "CustomResourceDefinition",
+    "metadata": {"name": "servicemonitors.monitoring.coreos.com"},
+    "spec": {
+        "group": "monitoring.coreos.com",
+        "scope": "Namespaced",
+        "names": {"plural": "servicemonitors", "kind": "ServiceMonitor"},
+        "versions": [
+            {
+                "name": "v1",
+                "served": True,
+                "storage": True,
+                "schema": {"openAPIV3Schema": {"type": "object", "x-kubernetes-preserve-unknown-fields": True}},
+            }
+        ],
+    },
+}
+BOTO3_CLIENT = """
+import json, sys, boto3
+endpoints = json.load(open("/run/keycluster-operator/endpoints.json"))
+kms = boto3.client(
+    "kms", "on-prem-1", endpoint_url=sys.argv[1], verify="/run/keycluster-operator/ca.pem",
+    aws_access_key_id=endpoints["access_key_id"], aws_secret_access_key=endpoints["secret_access_key"],
+)
+blob = kms.encrypt(KeyId="alias/app", Plaintext=b"through the Service")["CiphertextBlob"]
+print(kms.decrypt(CiphertextBlob=blob)["Plaintext"].decode())
+"""
+
+
+@pytest.fixture(scope="module")
+def plane(tmp_path_factory):
+    with control_plane(tmp_path_factory.mktemp("kubernetes")) as plane:
+        plane.start_controllers()
+        plane.kubectl("create", "-f", "-", input=json.dumps(SERVICE_MONITORS))
+        plane.kubectl("create", "namespace", NAMESPACE)
+        levels = [f"pod-security.kubernetes.io/{mode}=restricted" for mode in ("enforce", "warn")]
+        plane.kubectl("label", "namespace", NAMESPACE, *levels)
+        for name, zone in ZONES.items():
+            labels = {"topology.kubernetes.io/zone": zone, "kubernetes.io/hostname": name}
+            capacity = {"cpu": "8", "memory": "32Gi", "pods": "10"}
+            node = {"metadata": {"name": name, "labels": labels}, "status": {"capacity": capacity}}
+            assert plane.request("POST", "/api/v1/nodes", node)[0] == 201
+        plane.kubectl("taint", "nodes", "--all", "node.kubernetes.io/not-ready-")
+        yield plane
+
+
+class Chart:
+    def __init__(self, runner):
+        self.runner, self.plane, self.pods = runner, runner.plane, runner.pods
+        self.volumes = itertools.count()
+        self.ciphertext = None
+
+    def kubectl(self, *arguments, **options):
+        return self.plane.kubectl("-n", NAMESPACE, *arguments, **options)
+
+    def helm(self, *arguments):
+        return self.plane.run("helm", "-n", NAMESPACE, *arguments)
+
+    def install(self, *arguments):
+        values = f"{REQUIRED},serviceMonitor.enabled=true,config.serve.processes=1"
+        assert self.helm("upgrade", "--install", "keycluster", CHART, "--set", values, *arguments).stderr == ""
+
+    def add_volume(self):
+        name = f"volume-{next(self.volumes)}"
+        spec = {"capacity": {"storage": "10Gi"}, "accessModes": ["ReadWriteOnce"], "hostPath": {"path": f"/{name}"}}
+        assert (
+            self.plane.request("POST", "/api/v1/persistentvolumes", {"metadata": {"name": name}, "spec": spec})[0]
+            == 201
+        )
+
+    def lose_volume(self, pod):
+        self.add_volume()
+        self.kubectl("delete", "pvc", f"data-{pod}", "--wait=false")
+        self.runner.delete(pod)
+
+    def until(self, condition):
+        deadline = time.monotonic() + WAIT_S_MAX
+        while self.runner.step() or not condition():
+            assert time.monotonic() < deadline, "\n".join(
+                f"{pod.name}\n{pod.log[-2500:]}" for pod in self.pods.values()
+            )
+            time.sleep(0.5)
+
+    def until_logged(self, pod, text):
+        self.until(lambda: pod in self.pods and text in self.pods[pod].log)
+
+    def until_healthy(self):
+        """Waits for three ready voters and no other member, and returns the region's status."""
+        self.until(lambda: all(name in self.pods and self.pods[name].probe("readinessProbe") for name in PODS))
+        self.until(lambda: [member["role"] for member in members(self.status())] == ["voter"] * 3)
+        return self.status()
+
+    def run(self, *arguments, pod=PODS[1], **options):
+        self.pods[pod].refresh()
+        return self.pods[pod].exec(*arguments, **options)
+
+    def status(self):
+        return json.loads(self.run("status", "--json"))["regions"]["on-prem-1"]
+
+    def check_data(self):
+        for pod in PODS:
+            assert self.run("decrypt", pod=pod, input=self.ciphertext).strip() == "payload"
+
+    def back_up(self, job):
+        """Runs the CronJob's pod to its end, and returns it."""
+        self.kubectl("create", "job", job, "--from=cronjob/keycluster-backup")
+        self.until(lambda: any(name.startswith(job) for name in self.pods))
+        [pod] = [pod for name, pod in self.pods.items() if name.startswith(job)]
+        pod.process.wait(WAIT_S_MAX)
+        return pod
+
+
+def members(status):
+    return [member for member in status["nodes"] if member["member"]]
+
+
+def node_ids(status):
+    return sorted(member["id"] for member in members(status))
+
+
+@pytest.fixture(scope="module")
+def chart(plane, tmp_path_factory):
+    directory = tmp_path_factory.mktemp("chart")
+    with pod_runner(plane, NAMESPACE, directory / "pods") as runner:
+        chart = Chart(runner)
+        (directory / "seal.key").write_bytes(os.urandom(32))
+        chart.kubectl("create", "secret", "generic", "keycluster-seal", f"--from-file={directory / 'seal.key'}")
+        for _ in range(len(PODS) + 1):
+            chart.add_volume()
+        chart.install()
+        yield chart
+
+
+@pytest.mark.parametrize(
+    ("values", "complaint"),
+    [
+        ("region=", "region"),
+        ("region=Upper", "region"),
+        ("image.repository=", "repository"),
+        ("seal.keySecret=", "a seal is required"),
+        ("replicas=4", "replicas"),
+        ("account=123456789012", "account"),
+        ("backup.shedule=daily", "shedule"),
+        ("backup.bucket=backups", "bucket"),
+        ("seal.others[0].kind=passphrase", "kind"),
+    ],
+)
+def test_wrong_values_are_rejected(plane, values, complaint):
+    done = plane.run("helm", "template", "keycluster", CHART, "--set", REQUIRED, "--set", values, check=False)
+    assert done.returncode == 1
+    assert complaint in done.stderr
+
+
+def test_all_options_render_valid_objects_and_a_valid_configuration(plane, tmp_path):
+    values = {
+        "replicas": 5,
+        "image": {"tag": "1.0", "pullSecrets": [{"name": "registry"}]},
+        "seal": {
+            "others": [{"kind": "command", "command": ["a", "<b>"], "timeout_seconds": 5, "variables": {"A": "b"}}]
+        },
+        "storage": {"className": "fast"},
+        "service": {
+            "type": "LoadBalancer",
+            "names": ["kms.example.net"],
+            "tlsSecret": "tls",
+            "annotations": {"a": "b"},
+        },
+        "config": {"audit": {"objects": "s3://audit/trail"}, "serve": {"cache_bytes": 500_000_000}},
+        "podLabels": {"team": "security"},
+        "podAnnotations": {"a": "b"},
+        "nodeSelector": {"pool": "kms"},
+        "tolerations": [{"key": "kms", "operator": "Exists"}],
+        "priorityClassName": "high",
+        "extraEnv": [{"name": "A", "value": "b"}],
+        "extraEnvFrom": [{"secretRef": {"name": "audit"}}],
+        "extraVolumes": [{"name": "extra", "secret": {"secretName": "extra"}}],
+        "extraVolumeMounts": [{"name": "extra", "mountPath": "/run/extra"}],
+        "backup": {"bucket": "s3://backups/a", "bucketSecret": "bucket"},
+        "serviceMonitor": {"enabled": True, "labels": {"release": "prometheus"}},
+    }
+    (tmp_path / "values.json").write_text(json.dumps(values))
+    options = (CHART, "-n", NAMESPACE, "--set", REQUIRED, "-f", tmp_path / "values.json")
+    plane.run("helm", "lint", "--strict", *options)
+    rendered = plane.run("helm", "template", "other", *options).stdout
+    strictly = ("--dry-run=server", "--validate=strict", "--warnings-as-errors")
+    plane.kubectl("create", "-n", NAMESPACE, *strictly, "-f", "-", input=rendered)
+    [text] = [one["data"]["node.toml"] for one in yaml.safe_load_all(rendered) if "node.toml" in one.get("data", {})]
+    config = parse_config(re.sub(r"\$\{\w+\}", "x", text).encode(), folder=tmp_path)
+    assert config.cache_bytes == 500_000_000
+    assert {"kms.example.net", "other-keycluster.kms.svc"} <= set(config.balancing.names)
+
+
+def test_the_kms_plugins_static_pod_is_valid(plane):
+    path = TESTS.parent / "deploy/kubernetes-kms.yaml"
+    plane.kubectl("create", "--dry-run=server", "--validate=strict", "-f", path)
+    build_parser().parse_args(yaml.safe_load(path.read_text())["spec"]["containers"][0]["args"])
+
+
+def test_the_region_forms_across_zones_and_serves(chart):
+    status = chart.until_healthy()
+    assert sorted(member["az"] for member in members(status)) == ["a", "b", "c"]
+    for pod in chart.pods.values():
+        assert pod.probe("startupProbe")
+        assert pod.probe("livenessProbe")
+        assert "key file" not in pod.log
+    chart.run("key", "create", "--alias", "alias/app")
+    chart.ciphertext = chart.run("encrypt", "--key", "alias/app", input="payload")
+    chart.check_data()
+
+    [port] = chart.runner.get("services", "keycluster")["spec"]["ports"]
+    for pod in chart.pods.values():
+        chart.runner.resolve("keycluster.kms.svc", pod)
+        url = f"https://keycluster.kms.svc:{pod.port(port['targetPort'])}"
+        assert chart.run("-c", BOTO3_CLIENT, url, program=[sys.executable]) == "through the Service\n"
+
+
+def test_the_service_monitors_settings_verify_every_pod(chart):
+    monitor = json.loads(chart.kubectl("get", "servicemonitor", "keycluster", "-o", "json").stdout)["spec"]
+    selector = ",".join(f"{name}={value}" for name, value in monitor["selector"]["matchLabels"].items())
+    assert chart.kubectl("get", "services", "-l", selector, "-o", "name").stdout == "service/keycluster-nodes\n"
+    [endpoint] = monitor["endpoints"]
+    source = endpoint["tlsConfig"]["ca"]["configMap"]
+    tls = ssl.create_default_context(cadata=chart.runner.get("configmaps", source["name"])["data"][source["key"]])
+    for pod in chart.pods.values():
+        assert (
+            "keycluster_ready 1" in pod.get(endpoint["port"], "/metrics", tls, endpoint["tlsConfig"]["serverName"])[1]
+        )
+
+
+def test_the_service_account_has_no_other_access(chart):
+    as_pod = f"--as=system:serviceaccount:{NAMESPACE}:keycluster"
+    for request in ("get secrets/keycluster-seal", "list secrets", "create secrets", "get pods", "list nodes"):
+        assert chart.kubectl("auth", "can-i", *request.split(), as_pod, check=False).stdout == "no\n"
+
+
+def test_the_backup_job_needs_a_recovery_key_and_then_works(chart):
+    pod = chart.back_up("early")
+    assert pod.process.returncode == 1
+    assert "recovery" in pod.log
+    chart.run("recovery-key", "create", "--shares", "2/2", "--shares-to", "/var/tmp/shares")
+    chart.shares = "".join(path.read_text() for path in chart.pods[PODS[1]].file("/var/tmp/shares").iterdir())
+    pod = chart.back_up("nightly")
+    assert pod.process.returncode == 0, pod.log
+    [backup] = pod.file("/var/lib/keycluster/backups").glob("*.kcbackup")
+    chart.backup = backup.read_bytes()
+    assert chart.status()["backups"]["last_backup"]
+    key = json.loads(chart.runner.secret("keycluster-backup")["endpoints.json"])["access_key_id"]
+    listed = json.loads(chart.run("access-key", "list", "--json"))["AccessKeys"]
+    assert {entry["AccessKeyId"] == key: entry["Scope"] for entry in listed} == {True: "backup", False: "all"}
+
+
+def test_an_upgrade_keeps_the_credentials_and_pods_restart_at_new_addresses(chart):
+    before, credentials = chart.status(), chart.runner.secret("keycluster-operator")
+    chart.install("--set", "config.audit.keep_days=30")
+    assert chart.runner.secret("keycluster-operator") == credentials
+    address = chart.pods[PODS[0]].address
+    assert chart.runner.delete(PODS[0], signal.SIGTERM) == 0
+    assert node_ids(chart.until_healthy()) == node_ids(before)
+    assert chart.pods[PODS[0]].address != address
+    assert "keep_days = 30" in chart.pods[PODS[0]].file("/run/keycluster/node.toml").read_text()
+    for pod in PODS:
+        chart.runner.delete(pod)
+    assert node_ids(chart.until_healthy()) == node_ids(before)
+    chart.check_data()
+
+
+def test_the_first_pod_rejoins_after_losing_its_volume(chart):
+    before = chart.status()
+    chart.lose_volume(PODS[0])
+    after = chart.until_healthy()
+    assert after["region_id"] == before["region_id"]
+    assert [old == new for old, new in zip(node_ids(before), node_ids(after), strict=True)] == [False, True, True]
+    for secret in ("keycluster-operator", "keycluster-backup"):
+        nodes = json.loads(chart.runner.secret(secret)["endpoints.json"])["regions"]["on-prem-1"]["nodes"]
+        assert node_ids(after)[0] in [node["id"] for node in nodes]
+    chart.check_data()
+
+
+def test_one_volume_prevents_a_second_region_and_can_recover_the_first(chart):
+    """Two volumes and the operator Secret are lost."""
+    before, survivor = chart.status(), PODS[2]
+    chart.kubectl("delete", "secret", "keycluster-operator")
+    chart.install()
+    for pod in PODS[:2]:
+        chart.lose_volume(pod)
+    chart.until_logged(PODS[0], f"empty volumes: {survivor}")
+
+    chart.pods[survivor].exec("/var/lib/keycluster/hold", program=["touch"])
+    chart.runner.delete(survivor)
+    chart.until_logged(survivor, "held for maintenance")
+    held = chart.pods[survivor]
+    held.exec("recover", "--config", "/run/keycluster/node.toml", "--yes")
+    held.exec(
+        "access-key", "recover", "--config", "/run/keycluster/node.toml", "--save", "/run/keycluster/operator.json"
+    )
+    held.exec("/var/lib/keycluster/hold", program=["rm"])
+    assert chart.until_healthy()["region_id"] == before["region_id"]
+    chart.check_data()
+
+
+def test_after_losing_all_volumes_the_pods_wait_for_a_restore(chart):
+    before = chart.status()
+    for pod in PODS:
+        chart.lose_volume(pod)
+    for pod in PODS:
+        chart.until_logged(pod, "can't join the region in Secret keycluster-operator")
+    assert chart.runner.delete(PODS[2], signal.SIGTERM) == 128 + signal.SIGTERM
+    first = chart.pods[PODS[0]]
+    first.file("/var/tmp/region.backup").write_bytes(chart.backup)
+    first.file("/var/tmp/region.backup").chmod(0o640)
+    files = ("--config", "/run/keycluster/node.toml", "--endpoints", "/run/keycluster/operator.json")
+    first.exec("restore", "/var/tmp/region.backup", *files, input=chart.shares)
+    assert chart.until_healthy()["region_id"] == before["region_id"]
+    chart.check_data()
+    chart.run("confirm-restore")
+    assert chart.back_up("restored").process.returncode == 0
+
+
+def test_uninstalling_keeps_the_region_and_no_log_has_a_secret(chart):
+    names = ("keycluster-operator", "keycluster-backup")
+    credentials = [chart.runner.secret(name) for name in names]
+    logs = "".join(pod.log for pod in (*chart.runner.stopped, *chart.pods.values()))
+    record = chart.helm("get", "all", "keycluster").stdout
+    for text in (logs, record):
+        assert "keycluster-join-1." not in text
+        assert not any(json.loads(one["endpoints.json"])["secret_access_key"] in text for one in credentials)
+    chart.helm("uninstall", "keycluster")
+    chart.install()
+    assert [chart.runner.secret(name) for name in names] == credentials
