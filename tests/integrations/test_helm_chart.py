@@ -5,7 +5,6 @@ The tests that use `chart` follow one region through its life, and depend on eac
 
 import itertools
 import json
-import os
 import re
 import signal
 import ssl
@@ -156,8 +155,9 @@ def chart(plane, tmp_path_factory):
     directory = tmp_path_factory.mktemp("chart")
     with pod_runner(plane, NAMESPACE, directory / "pods") as runner:
         chart = Chart(runner)
-        (directory / "seal.key").write_bytes(os.urandom(32))
-        chart.kubectl("create", "secret", "generic", "keycluster-seal", f"--from-file={directory / 'seal.key'}")
+        chart.kubectl(
+            "create", "secret", "generic", "keycluster-seal", "--from-file=seal.key=/dev/stdin", input="k" * 32
+        )
         for _ in range(len(PODS) + 1):
             chart.add_volume()
         chart.install()
@@ -274,7 +274,7 @@ def test_the_backup_job_needs_a_recovery_key_and_then_works(chart):
     chart.shares = "".join(path.read_text() for path in chart.pods[PODS[1]].file("/var/tmp/shares").iterdir())
     pod = chart.back_up("nightly")
     assert pod.process.returncode == 0, pod.log
-    [backup] = pod.file("/var/lib/keycluster/backups").glob("*.kcbackup")
+    [backup] = pod.file("/var/lib/keycluster-backup").glob("*.kcbackup")
     chart.backup = backup.read_bytes()
     assert chart.status()["backups"]["last_backup"]
     key = json.loads(chart.runner.secret("keycluster-backup")["endpoints.json"])["access_key_id"]
@@ -284,12 +284,14 @@ def test_the_backup_job_needs_a_recovery_key_and_then_works(chart):
 
 def test_an_upgrade_keeps_the_credentials_and_pods_restart_at_new_addresses(chart):
     before, credentials = chart.status(), chart.runner.secret("keycluster-operator")
-    chart.install("--set", "config.audit.keep_days=30")
+    seal = {"kind": "command", "command": ["echo", "a spare seal for this test, of 32 bytes or more"]}
+    chart.install("--set", "config.audit.keep_days=30", "--set-json", f"seal.others={json.dumps([seal])}")
     assert chart.runner.secret("keycluster-operator") == credentials
     address = chart.pods[PODS[0]].address
     assert chart.runner.delete(PODS[0], signal.SIGTERM) == 0
     assert node_ids(chart.until_healthy()) == node_ids(before)
     assert chart.pods[PODS[0]].address != address
+    assert "command" in chart.pods[PODS[0]].exec("seal", "test", "--config", "/run/keycluster/node.toml")
     assert "keep_days = 30" in chart.pods[PODS[0]].file("/run/keycluster/node.toml").read_text()
     for pod in PODS:
         chart.runner.delete(pod)
@@ -318,7 +320,7 @@ def test_one_volume_prevents_a_second_region_and_can_recover_the_first(chart):
         chart.lose_volume(pod)
     chart.until_logged(PODS[0], f"empty volumes: {survivor}")
 
-    chart.pods[survivor].exec("/var/lib/keycluster/hold", program=["touch"])
+    chart.install("--set", f"hold={{{survivor}}}")
     chart.runner.delete(survivor)
     chart.until_logged(survivor, "held for maintenance")
     held = chart.pods[survivor]
@@ -326,7 +328,8 @@ def test_one_volume_prevents_a_second_region_and_can_recover_the_first(chart):
     held.exec(
         "access-key", "recover", "--config", "/run/keycluster/node.toml", "--save", "/run/keycluster/operator.json"
     )
-    held.exec("/var/lib/keycluster/hold", program=["rm"])
+    chart.install("--set-json", "hold=[]")
+    held.refresh()
     assert chart.until_healthy()["region_id"] == before["region_id"]
     chart.check_data()
 

@@ -8,6 +8,8 @@ account: "123456789012"
 replicas: 3
 # Whether pods with empty volumes found a new region. With false, they wait for you to restore a backup.
 foundRegion: true
+# Pods that wait in their init container at their next start, for commands that need a stopped node.
+hold: []
 
 image:
   # Required. Build the image from deploy/Containerfile, and push it to your registry.

@@ -70,6 +70,8 @@ def _kms(options: argparse.Namespace, output: Output) -> None:
     context = context_of(options.context) or {}
     if PURPOSE in context:
         raise CommandFailed(f"--context: the plugin sets {PURPOSE} itself", status=2)
+    if not "".join([options.key, *options.context]).isprintable():
+        raise CommandFailed("--key and --context must be printable UTF-8", status=2)
     group = None if options.group is None else _group_id(options.group)
     endpoints = read_region(endpoints_file(options), options.region)
     client = client_for(endpoints, options.timeout, az=options.az, discover_nodes=True)

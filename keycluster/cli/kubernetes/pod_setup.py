@@ -48,6 +48,8 @@ from keycluster.node.membership.joining import JoinFailed, join_region
 RETRY_S_MIN: Final = 0.5
 RETRY_S_MAX: Final = 10.0
 REQUEST_S_MAX: Final = 10.0
+COMMAND_EXIT_S: Final = 3.0
+"""Time for an operator's command to print its result. It is killed when this container exits."""
 SUFFIX_BYTES: Final = 4
 
 T = TypeVar("T")
@@ -69,7 +71,8 @@ class Settings(msgspec.Struct, forbid_unknown_fields=True, kw_only=True):
     backup_secret: str
     ca_config_map: str
     template: str
-    """The path of node.toml with the placeholders ${NODE}, ${AZ} and ${POD}."""
+    """The path of node.toml with the placeholders ${NODE}, ${AZ} and ${POD}. A pod waits while a file `hold.POD` is
+    next to it."""
     seal_key: str | None = None
     """The path of a mounted key file. It is copied to `runtime`, because a mounted Secret is readable by its group."""
     volume: str
@@ -157,8 +160,8 @@ class PodSetup:
         return identity
 
     def _advance(self, config: NodeConfig) -> None:
-        if (self._volume / "hold").exists():
-            raise NotYet(f"the pod is held for maintenance until {self._volume / 'hold'} is removed")
+        if Path(self._settings.template).with_name(f"hold.{self._pod}").exists():
+            raise NotYet("the pod is held for maintenance, until the chart's value `hold` doesn't list it")
         has_node = holds_node(config.data, self._environment.disk)  # First: a restore writes its file before the node.
         if (self._runtime / "operator.json").exists():
             self._publish_saved(self._runtime / "operator.json", has_node=has_node)
@@ -209,6 +212,7 @@ class PodSetup:
         ca_file = path.with_suffix(".ca.pem")
         if not has_node or not ca_file.exists():
             raise NotYet("`keycluster restore` hasn't finished")
+        time.sleep(COMMAND_EXIT_S)
         self._secrets.publish(self._secrets.read(), _read_json(path, dict[str, Any]), ca_file.read_text())
         path.unlink()
         ca_file.unlink()

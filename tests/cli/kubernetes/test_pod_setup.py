@@ -135,7 +135,7 @@ def test_a_founded_node_restarts_without_the_api(cluster):
     cluster.api.intercept = unreachable
     assert cluster.start(PODS[0]).attempt() is None
     assert cluster.config_file(PODS[0]).read_text() == before
-    (cluster.volume(PODS[0]) / "hold").touch()
+    (cluster.directory / PODS[0] / "hold.kms-0").touch()
     assert "held for maintenance" in cluster.start(PODS[0]).attempt()
 
 

@@ -94,7 +94,11 @@ class Pod:
     def refresh(self):
         """Updates the mounted Secrets and ConfigMaps, as the kubelet does periodically."""
         for volume in self.spec["volumes"]:
-            for name, content in self._files(volume).items():
+            files = self._files(volume)
+            for path in self._volumes[volume["name"]].iterdir() if "configMap" in volume else ():
+                if path.name not in files:
+                    path.unlink()
+            for name, content in files.items():
                 path = self._volumes[volume["name"]] / name
                 path.write_bytes(content)
                 path.chmod(volume.get("secret", {}).get("defaultMode", 0o644))
@@ -128,7 +132,7 @@ class Pod:
 
     def exec(self, *arguments, program=ENTRYPOINT, input=""):
         """Runs a command in the running container, like `kubectl exec`, and returns its output."""
-        enter = ["nsenter", f"--target={self._first_process().pid}", "--net", "--mount"]
+        enter = ["nsenter", f"--target={self._first_process().pid}", "--net", "--mount", "--pid"]
         done = subprocess.run(
             [*enter, *self._as_user(), *program, *map(str, arguments)],
             env=self._variables(),

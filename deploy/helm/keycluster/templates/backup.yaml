@@ -26,7 +26,7 @@ spec:
               args:
                 - backup
                 - --endpoints=/run/keycluster-backup/endpoints.json
-                - {{ printf "--to=%s" ($backup.bucket | default "/var/lib/keycluster/backups") | quote }}
+                - {{ printf "--to=%s" ($backup.bucket | default "/var/lib/keycluster-backup") | quote }}
                 - --keep={{ int $backup.keep }}
               resources: {{ toJson $backup.resources }}
               env:
@@ -39,7 +39,7 @@ spec:
                 - {name: credentials, mountPath: /run/keycluster-backup, readOnly: true}
                 - {name: tmp, mountPath: /var/tmp}
                 {{- if not $backup.bucket }}
-                - {name: backups, mountPath: /var/lib/keycluster}
+                - {name: backups, mountPath: /var/lib/keycluster-backup}
                 {{- end }}
           volumes:
             - name: credentials

@@ -4,6 +4,9 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
+  {{- range .Values.hold }}
+  hold.{{ . }}: ""
+  {{- end }}
   name: {{ $name }}-config
   labels: {{- include "keycluster.labels" . | nindent 4 }}
 data:
