@@ -13,6 +13,7 @@ from tests.support.node.hsm.node_processes import CONFIG, until
 from tests.support.node.hsm.token.tokens import softhsm_or_skip
 from tests.support.node.identity.seals import command_seal
 from tests.support.ports import free_address
+from tests.support.programs import program
 from tests.support.region.sealed_machines import sealed_machines
 
 pytestmark = pytest.mark.timeout(600)
@@ -143,15 +144,22 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
 
 
 def test_systemd_creds_seals_a_recovered_and_a_restored_node(machines, servers):
-    table = by_tpm("systemd-creds", machines.prepare("a"), servers[1])
-    machines.set_seals("a", table)
+    def flush():
+        """systemd-creds leaves its sessions to the kernel's resource manager, which a software TPM lacks."""
+        tcti = f"--tcti=swtpm:host=127.0.0.1,port={servers[1].port}"
+        subprocess.run([program("tpm2_flushcontext"), tcti, "--loaded-session"], check=True, timeout=60)
+
+    machines.set_seals("a", by_tpm("systemd-creds", machines.prepare("a"), servers[1]))
+    flush()
     words = ("--endpoints", str(machines.endpoints), "--shares", "1/1", "--shares-to", "shares")
     machines.run("init", *machines.config("a"), *words)
+    flush()
     machines.start("a")
     machines.until_ready_says("a")
     machines.run("key", "create", "--alias", "alias/app")
     machines.stop("a")
     machines.run("recover", *machines.config("a"), "--yes")
+    flush()
     machines.run("access-key", "recover", *machines.config("a"), "--save", "recovered.json")
 
     machines.set_seals("b", by_tang(machines.prepare("b"), servers[0]))
@@ -197,9 +205,8 @@ def test_an_hsm_node_changes_its_seal_and_waits_for_it(machines, servers):
     folder = machines.folder
     (folder / "h.toml").write_text(CONFIG.format(name="h", address=free_address()))
     (folder / "passphrase").write_text("the officer's passphrase")
-    (folder / "password").write_text("the password of kmsuser")
     config = ("--config", "h.toml")
-    files = ("--passphrase-file", "passphrase", "--password-file", "password")
+    files = ("--passphrase-file", "passphrase")
     machines.run("hsm", "init", *config, "--tenant", "tenant", *files)
     (folder / "add.toml").write_text(by_tang(folder, servers[0]) + command_seal("spare", "exit 1"))
     assert "seal spare" in machines.run("seal", "change", *config, "--add", "add.toml", status=1)
@@ -214,7 +221,7 @@ def test_an_hsm_node_changes_its_seal_and_waits_for_it(machines, servers):
         until(lambda: "node is sealed" in log.read_text())
         servers[0].start()
         until(lambda: "node is unsealed" in log.read_text())
-        machines.run("hsm", "status", "--tenant", "tenant", *files[:2])
+        machines.run("hsm", "status", "--tenant", "tenant", *files)
     finally:
         node.terminate()
         node.wait(30)

@@ -1,12 +1,16 @@
-"""A real node waits for its seals, says why, and stops on request."""
+"""A real node waits for its seals, says why, and stops on request. A real region seals another's node."""
 
 import os
 import socket
+from dataclasses import replace
 
 import psutil
+import pytest
 
+from keycluster import SyncKeyClient
+from keycluster.node.identity.sealing import SealUnavailable
 from tests.support.node.hsm.node_processes import until
-from tests.support.node.identity.seals import command_seal
+from tests.support.node.identity.seals import SECRETS, command_seal, sealed_node, secrets_in
 from tests.support.region.sealed_machines import sealed_machines
 
 SECRET, PASSPHRASE = "0123456789abcdef" * 4, "correct horse battery staple"
@@ -58,3 +62,24 @@ def test_a_node_waits_for_any_of_its_seals(tmp_path, monkeypatch):
         machines.until_ready_says("a")
         assert "at startup, seal tang: sh exited" in str(machines.status()["a"]["warnings"])
         assert not any(text in machines.log("a") for text in (SECRET, SECRET[::-1], PASSPHRASE, "Traceback"))
+
+
+def test_a_key_in_another_region_seals_a_node(tmp_path):
+    with sealed_machines(tmp_path / "root") as root:
+        root.prepare("r", region="root-1")
+        root.init("r")
+        root.start("r")
+        root.until_ready_says("r")
+        with SyncKeyClient.from_endpoints(root.endpoints) as client:
+            key = client.create_key().key_metadata.arn
+            config = sealed_node(tmp_path, f'[seal]\nkind = "kms"\nkey = "{key}"\nendpoints = "{root.endpoints}"\n')
+            assert secrets_in(config) == SECRETS
+            client.disable_key(key_id=key)
+            with pytest.raises(SealUnavailable, match="the key is disabled"):
+                secrets_in(config)
+            unknown = replace(config.seal, key="alias/deleted", region="root-1")
+            with pytest.raises(SealUnavailable, match="the key was deleted"):
+                secrets_in(replace(config, seal=unknown))
+        root.kill("r")
+        with pytest.raises(SealUnavailable, match=r"region root-1 is unreachable|didn't finish"):
+            secrets_in(replace(config, seal=replace(config.seal, timeout_seconds=3)))
