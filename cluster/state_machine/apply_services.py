@@ -91,7 +91,7 @@ def create_service_linked_role(
         session_seconds_max=HOUR_S,
         description=body.description,
     )
-    transition.authorise_on(role_arn(partition, role), body.operation)
+    transition.authorise_on(role_arn(partition, role), body.operation, {("iam:AWSServiceName", ""): (body.service,)})
     check_length(body.description, "description", most=DESCRIPTION_CHARACTERS_MAX)
     if load_service(transition.state, name) is None:
         raise NoSuchEntityException(f"This region has no service {body.service}")

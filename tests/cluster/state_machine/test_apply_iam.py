@@ -14,11 +14,13 @@ from keycluster.cluster.schema.groups import groups_of, member_ids
 from keycluster.cluster.schema.identities import IdentityCountsRecord, load_identity_counts, roles_of, users_of
 from keycluster.cluster.schema.identity_commands import DeleteRole, DeleteUser, DeleteUserAccessKey
 from keycluster.cluster.schema.records import KeyUseRecord, Table, load_access_key, load_account, load_key_use, store
+from keycluster.cluster.schema.service_commands import CreateServiceLinkedRole
 from keycluster.cluster.state_machine.row_charges import CHARGED_TABLES, charge_for, is_surveyed
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import iam
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.iam_machine import ADMINISTRATOR, ENCRYPTS, IamMachine
+from tests.support.key_machine import key_id_of
 from tests.support.policy_region import allow, policy
 
 LISTS = policy(allow("kms:ListKeys"))
@@ -278,6 +280,14 @@ def test_a_rename_needs_permission_on_both_names(machine):
     unique_id = machine.user("ann").unique_id
     assert refused(machine, commands.UpdateUser("ann", None, "/admins/", unique_id), caller=delegate) == DENIED
     machine.ok(commands.UpdateUser("ann", "anna", None, unique_id), caller=delegate)
+
+
+def test_a_delegate_lets_in_only_the_services_that_it_may(machine):
+    delegate = machine.delegate("dan", when("iam:*", "StringEquals", "iam:AWSServiceName", "objects.amazonaws.com"))
+    for service, is_denied in (("objects", False), ("queues", True)):
+        fields = (machine.unique_id("AROA"), key_id_of(1), machine.next_backing_key())
+        body = CreateServiceLinkedRole(f"{service}.amazonaws.com", "", *fields)
+        assert (machine.code(body, caller=delegate) == DENIED) is is_denied
 
 
 # The rest.
