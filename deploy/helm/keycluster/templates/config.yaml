@@ -4,12 +4,12 @@
 apiVersion: v1
 kind: ConfigMap
 metadata:
-  {{- range .Values.hold }}
-  hold.{{ . }}: ""
-  {{- end }}
   name: {{ $name }}-config
   labels: {{- include "keycluster.labels" . | nindent 4 }}
 data:
+  {{- range .Values.hold }}
+  hold.{{ . }}: ""
+  {{- end }}
   node.toml: | {{- include "keycluster.nodeConfig" . | nindent 4 }}
   settings.json: |
     {
