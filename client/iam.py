@@ -99,6 +99,24 @@ _LIST_SERVICE_SPECIFIC_CREDENTIALS = reading(
 _LIST_ACCOUNT_ALIASES = reading("iam:ListAccountAliases", wire.ListAccountAliasesResponse)
 _GET_LOGIN_PROFILE = reading("iam:GetLoginProfile", wire.GetLoginProfileResponse)
 _DELETE_LOGIN_PROFILE = reading("iam:DeleteLoginProfile", wire.DeleteLoginProfileResponse)
+_CREATE_OPEN_ID_CONNECT_PROVIDER = changing("iam:CreateOpenIDConnectProvider", wire.CreateOpenIDConnectProviderResponse)
+_GET_OPEN_ID_CONNECT_PROVIDER = reading("iam:GetOpenIDConnectProvider", wire.GetOpenIDConnectProviderResponse)
+_LIST_OPEN_ID_CONNECT_PROVIDERS = reading("iam:ListOpenIDConnectProviders", wire.ListOpenIDConnectProvidersResponse)
+_DELETE_OPEN_ID_CONNECT_PROVIDER = changing("iam:DeleteOpenIDConnectProvider", wire.DeleteOpenIDConnectProviderResponse)
+_ADD_CLIENT_ID_TO_OPEN_ID_CONNECT_PROVIDER = changing(
+    "iam:AddClientIDToOpenIDConnectProvider", wire.AddClientIDToOpenIDConnectProviderResponse
+)
+_REMOVE_CLIENT_ID_FROM_OPEN_ID_CONNECT_PROVIDER = changing(
+    "iam:RemoveClientIDFromOpenIDConnectProvider", wire.RemoveClientIDFromOpenIDConnectProviderResponse
+)
+_UPDATE_OPEN_ID_CONNECT_PROVIDER_THUMBPRINT = changing(
+    "iam:UpdateOpenIDConnectProviderThumbprint", wire.UpdateOpenIDConnectProviderThumbprintResponse
+)
+_TAG_OPEN_ID_CONNECT_PROVIDER = changing("iam:TagOpenIDConnectProvider", wire.TagOpenIDConnectProviderResponse)
+_UNTAG_OPEN_ID_CONNECT_PROVIDER = changing("iam:UntagOpenIDConnectProvider", wire.UntagOpenIDConnectProviderResponse)
+_LIST_OPEN_ID_CONNECT_PROVIDER_TAGS = reading(
+    "iam:ListOpenIDConnectProviderTags", wire.ListOpenIDConnectProviderTagsResponse
+)
 
 
 class IamOperations(ServiceCalls):
@@ -836,3 +854,101 @@ class IamOperations(ServiceCalls):
         """Fails with NoSuchEntity: users have no passwords."""
         request = wire.DeleteLoginProfileRequest(user_name=user_name)
         return await self._call(_DELETE_LOGIN_PROFILE, request, timeout)
+
+    async def create_open_id_connect_provider(
+        self,
+        *,
+        url: str,
+        client_id_list: Sequence[str] | None = None,
+        thumbprint_list: Sequence[str] | None = None,
+        tags: Sequence[wire.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> wire.CreateOpenIDConnectProviderResponse:
+        """Sets the audiences that the account accepts from an issuer. An operator registers the issuer itself."""
+        request = wire.CreateOpenIDConnectProviderRequest(
+            url=url,
+            client_id_list=members(client_id_list),
+            thumbprint_list=members(thumbprint_list),
+            tags=members(tags),
+        )
+        return await self._call(_CREATE_OPEN_ID_CONNECT_PROVIDER, request, timeout)
+
+    async def get_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, timeout: float | None = None
+    ) -> wire.GetOpenIDConnectProviderResponse:
+        """Describes an OpenID Connect provider."""
+        request = wire.GetOpenIDConnectProviderRequest(open_id_connect_provider_arn=open_id_connect_provider_arn)
+        return await self._call(_GET_OPEN_ID_CONNECT_PROVIDER, request, timeout)
+
+    async def list_open_id_connect_providers(
+        self, *, timeout: float | None = None
+    ) -> wire.ListOpenIDConnectProvidersResponse:
+        """Lists the account's OpenID Connect providers."""
+        request = wire.ListOpenIDConnectProvidersRequest()
+        return await self._call(_LIST_OPEN_ID_CONNECT_PROVIDERS, request, timeout)
+
+    async def delete_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, timeout: float | None = None
+    ) -> wire.DeleteOpenIDConnectProviderResponse:
+        """Deletes a provider. The account then rejects its tokens."""
+        request = wire.DeleteOpenIDConnectProviderRequest(open_id_connect_provider_arn=open_id_connect_provider_arn)
+        return await self._call(_DELETE_OPEN_ID_CONNECT_PROVIDER, request, timeout)
+
+    async def add_client_id_to_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, client_id: str, timeout: float | None = None
+    ) -> wire.AddClientIDToOpenIDConnectProviderResponse:
+        """Adds an accepted audience."""
+        request = wire.AddClientIDToOpenIDConnectProviderRequest(
+            open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id
+        )
+        return await self._call(_ADD_CLIENT_ID_TO_OPEN_ID_CONNECT_PROVIDER, request, timeout)
+
+    async def remove_client_id_from_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, client_id: str, timeout: float | None = None
+    ) -> wire.RemoveClientIDFromOpenIDConnectProviderResponse:
+        """Removes an audience."""
+        request = wire.RemoveClientIDFromOpenIDConnectProviderRequest(
+            open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id
+        )
+        return await self._call(_REMOVE_CLIENT_ID_FROM_OPEN_ID_CONNECT_PROVIDER, request, timeout)
+
+    async def update_open_id_connect_provider_thumbprint(
+        self, *, open_id_connect_provider_arn: str, thumbprint_list: Sequence[str], timeout: float | None = None
+    ) -> wire.UpdateOpenIDConnectProviderThumbprintResponse:
+        """Replaces a provider's thumbprints, which are stored but have no effect."""
+        request = wire.UpdateOpenIDConnectProviderThumbprintRequest(
+            open_id_connect_provider_arn=open_id_connect_provider_arn, thumbprint_list=listed(thumbprint_list)
+        )
+        return await self._call(_UPDATE_OPEN_ID_CONNECT_PROVIDER_THUMBPRINT, request, timeout)
+
+    async def tag_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, tags: Sequence[wire.Tag], timeout: float | None = None
+    ) -> wire.TagOpenIDConnectProviderResponse:
+        """Adds or replaces a provider's tags."""
+        request = wire.TagOpenIDConnectProviderRequest(
+            open_id_connect_provider_arn=open_id_connect_provider_arn, tags=listed(tags)
+        )
+        return await self._call(_TAG_OPEN_ID_CONNECT_PROVIDER, request, timeout)
+
+    async def untag_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> wire.UntagOpenIDConnectProviderResponse:
+        """Removes tags from a provider."""
+        request = wire.UntagOpenIDConnectProviderRequest(
+            open_id_connect_provider_arn=open_id_connect_provider_arn, tag_keys=listed(tag_keys)
+        )
+        return await self._call(_UNTAG_OPEN_ID_CONNECT_PROVIDER, request, timeout)
+
+    async def list_open_id_connect_provider_tags(
+        self,
+        *,
+        open_id_connect_provider_arn: str,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListOpenIDConnectProviderTagsResponse:
+        """Lists a provider's tags (paginated)."""
+        request = wire.ListOpenIDConnectProviderTagsRequest(
+            open_id_connect_provider_arn=open_id_connect_provider_arn, marker=marker, max_items=max_items
+        )
+        return await self._call(_LIST_OPEN_ID_CONNECT_PROVIDER_TAGS, request, timeout)

@@ -1169,10 +1169,29 @@ class Operations(Calls):
         return await self._call(_DESCRIBE_ROTATION, request, timeout)
 
     async def register_issuer(
-        self, *, url: str, audiences: Sequence[str], keys: bytes, timeout: float | None = None
+        self,
+        *,
+        url: str,
+        audiences: Sequence[str] | None = None,
+        keys: bytes | None = None,
+        replace: bool | None = None,
+        discovery_url: str | None = None,
+        allowed_hosts: Sequence[str] | None = None,
+        ca_certificates: bytes | None = None,
+        bearer_token: str | None = None,
+        timeout: float | None = None,
     ) -> admin.RegisterIssuerResponse:
         """Registers an issuer whose identity tokens may assume roles, or replaces its keys."""
-        request = admin.RegisterIssuerRequest(url=url, audiences=listed(audiences), keys=keys)
+        request = admin.RegisterIssuerRequest(
+            url=url,
+            audiences=members(audiences),
+            keys=keys,
+            replace=replace,
+            discovery_url=discovery_url,
+            allowed_hosts=members(allowed_hosts),
+            ca_certificates=ca_certificates,
+            bearer_token=bearer_token,
+        )
         return await self._call(_REGISTER_ISSUER, request, timeout)
 
     async def deregister_issuer(self, *, url: str, timeout: float | None = None) -> admin.DeregisterIssuerResponse:
@@ -1218,7 +1237,7 @@ class Operations(Calls):
     async def list_issuers(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListIssuersResponse:
-        """Lists the issuers of identity tokens, with their key ids (paginated)."""
+        """Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."""
         request = admin.ListIssuersRequest(limit=limit, marker=marker)
         return await self._call(_LIST_ISSUERS, request, timeout)
 

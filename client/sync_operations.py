@@ -1116,11 +1116,31 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(lambda client: client.describe_rotation(timeout=timeout))
 
     def register_issuer(
-        self, *, url: str, audiences: Sequence[str], keys: bytes, timeout: float | None = None
+        self,
+        *,
+        url: str,
+        audiences: Sequence[str] | None = None,
+        keys: bytes | None = None,
+        replace: bool | None = None,
+        discovery_url: str | None = None,
+        allowed_hosts: Sequence[str] | None = None,
+        ca_certificates: bytes | None = None,
+        bearer_token: str | None = None,
+        timeout: float | None = None,
     ) -> admin.RegisterIssuerResponse:
         """Registers an issuer whose identity tokens may assume roles, or replaces its keys."""
         return self._run(
-            lambda client: client.register_issuer(url=url, audiences=audiences, keys=keys, timeout=timeout)
+            lambda client: client.register_issuer(
+                url=url,
+                audiences=audiences,
+                keys=keys,
+                replace=replace,
+                discovery_url=discovery_url,
+                allowed_hosts=allowed_hosts,
+                ca_certificates=ca_certificates,
+                bearer_token=bearer_token,
+                timeout=timeout,
+            )
         )
 
     def deregister_issuer(self, *, url: str, timeout: float | None = None) -> admin.DeregisterIssuerResponse:
@@ -1164,7 +1184,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def list_issuers(
         self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListIssuersResponse:
-        """Lists the issuers of identity tokens, with their key ids (paginated)."""
+        """Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."""
         return self._run(lambda client: client.list_issuers(limit=limit, marker=marker, timeout=timeout))
 
     def list_role_sessions(
@@ -2023,6 +2043,116 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DeleteLoginProfileResponse:
         """Fails with NoSuchEntity: users have no passwords."""
         return self._run(lambda client: client.delete_login_profile(user_name=user_name, timeout=timeout))
+
+    def create_open_id_connect_provider(
+        self,
+        *,
+        url: str,
+        client_id_list: Sequence[str] | None = None,
+        thumbprint_list: Sequence[str] | None = None,
+        tags: Sequence[iam.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> iam.CreateOpenIDConnectProviderResponse:
+        """Sets the audiences that the account accepts from an issuer. An operator registers the issuer itself."""
+        return self._run(
+            lambda client: client.create_open_id_connect_provider(
+                url=url, client_id_list=client_id_list, thumbprint_list=thumbprint_list, tags=tags, timeout=timeout
+            )
+        )
+
+    def get_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, timeout: float | None = None
+    ) -> iam.GetOpenIDConnectProviderResponse:
+        """Describes an OpenID Connect provider."""
+        return self._run(
+            lambda client: client.get_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, timeout=timeout
+            )
+        )
+
+    def list_open_id_connect_providers(self, *, timeout: float | None = None) -> iam.ListOpenIDConnectProvidersResponse:
+        """Lists the account's OpenID Connect providers."""
+        return self._run(lambda client: client.list_open_id_connect_providers(timeout=timeout))
+
+    def delete_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, timeout: float | None = None
+    ) -> iam.DeleteOpenIDConnectProviderResponse:
+        """Deletes a provider. The account then rejects its tokens."""
+        return self._run(
+            lambda client: client.delete_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, timeout=timeout
+            )
+        )
+
+    def add_client_id_to_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, client_id: str, timeout: float | None = None
+    ) -> iam.AddClientIDToOpenIDConnectProviderResponse:
+        """Adds an accepted audience."""
+        return self._run(
+            lambda client: client.add_client_id_to_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id, timeout=timeout
+            )
+        )
+
+    def remove_client_id_from_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, client_id: str, timeout: float | None = None
+    ) -> iam.RemoveClientIDFromOpenIDConnectProviderResponse:
+        """Removes an audience."""
+        return self._run(
+            lambda client: client.remove_client_id_from_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id, timeout=timeout
+            )
+        )
+
+    def update_open_id_connect_provider_thumbprint(
+        self, *, open_id_connect_provider_arn: str, thumbprint_list: Sequence[str], timeout: float | None = None
+    ) -> iam.UpdateOpenIDConnectProviderThumbprintResponse:
+        """Replaces a provider's thumbprints, which are stored but have no effect."""
+        return self._run(
+            lambda client: client.update_open_id_connect_provider_thumbprint(
+                open_id_connect_provider_arn=open_id_connect_provider_arn,
+                thumbprint_list=thumbprint_list,
+                timeout=timeout,
+            )
+        )
+
+    def tag_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, tags: Sequence[iam.Tag], timeout: float | None = None
+    ) -> iam.TagOpenIDConnectProviderResponse:
+        """Adds or replaces a provider's tags."""
+        return self._run(
+            lambda client: client.tag_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, tags=tags, timeout=timeout
+            )
+        )
+
+    def untag_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> iam.UntagOpenIDConnectProviderResponse:
+        """Removes tags from a provider."""
+        return self._run(
+            lambda client: client.untag_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, tag_keys=tag_keys, timeout=timeout
+            )
+        )
+
+    def list_open_id_connect_provider_tags(
+        self,
+        *,
+        open_id_connect_provider_arn: str,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListOpenIDConnectProviderTagsResponse:
+        """Lists a provider's tags (paginated)."""
+        return self._run(
+            lambda client: client.list_open_id_connect_provider_tags(
+                open_id_connect_provider_arn=open_id_connect_provider_arn,
+                marker=marker,
+                max_items=max_items,
+                timeout=timeout,
+            )
+        )
 
 
 class SyncStsOperations(BlockingMethods[StsOperations]):

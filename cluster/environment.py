@@ -595,6 +595,16 @@ def no_buckets(bucket: Bucket) -> NoReturn:
     raise ObjectStoreUnfit(f"{bucket} can't be reached from here")
 
 
+DialHttps = Callable[[str, tuple[bytes, ...]], Awaitable[ByteStream]]
+"""Connects to an HTTPS server's `host:port`, and verifies its certificate against the given CAs (DER) or, if there are
+none, the operating system's. Raises `DialError`."""
+
+
+async def no_https(address: str, ca_certificates: tuple[bytes, ...]) -> NoReturn:
+    """Raises `DialError`. The default for environments that have no route to other services."""
+    raise DialError(f"{address} can't be reached from here")
+
+
 @dataclass(frozen=True, slots=True)
 class Environment:
     """Bundles a node's interfaces to the outside world, such as its clock, entropy, disk and network."""
@@ -615,3 +625,5 @@ class Environment:
     """Opens a bucket for reading, without connecting yet. Raises `ObjectStoreUnfit`."""
     children: Children | None = None
     """Starts request server processes. If None, the node runs as one process regardless of its configuration."""
+    dial_https: DialHttps = no_https
+    """Connects to an issuer of identity tokens."""

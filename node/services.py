@@ -29,6 +29,7 @@ from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.peer_link import lease_timing
 from keycluster.node.data_directory import BACKUP_NAME
 from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.issuers.fetcher import IssuerKeyFetcher
 from keycluster.node.key_stores.connector import KeyStoreConnector
 from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.monitor import KeyStoreMonitor
@@ -71,6 +72,9 @@ class NodeServices:
         consensus.subscribe(self._connector)
         self._hsm_deletions = HsmDeletions(node=config.node, consensus=consensus, sessions=server.key_stores)
         self._key_stores = KeyStoreMonitor(node=config.node, consensus=consensus, sessions=server.key_stores)
+        self._issuer_keys = IssuerKeyFetcher(
+            node=config.node, consensus=consensus, keyring=keyring, dial=environment.dial_https
+        )
         audit = config.data / AUDIT_FOLDER
         store, self._store_actors = object_store(config, environment, signing_key=self._signing_key)
         self._directory = None if isinstance(config.audit.objects, Bucket) else str(store)
@@ -122,6 +126,7 @@ class NodeServices:
             audit=self.audit_status,
             servers=servers,
             deliver=self._deliver_now,
+            dial_https=environment.dial_https,
         ).by_name()
         self._admitter = Admitter(
             secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
@@ -184,5 +189,6 @@ class NodeServices:
             ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),
             ActorSpec("deletions in HSMs", self._hsm_deletions.run, OnFailure.RESTART),
             ActorSpec("key store monitor", self._key_stores.run, OnFailure.RESTART),
+            ActorSpec("issuer keys", self._issuer_keys.run, OnFailure.RESTART),
             ActorSpec("backups", self._backups.run, OnFailure.RESTART),
         ]

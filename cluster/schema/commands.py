@@ -30,6 +30,7 @@ from keycluster.cluster.schema import (  # Imported so that `CommandBody` includ
     iam_commands,  # noqa: F401
     identity_commands,  # noqa: F401
     import_commands,  # noqa: F401
+    issuer_commands,  # noqa: F401
     key_store_commands,  # noqa: F401
     organisations,  # noqa: F401
     replay_commands,  # noqa: F401

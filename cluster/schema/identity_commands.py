@@ -9,6 +9,7 @@ from typing import Annotated, ClassVar
 from keycluster.cluster.schema import sessions
 from keycluster.cluster.schema.command_parts import Body, Part
 from keycluster.cluster.schema.identities import SINCE, IssuerKey, Tags
+from keycluster.cluster.schema.issuers import DiscoveryRecord
 from keycluster.cluster.schema.records import WebIdentity
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.versions import Since
@@ -180,6 +181,8 @@ class RegisterIssuer(Body, frozen=True, tag=124):
     url: str
     audiences: tuple[str, ...]
     keys: tuple[IssuerKey, ...]
+    must_keep_a_key: Annotated[bool, Since(3)] = False  # Reject the command if it replaces all registered keys.
+    discovery: Annotated[DiscoveryRecord | None, Since(3)] = None
 
 
 class DeregisterIssuer(Body, frozen=True, tag=125):

@@ -24,6 +24,7 @@ _BOUNDARY: Final = ("permissions_boundary",)
 _TAGS: Final = ("tags",)
 _TAG_KEYS: Final = ("tag_keys",)
 _PREFIX: Final = ("path_prefix", *_PAGE)
+_PROVIDER: Final = ("open_id_connect_provider_arn",)
 _KEY: Final = ("access_key_id",)
 _SESSION: Final = ("role_arn", "role_session_name", "duration_seconds")
 _SESSION_POLICIES: Final = ("policy", "policy_arns")
@@ -246,6 +247,28 @@ IDENTITY_OPERATIONS: Final = (
     _iam("ListAccountAliases", _READ, "Returns an empty list: there are no account aliases.", _PAGE),
     _iam("GetLoginProfile", _READ, "Fails with NoSuchEntity: users have no passwords.", _USER),
     _iam("DeleteLoginProfile", _READ, "Fails with NoSuchEntity: users have no passwords.", _USER),
+    # OpenID Connect providers.
+    _iam(
+        "CreateOpenIDConnectProvider",
+        _WRITE,
+        "Sets the audiences that the account accepts from an issuer. An operator registers the issuer itself.",
+        ("url", "client_id_list", "thumbprint_list", "tags"),
+        refused=("context_provider", "identity_center_instance_arn"),
+    ),
+    _iam("GetOpenIDConnectProvider", _READ, "Describes an OpenID Connect provider.", _PROVIDER),
+    _iam("ListOpenIDConnectProviders", _READ, "Lists the account's OpenID Connect providers.", ()),
+    _iam("DeleteOpenIDConnectProvider", _WRITE, "Deletes a provider. The account then rejects its tokens.", _PROVIDER),
+    _iam("AddClientIDToOpenIDConnectProvider", _WRITE, "Adds an accepted audience.", (*_PROVIDER, "client_id")),
+    _iam("RemoveClientIDFromOpenIDConnectProvider", _WRITE, "Removes an audience.", (*_PROVIDER, "client_id")),
+    _iam(
+        "UpdateOpenIDConnectProviderThumbprint",
+        _WRITE,
+        "Replaces a provider's thumbprints, which are stored but have no effect.",
+        (*_PROVIDER, "thumbprint_list"),
+    ),
+    _iam("TagOpenIDConnectProvider", _WRITE, "Adds or replaces a provider's tags.", (*_PROVIDER, "tags")),
+    _iam("UntagOpenIDConnectProvider", _WRITE, "Removes tags from a provider.", (*_PROVIDER, "tag_keys")),
+    _iam("ListOpenIDConnectProviderTags", _READ, "Lists a provider's tags (paginated).", (*_PROVIDER, *_PAGE)),
     _own("ListRoleSessions", _READ, "Lists the sessions of one or all roles (paginated).", (*_ROLE, "limit", "marker")),
     _own(
         "RevokeRoleSessions",

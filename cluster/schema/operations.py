@@ -458,7 +458,7 @@ _CATALOGUE: Final = (
     _operators("AddAccountToOrganisation", "Adds an account to an organisation, for `aws:PrincipalOrgID`."),
     _operators("RemoveAccountFromOrganisation", "Removes an account from its organisation."),
     _operators("ListOrganisationAccounts", "Lists the accounts that are in organisations (paginated)."),
-    _operators("ListIssuers", "Lists the issuers of identity tokens, with their key ids (paginated)."),
+    _operators("ListIssuers", "Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."),
 )
 
 OPERATIONS: Final = {operation.name: operation for operation in (*_CATALOGUE, *IDENTITY_OPERATIONS)}

@@ -91,6 +91,10 @@ class Table(IntEnum):
     GROUPS = 75  # account 12 ‖ unique id. Tables 75 to 77 are defined in `groups.py`, from version 3 on.
     GROUP_NAMES = 76  # account 12 ‖ name in lower case
     GROUP_MEMBERS = 77  # account 12 ‖ group's unique id ‖ user's unique id; the row is empty.
+    ISSUER_DISCOVERY = 90  # URL. Tables 90 to 93 are defined in `issuers.py`, from version 3 on.
+    ISSUER_FETCHES = 91  # URL
+    OIDC_PROVIDERS = 92  # account 12 ‖ URL
+    DELETED_PROVIDERS = 93  # account 12 ‖ URL; the row is empty. The account accepts none of this issuer's tokens.
 
 
 class KeyState(StrEnum):
@@ -309,10 +313,16 @@ class AccountRecord(Record, frozen=True):
 
 
 class WebIdentity(Record, frozen=True):
-    """The identity asserted by an identity token. Only the claims that policy conditions can test are kept."""
+    """The identity asserted by an identity token. Its claims are those that a trust policy can test."""
 
     issuer: str  # The issuer's URL.
     claims: tuple[tuple[str, tuple[str, ...]], ...]  # Sorted by name, with all their values.
+    audience: Annotated[str, Since(3)] = ""  # The accepted audience that the token has. `apply` checks it again.
+    key_fingerprint: Annotated[str, Since(3)] = ""  # The key that verified the token. `apply` checks it again.
+
+    def for_session(self) -> "WebIdentity":
+        """Returns the part that a session stores, which is also all that a version 2 region knows."""
+        return WebIdentity(self.issuer, tuple(claim for claim in self.claims if claim[0] in ("amr", "aud", "sub")))
 
     def values(self, claim: str) -> tuple[str, ...]:
         """Returns the claim's values, or an empty tuple if the token doesn't have it."""

@@ -28,8 +28,11 @@ class Revocation(StrEnum):
     DELETE_ROLE = "DeleteRole"  # role, -, the unique id of a later role with that name, which is kept
     SUSPEND_ACCESS_KEY = "SuspendAccessKey"  # a user's access key id
     DEACTIVATE_ACCESS_KEY = "DeactivateAccessKey"  # any access key id
-    NARROW_ISSUER = "NarrowIssuer"  # URL, the SHA-256 of its keys, its audiences; both newline-separated
+    NARROW_ISSUER = "NarrowIssuer"  # URL, its keys' SHA-256 or `discovery_digest`, its audiences; newline-separated
     DEREGISTER_ISSUER = "DeregisterIssuer"  # URL
+    NARROW_PROVIDER = "NarrowProvider"  # issuer's URL, -, the newline-separated client ids to keep, or None to delete
+    SET_PROVIDER_TAG = "SetProviderTag"  # issuer's URL, tag key, tag value or None
+    REMOVE_CLIENT_ID = "RemoveClientId"  # issuer's URL, client id
     REPLACE_AUTHORITIES = "ReplaceAuthorities"
     NARROW_GROUP_POLICY = "NarrowGroupPolicy"  # group, policy name, policy or None
     NARROW_MANAGED_POLICY = "NarrowManagedPolicy"  # policy ARN, -, the last default version's document

@@ -30,10 +30,9 @@ from keycluster.cluster.schema.identities import (
     PolicyRecord,
     RoleRecord,
     UserRecord,
-    load_issuer,
+    issuer_arn,
     unique_id_of,
 )
-from keycluster.cluster.schema.identity_commands import DeregisterIssuer
 from keycluster.cluster.schema.limits import check_alias_name, check_tags, merge_tags
 from keycluster.cluster.schema.managed_policies import ManagedPolicyRecord, load_version
 from keycluster.cluster.schema.organisations import MembershipRecord, load_membership
@@ -54,11 +53,10 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.schema.replay_commands import NOUNS, ReplayRevocation, Revocation
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_rotation
-from keycluster.cluster.state_machine import apply_grants, apply_identities, apply_imports
+from keycluster.cluster.state_machine import apply_grants, apply_identities, apply_imports, replay_issuers
 from keycluster.cluster.state_machine.apply_managed_policies import put_version
 from keycluster.cluster.state_machine.apply_organisations import check_membership, put_membership
 from keycluster.cluster.state_machine.apply_region import deactivate_access_key
-from keycluster.cluster.state_machine.apply_sessions import deregister_issuer
 from keycluster.cluster.state_machine.describe import days_from
 from keycluster.cluster.state_machine.iam_targets import Holder, holder_arn
 from keycluster.cluster.state_machine.policy_holders import delete_holder, put_holder
@@ -350,23 +348,17 @@ class _Replay:
     # The region.
 
     def narrow_issuer(self) -> Change | None:
-        issuer = load_issuer(self.state, self.body.target)
-        if issuer is None:
-            return None
-        hashes, named = self.body.name.split("\n"), (self.body.value or "").split("\n")
-        keys = tuple(key for key in issuer.keys if sha256(key.public_key).hexdigest() in hashes)
-        audiences = tuple(audience for audience in issuer.audiences if audience in named)
-        if not keys or not audiences:
-            return self.deregister_issuer()
-        narrowed, row = replace(issuer, keys=keys, audiences=audiences), issuer.url.encode()
-        if narrowed == issuer:
-            return None
-        return Change(None, lambda transition: store(transition.state, Table.ISSUERS, row, narrowed))
+        make = replay_issuers.narrow_issuer(self.state, self.body)
+        return None if make is None else Change(None, make)
 
     def deregister_issuer(self) -> Change | None:
-        if load_issuer(self.state, self.body.target) is None:
-            return None
-        return Change(None, lambda transition: deregister_issuer(transition, DeregisterIssuer(self.body.target)))
+        make = replay_issuers.deregister_issuer(self.state, self.body)
+        return None if make is None else Change(None, make)
+
+    def narrow_provider(self) -> Change | None:
+        make = replay_issuers.narrow_provider(self.state, self.body)
+        arn = issuer_arn(self.region.partition, AccountId(self.body.account), self.body.target)
+        return None if make is None else Change(arn, make)
 
     def replace_authorities(self) -> Change | None:
         """Schedules new CA keys, unless they were replaced after `time`, the time of the original request."""
@@ -394,6 +386,9 @@ _FINDERS: Final[dict[Revocation, Callable[[_Replay], Change | None]]] = {
     Revocation.DEACTIVATE_ACCESS_KEY: _Replay.deactivate_access_key,
     Revocation.NARROW_ISSUER: _Replay.narrow_issuer,
     Revocation.DEREGISTER_ISSUER: _Replay.deregister_issuer,
+    Revocation.NARROW_PROVIDER: _Replay.narrow_provider,
+    Revocation.SET_PROVIDER_TAG: _Replay.narrow_provider,
+    Revocation.REMOVE_CLIENT_ID: _Replay.narrow_provider,
     Revocation.REPLACE_AUTHORITIES: _Replay.replace_authorities,
 }
 

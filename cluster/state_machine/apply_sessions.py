@@ -1,4 +1,4 @@
-"""Applies the commands that start and revoke sessions, and register issuers of identity tokens.
+"""Applies the commands that start and revoke sessions.
 
 A session is an access key that expires. `session_rows.py` stores and deletes its rows.
 
@@ -19,11 +19,6 @@ from keycluster.cluster.schema import sessions
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identities import (
     HOUR_S,
-    ISSUER_AUDIENCES_MAX,
-    ISSUER_CHARACTERS_MAX,
-    ISSUER_KEYS_MAX,
-    ISSUER_PATTERN,
-    ISSUERS_MAX,
     NAME_CHARACTERS_MAX,
     NAME_PATTERN,
     SESSION_KEY_PREFIX,
@@ -31,18 +26,15 @@ from keycluster.cluster.schema.identities import (
     SESSION_SECONDS_MIN,
     SESSIONS_MAX,
     TOKEN_SKEW_S,
-    IssuerRecord,
     RoleRecord,
     expired_token,
     issuer_arn,
     load_identity_counts,
-    load_issuer,
     load_role,
     owner_of,
     role_arn,
     session_arn,
     still_stands,
-    unknown_issuer,
 )
 from keycluster.cluster.schema.limits import check_range, constraint_broken
 from keycluster.cluster.schema.operations import OPERATIONS
@@ -51,14 +43,13 @@ from keycluster.cluster.schema.records import (
     RegionRecord,
     SessionOrigin,
     StateReader,
-    Table,
     WebIdentity,
     load_access_key,
-    store,
 )
 from keycluster.cluster.schema.services import service_of
 from keycluster.cluster.state_machine import session_rows
 from keycluster.cluster.state_machine.apply_identities import check_new_credential, find_role
+from keycluster.cluster.state_machine.apply_issuers import check_token_accepted
 from keycluster.cluster.state_machine.describe_identities import new_session, new_web_session, session_credentials
 from keycluster.cluster.state_machine.session_origin import (
     origin_of_access_key,
@@ -72,16 +63,12 @@ from keycluster.cluster.wire import sts
 from keycluster.cluster.wire.access import RevokeRoleSessionsResponse
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
-    LimitExceededException,
     NoSuchEntityException,
-    NotFoundException,
     ThrottlingException,
     ValidationException,
 )
 
 WEB_IDENTITY_CHARACTERS_MAX: Final = 8_192
-ISSUER_KEY_BYTES_MAX: Final = 2_048
-ISSUER_KEY_ID_CHARACTERS_MAX: Final = 255
 
 _REVOKE: Final = OPERATIONS["RevokeRoleSessions"].action
 _Asks = commands.AssumeRole | commands.AssumeRoleWithWebIdentity
@@ -163,13 +150,12 @@ def authorise_token(
     """
     shown = body.web_identity
     _check_session(body)
-    claimed = sum(len(name) + sum(map(len, values)) for name, values in shown.claims)
+    claimed = sum(len(name) + sum(map(len, values)) for name, values in shown.for_session().claims)
     is_whole = len(shown.values("sub")) == len(shown.values("aud")) == 1
     _check(is_whole and claimed <= WEB_IDENTITY_CHARACTERS_MAX, "identity token")
     if now >= body.token_expires + TOKEN_SKEW_S * SECOND:
         raise expired_token(now, body.token_expires)
-    if load_issuer(state, shown.issuer) is None:
-        raise unknown_issuer(shown.issuer)
+    check_token_accepted(state, caller.account, shown)
     asked = _asked_terms(body)
     terms = session_terms(asked)
     role = _named_role(state, region, body.role_arn)
@@ -247,7 +233,7 @@ def _begin_session(
     if body.seconds > role.session_seconds_max:
         raise ValidationException("The requested DurationSeconds exceeds the MaxSessionDuration set for this role.")
     check_new_credential(transition, body.credential, SESSION_KEY_PREFIX)
-    shown = body.web_identity if isinstance(body, commands.AssumeRoleWithWebIdentity) else None
+    shown = body.web_identity.for_session() if isinstance(body, commands.AssumeRoleWithWebIdentity) else None
     begun = AccessKeyRecord(
         access_key_id=body.credential.access_key_id,
         account=role.account,
@@ -298,38 +284,6 @@ def _check_quotas(state: StateReader, session: AccessKeyRecord, role: RoleRecord
         raise ThrottlingException(
             f"The role {role.name} has {sessions.ROLE_SESSIONS_MAX:,} sessions, the limit for one role"
         )
-
-
-# Issuers.
-
-
-def register_issuer(transition: Transition, body: commands.RegisterIssuer) -> IssuerRecord:
-    """Registers or updates an issuer.
-
-    The node that received the request has parsed the keys. `apply` doesn't, because its result must not depend on a
-    cryptographic library.
-    """
-    _check(ISSUER_PATTERN.fullmatch(body.url) is not None and len(body.url) <= ISSUER_CHARACTERS_MAX, "issuer")
-    _check(1 <= len(body.audiences) <= ISSUER_AUDIENCES_MAX, "number of audiences")
-    _check(all(1 <= len(audience) <= ISSUER_CHARACTERS_MAX for audience in body.audiences), "audience")
-    _check(1 <= len(body.keys) <= ISSUER_KEYS_MAX, "number of keys")
-    for key in body.keys:
-        _check(len(key.key_id) <= ISSUER_KEY_ID_CHARACTERS_MAX and len(key.algorithm) <= 16, "key id")
-        _check(1 <= len(key.public_key) <= ISSUER_KEY_BYTES_MAX, "key")
-    known = load_issuer(transition.state, body.url)
-    if known is None and len(transition.state.scan(Table.ISSUERS, limit=ISSUERS_MAX)) >= ISSUERS_MAX:
-        raise LimitExceededException(f"A region has at most {ISSUERS_MAX:,} issuers of identity tokens")
-    registered = transition.now if known is None else known.registered
-    issuer = IssuerRecord(body.url, body.audiences, body.keys, registered)
-    store(transition.state, Table.ISSUERS, body.url.encode(), issuer)
-    return issuer
-
-
-def deregister_issuer(transition: Transition, body: commands.DeregisterIssuer) -> None:
-    if load_issuer(transition.state, body.url) is None:
-        raise NotFoundException(f"There is no issuer {body.url}")
-    transition.state.delete(Table.ISSUERS, body.url.encode())
-    session_rows.revoke_source(transition, body.url)
 
 
 # Validation.

@@ -8,7 +8,7 @@ from hashlib import sha256
 from typing import Final
 
 from keycluster.cluster.authorisation.resources import is_resource
-from keycluster.cluster.schema import commands, import_commands, rotation_commands
+from keycluster.cluster.schema import commands, import_commands, issuer_commands, rotation_commands
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, Command, Outcome, Receipt
 from keycluster.cluster.schema.records import ChangeRecord, Table, store
 from keycluster.cluster.state_machine.transition import Transition
@@ -33,6 +33,7 @@ REGIONS_CHANGES: Final = (
     rotation_commands.ActivateDomainKey,
     rotation_commands.RetireDomainKey,
     rotation_commands.ActivateAuthorities,
+    issuer_commands.UpdateIssuerKeys,
 )
 """The internal commands that are audited. The others change nothing that a caller can see, or only complete an
 operation that a caller requested."""

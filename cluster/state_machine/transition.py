@@ -210,13 +210,13 @@ class Transition:
             raise KMSInternalException(DOMAIN_KEY_CHANGED)
         return BackingKey(backing.id, backing.token, self.now, rotation, self.index)
 
-    def check_sealed(self, sealed: bytes, what: str) -> None:
+    def check_sealed(self, sealed: bytes, what: str, *, bytes_max: int = SEALED_BYTES_MAX) -> None:
         """Validates the format of a secret that the proposer sealed. `apply` can't check that it decrypts.
 
         Raises ValidationException, or KMSInternalException if it is sealed under an old domain key.
         """
         try:
-            generation = generation_of(sealed) if len(sealed) <= SEALED_BYTES_MAX else 0
+            generation = generation_of(sealed) if len(sealed) <= bytes_max else 0
         except TokenInvalid:
             generation = 0
         if generation == 0:

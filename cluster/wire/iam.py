@@ -40,6 +40,13 @@ PolicyVersionIdText = Annotated[str, Pattern(r"v[1-9][0-9]*(\.[A-Za-z0-9-]*)?")]
 EntityText = Annotated[str, OneOf("User", "Role", "Group", "LocalManagedPolicy", "AWSManagedPolicy")]
 TagKeyList = Annotated[tuple[TagKeyText, ...], Length(0, 50)]
 AssignmentStatusText = Annotated[str, OneOf("Assigned", "Unassigned", "Any")]
+OpenIDConnectProviderUrlText = Annotated[str, Length(1, 255)]
+ClientIDText = Annotated[str, Length(1, 255)]
+ThumbprintText = Annotated[str, Length(40, 40)]
+ContextProviderSourceKeyText = Annotated[str, Length(1, 128)]
+ContextProviderTargetKeyText = Annotated[str, Length(1, 128)]
+SubjectTypeValueText = Annotated[str, Length(0, 128)]
+IdentityCenterInstanceArnText = Annotated[str, Length(10, 1224)]
 
 
 class Tag(Shape, frozen=True, kw_only=True):
@@ -1070,3 +1077,124 @@ class DeleteLoginProfileRequest(Shape, frozen=True, kw_only=True):
 
 class DeleteLoginProfileResponse(Shape, frozen=True, kw_only=True):
     """DeleteLoginProfile returns an empty response."""
+
+
+class ContextProviderKeyDefinition(Shape, frozen=True, kw_only=True):
+    source_key: ContextProviderSourceKeyText
+    target_key: ContextProviderTargetKeyText | None = None
+
+
+class ContextProvider(Shape, frozen=True, kw_only=True):
+    key_definition_list: Annotated[tuple[ContextProviderKeyDefinition, ...], Length(0, 10)] | None = None
+    subject_source_key: ContextProviderSourceKeyText
+    subject_type_value: SubjectTypeValueText | None = None
+    subject_type_source_key: ContextProviderSourceKeyText | None = None
+
+
+class CreateOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    url: OpenIDConnectProviderUrlText
+    client_id_list: tuple[ClientIDText, ...] | None = field(default=None, name="ClientIDList")
+    thumbprint_list: tuple[ThumbprintText, ...] | None = None
+    tags: Annotated[tuple[Tag, ...], Length(0, 50)] | None = None
+    context_provider: ContextProvider | None = None
+    identity_center_instance_arn: IdentityCenterInstanceArnText | None = None
+
+
+class CreateOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: str | None = field(default=None, name="OpenIDConnectProviderArn")
+    tags: tuple[Tag, ...]
+
+
+class GetOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+
+
+class GetOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    url: str | None = None
+    client_id_list: tuple[str, ...] | None = field(default=None, name="ClientIDList")
+    thumbprint_list: tuple[str, ...] | None = None
+    create_date: UnixSeconds
+    tags: tuple[Tag, ...]
+    context_provider: ContextProvider | None = None
+    identity_center_instance_arn: str | None = None
+    identity_store_arn: str | None = None
+
+
+class ListOpenIDConnectProvidersRequest(Shape, frozen=True, kw_only=True):
+    """ListOpenIDConnectProviders has no parameters."""
+
+
+class OpenIDConnectProviderListEntry(Shape, frozen=True, kw_only=True):
+    arn: str
+    is_trusted_identity_propagation_enabled: bool | None = None
+
+
+class ListOpenIDConnectProvidersResponse(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_list: tuple[OpenIDConnectProviderListEntry, ...] | None = field(
+        default=None, name="OpenIDConnectProviderList"
+    )
+
+
+class DeleteOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+
+
+class DeleteOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """DeleteOpenIDConnectProvider returns an empty response."""
+
+
+class AddClientIDToOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    client_id: ClientIDText = field(name="ClientID")
+
+
+class AddClientIDToOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """AddClientIDToOpenIDConnectProvider returns an empty response."""
+
+
+class RemoveClientIDFromOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    client_id: ClientIDText = field(name="ClientID")
+
+
+class RemoveClientIDFromOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """RemoveClientIDFromOpenIDConnectProvider returns an empty response."""
+
+
+class UpdateOpenIDConnectProviderThumbprintRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    thumbprint_list: tuple[ThumbprintText, ...]
+
+
+class UpdateOpenIDConnectProviderThumbprintResponse(Shape, frozen=True, kw_only=True):
+    """UpdateOpenIDConnectProviderThumbprint returns an empty response."""
+
+
+class TagOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    tags: Annotated[tuple[Tag, ...], Length(0, 50)]
+
+
+class TagOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """TagOpenIDConnectProvider returns an empty response."""
+
+
+class UntagOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    tag_keys: TagKeyList
+
+
+class UntagOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """UntagOpenIDConnectProvider returns an empty response."""
+
+
+class ListOpenIDConnectProviderTagsRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListOpenIDConnectProviderTagsResponse(Shape, frozen=True, kw_only=True):
+    tags: tuple[Tag, ...]
+    is_truncated: bool
+    marker: str | None = None

@@ -9,7 +9,14 @@ from msgspec.structs import astuple, replace
 UnixSeconds = float  # Seconds since 1970-01-01 UTC, as AWS's JSON protocol sends times.
 
 SECRET_TEXTS: Final = frozenset(
-    {"key_store_password", "raw_secret_access_key", "secret_access_key", "session_token", "web_identity_token"}
+    {
+        "bearer_token",
+        "key_store_password",
+        "raw_secret_access_key",
+        "secret_access_key",
+        "session_token",
+        "web_identity_token",
+    }
 )
 """The names of string fields that are secret. They never appear in errors, logs or hashes."""
 GRANT_TOKENS: Final = frozenset({"grant_token", "grant_tokens"})

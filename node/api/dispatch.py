@@ -66,6 +66,8 @@ from keycluster.node.audit.resources import find_resources, names_other_account
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.consensus.interface import NoLeader, NotSettledYet
 from keycluster.node.identity.session_token import TEMPORARY_PREFIX
+from keycluster.node.identity.web_identity import UnknownSigningKey
+from keycluster.node.issuers.refresh import IssuerKeyRefresh
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.caches.credential import Credential
 from keycluster.node.operations.framework.invocation import Invocation, carry_out, check_write
@@ -135,6 +137,7 @@ class Dispatch:
         self._context = context
         self._clock = clock
         self._refusals = RefusalLog()
+        self._issuer_keys = IssuerKeyRefresh(context.node, context.consensus)
         self._slow = SlowWorkPool(helpers, tally.of("slow work"))
         self._room = room or SpoolCapacity()
         self._settles_seconds = settles_seconds
@@ -387,7 +390,13 @@ class Dispatch:
 
     async def _write(self, waiting: PendingRequest, terms: RequestOptions) -> msgspec.Struct:
         route = waiting.route
-        command = await self._handle(waiting, partial(self._command, waiting, terms))
+        build = partial(self._command, waiting, terms)
+        try:
+            command = await self._handle(waiting, build)
+        except UnknownSigningKey as unknown:
+            if not await self._issuer_keys.refresh(unknown.issuer):
+                raise
+            command = await self._handle(waiting, build)
         if isinstance(command, KeyStoreRequest):
             call = self.stores.new(waiting, terms, command)
             await self.stores.finish(call)

@@ -57,6 +57,7 @@ _OURS: Final = frozenset(
         "ActivateDomainKey",
         "RetireDomainKey",
         "ActivateAuthorities",
+        "UpdateIssuerKeys",
     }
 )
 

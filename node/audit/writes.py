@@ -5,20 +5,30 @@ fields have different names. Both records must contain enough to repeat the writ
 """
 
 from base64 import urlsafe_b64decode
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Mapping
 from hashlib import sha256
 from typing import Any, Final
 
 import msgspec
 
-from keycluster.cluster.schema import commands, iam_commands, identity_commands, key_store_commands, rotation_commands
+from keycluster.cluster.schema import (
+    commands,
+    iam_commands,
+    identity_commands,
+    issuer_commands,
+    key_store_commands,
+    rotation_commands,
+)
 from keycluster.cluster.schema import service_commands as services
 from keycluster.cluster.schema.commands import Command, CommandBody
-from keycluster.cluster.schema.identities import IssuerKey
+from keycluster.cluster.schema.identities import IssuerRecord
+from keycluster.cluster.schema.issuers import fingerprint
 from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane
+from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.shape import GRANT_TOKENS, SECRET_TEXTS
 from keycluster.node.audit.cloudtrail import precise_time
-from keycluster.node.identity.issuer_keys import read_issuer_keys
+from keycluster.node.identity.issuer_description import describe_issuer
 
 _EVENT_NAMES: Final = {
     "CompleteKeyDeletion": "DeleteKey",
@@ -48,6 +58,7 @@ _COMMAND_FIELDS: Final = {
     "role_session_name": "session",
     "duration_seconds": "seconds",
     "aws_service_name": "service",
+    "open_id_connect_provider_arn": "provider",
 }
 """Maps request fields to the command fields that have different names."""
 
@@ -132,7 +143,7 @@ def shown_of_answer(operation: Operation, request: Any, response: Any, body: Com
     if operation.name == "IssueJoinToken":
         return {"TokenId": _join_token_id(response.token), "Expires": response.expires}
     if operation.name == "RegisterIssuer":
-        return _issuer(request.url, request.audiences, read_issuer_keys(request.keys))
+        return _issuer(response)
     names = OPERATOR_RESPONSES.get(operation.name, ())
     fields = msgspec.to_builtins(response) if names else {}
     return {name: fields[name] for name in names if name in fields}
@@ -183,9 +194,18 @@ def _restore(body: commands.RestoreRegion) -> dict[str, Any]:
     return _member(body) | _access_key(body) | {"BackupTime": backup_time}
 
 
-def _issuer(url: str, audiences: Sequence[str], keys: Sequence[IssuerKey]) -> dict[str, Any]:
-    hashes = [sha256(key.public_key).hexdigest() for key in keys]
-    return {"Url": url, "Audiences": audiences, "KeyIds": [key.key_id for key in keys], "KeySha256": hashes}
+def _issuer(issuer: admin.Issuer) -> dict[str, Any]:
+    keys = {"KeyIds": issuer.key_ids, "KeySha256": issuer.key_fingerprints}
+    discovery = {} if issuer.discovery is None else {"Discovery": msgspec.to_builtins(issuer.discovery)}
+    return {"Url": issuer.url, "Audiences": issuer.audiences} | keys | discovery
+
+
+def _registered_issuer(body: identity_commands.RegisterIssuer) -> dict[str, Any]:
+    return _issuer(describe_issuer(IssuerRecord(body.url, body.audiences, body.keys, ClusterTime(0)), body.discovery))
+
+
+def _fetched_keys(body: issuer_commands.UpdateIssuerKeys) -> dict[str, Any]:
+    return {"Url": body.url, "KeyIds": [key.key_id for key in body.keys], "KeySha256": [*map(fingerprint, body.keys)]}
 
 
 def _recovery_key(public_key: bytes) -> dict[str, Any]:
@@ -205,10 +225,11 @@ _EFFECTS: Final[dict[type[CommandBody], Callable[[Any], dict[str, Any]]]] = {
     commands.RestoreRegion: _restore,
     commands.RecoverRegion: lambda body: {"NodeId": body.node},
     commands.SetRecoveryKey: lambda body: _recovery_key(body.public_key),
-    identity_commands.RegisterIssuer: lambda body: _issuer(body.url, body.audiences, body.keys),
     iam_commands.SetDefaultPolicyVersion: lambda body: {"PolicyDocument": body.document},
     iam_commands.UpdateUser: lambda body: {"UserId": body.unique_id},
     iam_commands.UpdateGroup: lambda body: {"GroupId": body.unique_id},
+    identity_commands.RegisterIssuer: _registered_issuer,
+    issuer_commands.UpdateIssuerKeys: _fetched_keys,
     services.RegisterService: lambda body: {"Name": body.name, "Account": body.account},
     key_store_commands.RegisterHsmCluster: _hsms,
     key_store_commands.UpdateCustomKeyStore: lambda body: {"PasswordChanged": body.password_sealed is not None},

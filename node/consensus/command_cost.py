@@ -20,6 +20,7 @@ from keycluster.cluster.schema.identities import (
     load_role,
     load_user,
 )
+from keycluster.cluster.schema.issuers import provider_row, provider_url
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.managed_policies import attached_policy, load_default_version
 from keycluster.cluster.schema.records import (
@@ -85,6 +86,7 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
     body = decoded.body
     keys, target = _key_rows(decoded, state), _target(decoded, state)
     written = max(len(command), sum(map(len, keys)), 0 if target is None else len(encode_record(target)))
+    written = max(written, len(_provider_row(decoded, state)))
     new = "".join(getattr(body, field, None) or "" for field in ("policy", "trust_policy", "document"))
     policies = [
         new,
@@ -122,6 +124,12 @@ def _key_rows(command: Command, state: StateReader) -> list[bytes]:
         elif alias := load(state, Table.ALIASES, alias_row(command.caller.account, reference), AliasRecord):
             key_ids.append(alias.key_id)
     return [row for key_id in key_ids if (row := state.get(Table.KEYS, key_row(key_id))) is not None]
+
+
+def _provider_row(command: Command, state: StateReader) -> bytes:
+    """Returns the row of the OpenID Connect provider that the command rewrites, if any."""
+    url = provider_url(getattr(command.body, "provider", ""))
+    return (url and state.get(Table.OIDC_PROVIDERS, provider_row(command.caller.account, url))) or b""
 
 
 def _target(command: Command, state: StateReader) -> Holder | None:

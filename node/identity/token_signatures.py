@@ -4,7 +4,7 @@ Neither `none` nor MAC algorithms are supported, so a public key is never used a
 only with the algorithms of its own type.
 """
 
-from collections.abc import Callable, Sequence
+from collections.abc import Callable
 from typing import Any, Final
 
 from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
@@ -20,15 +20,13 @@ RSA_BITS_MAX: Final = 8_192  # Verification takes ten times the work of the smal
 PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey | Ed25519PublicKey
 
 
-def is_signed_by(keys: Sequence[PublicKey], algorithm: str, signature: bytes, signed: bytes) -> bool:
-    """Whether `signature` over `signed` verifies with one of `keys`, all of which must fit the algorithm."""
-    for key in keys:
-        try:
-            ALGORITHMS[algorithm](key, signature, signed)
-        except InvalidSignature:
-            continue
-        return True
-    return False
+def is_signed_by(key: PublicKey, algorithm: str, signature: bytes, signed: bytes) -> bool:
+    """Whether `signature` over `signed` verifies with `key`, which must fit the algorithm."""
+    try:
+        ALGORITHMS[algorithm](key, signature, signed)
+    except InvalidSignature:
+        return False
+    return True
 
 
 def load_public_key(encoded: bytes) -> PublicKey | None:

@@ -20,39 +20,47 @@ from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from typing import Any, Final
 
-from keycluster.cluster.policies import CLAIMS
+from msgspec.structs import replace
+
+from keycluster.cluster.policies import fold
+from keycluster.cluster.schema import issuers
 from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.identities import (
+    NAME_CHARACTERS_MAX,
+    NAME_PATTERN,
     TOKEN_SKEW_S,
+    IssuerKey,
     IssuerRecord,
+    Tags,
     expired_token,
+    load_issuer,
     unknown_issuer,
 )
-from keycluster.cluster.schema.records import WebIdentity
-from keycluster.cluster.types import SECOND, ClusterTime
-from keycluster.cluster.wire.errors import InvalidIdentityTokenException
+from keycluster.cluster.schema.records import StateReader, WebIdentity, region_version
+from keycluster.cluster.state_machine.apply_issuers import AUDIENCE_TEXT, NO_KEY_TEXT
+from keycluster.cluster.types import SECOND, AccountId, ClusterTime
+from keycluster.cluster.wire.errors import InvalidIdentityTokenException, ValidationException
 from keycluster.node.identity.token_signatures import ALGORITHMS, algorithms_of, is_signed_by, load_public_key
 
 TOKEN_CHARACTERS_MAX: Final = 20_000
 """AWS's limit. Kubernetes tokens have about 1,200 characters, and tokens with many groups a few thousand."""
 CLAIM_CHARACTERS_MAX: Final = 1_024
 CLAIM_VALUES_MAX: Final = 20
+"""This limit and the one above apply to `iss`, `sub`, `aud` and `azp`. Only the token's length limits other claims."""
+SESSION_NAME_CLAIM: Final = "https://aws.amazon.com/role_session_name"
+TAGS_CLAIM: Final = "https://aws.amazon.com/tags"
 UNNAMED_KEYS_MAX: Final = 4
 """The maximum number of keys without an id per issuer. Verification has to try each of them."""
 
 NOT_A_TOKEN_TEXT: Final = (
     "The ID Token provided is not a valid JWT. (You may see this error if you sent an Access Token)"  # noqa: S105
 )
-NO_KEY_TEXT: Final = (
-    "Couldn't retrieve verification key from your identity provider, please reference AssumeRoleWithWebIdentity "
-    "documentation for requirements"
-)
 NOT_GENUINE_TEXT: Final = "The signature of the identity token is not valid"
-AUDIENCE_TEXT: Final = "Incorrect token audience"
 
-_TYPES: Final = (None, "jwt", "application/jwt")
+_TYPES: Final = ("", "jwt", "application/jwt")
 """The accepted `typ` header values. Access and logout tokens have other types, but are signed with the same keys."""
 _BASE64URL = re.compile(r"[A-Za-z0-9_-]+", re.ASCII)
+_SURROGATE = re.compile(r"[\ud800-\udfff]")
 
 
 @dataclass(frozen=True, slots=True)
@@ -61,6 +69,48 @@ class VerifiedToken:
 
     identity: WebIdentity
     expires: ClusterTime
+    tags: Tags = ()
+    """The session tags that the token carries. Their limits haven't been checked."""
+    transitive_tag_keys: tuple[str, ...] = ()
+    session_name: str = ""
+
+
+class UnknownSigningKey(InvalidIdentityTokenException):
+    """None of the issuer's stored keys verifies a token. The issuer may have rotated its keys."""
+
+    def __init__(self, message: str, *, issuer: str, reason: str) -> None:
+        super().__init__(message, reason=reason)
+        self.issuer = issuer
+
+
+def session_name(token: VerifiedToken, requested: str | None) -> str:
+    """Returns the name of the session: the one in the token or in the request, which must not differ."""
+    claimed = token.session_name
+    if claimed and requested not in (None, claimed):
+        raise ValidationException("RoleSessionName differs from the session name in the identity token")
+    if not claimed and requested is None:
+        raise ValidationException(f"RoleSessionName is required unless the token has the claim {SESSION_NAME_CLAIM}")
+    return requested or claimed
+
+
+def verify_for_account(token: str, state: StateReader, account: AccountId, now: ClusterTime) -> VerifiedToken:
+    """Like `verify_token`, with the audiences that the account accepts, and the claims of the region's version."""
+
+    def find_issuer(url: str) -> IssuerRecord | None:
+        issuer = load_issuer(state, url)
+        if issuer is None:
+            if issuers.load_provider(state, account, url) is not None:
+                raise InvalidIdentityTokenException(
+                    f"The issuer {url} is not allowed in this region: an operator must register it"
+                )
+            return None
+        audiences = issuers.accepted_audiences(state, account, issuer)
+        return None if audiences is None else replace(issuer, audiences=audiences)
+
+    verified = verify_token(token, find_issuer, now)
+    if region_version(state) < issuers.SINCE:
+        return VerifiedToken(verified.identity.for_session(), verified.expires, session_name=verified.session_name)
+    return verified
 
 
 def verify_token(token: str, find_issuer: Callable[[str], IssuerRecord | None], now: ClusterTime) -> VerifiedToken:
@@ -70,6 +120,7 @@ def verify_token(token: str, find_issuer: Callable[[str], IssuerRecord | None], 
     """
     if len(token) > TOKEN_CHARACTERS_MAX:
         raise _not_a_token()
+    token = token.strip(" \t\r\n")  # SDKs send a token's file as it is, with its line end.
     parts = token.split(".")
     if len(parts) != 3:  # Fewer parts: unsigned. Five parts: encrypted.
         raise _not_a_token()
@@ -77,26 +128,38 @@ def verify_token(token: str, find_issuer: Callable[[str], IssuerRecord | None], 
     algorithm, key_id = _read_header(header)
     issuer = _issuer(claims, find_issuer)
     signed = token.rpartition(".")[0].encode()
-    _verify(issuer, algorithm, key_id, signature, signed)
+    key = _verify(issuer, algorithm, key_id, signature, signed)
     expires = _check_times(claims, now)
-    audience = next((name for name in _texts(claims, "aud") if name in issuer.audiences), None)
+    party = () if _is_empty(claims.get("azp")) else (_text(claims, "azp"),)
+    addressed = () if party and _is_empty(claims.get("aud")) else _texts(claims, "aud")
+    audience = next((name for name in (*party, *addressed) if name in issuer.audiences), None)
     if audience is None:
         raise InvalidIdentityTokenException(AUDIENCE_TEXT)
-    return VerifiedToken(WebIdentity(issuer.url, _for_policies(claims, audience)), expires)
+    # As at AWS, conditions see `azp` as `aud` if it is present, and the token's own `aud` as `oaud`.
+    found = _for_policies(claims) | {"sub": (_text(claims, "sub"),), "aud": party or (audience,), "oaud": addressed}
+    present = tuple(sorted((name, values) for name, values in found.items() if values))
+    identity = WebIdentity(issuer.url, present, audience, issuers.fingerprint(key))
+    return VerifiedToken(identity, expires, *_session_tags(claims), _session_name(claims))
 
 
-def _verify(issuer: IssuerRecord, algorithm: str, key_id: str, signature: bytes, signed: bytes) -> None:
-    """Raises `InvalidIdentityTokenException` unless an issuer key that matches the header has signed the token."""
-    keys = []
+def _verify(issuer: IssuerRecord, algorithm: str, key_id: str, signature: bytes, signed: bytes) -> IssuerKey:
+    """Returns the issuer's key that matches the header and has signed the token. Raises `UnknownSigningKey`."""
+    candidates = []
     for key in issuer.keys:
         is_meant = key.key_id in ("", key_id) or (not key_id and len(issuer.keys) == 1)
         public_key = load_public_key(key.public_key) if is_meant and key.algorithm in ("", algorithm) else None
         if public_key is not None and algorithm in algorithms_of(public_key):
-            keys.append(public_key)
-    if not keys:
-        raise InvalidIdentityTokenException(NO_KEY_TEXT)
-    if not is_signed_by(keys[: UNNAMED_KEYS_MAX + 1], algorithm, signature, signed):
-        raise InvalidIdentityTokenException(NOT_GENUINE_TEXT)
+            candidates.append((key, public_key))
+    for key, public_key in candidates[: UNNAMED_KEYS_MAX + 1]:
+        if is_signed_by(public_key, algorithm, signature, signed):
+            return key
+    registered = ", ".join(key.key_id or "one without an id" for key in issuer.keys) or "none"
+    reason = (
+        f"The token's key id is {key_id[:255]!a} and its algorithm {algorithm}. The issuer's registered keys are: "
+        f"{registered}. If it has new keys, an operator can run `keycluster iam issuer register` again, which without "
+        "--keys follows later rotations too."
+    )
+    raise UnknownSigningKey(NOT_GENUINE_TEXT if candidates else NO_KEY_TEXT, issuer=issuer.url, reason=reason)
 
 
 # Header and claims
@@ -104,9 +167,11 @@ def _verify(issuer: IssuerRecord, algorithm: str, key_id: str, signature: bytes,
 
 def _read_header(header: Mapping[str, Any]) -> tuple[str, str]:
     """Returns the algorithm and the key id ("" if absent). Rejects critical extensions: none is supported."""
-    algorithm, key_id, kind = header.get("alg"), header.get("kid", ""), header.get("typ")
-    is_right = isinstance(algorithm, str) and isinstance(key_id, str) and isinstance(kind, str | None)
-    if not is_right or "crit" in header or (kind.lower() if kind else kind) not in _TYPES:
+    algorithm = header.get("alg")
+    key_id, kind = ("" if header.get(name) is None else header[name] for name in ("kid", "typ"))
+    if not isinstance(algorithm, str) or not isinstance(key_id, str) or not isinstance(kind, str):
+        raise _not_a_token()
+    if "crit" in header or kind.lower() not in _TYPES:
         raise _not_a_token()
     if algorithm not in ALGORITHMS:
         raise InvalidIdentityTokenException("The signing algorithm of the identity token is not supported")
@@ -134,11 +199,61 @@ def _check_times(claims: Mapping[str, Any], now: ClusterTime) -> ClusterTime:
     return expires
 
 
-def _for_policies(claims: Mapping[str, Any], audience: str) -> tuple[tuple[str, tuple[str, ...]], ...]:
-    """Returns the claims that policy conditions can test. As at AWS, `azp` replaces `aud` if it is present."""
-    found = {name: _texts(claims, name) for name in CLAIMS if name in claims}
-    found["sub"], found["aud"] = (_text(claims, "sub"),), (_text(claims, "azp") if "azp" in claims else audience,)
-    return tuple(sorted(found.items()))
+def _for_policies(claims: Mapping[str, Any]) -> dict[str, tuple[str, ...]]:
+    """Returns the values of all claims by folded name, since condition keys ignore case.
+
+    Nothing is truncated or left out for its size: a Deny on a missing claim wouldn't apply. If names differ only in
+    case, the one in lower case counts, so that a custom claim can't pose as a standard one.
+    """
+    found: dict[str, tuple[str, ...]] = {}
+    for name, value in claims.items():
+        folded = fold(_encodable(name))
+        if folded == name or folded not in claims:
+            found[folded] = (*found.get(folded, ()), *_values(value))
+    return found
+
+
+def _values(value: Any) -> tuple[str, ...]:
+    """Returns a claim's strings, and its booleans and integers as JSON writes them. Other types are left out."""
+    values = value if isinstance(value, list) else [value]
+    return tuple(
+        _encodable(one) if isinstance(one, str) else json.dumps(one) for one in values if isinstance(one, str | int)
+    )
+
+
+def _session_name(claims: Mapping[str, Any]) -> str:
+    name = claims.get(SESSION_NAME_CLAIM)
+    if _is_empty(name):
+        return ""
+    if not isinstance(name, str) or not 2 <= len(name) <= NAME_CHARACTERS_MAX or not NAME_PATTERN.fullmatch(name):
+        raise InvalidIdentityTokenException(f"The claim {SESSION_NAME_CLAIM} is not a valid session name")
+    return name
+
+
+def _session_tags(claims: Mapping[str, Any]) -> tuple[Tags, tuple[str, ...]]:
+    """Returns the session tags and the transitive tag keys, from AWS's nested or flattened claims."""
+    nested, prefix = claims.get(TAGS_CLAIM) or {}, f"{TAGS_CLAIM}/principal_tags/"
+    tags = (nested.get("principal_tags") or {}) if isinstance(nested, dict) else None
+    if not isinstance(tags, dict):
+        raise InvalidIdentityTokenException(f"The claim {TAGS_CLAIM} is malformed")
+    tags = tags | {name.removeprefix(prefix): value for name, value in claims.items() if name.startswith(prefix)}
+    values = {_encodable(key): _values(value) for key, value in tags.items()}
+    if any(len(found) > 1 for found in values.values()):
+        raise InvalidIdentityTokenException("A session tag in the identity token has more than one value")
+    transitive = (
+        *_values(nested.get("transitive_tag_keys")),
+        *_values(claims.get(f"{TAGS_CLAIM}/transitive_tag_keys")),
+    )
+    return tuple(sorted((key, found[0]) for key, found in values.items() if found)), tuple(sorted(set(transitive)))
+
+
+def _encodable(text: str) -> str:
+    """Replaces lone surrogates, which JSON can express but UTF-8 can't, with U+FFFD."""
+    return text if text.isascii() else _SURROGATE.sub("\ufffd", text)
+
+
+def _is_empty(value: Any) -> bool:
+    return value in (None, "", [])
 
 
 def _text(claims: Mapping[str, Any], name: str) -> str:
@@ -157,6 +272,8 @@ def _texts(claims: Mapping[str, Any], name: str) -> tuple[str, ...]:
     if not 1 <= len(values) <= CLAIM_VALUES_MAX:
         raise _not_a_token()
     if not all(isinstance(text, str) and 1 <= len(text) <= CLAIM_CHARACTERS_MAX for text in values):
+        raise _not_a_token()
+    if any(map(_SURROGATE.search, values)):
         raise _not_a_token()
     return tuple(values)
 

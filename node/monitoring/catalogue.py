@@ -14,7 +14,8 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on generated code.
-    from keycluster.node.monitoring.snapshot import MetricsSnapshot
+    from keycluster.node.issuers.status import failing_issuers
+from keycluster.node.monitoring.snapshot import MetricsSnapshot
 
 PREFIX: Final = "keycluster_"
 TAKEN: Final = ""
@@ -251,6 +252,11 @@ METRICS: Final = (
         "audit_signed_seconds",
         "Time for which the oldest unsigned audit file has waited for a digest, or 0 if there is none",
         lambda seen: seen.seconds_since(since) if (since := seen.duties.unsigned_since()) else 0,
+    ),
+    _one(
+        "issuers_failing",
+        "Issuers of identity tokens whose keys the leader couldn't fetch at its latest attempt",
+        lambda seen: len(failing_issuers(seen.member.consensus.view)),
     ),
     # Backups.
     _one(

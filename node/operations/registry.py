@@ -23,6 +23,7 @@ from keycluster.node.operations.handlers import (
     imports,
     macs,
     multi_region,
+    oidc_providers,
     policy_reads,
     reads,
     role_sessions,
@@ -48,6 +49,7 @@ IDENTITY_HANDLERS: Final[dict[str, Handler]] = {
         for operation in OPERATIONS.values()
         if operation.service is Service.IAM and hasattr(module, operation.function)
     },
+    **oidc_providers.HANDLERS,
 }
 """The IAM and STS handlers, keyed by operation name. Catalogue entries without one are rejected as unsupported."""
 

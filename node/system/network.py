@@ -2,7 +2,7 @@
 
 TLS follows security.md, 8 and 9:
 
-- The version is always 1.3, except for the AWS API and KMIP, whose clients may support only 1.2.
+- The version is always 1.3, except for the AWS API, KMIP and OIDC issuers, whose other ends may support only 1.2.
 - There are no session tickets, because a resumed session would accept a certificate that has expired since.
 - The peer port requires a client certificate from the peer CA. No other CA is ever loaded.
 
@@ -18,7 +18,7 @@ import ssl
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
-from functools import partial
+from functools import lru_cache, partial
 
 import trio
 from cryptography import x509
@@ -190,6 +190,28 @@ class RealNetwork:
         finally:
             for listener in listeners:
                 _close_listener(listener)
+
+
+async def dial_https(address: str, ca_certificates: tuple[bytes, ...]) -> ByteStream:
+    """Implements `Environment.dial_https`."""
+    try:
+        context = await trio.to_thread.run_sync(_https_context, ca_certificates, abandon_on_cancel=True)
+    except OSError as error:
+        raise DialError(f"the CA certificates for {address} can't be loaded: {error}") from error
+    return await _dial(address, context, server_hostname=split_address(address)[0])
+
+
+@lru_cache(maxsize=64)
+def _https_context(ca_certificates: tuple[bytes, ...]) -> ssl.SSLContext:
+    """Builds a client's TLS context for other people's servers. Loading the operating system's CAs is slow."""
+    context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    context.minimum_version = ssl.TLSVersion.TLSv1_2
+    context.verify_flags |= ssl.VERIFY_X509_PARTIAL_CHAIN  # An operator may trust just an intermediate CA.
+    if ca_certificates:
+        context.load_verify_locations(cadata=b"".join(ca_certificates))
+    else:
+        context.load_default_certs()
+    return context
 
 
 class _ServerTls:

@@ -1,7 +1,6 @@
 """Assembles `keycluster iam …` from the commands in the `iam_…` modules."""
 
 import argparse
-from pathlib import Path
 from typing import Final
 
 from keycluster.cli.access import (
@@ -11,6 +10,7 @@ from keycluster.cli.access import (
     iam_issuers,
     iam_managed_policies,
     iam_policies,
+    iam_providers,
     iam_sessions,
     iam_simulate,
     iam_temporary,
@@ -37,7 +37,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     iam_managed_policies.add_to(_group(group, "managed-policy", "manage policies that can be shared and have versions"))
     _add_access_keys(_group(group, "access-key", "manage a user's access keys (at most two)"))
     _add_sessions(_group(group, "session", "list and revoke the temporary credentials of roles"))
-    _add_issuers(_group(group, "issuer", "manage OIDC identity providers (operators only)"))
+    iam_issuers.add_commands(_group(group, "issuer", "manage the issuers of identity tokens (operators only)"))
+    iam_providers.add_commands(_group(group, "oidc-provider", "manage the audiences that the account accepts"))
     region_command(group, "whoami", "show the caller's ARN", iam_credentials.whoami)
     iam_temporary.add_to(group)
     iam_simulate.add_to(group)
@@ -87,24 +88,3 @@ def _add_sessions(sessions: "argparse._SubParsersAction[argparse.ArgumentParser]
     which = revoke.add_mutually_exclusive_group(required=True)
     which.add_argument("access_key_id", nargs="?", metavar="ID", help="the session's access key id (ASIA…)")
     which.add_argument("--role", metavar="NAME", help="revoke all current sessions of this role")
-
-
-def _add_issuers(issuers: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    register = region_command(
-        issuers, "register", "accept an issuer's identity tokens, or replace its keys", iam_issuers.register
-    )
-    register.add_argument("url", metavar="URL", help="the issuer URL, as in the `iss` claim of its tokens")
-    register.add_argument(
-        "--keys", type=Path, required=True, metavar="FILE", help="the issuer's public keys: a JSON Web Key Set, or PEM"
-    )
-    register.add_argument(
-        "--audience",
-        action="append",
-        metavar="AUD",
-        help="an accepted `aud` claim (repeatable; default: sts.amazonaws.com)",
-    )
-    region_command(issuers, "list", "list the region's issuers", iam_issuers.list_issuers)
-    deregister = region_command(
-        issuers, "deregister", "reject an issuer's tokens, and revoke their sessions", iam_issuers.deregister
-    )
-    deregister.add_argument("url", metavar="URL", help="the issuer URL")

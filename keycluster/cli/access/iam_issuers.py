@@ -1,31 +1,102 @@
-"""`keycluster iam issuer …`: manages OIDC identity providers. These commands need an operator access key."""
+"""`keycluster iam issuer …`: manages the region's issuers of identity tokens. These commands need an operator."""
 
 import argparse
+from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
-from keycluster.cli.common.connection import with_client
-from keycluster.cli.common.output import Output, when
+import keycluster
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.text_files import read_text_file
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import Issuer
+    from keycluster.cluster.wire.admin import Issuer, RegisterIssuerResponse
 
-AUDIENCE: Final = "sts.amazonaws.com"
-"""The default audience, which the AWS SDKs and the EKS pod identity webhook use."""
-KEYS_BYTES_MAX: Final = 131_072
+FILE_BYTES_MAX: Final = 2 * 131_072  # UTF-16 doubles the size.
 ISSUERS_PER_PAGE: Final = 1_000
+FINGERPRINT_CHARACTERS: Final = 16
+
+REGISTER_DESCRIPTION: Final = (
+    "Allows an issuer's identity tokens in this region. Without --keys, the region fetches the issuer's keys by OIDC "
+    "discovery and follows their rotation. Registering again keeps the audiences unless --audience is given; the "
+    "discovery options must be repeated."
+)
+
+
+def add_commands(issuers: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parser = region_command(
+        issuers, "register", "accept an issuer's tokens, or update it", register, description=REGISTER_DESCRIPTION
+    )
+    parser.add_argument("url", metavar="URL", help="the issuer URL, as in the `iss` claim of its tokens")
+    parser.add_argument(
+        "--audience",
+        action="append",
+        metavar="AUD",
+        help="an accepted `aud` or `azp` claim (repeatable; default: unchanged, or sts.amazonaws.com)",
+    )
+    parser.add_argument(
+        "--keys",
+        type=Path,
+        metavar="FILE",
+        help="use these public keys instead of discovery: a JSON Web Key Set, or PEM",
+    )
+    parser.add_argument("--replace", action="store_true", help="allow replacing all of the issuer's registered keys")
+    parser.add_argument(
+        "--discovery-url",
+        metavar="URL",
+        help="the discovery document (default: the issuer URL and /.well-known/openid-configuration)",
+    )
+    parser.add_argument(
+        "--allow-host",
+        action="append",
+        metavar="HOST[:PORT]",
+        help="another host that the document's jwks_uri may name (repeatable)",
+    )
+    parser.add_argument(
+        "--issuer-ca", type=Path, metavar="FILE", help="the CAs of the issuer's TLS certificate (default: the system's)"
+    )
+    parser.add_argument(
+        "--bearer-token-file", type=Path, metavar="FILE", help="a token for an issuer that requires authentication"
+    )
+    region_command(issuers, "list", "list the region's issuers, with their keys' fingerprints", list_issuers)
+    parser = region_command(issuers, "deregister", "reject an issuer's tokens, and revoke their sessions", deregister)
+    parser.add_argument("url", metavar="URL", help="the issuer URL")
 
 
 def register(options: argparse.Namespace, output: Output) -> None:
-    # UTF-16 doubles the size.
-    keys = read_text_file(options.keys, "an issuer's public keys", bytes_max=2 * KEYS_BYTES_MAX).encode()
-    answer = with_client(
-        options,
-        lambda client: client.register_issuer(url=options.url, audiences=options.audience or [AUDIENCE], keys=keys),
-    )
-    ids = ", ".join(key_id or "one without an id" for key_id in answer.key_ids)
-    output.result(answer, lines=[f"registered {answer.url} for {', '.join(answer.audiences)}, with these keys: {ids}"])
+    keys = _read(options.keys, "an issuer's public keys")
+    ca_certificates = _read(options.issuer_ca, "CA certificates")
+    token = _read(options.bearer_token_file, "a bearer token")
+
+    async def act(client: "KeyClient") -> "RegisterIssuerResponse":
+        try:
+            return await client.register_issuer(
+                url=options.url,
+                audiences=options.audience,
+                keys=keys,
+                replace=options.replace,
+                discovery_url=options.discovery_url,
+                allowed_hosts=options.allow_host,
+                ca_certificates=ca_certificates,
+                bearer_token=None if token is None else token.decode().strip(),
+            )
+        except keycluster.errors.ConflictException as error:
+            hint = "give a second cluster its own issuer URL; to replace the keys on purpose, add --replace"
+            raise CommandFailed(error.message, code=error.code, hint=hint) from None
+        except keycluster.errors.ValidationException as error:
+            if "can't fetch" not in error.message:
+                raise
+            hint = "see --issuer-ca, --bearer-token-file, --allow-host and --discovery-url, or give --keys FILE"
+            raise CommandFailed(error.message, code=error.code, hint=hint) from None
+
+    issuer = with_client(options, act)
+    source = "these keys" if issuer.discovery is None else "keys by discovery, currently"
+    lines = [
+        f"registered {issuer.url} for {', '.join(issuer.audiences)}, with {source}: {', '.join(_keys(issuer))}",
+        *(f"skipped: {reason}" for reason in issuer.skipped_keys),
+    ]
+    output.result(issuer, lines=[printable(line) for line in lines])
 
 
 def list_issuers(options: argparse.Namespace, output: Output) -> None:
@@ -39,13 +110,36 @@ def list_issuers(options: argparse.Namespace, output: Output) -> None:
         return issuers
 
     issuers = with_client(options, act)
-    rows = [
-        [issuer.url, ", ".join(issuer.audiences), str(len(issuer.key_ids)), when(issuer.registered)]
-        for issuer in issuers
-    ]
-    output.table(["ISSUER", "AUDIENCES", "KEYS", "REGISTERED"], rows, value={"Issuers": issuers})
+    rows = []
+    for issuer in issuers:
+        first, *others = _keys(issuer) or ["none"]
+        rows.append([issuer.url, ", ".join(issuer.audiences), first, when(issuer.registered), _source(issuer)])
+        rows += [["", "", key, "", ""] for key in others]
+    output.table(
+        ["ISSUER", "AUDIENCES", "KEYS (SHA-256, ID)", "REGISTERED", "SOURCE"], rows, value={"Issuers": issuers}
+    )
 
 
 def deregister(options: argparse.Namespace, output: Output) -> None:
     with_client(options, lambda client: client.deregister_issuer(url=options.url))
     output.result({"Url": options.url}, lines=[f"deregistered {options.url}: its tokens are rejected"])
+
+
+def _read(path: Path | None, what: str) -> bytes | None:
+    return None if path is None else read_text_file(path, what, bytes_max=FILE_BYTES_MAX).encode()
+
+
+def _keys(issuer: "Issuer") -> list[str]:
+    fingerprints = issuer.key_fingerprints or ("-",) * len(issuer.key_ids)  # Release 0.2.0 sends none.
+    return [
+        f"{fingerprint[:FINGERPRINT_CHARACTERS]} ({key_id or 'no id'})"
+        for fingerprint, key_id in zip(fingerprints, issuer.key_ids, strict=True)
+    ]
+
+
+def _source(issuer: "Issuer") -> str:
+    discovery = issuer.discovery
+    if discovery is None:
+        return "file"
+    fetched = "not fetched since the restore" if discovery.fetched is None else f"fetched {when(discovery.fetched)}"
+    return f"discovery, {fetched}" + (f", FAILING: {discovery.error}" if discovery.error else "")

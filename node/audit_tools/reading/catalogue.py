@@ -20,6 +20,7 @@ REGION_WRITES: Final = frozenset(
         "ActivateDomainKey",
         "RetireDomainKey",
         "ActivateAuthorities",
+        "UpdateIssuerKeys",
     }
 )
 """Writes that the region itself initiates."""

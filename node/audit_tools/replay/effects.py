@@ -9,6 +9,7 @@ from datetime import UTC, datetime, timedelta
 from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
+from keycluster.cluster.schema.issuers import discovery_digest, provider_url
 from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, Revocation
 from keycluster.cluster.schema.services import linked_role, name_in
 from keycluster.node.audit_tools.replay.writes import WriteRecord
@@ -333,8 +334,44 @@ def _holder_rules(noun: str) -> dict[str, Rule]:
 
 
 def _register_issuer(record: WriteRecord) -> Iterable[Step]:
-    hashes, audiences = _texts(record.response, "keySha256"), _texts(record.parameters, "audiences")
-    return [Step(Revocation.NARROW_ISSUER, _text(record.parameters, "url"), "\n".join(hashes), "\n".join(audiences))]
+    shown, discovery = record.response, record.response.get("discovery")
+    if isinstance(discovery, dict):
+        hosts, cas = _texts(discovery, "allowedHosts"), _texts(discovery, "caFingerprints")
+        trusted = discovery_digest(_text(discovery, "documentUrl"), hosts, cas)
+    else:
+        trusted = "\n".join(_texts(shown, "keySha256"))
+    audiences = _texts(record.parameters if "audiences" in record.parameters else shown, "audiences")
+    return [Step(Revocation.NARROW_ISSUER, _text(record.parameters, "url"), trusted, "\n".join(audiences))]
+
+
+def _create_provider(record: WriteRecord) -> Iterable[Step]:
+    """Returns the steps for a new provider, whose client ids replace the audiences that the account accepted before."""
+    url, account = _text(record.parameters, "url"), _account(record)
+    client_ids = _texts(record.parameters, "clientIdList") if "clientIdList" in record.parameters else []
+    added = [Step(Revocation.REMOVE_CLIENT_ID, url, one, account=account, is_undo=True) for one in client_ids]
+    return [Step(Revocation.NARROW_PROVIDER, url, value="\n".join(client_ids), account=account), *added]
+
+
+def _on_provider(kind: Revocation, name: str = "", *, is_undo: bool = False) -> Steps:
+    def steps(record: WriteRecord) -> Iterable[Step]:
+        named = name and _text(record.parameters, name)
+        return [Step(kind, _provider(record), named, account=_account(record), is_undo=is_undo)]
+
+    return steps
+
+
+def _tag_provider(record: WriteRecord) -> Iterable[Step]:
+    tags, step = record.parameters.get("tags") or [], Step(Revocation.SET_PROVIDER_TAG, _provider(record))
+    return [step._replace(name=_text(tag, "key"), value=_text(tag, "value"), account=_account(record)) for tag in tags]
+
+
+def _untag_provider(record: WriteRecord) -> Iterable[Step]:
+    keys = _texts(record.parameters, "tagKeys")
+    return [Step(Revocation.SET_PROVIDER_TAG, _provider(record), key, account=_account(record)) for key in keys]
+
+
+def _provider(record: WriteRecord) -> str:
+    return provider_url(_text(record.parameters, "openIdConnectProviderArn"))
 
 
 def _add_to_organisation(record: WriteRecord) -> Iterable[Step]:
@@ -366,7 +403,8 @@ def _replayed(record: WriteRecord) -> Iterable[Step]:
 
 _REVOKES, _GRANTS, _BOTH, _NEITHER = Effect.REVOKES, Effect.GRANTS, Effect.BOTH, Effect.NEITHER
 _BY_RESTORE: Final = Rule(_REVOKES)
-"""The rule for things that the restore itself revokes: sessions, join tokens, HSM connections and the domain key."""
+"""The rule for things that the restore itself revokes: sessions, join tokens, HSM connections, discovered issuer keys
+and the domain key."""
 _ROTATE_AGAIN: Final = Rule(_NEITHER, advice="the new key material is lost, and the old encrypts again: rotate the key")
 _STORE: Final = "the custom key store is disconnected: its owner must repeat this before connecting it"
 _NEW_CA: Final = "if the CAs get new keys, run `keycluster endpoints update` and give clients the new CA file"
@@ -454,6 +492,17 @@ RULES: Final[dict[str, Rule]] = {
     "sts:AssumeRoleWithWebIdentity": Rule(_GRANTS),
     "sts:GetSessionToken": Rule(_GRANTS),
     "RevokeRoleSessions": _BY_RESTORE,
+    "iam:CreateOpenIDConnectProvider": Rule(_BOTH, _create_provider),
+    "iam:DeleteOpenIDConnectProvider": Rule(_REVOKES, _on_provider(Revocation.NARROW_PROVIDER)),
+    "iam:AddClientIDToOpenIDConnectProvider": Rule(
+        _GRANTS, _on_provider(Revocation.REMOVE_CLIENT_ID, "clientId", is_undo=True)
+    ),
+    "iam:RemoveClientIDFromOpenIDConnectProvider": Rule(
+        _REVOKES, _on_provider(Revocation.REMOVE_CLIENT_ID, "clientId")
+    ),
+    "iam:UpdateOpenIDConnectProviderThumbprint": Rule(_NEITHER),
+    "iam:TagOpenIDConnectProvider": Rule(_BOTH, _tag_provider),
+    "iam:UntagOpenIDConnectProvider": Rule(_BOTH, _untag_provider),
     # Operators.
     "CreateAccessKey": Rule(_GRANTS),
     "CreateScopedAccessKey": Rule(_GRANTS),
@@ -461,6 +510,7 @@ RULES: Final[dict[str, Rule]] = {
     "DeactivateAccessKey": Rule(_REVOKES, _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId")),
     "RegisterIssuer": Rule(_BOTH, _register_issuer, advice="register the issuer again to add its newer keys"),
     "DeregisterIssuer": Rule(_REVOKES, _named_by(Revocation.DEREGISTER_ISSUER, "url")),
+    "UpdateIssuerKeys": _BY_RESTORE,
     "RegisterService": Rule(_GRANTS),
     "AddAccountToOrganisation": Rule(_BOTH, _add_to_organisation),
     "RemoveAccountFromOrganisation": Rule(_BOTH, _named_by(Revocation.SET_ORGANISATION, "account")),

@@ -23,6 +23,7 @@ SAME_TIME: Final = timedelta(milliseconds=1)
 _DELETIONS: Final = (Revocation.DELETE_USER, Revocation.DELETE_ROLE)
 _EXCLUSIVE: Final = (
     Revocation.SET_TAG,
+    Revocation.SET_PROVIDER_TAG,
     Revocation.SET_ALIAS,
     Revocation.SET_IAM_TAG,
     Revocation.SET_BOUNDARY,

@@ -13,11 +13,12 @@ import msgspec
 from keycluster.cluster.authorisation.scopes import Scope
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import open_secret
+from keycluster.cluster.environment import DialHttps, no_https
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.audit_spools import drained_nodes
 from keycluster.cluster.schema.commands import Caller, Receipt
-from keycluster.cluster.schema.identities import IssuerRecord, issuers
-from keycluster.cluster.schema.identity_commands import DeregisterIssuer, RegisterIssuer
+from keycluster.cluster.schema.identities import IssuerRecord, load_issuer
+from keycluster.cluster.schema.identity_commands import DeregisterIssuer
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.organisations import (
     AddAccountToOrganisation,
@@ -58,10 +59,12 @@ from keycluster.node.backup.producer import BackupProducer
 from keycluster.node.backup.status import backup_status
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.identity.access_keys import generate_access_key, new_account, seal_access_key
-from keycluster.node.identity.issuer_keys import read_issuer_keys
+from keycluster.node.identity.issuer_description import describe_issuer
 from keycluster.node.identity.recovery_key import RecoveryKey
+from keycluster.node.issuers.status import issuer_warnings, list_issuers
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.operations.framework.node_context import NodeContext
+from keycluster.node.operations.handlers.issuer_registration import registration_command
 from keycluster.node.operations.handlers.policy_warnings import policy_warnings
 from keycluster.node.operations.handlers.replay import replay_command, with_narrowed_policy
 from keycluster.node.rotation.description import describe_rotation
@@ -114,6 +117,7 @@ class AdminHandlers:
     """None if this node doesn't create backups."""
     servers: Callable[[], tuple[admin.RequestServerStatus, ...]] = tuple
     deliver: Callable[[], Awaitable[admin.DeliverAuditRecordsResponse]] | None = None
+    dial_https: DialHttps = no_https
 
     def by_name(self) -> dict[str, Callable[[OperatorCall], Awaitable[msgspec.Struct]]]:
         """Returns the handlers, keyed by operation name."""
@@ -129,7 +133,8 @@ class AdminHandlers:
         members = list(load_members(context.view))
         own = next((member for member in members if member.node == context.node), None)
         audit = self.audit()
-        of_policies = policy_warnings(context.view) if status.leader in (None, context.node) else ()
+        reports_region = status.leader in (None, context.node)
+        of_region = (*policy_warnings(context.view), *issuer_warnings(context.view)) if reports_region else ()
         return admin.NodeStatusResponse(
             region=context.region,
             node_id=context.node,
@@ -147,7 +152,7 @@ class AdminHandlers:
                 if member.state is not MemberState.REMOVED
             ),
             lease_holders=status.lease_holders,
-            warnings=(*status.warnings, *audit.warnings, *of_policies),
+            warnings=(*status.warnings, *audit.warnings, *of_region),
             version=region_version(context.view),
             audit_bytes=audit.bytes,
             audit_oldest=None if audit.oldest is None else audit.oldest / SECOND,
@@ -267,10 +272,10 @@ class AdminHandlers:
         return msgspec.msgpack.decode(await self._change(call, body), type=admin.SetAccountQuotaResponse)
 
     async def register_issuer(self, call: OperatorCall) -> msgspec.Struct:
-        asked = call.request
-        body = RegisterIssuer(asked.url, asked.audiences, read_issuer_keys(asked.keys))
-        issuer = decode_record(await self._change(call, body), IssuerRecord)
-        return admin.RegisterIssuerResponse(**msgspec.structs.asdict(_issuer(issuer)))
+        known = await self._read(lambda view: load_issuer(view, call.request.url))
+        body, skipped = await registration_command(call.request, known, self.context, self.dial_https)
+        issuer = describe_issuer(decode_record(await self._change(call, body), IssuerRecord), body.discovery)
+        return admin.RegisterIssuerResponse(**msgspec.structs.asdict(issuer), skipped_keys=skipped)
 
     async def deregister_issuer(self, call: OperatorCall) -> msgspec.Struct:
         await self._change(call, DeregisterIssuer(call.request.url))
@@ -279,9 +284,9 @@ class AdminHandlers:
     async def list_issuers(self, call: OperatorCall) -> msgspec.Struct:
         """Lists issuers in order of URL."""
         request, limit = call.request, call.request.limit or ISSUERS_PAGE_DEFAULT
-        found = await self._read(lambda view: list(issuers(view, after=request.marker or "", limit=limit + 1)))
+        found = await self._read(lambda view: list_issuers(view, after=request.marker or "", limit=limit + 1))
         marker = found[limit - 1].url if len(found) > limit else None
-        return admin.ListIssuersResponse(issuers=tuple(map(_issuer, found[:limit])), next_marker=marker)
+        return admin.ListIssuersResponse(issuers=tuple(found[:limit]), next_marker=marker)
 
     async def register_service(self, call: OperatorCall) -> msgspec.Struct:
         account = call.request.account or new_account(self.context.entropy)
@@ -420,15 +425,6 @@ def _access_key_entry(key: AccessKeyRecord) -> admin.AccessKeyEntry:
         scope=Scope.ALL.value if key.operator else key.scope or None,
         active=key.active,
         created=key.created / SECOND,
-    )
-
-
-def _issuer(issuer: IssuerRecord) -> admin.Issuer:
-    return admin.Issuer(
-        url=issuer.url,
-        audiences=issuer.audiences,
-        key_ids=tuple(key.key_id for key in issuer.keys),
-        registered=issuer.registered / SECOND,
     )
 
 

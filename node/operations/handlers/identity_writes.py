@@ -6,6 +6,8 @@ and a retry gets the same secret as the first attempt.
 """
 
 from base64 import b64decode
+from collections.abc import Iterator
+from contextlib import contextmanager
 from typing import Final
 
 from msgspec import Struct
@@ -15,7 +17,7 @@ from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Purpose
 from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema.commands import Caller, CommandBody, web_identity_caller
-from keycluster.cluster.schema.identities import HOUR_S, IdentityKind, load_issuer
+from keycluster.cluster.schema.identities import HOUR_S, IdentityKind
 from keycluster.cluster.schema.records import WebIdentity
 from keycluster.cluster.schema.sessions import TOKEN_SECONDS_DEFAULT
 from keycluster.cluster.state_machine.apply_sessions import authorise_token
@@ -25,7 +27,7 @@ from keycluster.cluster.wire import iam, sts
 from keycluster.cluster.wire.errors import KmsError, KMSInternalException, ValidationException
 from keycluster.node.identity.access_keys import generate_access_key, generate_unique_id, seal_credential
 from keycluster.node.identity.session_token import session_token
-from keycluster.node.identity.web_identity import verify_token
+from keycluster.node.identity.web_identity import session_name, verify_for_account
 from keycluster.node.operations.caches.cached_key import raise_unavailable
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.node_context import NodeContext
@@ -129,32 +131,44 @@ def assume_role_with_web_identity(
     Anybody with a token can name any role. A command that `apply` would reject must not reach the log, where it would
     delay the commands of the role's account.
     """
-    if request.role_session_name is None:
-        raise ValidationException("The request needs a RoleSessionName.")
     now = call.node.consensus.cluster_time()
     if now is None:
         raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
-    token = verify_token(request.web_identity_token, lambda url: load_issuer(call.node.view, url), now)
+    serving = call.node.consensus.may_serve()  # Rule L3: before the state is read.
+    with _retryable_unless(serving):
+        token = verify_for_account(request.web_identity_token, call.node.view, _account_in(request.role_arn), now)
     call.details.web_identity = token.identity  # A denial is recorded for the role's owner.
     body = commands.AssumeRoleWithWebIdentity(
         role_arn=request.role_arn,
-        session=request.role_session_name,
+        session=session_name(token, request.role_session_name),
         seconds=request.duration_seconds or HOUR_S,
         credential=_credential(call, for_session=True),
         web_identity=token.identity,
         token_expires=token.expires,
         policy=request.policy or "",
         policy_arns=policy_arns_of(request.policy_arns),
+        tags=token.tags,
+        transitive_tag_keys=token.transitive_tag_keys,
     )
-    serving = call.node.consensus.may_serve()  # Rule L3: before the state is read.
     caller = replace(caller_of(body, call.caller), secure=call.caller.secure)
-    try:
+    with _retryable_unless(serving):
         authorise_token(call.node.view, call.node.region_record, now, caller, body)
+    return body
+
+
+@contextmanager
+def _retryable_unless(serving: bool) -> Iterator[None]:
+    """Turns errors into retryable ones on a node without a lease: the role or issuer may be newer than its state."""
+    try:
+        yield
     except KmsError:
-        if not serving:  # The role may be newer than this node's state.
+        if not serving:
             raise KMSInternalException("This node can't serve at the moment. Try another node of the region.") from None
         raise
-    return body
+
+
+def _account_in(arn: str) -> AccountId:
+    return AccountId("".join(arn.split(":", 5)[4:5]))
 
 
 def user_asked_for(call: Invocation, name: str | None) -> str:
@@ -175,8 +189,7 @@ def caller_of(body: CommandBody, caller: Caller) -> Caller:
     """Returns the caller to put in the command. For AssumeRoleWithWebIdentity it comes from the verified token."""
     if not isinstance(body, commands.AssumeRoleWithWebIdentity):
         return caller
-    account = AccountId("".join(body.role_arn.split(":", 5)[4:5]))
-    return web_identity_caller(account, body.web_identity, caller.source)
+    return web_identity_caller(_account_in(body.role_arn), body.web_identity, caller.source)
 
 
 def caller_answered(response: object, caller: Caller) -> Caller:

@@ -25,7 +25,7 @@ from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonic
 from keycluster.cluster.policies import Decision, PolicyKind, Reason, refusal
 from keycluster.cluster.schema.aws_policies import is_aws_policy
 from keycluster.cluster.schema.groups import groups_of_user
-from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, load_issuer, load_user
+from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, load_user
 from keycluster.cluster.schema.sessions import NO_TERMS, SessionTermsRecord
 from keycluster.cluster.state_machine.iam_targets import IamTargets
 from keycluster.cluster.state_machine.session_terms import check_session_policies, session_terms
@@ -38,7 +38,7 @@ from keycluster.cluster.wire.errors import (
     NoSuchEntityException,
     ValidationException,
 )
-from keycluster.node.identity.web_identity import verify_token
+from keycluster.node.identity.web_identity import verify_for_account
 from keycluster.node.operations.framework.invocation import Invocation
 
 HIDDEN: Final = "the key doesn't exist, or its account doesn't allow it"
@@ -110,7 +110,7 @@ def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTi
         return find_principal(view, region, call.caller, request.principal, terms)[1] or who
     if request.web_identity_token is None:
         return who
-    token = verify_token(request.web_identity_token, lambda url: load_issuer(view, url), now)
+    token = verify_for_account(request.web_identity_token, view, call.caller.account, now)
     return bearer(region, call.caller, token.identity, NO_TERMS)
 
 

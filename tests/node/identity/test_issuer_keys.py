@@ -5,6 +5,8 @@ from typing import Any
 
 import pytest
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+from hypothesis import given, settings
+from hypothesis import strategies as st
 
 from keycluster.cluster.schema.identities import ISSUER_KEYS_MAX, IssuerKey
 from keycluster.cluster.wire.errors import ValidationException
@@ -49,7 +51,7 @@ def test_key_set_is_read() -> None:
         jwk(CURVE, crv="secp256k1", alg="ES256K", kid="k"),
         {"kty": "oct", "k": "AAAA"},
     ]
-    found = read_issuer_keys(key_set(jwk(RSA), *others, jwk(CURVE), jwk(EDWARDS, alg=None)))
+    found = read_issuer_keys(key_set(jwk(RSA), *others, jwk(CURVE), jwk(EDWARDS, alg=None))).keys
     assert found == (
         IssuerKey("RS256", RSA.public_key, "RS256"),
         IssuerKey("ES384", CURVE.public_key, "ES384"),
@@ -59,20 +61,64 @@ def test_key_set_is_read() -> None:
 
 def test_pem_is_read() -> None:
     """This is the format of the Kubernetes API server's `--service-account-key-file`."""
-    found = read_issuer_keys(b"# old\n" + pem(RSA) + b"\n# new\n" + pem(CURVE))
+    found = read_issuer_keys(b"# old\n" + pem(RSA) + b"\n# new\n" + pem(CURVE)).keys
     assert found == (IssuerKey("", RSA.public_key), IssuerKey("", CURVE.public_key))
+
+
+ODD = {
+    "the same key": (jwk(RSA), ""),
+    "no object": ("key", ""),
+    "for encryption": (jwk(CURVE, use=None, key_ops=["deriveKey"]), ""),
+    "weak": (jwk(TokenIssuer(bits=1024), kid="old"), "the key 'old' can't sign tokens"),
+    "a list of algorithms": (jwk(CURVE, alg=["ES384"]), "can't sign tokens"),
+    "an object as its curve": (jwk(CURVE, crv={}), "can't sign tokens"),
+    "only a certificate chain": (jwk(RSA, kid="x", n=None, e=None, x5c=["AAAA"]), "malformed"),
+    "control characters": (jwk(CURVE, kid="\x1b[2J"), "not a string of printable"),
+    "a lone surrogate": (jwk(CURVE, kid="\ud800"), "not a string of printable"),
+}
+
+
+@pytest.mark.parametrize("what", ODD)
+def test_odd_key_is_skipped(what):
+    member, reason = ODD[what]
+    found = read_issuer_keys(key_set(member, jwk(RSA)))
+    assert found.keys == (IssuerKey("RS256", RSA.public_key, "RS256"),)
+    assert len(found.skipped) == bool(reason)
+    assert reason in "".join(found.skipped)
+
+
+def test_keys_may_share_an_id_and_have_null_fields():
+    """RFC 7517, section 4.5. Entra's keys have no `alg`, and some servers write absent fields as null."""
+    members = jwk(RSA, kid="k", x5t="AAAA") | {"alg": None, "use": None, "d": None, "crv": ""}, jwk(CURVE, kid="k")
+    assert read_issuer_keys(key_set(*members)).keys == (
+        IssuerKey("k", RSA.public_key),
+        IssuerKey("k", CURVE.public_key, "ES384"),
+    )
+
+
+VALUES = st.none() | st.integers() | st.text(max_size=6) | st.lists(st.text(max_size=6), max_size=2) | st.just({})
+FIELDS = st.sampled_from(["kty", "kid", "alg", "use", "key_ops", "crv", "n", "e", "x", "y"])
+
+
+@settings(max_examples=60, deadline=None, derandomize=True)
+@given(issuer=st.sampled_from([RSA, CURVE, EDWARDS]), changed=st.dictionaries(FIELDS, VALUES, max_size=3))
+def test_no_public_key_disables_the_others(issuer, changed):
+    found = read_issuer_keys(key_set(jwk(issuer) | changed, jwk(RSA, kid="good")))
+    assert IssuerKey("good", RSA.public_key, "RS256") in found.keys
 
 
 PRIVATE = RSA.key.private_bytes(Encoding.PEM, PrivateFormat.TraditionalOpenSSL, NoEncryption())
 REFUSED: dict[str, tuple[bytes, str]] = {
     "nothing": (b"", "neither a JSON Web Key Set nor PEM"),
     "a list": (b"[]", "neither"),
-    "keys that are no objects": (key_set("key"), "neither"),
+    "keys that are no objects": (key_set("key"), "not 0"),
     "a member twice": (b'{"keys": [], "keys": []}', "neither"),
     "no key": (key_set(), "1 to 32 signing keys, not 0"),
     "too many keys": (key_set(*(jwk(RSA, kid=f"{n}") for n in range(ISSUER_KEYS_MAX + 1))), "not 33"),
-    "one id twice": (key_set(jwk(RSA), jwk(RSA)), "the same id"),
-    "many without an id": (pem(RSA) * (UNNAMED_KEYS_MAX + 1), "At most 4"),
+    "many without an id": (
+        b"".join(pem(TokenIssuer("EdDSA", number=n)) for n in range(UNNAMED_KEYS_MAX + 1)),
+        "At most 4",
+    ),
     "too much": (b" " * (FILE_BYTES_MAX + 1), "larger than 131,072 bytes"),
     "a private key": (PRIVATE, "has a private key"),
     "a private key in a set": (key_set(jwk(RSA, d="AQAB")), "has a private key"),

@@ -13,15 +13,18 @@ from msgspec.structs import replace
 
 from keycluster.cluster.schema.identities import TOKEN_SKEW_S, IssuerKey
 from keycluster.cluster.types import SECOND, ClusterTime
-from keycluster.cluster.wire.errors import ExpiredTokenException, InvalidIdentityTokenException
+from keycluster.cluster.wire.errors import ExpiredTokenException, InvalidIdentityTokenException, ValidationException
 from keycluster.node.identity.token_signatures import ALGORITHMS
 from keycluster.node.identity.web_identity import (
     AUDIENCE_TEXT,
     NO_KEY_TEXT,
     NOT_A_TOKEN_TEXT,
     NOT_GENUINE_TEXT,
+    SESSION_NAME_CLAIM,
+    TAGS_CLAIM,
     TOKEN_CHARACTERS_MAX,
     VerifiedToken,
+    session_name,
     verify_token,
 )
 from tests.support.context_on_memory import NOW
@@ -49,7 +52,7 @@ def test_token_of_every_algorithm_is_verified(algorithm: str) -> None:
     token = issuer.token(issuer.claims(NOW))
     found = verified(token, issuer=issuer)
     assert found.identity.issuer == URL
-    assert dict(found.identity.claims) == {"aud": (AUDIENCE,), "sub": (SUBJECT,)}
+    assert dict(found.identity.for_session().claims) == {"aud": (AUDIENCE,), "sub": (SUBJECT,)}
     assert found.expires == NOW + 3600 * SECOND
     altered = issuer.token(issuer.claims(NOW, sub="system:serviceaccount:payments:admin"))
     head, _, signature = token.rpartition(".")
@@ -103,6 +106,7 @@ NO_TOKENS = {
     "no algorithm": ISSUER.token(ISSUER.claims(NOW), ISSUER.header(alg=None)),
     "several subjects": ISSUER.token(ISSUER.claims(NOW, sub=["a", "b"])),
     "a long subject": ISSUER.token(ISSUER.claims(NOW, sub="a" * 1_025)),
+    "a lone surrogate in the subject": ISSUER.token(ISSUER.claims(NOW, sub="\ud800")),
     "many audiences": ISSUER.token(ISSUER.claims(NOW, aud=[AUDIENCE] * 21)),
     "audiences that are no texts": ISSUER.token(ISSUER.claims(NOW, aud=[AUDIENCE, {}])),
 }
@@ -118,7 +122,7 @@ WRONG: dict[str, tuple[str, str]] = {
     "another issuer": (ISSUER.token(ISSUER.claims(NOW, iss="https://example.com")), "No OpenIDConnect provider found"),
     "its issuer with a slash": (ISSUER.token(ISSUER.claims(NOW, iss=f"{URL}/")), "No OpenIDConnect provider found"),
     "another audience": (ISSUER.token(ISSUER.claims(NOW, aud="https://kubernetes.default.svc")), AUDIENCE_TEXT),
-    "an authorised party alone": (ISSUER.token(ISSUER.claims(NOW, aud="other", azp=AUDIENCE)), AUDIENCE_TEXT),
+    "another authorised party": (ISSUER.token(ISSUER.claims(NOW, aud="other", azp="client")), AUDIENCE_TEXT),
     "not yet valid": (ISSUER.token(ISSUER.claims(NOW, nbf=NOW // SECOND + 301)), "The identity token is not valid yet"),
     "from the future": (ISSUER.token(ISSUER.claims(NOW, iat=NOW // SECOND + 301)), "The identity token is not valid"),
     "another key": (TokenIssuer(number=1).token(ISSUER.claims(NOW)), NOT_GENUINE_TEXT),
@@ -180,10 +184,65 @@ def test_key_is_found_with_and_without_an_id() -> None:
 def test_claims_are_what_policies_may_ask_for() -> None:
     """Conditions see the authorised party, if any, as the audience. AWS does the same."""
     claims = ISSUER.claims(NOW, aud=["https://kubernetes.default.svc", "vault"], amr=["authenticated"], email="a@b.c")
-    found = dict(verified(ISSUER.token(claims)).identity.claims)
+    found = dict(verified(ISSUER.token(claims)).identity.for_session().claims)
     assert found == {"amr": ("authenticated",), "aud": ("vault",), "sub": (SUBJECT,)}
     found = dict(verified(ISSUER.token({**claims, "azp": "client-7"})).identity.claims)
     assert found["aud"] == ("client-7",)
+
+
+def test_every_claim_reaches_policies():
+    """None is dropped or cut for its size, since a Deny on it would then not apply."""
+    groups = [f"group-{number}" for number in range(200)]
+    extra = {"Job_Workflow_Ref": "x" * 2_000, "groups": groups, "protected": True, "runner": 7, "name": "a\ud800"}
+    identity = verified(ISSUER.token(ISSUER.claims(NOW, **extra))).identity
+    assert identity.values("iss") == (URL,)
+    assert identity.values("job_workflow_ref") == ("x" * 2_000,)
+    assert identity.values("groups") == tuple(groups)
+    assert [identity.values(name) for name in ("protected", "runner", "name")] == [("true",), ("7",), ("a\ufffd",)]
+    assert identity.values("kubernetes.io") == ()
+
+
+def test_custom_claim_cannot_pose_as_a_standard_one():
+    identity = verified(ISSUER.token(ISSUER.claims(NOW, Sub="admin", ISS="https://other", oaud="other"))).identity
+    assert [identity.values(name) for name in ("sub", "iss", "oaud")] == [(SUBJECT,), (URL,), (AUDIENCE,)]
+
+
+PROVIDERS = {
+    "GitHub": ({"typ": "JWT", "x5t": "AAAA"}, {"aud": AUDIENCE, "head_ref": "", "base_ref": ""}),
+    "GitLab": ({"typ": "JWT"}, {"aud": AUDIENCE, "runner_id": 1, "ci_config_sha": None, "groups_direct": []}),
+    "Keycloak": ({"typ": "JWT"}, {"aud": "account", "azp": AUDIENCE, "typ": "Bearer", "realm_access": {"roles": []}}),
+    "Keycloak without an audience mapper": ({}, {"aud": None, "azp": AUDIENCE}),
+    "Entra": ({"typ": "JWT"}, {"aud": AUDIENCE, "azp": None, "amr": [], "ver": "2.0"}),
+    "empty strings": ({"typ": "", "kid": ""}, {"azp": "", "amr": "", "nbf": None}),
+    "nulls": ({"typ": None, "kid": None}, {"amr": None, "iat": None}),
+}
+
+
+@pytest.mark.parametrize("end", ["", "\n", "\r\n"])
+@pytest.mark.parametrize("provider", PROVIDERS)
+def test_tokens_of_real_providers_are_accepted(provider, end):
+    header, claims = PROVIDERS[provider]
+    identity = verified(ISSUER.token(ISSUER.claims(NOW) | claims, ISSUER.header() | header) + end).identity
+    assert (identity.audience, identity.values("aud")) == (AUDIENCE, (AUDIENCE,))
+
+
+def test_session_tags_are_read_in_both_forms():
+    nested = {TAGS_CLAIM: {"principal_tags": {"team": ["pay"], "env": ["prod"]}, "transitive_tag_keys": ["team"]}}
+    flat = {"principal_tags/team": "pay", "principal_tags/env": "prod", "transitive_tag_keys": ["team"]}
+    for claims in (nested, {f"{TAGS_CLAIM}/{name}": value for name, value in flat.items()}):
+        found = verified(ISSUER.token(ISSUER.claims(NOW) | claims))
+        assert (found.tags, found.transitive_tag_keys) == ((("env", "prod"), ("team", "pay")), ("team",))
+    for malformed in ("text", {"principal_tags": ["team"]}, {"principal_tags": {"team": ["a", "b"]}}):
+        assert "tag" in refused(ISSUER.token(ISSUER.claims(NOW) | {TAGS_CLAIM: malformed}))
+
+
+def test_session_is_named_by_the_token_or_the_request():
+    named = verified(ISSUER.token(ISSUER.claims(NOW) | {SESSION_NAME_CLAIM: "job-1"}))
+    assert session_name(named, None) == session_name(named, "job-1") == session_name(verified(GOOD), "job-1") == "job-1"
+    for token, requested in ((named, "other"), (verified(GOOD), None)):
+        with pytest.raises(ValidationException):
+            session_name(token, requested)
+    assert "session name" in refused(ISSUER.token(ISSUER.claims(NOW) | {SESSION_NAME_CLAIM: "a/b"}))
 
 
 def test_longest_token_is_read() -> None:

@@ -217,6 +217,18 @@ class Scene:
         await iam.create_service_linked_role(aws_service_name="queues.amazonaws.com")
         await root.revoke_role_sessions(role_name="narrowed")
         await root.sts.get_session_token()
+        await self._write_providers(iam)
+
+    async def _write_providers(self, iam):
+        created = await iam.create_open_id_connect_provider(url=KEPT_URL, client_id_list=[AUDIENCE, "removed"])
+        kept = {"open_id_connect_provider_arn": created.open_id_connect_provider_arn}
+        await iam.add_client_id_to_open_id_connect_provider(**kept, client_id="added")
+        await iam.remove_client_id_from_open_id_connect_provider(**kept, client_id="removed")
+        await iam.update_open_id_connect_provider_thumbprint(**kept, thumbprint_list=["a" * 40])
+        await iam.tag_open_id_connect_provider(**kept, tags=[{"Key": "team", "Value": "red"}])
+        await iam.untag_open_id_connect_provider(**kept, tag_keys=["team"])
+        created = await iam.create_open_id_connect_provider(url=DROPPED_URL, client_id_list=[AUDIENCE])
+        await iam.delete_open_id_connect_provider(open_id_connect_provider_arn=created.open_id_connect_provider_arn)
 
     async def _write_key_stores(self, root):
         """No HSM runs, so the store stays in the connecting state."""

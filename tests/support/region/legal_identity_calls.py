@@ -88,6 +88,19 @@ def _show_token(scene: Scene) -> list[Call]:
     return [(role | {"WebIdentityToken": scene.token} | _SESSION_POLICIES, "")]
 
 
+def _new_provider(scene: Scene) -> Members:
+    lists = {"ClientIDList": ["app"], "ThumbprintList": ["a" * 40], "Tags": [{"Key": "team", "Value": "red"}]}
+    return {"Url": f"https://{scene.name('issuer-')}.example/tenant", **lists}
+
+
+def _on_provider(**members: Any) -> Callable[[Scene], list[Call]]:
+    def calls(scene: Scene) -> list[Call]:
+        arn = scene.iam.create_open_id_connect_provider(**_new_provider(scene))["OpenIDConnectProviderArn"]
+        return [({"OpenIDConnectProviderArn": arn, **members}, "")]
+
+    return calls
+
+
 def _deletion(scene: Scene) -> list[Call]:
     task = scene.iam.delete_service_linked_role(RoleName=scene.linked_role())["DeletionTaskId"]
     return [({"DeletionTaskId": task}, "")]
@@ -110,6 +123,16 @@ IDENTITIES: dict[str, Callable[[Scene], list[Call]]] = {
     "iam:CreateServiceLinkedRole": lambda scene: [({"AWSServiceName": scene.service(), "Description": "files"}, "")],
     "iam:DeleteServiceLinkedRole": lambda scene: [({"RoleName": scene.linked_role()}, "")],
     "iam:GetServiceLinkedRoleDeletionStatus": _deletion,
+    "iam:CreateOpenIDConnectProvider": lambda scene: [(_new_provider(scene), "")],
+    "iam:GetOpenIDConnectProvider": _on_provider(),
+    "iam:ListOpenIDConnectProviders": lambda _: [({}, "")],
+    "iam:DeleteOpenIDConnectProvider": _on_provider(),
+    "iam:AddClientIDToOpenIDConnectProvider": _on_provider(ClientID="other"),
+    "iam:RemoveClientIDFromOpenIDConnectProvider": _on_provider(ClientID="app"),
+    "iam:UpdateOpenIDConnectProviderThumbprint": _on_provider(ThumbprintList=["b" * 40]),
+    "iam:TagOpenIDConnectProvider": _on_provider(Tags=[{"Key": "env", "Value": "prod"}]),
+    "iam:UntagOpenIDConnectProvider": _on_provider(TagKeys=["team"]),
+    "iam:ListOpenIDConnectProviderTags": _on_provider(Marker="1", MaxItems=1),
     "iam:UpdateAssumeRolePolicy": lambda scene: [({"RoleName": scene.role(), "PolicyDocument": TRUST}, "")],
     "iam:PutUserPolicy": lambda scene: _new_policy({"UserName": scene.user()}),
     "iam:GetUserPolicy": lambda scene: [({"UserName": scene.user(policy_name="a"), "PolicyName": "a"}, "")],

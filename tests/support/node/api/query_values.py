@@ -6,6 +6,12 @@ ROLE = "arn:aws:iam::123456789012:role/backup"
 
 VALUES: dict[str, tuple[Any, Any]] = {
     "ProvidedContextsListType": ([{"ProviderArn": ROLE, "ContextAssertion": "text"}], [{"ProviderArn": "arn"}]),
+    "ContextProvider": ({"SubjectSourceKey": "sub"}, {"SubjectSourceKey": ""}),
+    "OpenIDConnectProviderUrlType": ("https://issuer.example", ""),
+    "clientIDListType": (["app"], [""]),
+    "clientIDType": ("app", ""),
+    "identityCenterInstanceArnType": ("arn:aws:sso:::instance/ssoins-0123456789abcdef", "arn"),
+    "thumbprintListType": (["a" * 40], ["a"]),
     "DeletionTaskIdType": ("task/1", ""),
     "EntityType": ("Role", "Robot"),
     "PolicyUsageType": ("PermissionsBoundary", "Boundary"),

@@ -137,6 +137,19 @@ def web_identity_request(scene: Scene, *, is_trusted: bool = True) -> Prepared:
     return Prepared({"RoleArn": arn, "RoleSessionName": "session", "WebIdentityToken": token}, (arn,))
 
 
+def _new_provider(scene: Scene) -> Prepared:
+    url, tags = f"https://{scene.node.name()}.example", [{"Key": "a", "Value": "b"}]
+    return Prepared({"Url": url, "ClientIDList": [AUDIENCE], "ThumbprintList": ["a" * 40], "Tags": tags})
+
+
+def _on_provider(**fields: Any) -> Callable[[Scene], Prepared]:
+    def prepare(scene: Scene) -> Prepared:
+        created = scene.ask("iam:CreateOpenIDConnectProvider", **_new_provider(scene).request)
+        return Prepared({"OpenIDConnectProviderArn": created["OpenIDConnectProviderArn"]} | fields)
+
+    return prepare
+
+
 def _linked_role(scene: Scene) -> Prepared:
     role = scene.ask("iam:CreateServiceLinkedRole", **scene.service())["Role"]
     return Prepared({"RoleName": role["RoleName"]}, (role["Arn"],))
@@ -301,6 +314,16 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "AddAccountToOrganisation": _fixed(Account=OWNER, OrganisationId="o-a1b2c3d4e5", Path="r-ab12"),
     "RemoveAccountFromOrganisation": _organisation_account,
     "RegisterService": lambda scene: Prepared({"Name": scene.node.name()}),
+    "iam:CreateOpenIDConnectProvider": _new_provider,
+    "iam:GetOpenIDConnectProvider": _on_provider(),
+    "iam:ListOpenIDConnectProviders": _fixed(),
+    "iam:DeleteOpenIDConnectProvider": _on_provider(),
+    "iam:AddClientIDToOpenIDConnectProvider": _on_provider(ClientID="app"),
+    "iam:RemoveClientIDFromOpenIDConnectProvider": _on_provider(ClientID=AUDIENCE),
+    "iam:UpdateOpenIDConnectProviderThumbprint": _on_provider(ThumbprintList=["b" * 40]),
+    "iam:TagOpenIDConnectProvider": _on_provider(Tags=[{"Key": "c", "Value": "d"}]),
+    "iam:UntagOpenIDConnectProvider": _on_provider(TagKeys=["a"]),
+    "iam:ListOpenIDConnectProviderTags": _on_provider(),
     "sts:AssumeRole": _assume_role,
     "sts:AssumeRoleWithWebIdentity": web_identity_request,
     "sts:GetSessionToken": lambda _: Prepared({"DurationSeconds": 900}),
