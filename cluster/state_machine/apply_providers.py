@@ -67,33 +67,45 @@ def create_provider(transition: Transition, body: commands.CreateProvider) -> ia
     return iam.CreateOpenIDConnectProviderResponse(open_id_connect_provider_arn=arn, tags=wire_tags(tags))
 
 
-def delete_provider(transition: Transition, body: commands.DeleteProvider) -> None:
+def delete_provider(transition: Transition, body: commands.DeleteProvider) -> iam.DeleteOpenIDConnectProviderResponse:
     drop_provider(transition, transition.caller.account, _find(transition, body.provider, body.operation).url)
+    return iam.DeleteOpenIDConnectProviderResponse()
 
 
-def add_client_id(transition: Transition, body: commands.AddProviderClientId) -> None:
+def add_client_id(
+    transition: Transition, body: commands.AddProviderClientId
+) -> iam.AddClientIDToOpenIDConnectProviderResponse:
     provider = _find(transition, body.provider, body.operation)
     _put(transition, replace(provider, client_ids=_client_ids((*provider.client_ids, body.client_id))))
+    return iam.AddClientIDToOpenIDConnectProviderResponse()
 
 
-def remove_client_id(transition: Transition, body: commands.RemoveProviderClientId) -> None:
+def remove_client_id(
+    transition: Transition, body: commands.RemoveProviderClientId
+) -> iam.RemoveClientIDFromOpenIDConnectProviderResponse:
     provider = _find(transition, body.provider, body.operation)
     _put(transition, replace(provider, client_ids=tuple(one for one in provider.client_ids if one != body.client_id)))
+    return iam.RemoveClientIDFromOpenIDConnectProviderResponse()
 
 
-def update_thumbprints(transition: Transition, body: commands.UpdateProviderThumbprints) -> None:
+def update_thumbprints(
+    transition: Transition, body: commands.UpdateProviderThumbprints
+) -> iam.UpdateOpenIDConnectProviderThumbprintResponse:
     provider = _find(transition, body.provider, body.operation)
     _put(transition, replace(provider, thumbprints=_thumbprints(body.thumbprint_list)))
+    return iam.UpdateOpenIDConnectProviderThumbprintResponse()
 
 
-def tag_provider(transition: Transition, body: commands.TagProvider) -> None:
+def tag_provider(transition: Transition, body: commands.TagProvider) -> iam.TagOpenIDConnectProviderResponse:
     provider = _find(transition, body.provider, body.operation, request_tag_values(body.tags))
     _put(transition, replace(provider, tags=with_tags(provider.tags, body.tags, ignore_case=False)))
+    return iam.TagOpenIDConnectProviderResponse()
 
 
-def untag_provider(transition: Transition, body: commands.UntagProvider) -> None:
+def untag_provider(transition: Transition, body: commands.UntagProvider) -> iam.UntagOpenIDConnectProviderResponse:
     provider = _find(transition, body.provider, body.operation, tag_key_values(body.tag_keys))
     _put(transition, replace(provider, tags=without_tags(provider.tags, body.tag_keys, ignore_case=False)))
+    return iam.UntagOpenIDConnectProviderResponse()
 
 
 def find_provider(targets: IamTargets, arn: str, values: Values = NO_VALUES) -> ProviderRecord:
