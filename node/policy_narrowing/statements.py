@@ -10,12 +10,13 @@ from dataclasses import dataclass, field, replace
 from fnmatch import fnmatchcase
 from typing import Any, Final
 
+from keycluster.cluster.authorisation.assuming import TAG_SESSION
 from keycluster.cluster.policies.elements import condition_values, strings
 from keycluster.cluster.schema.operations import OPERATIONS
 
 ACTIONS: Final = frozenset(
     action for operation in OPERATIONS.values() for action in (operation.action, operation.destination_action) if action
-)
+) | {TAG_SESSION}
 """All actions that a region evaluates."""
 EVERYBODY: Final = ("AWS", "*")
 IF_EXISTS: Final = "IfExists"

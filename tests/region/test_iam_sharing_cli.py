@@ -130,7 +130,7 @@ def test_delete_all_removes_whatever_blocks_the_deletion(cli):
     cli.ok("iam group create old")
     for holder in ("--user dan", "--role gone", "--group old"):
         cli.ok(f"iam policy put p {holder} --allow kms:Encrypt --on *")
-        cli.ok(f"iam managed-policy attach aws/ReadOnlyAccess {holder}")
+        cli.ok(f"iam managed-policy attach aws/ViewOnlyAccess {holder}")
     cli.ok("iam user create eve")
     for user in ("dan", "eve"):
         cli.ok(f"iam group add old --user {user}")

@@ -114,20 +114,20 @@ async def with_policy(client: "KeyClient", policy: str, act: Callable[[str], Awa
     if policy.startswith("arn:"):
         return await act(policy)
     partition, account = await whose_account(client)
-    if policy.startswith("aws/"):
-        return await act(f"arn:{partition}:iam::aws:policy/{policy.removeprefix('aws/')}")
-    arn = f"arn:{partition}:iam::{account}:policy/{policy.removeprefix('/')}"
+    name = policy.removeprefix("aws/")
+    scope, owner = ("Local", account) if name == policy else ("AWS", "aws")
+    arn = f"arn:{partition}:iam::{owner}:policy/{name.removeprefix('/')}"
     try:
         return await act(arn)
     except keycluster.errors.NoSuchEntityException as missing:
         if arn not in missing.message:
             raise
-        listing = all_pages(lambda marker: client.iam.list_policies(scope="Local", marker=marker), "policies")
+        listing = all_pages(lambda marker: client.iam.list_policies(scope=scope, marker=marker), "policies")
         policies = await OptionalLists().read("Policies", listing)
-        named = [one.arn for one in policies if one.policy_name.lower() == policy.rpartition("/")[2].lower()]
+        named = [one.arn for one in policies if one.policy_name.lower() == name.rpartition("/")[2].lower()]
         if not named:
             hint = "`keycluster iam managed-policy list` shows the account's policies; AWS's are named aws/NAME"
             raise CommandFailed(missing.message, code=missing.code, hint=hint) from None
-        if named == [arn] or "/" in policy:
+        if named == [arn] or "/" in name:
             raise
     return await act(named[0])

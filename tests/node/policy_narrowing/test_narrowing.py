@@ -204,3 +204,24 @@ def test_policies_that_cannot_be_combined_are_refused():
     literal = json.dumps({"Statement": allow("kms:*", ACCOUNT, Condition={"StringEquals": {"aws:userid": "${x}"}})})
     with pytest.raises(MalformedPolicyDocumentException, match="version 2012-10-17"):
         narrow(PolicyKind.KEY, literal, policy(allow("kms:*", ACCOUNT)))
+
+
+def test_tagging_a_session_is_revoked_like_any_other_action():
+    def trusting(*actions):
+        return policy(*({"Effect": "Allow", "Principal": {"AWS": ACCOUNT}, "Action": action} for action in actions))
+
+    narrowed = Narrowing(PolicyKind.TRUST, "aws").narrow(
+        trusting("sts:AssumeRole", "sts:TagSession"), trusting("sts:AssumeRole")
+    )
+    assert "sts:AssumeRole" in narrowed
+    assert "sts:TagSession" not in narrowed
+
+
+def test_other_services_and_unknown_keys_do_not_stop_a_revocation():
+    kept = (
+        allow("kms:Decrypt", Condition={"StringEquals": {"aws:SourceVpce": "vpce-1"}}),
+        allow("s3:*", Effect="Deny", Condition={"Null": {"s3:prefix": "true"}}),
+    )
+    narrowed = Narrowing(PolicyKind.IDENTITY, "aws").narrow(policy(allow("kms:Encrypt"), *kept), policy(*kept))
+    assert "kms:Encrypt" not in narrowed
+    assert "aws:SourceVpce" in narrowed
