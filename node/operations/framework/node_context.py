@@ -271,10 +271,10 @@ class NodeContext:
             self.cache.drop(row)
             if row[0] == Table.ALIASES:
                 self._resolutions.clear()
-            elif row[0] == Table.ORGANISATION_ACCOUNTS:
-                self.authoriser.forget_decisions()
             elif row[0] == Table.REVOCATIONS:
                 self._unrevoked.clear()
+            elif row[0] == Table.ORGANISATION_ACCOUNTS:
+                self.authoriser.forget_decisions()
         self.authoriser.forget_callers()
 
     def clear(self) -> None:

@@ -33,7 +33,7 @@ FAULTS = [
     ({"Resource": "alias/app"}, "Resource"),
     ({"Principal": {"AWS": "alice"}}, "Principal"),
     ({"Condition": {"StringEqual": {"aws:SourceIp": "x"}}}, "Condition"),
-    ({"Condition": {"StringEquals": {"aws:Typo": "x"}}}, "Condition"),
+    ({"Condition": {"StringNotEquals": {"aws:Typo": "x"}}}, "Condition"),
 ]
 
 
