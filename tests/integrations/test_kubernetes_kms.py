@@ -111,6 +111,7 @@ def test_secrets_survive_a_dead_node_a_rotation_and_a_restart(tmp_path, capfd, m
 
             plane.restart(ready="/livez")
             assert plane.request("GET", f"{SECRETS}/new")[0] == 500
+            assert write(plane, "refused")[0] == 500
             cli.ok("key enable alias/kubernetes")
             seconds_until(lambda: plane.request("GET", f"{SECRETS}/new")[0] == 200)
     with capfd.disabled():
