@@ -43,6 +43,10 @@ class HsmRole(StrEnum):
     """Creates and uses keys. `kmsuser` has this role."""
     MEMBER = "member"
     """Another HSM node of the cluster. It may only replicate the shared state."""
+    APPLICATION = "application"
+    """Has a crypto user's certificate, but hasn't logged in. It may only list that user's objects."""
+    CRYPTO_USER = "crypto-user"
+    """Creates and uses application keys. It can't see the keys of `USER`, nor can `USER` see its keys."""
 
 
 class HsmCode(StrEnum):
@@ -68,6 +72,15 @@ class HsmCode(StrEnum):
     THROTTLED = "Throttled"
     NOT_READY = "NotReady"
     """The member hasn't caught up with the others, or can't write its log."""
+    NOT_ENABLED = "NotEnabled"
+    """A member's release doesn't support the feature, or the officer hasn't enabled it."""
+    LIMIT_EXCEEDED = "LimitExceeded"
+    USAGE_NOT_ALLOWED = "UsageNotAllowed"
+    """The key's usage flags don't allow the mechanism."""
+    MECHANISM_INVALID = "MechanismInvalid"
+    """The mechanism doesn't fit the key's type, or the token doesn't support its parameters."""
+    SESSION_REVOKED = "SessionRevoked"
+    """The officer has reset or deleted the crypto user, or revoked the application's certificate."""
 
 
 class HsmRefusal(Exception):
@@ -122,6 +135,8 @@ class Session(HsmMessage, frozen=True, gc=False):
 
 class ChangePassword(HsmRequest, frozen=True, gc=False):
     """Changes the user's own password. The response lists the members that don't have it yet."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.CRYPTO_USER)
 
     password: Password
 
@@ -195,6 +210,8 @@ class Decrypt(HsmRequest, frozen=True, gc=False):
 
 class GenerateRandom(HsmRequest, frozen=True, gc=False):
     """Generates `count` random bytes. The response is a `Content`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.APPLICATION, HsmRole.CRYPTO_USER)
 
     count: Annotated[int, Meta(ge=1, le=RANDOM_BYTES_MAX)]
 

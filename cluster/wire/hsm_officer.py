@@ -261,11 +261,13 @@ class LoggedIn(HsmMessage, frozen=True, gc=False):
     """The public key of the client that is logged in here as this user. Empty if there is none."""
 
 
-# Requests from a region
+# Requests from a region or an application
 
 
 class ReadMembers(HsmRequest, frozen=True, gc=False):
     """Reads the officer's records of all current members, and of the removed ones among `known`. Link version 2."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.APPLICATION, HsmRole.CRYPTO_USER)
 
     known: Annotated[tuple[NodeId, ...], Meta(max_length=MEMBER_RECORDS_MAX // 2)]
 

@@ -1,0 +1,10 @@
+"""The client with which an application uses its keys in an HSM cluster (docs/hsm-applications.md).
+
+client.py       HsmClient: one method per operation, and failover between members
+connection.py   one blocking TLS connection to a member
+credentials.py  the credentials file: a crypto user's certificate, the tenant's CA and the members
+wrapping.py     wraps a key for import
+
+The PKCS #11 library starts one process per application, so only `wrapping.py` imports `cryptography`, and nothing here
+imports an event loop.
+"""

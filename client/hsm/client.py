@@ -1,0 +1,359 @@
+"""`HsmClient`: a crypto user's operations, with failover between the cluster's members.
+
+A client stays with one member, chosen at random, until that member fails, hangs or refuses for a reason of its own. It
+then repeats the call at the next one. Every operation is safe to repeat.
+"""
+
+import os
+import threading
+import time
+from collections.abc import Callable, Sequence
+from typing import Any, Final, Self, TypeVar
+
+from msgspec import msgpack
+
+from keycluster.client.hsm.connection import Connection, ConnectionLost
+from keycluster.client.hsm.credentials import HsmCredentials, MemberAddress
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm import (
+    KEY_NAME_BYTES,
+    RANDOM_BYTES_MAX,
+    ChangePassword,
+    Content,
+    GenerateRandom,
+    HsmCode,
+    HsmRefusal,
+    HsmRequest,
+    Spread,
+)
+from keycluster.cluster.wire.hsm_applications import (
+    ATTEMPTS_MAX,
+    OBJECTS_PER_PAGE,
+    Attempt,
+    Attributes,
+    Creation,
+    DeleteObject,
+    GenerateKey,
+    ImportWrappedKey,
+    ListObjects,
+    LogInCryptoUser,
+    ObjectInfo,
+    ReadImportKey,
+    SetAttributes,
+    ShareKey,
+    StoreCertificate,
+    UseKey,
+)
+from keycluster.cluster.wire.hsm_facts import MemberFact
+from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation, Usage
+from keycluster.cluster.wire.hsm_officer import MEMBER_RECORDS_MAX, ReadMembers
+
+TIMEOUT_S: Final = 20.0
+"""The default time after which a call stops trying members."""
+FIRST_TIMEOUT_S: Final = 2.0
+"""The time after which a member counts as hung. It doubles with each round, in case all members are merely slow."""
+LOG_IN_S_MAX: Final = 30.0
+WRITE_S_MAX: Final = 15.0
+"""Timeout for an update. The member waits up to 5 s for each other member."""
+GENERATE_S_MAX: Final = 180.0
+"""Timeout for creating a key. A hardware token can take minutes for RSA-4096."""
+PAUSE_FIRST_S: Final = 0.05
+PAUSE_S_MAX: Final = 1.0
+DISCOVER_AGAIN_S: Final = 30.0
+CONNECTIONS_MAX: Final = 8
+"""The maximum number of concurrent calls. Further threads wait."""
+BATCH_MAX: Final = 64
+BATCH_BYTES_MAX: Final = 512 << 10
+
+_TRY_ANOTHER: Final = (HsmCode.KEY_NOT_FOUND, HsmCode.TOO_FEW_COPIES, HsmCode.NOT_ENABLED)
+"""Errors of a member that may lag or be partitioned. They are final once every reachable member has been tried."""
+
+T = TypeVar("T")
+
+
+class HsmUnavailable(Exception):
+    """No member served the call in time. The message gives each member's reason."""
+
+
+class HsmClient:
+    """A blocking, thread-safe client. It connects on first use, and again after a fork.
+
+    Every operation may raise `HsmRefusal` or `HsmUnavailable`. Only `objects` and `random_bytes` work before `log_in`.
+    """
+
+    def __init__(self, credentials: HsmCredentials, *, timeout_s: float = TIMEOUT_S) -> None:
+        self.credentials = credentials
+        self._timeout_s = timeout_s
+        first = int.from_bytes(os.urandom(2)) % len(credentials.members)
+        self._members = [*credentials.members[first:], *credentials.members[:first]]
+        """The known members. The first is the one in use."""
+        self._login: tuple[int, LogInCryptoUser | None] = 0, None
+        """The current login and its number, which is 0 if there is none."""
+        self._logins = 0
+        self._discover_at = 0.0
+        self._start_process()
+
+    def _start_process(self) -> None:
+        self._process = os.getpid()
+        self._idle: list[Connection] = []
+        self._lock = threading.Lock()
+        self._calls = threading.Semaphore(CONNECTIONS_MAX)
+
+    def __enter__(self) -> Self:
+        return self
+
+    def __exit__(self, *_: object) -> None:
+        self.close()
+
+    def close(self) -> None:
+        """Logs out and closes the connections. The client can be used again."""
+        self._set_login(None)
+        with self._lock:
+            idle, self._idle = self._idle, []
+        for connection in idle:
+            connection.close()
+
+    # The session.
+
+    def log_in(self, user: str, password: str) -> None:
+        """Verifies the password, and keeps it in memory to log in at other members."""
+        self._set_login(LogInCryptoUser(user, password))
+        try:
+            self._run(lambda _connection, _timeout_s: None)
+        except BaseException:
+            self._set_login(None)
+            raise
+
+    def log_out(self) -> None:
+        self.close()
+
+    def change_password(self, password: str) -> Spread:
+        """Changes the user's password. Other processes keep their connections, but can't open new ones."""
+        spread: Spread = self._write(ChangePassword(password))
+        self._login = self._login[0], LogInCryptoUser(self.credentials.user, password)
+        return spread
+
+    def _set_login(self, request: LogInCryptoUser | None) -> None:
+        self._logins += 1
+        self._login = (0, None) if request is None else (self._logins, request)
+
+    # Objects.
+
+    def objects(self) -> list[ObjectInfo]:
+        """Lists the keys and certificates that the user owns or that are shared with it."""
+        found: list[ObjectInfo] = []
+        while True:
+            page = self._read(ListObjects(found[-1].name if found else b"")).objects
+            found += page
+            if len(page) < OBJECTS_PER_PAGE:
+                return found
+
+    def generate_key(self, key_type: KeyType, usage: Usage, attributes: Attributes) -> ObjectInfo:
+        """Generates a key in a token, and returns once it is in two AZs."""
+        return self._create(lambda _connection, creation: GenerateKey(creation, key_type, int(usage), attributes))
+
+    def import_key(
+        self,
+        key_type: KeyType,
+        usage: Usage,
+        attributes: Attributes,
+        *,
+        public_key: bytes,
+        wrap: Callable[[ImportKey], bytes],
+    ) -> ObjectInfo:
+        """Imports a key. `wrap` wraps it for a member's token, for example with `wrapping.wrap_key`."""
+
+        def request(connection: Connection, creation: Creation) -> HsmRequest:
+            wrapped = wrap(connection.call(ReadImportKey(), timeout_s=GENERATE_S_MAX).key)
+            return ImportWrappedKey(creation, key_type, int(usage), attributes, wrapped, public_key)
+
+        return self._create(request)
+
+    def store_certificate(self, certificate: bytes, attributes: Attributes) -> ObjectInfo:
+        """Stores a certificate (DER). It belongs to the key that has the same id."""
+        return self._create(lambda _connection, creation: StoreCertificate(creation, attributes, certificate))
+
+    def set_attributes(self, name: bytes, attributes: Attributes) -> Spread:
+        return self._write(SetAttributes(name, attributes))
+
+    def share(self, name: bytes, user: str, *, is_shared: bool = True) -> Spread:
+        """Lets another crypto user use a key, or revokes that."""
+        return self._write(ShareKey(name, user, is_shared))
+
+    def delete(self, name: bytes) -> Spread:
+        return self._write(DeleteObject(name))
+
+    # Key operations.
+
+    def use(self, name: bytes, operation: Operation) -> bytes:
+        """Signs, decrypts, encrypts or derives with a key."""
+        response: Content = self._read(UseKey(name, operation))
+        return response.content
+
+    def use_all(self, requests: Sequence[UseKey]) -> list[bytes | HsmRefusal]:
+        """Performs many operations in few round trips, and returns their results in order."""
+        results: list[bytes | HsmRefusal] = []
+        batch: list[UseKey] = []
+        size = 0
+        for request in requests:
+            if len(batch) == BATCH_MAX or size > BATCH_BYTES_MAX:
+                results += self._use_batch(batch)
+                batch, size = [], 0
+            batch.append(request)
+            size += len(request.operation.data) + len(request.operation.aad)
+        return results + self._use_batch(batch) if batch else results
+
+    def _use_batch(self, requests: Sequence[UseKey]) -> list[bytes | HsmRefusal]:
+        results: dict[int, bytes | HsmRefusal] = {}
+        pending = list(range(len(requests)))
+
+        def send(connection: Connection, timeout_s: float) -> None:
+            nonlocal pending
+            responses = connection.call_all([requests[index] for index in pending], timeout_s=timeout_s)
+            again: dict[int, HsmRefusal] = {}
+            for index, response in zip(pending, responses, strict=True):
+                if isinstance(response, Content):
+                    results[index] = response.content
+                elif isinstance(response, HsmRefusal):
+                    results[index] = response
+                    if response.retryable or response.code in (*_TRY_ANOTHER, HsmCode.SESSION_REVOKED):
+                        again[index] = response
+            pending = list(again)
+            if again:
+                raise max(again.values(), key=lambda refusal: refusal.retryable)
+
+        try:
+            self._run(send)
+        except HsmRefusal as refusal:
+            return [results.get(index, refusal) for index in range(len(requests))]
+        return [results[index] for index in range(len(requests))]
+
+    def random_bytes(self, count: int) -> bytes:
+        """Returns bytes from a token's random number generator."""
+        sizes = (min(RANDOM_BYTES_MAX, count - start) for start in range(0, count, RANDOM_BYTES_MAX))
+        return b"".join(self._read(GenerateRandom(size)).content for size in sizes)
+
+    # Failover.
+
+    def _read(self, request: HsmRequest) -> Any:
+        return self._run(lambda connection, timeout_s: connection.call(request, timeout_s=timeout_s))
+
+    def _write(self, request: HsmRequest) -> Spread:
+        spread: Spread = self._run(lambda connection, _timeout_s: connection.call(request, timeout_s=WRITE_S_MAX))
+        return spread
+
+    def _create(self, build: Callable[[Connection, Creation], HsmRequest]) -> ObjectInfo:
+        abandoned: list[Attempt] = []
+
+        def send(connection: Connection, timeout_s: float) -> ObjectInfo:
+            connection.call(ReadMembers(()), timeout_s=timeout_s)  # Detects a hung member before the long wait.
+            creation = Creation(os.urandom(KEY_NAME_BYTES), tuple(abandoned[-ATTEMPTS_MAX:]))
+            request = build(connection, creation)
+            try:
+                created: ObjectInfo = connection.call(request, timeout_s=GENERATE_S_MAX)
+            except (ConnectionLost, HsmRefusal) as error:
+                # NOT_READY may mean that the object was created but couldn't be logged.
+                if isinstance(error, ConnectionLost) or error.code is HsmCode.NOT_READY:
+                    abandoned.append(Attempt(creation.nonce, connection.member.node))
+                raise
+            return created
+
+        return self._run(send)
+
+    def _run(self, send: Callable[[Connection, float], T]) -> T:
+        """Calls `send` with a connection and a timeout, at one member after another until it succeeds."""
+        if self._process != os.getpid():  # The connections and locks are the parent's.
+            self._start_process()
+        deadline = time.monotonic() + self._timeout_s
+        timeout_s, pause_s = FIRST_TIMEOUT_S, PAUSE_FIRST_S
+        while True:
+            errors: dict[NodeId, Exception] = {}
+            while member := next((each for each in self._members if each.node not in errors), None):
+                try:
+                    result = self._run_at(member, send, timeout_s)
+                except ConnectionLost as error:
+                    errors[member.node] = error
+                except HsmRefusal as refusal:
+                    if not refusal.retryable and refusal.code not in _TRY_ANOTHER:
+                        raise
+                    errors[member.node] = refusal
+                else:
+                    if errors:
+                        self._prefer(member)
+                    return result
+            refusals = [error for error in errors.values() if isinstance(error, HsmRefusal)]
+            final = next((refusal for refusal in refusals if not refusal.retryable), None)
+            is_late = time.monotonic() + pause_s >= deadline
+            if final is not None and (is_late or not any(each.code is HsmCode.THROTTLED for each in refusals)):
+                raise final
+            if refusals and all(refusal.code is HsmCode.TOKEN_FULL for refusal in refusals):
+                raise refusals[0]
+            if is_late:
+                reasons = "; ".join(f"{node}: {error}" for node, error in sorted(errors.items()))
+                raise HsmUnavailable(f"no member of {self.credentials.cluster_id} is available ({reasons})")
+            time.sleep(pause_s)
+            timeout_s, pause_s = min(timeout_s * 2, max(self._timeout_s, timeout_s)), min(pause_s * 2, PAUSE_S_MAX)
+
+    def _run_at(self, member: MemberAddress, send: Callable[[Connection, float], T], timeout_s: float) -> T:
+        with self._calls:
+            connection = self._take_idle(member) or Connection(member, self.credentials.tls, timeout_s=timeout_s)
+            try:
+                self._prepare(connection, timeout_s)
+                result = send(connection, timeout_s)
+            except HsmRefusal as refusal:
+                if refusal.code is HsmCode.SESSION_REVOKED:
+                    connection.close()
+                else:
+                    self._keep_idle(connection)
+                raise
+            except BaseException:
+                connection.close()
+                raise
+            self._keep_idle(connection)
+            return result
+
+    def _prepare(self, connection: Connection, timeout_s: float) -> None:
+        """Repeats the login on a new connection, and refreshes the list of members from time to time."""
+        number, login = self._login
+        must_log_in = login is not None and connection.login != number
+        if must_log_in or time.monotonic() >= self._discover_at:  # Also detects a hung member before a login.
+            self._discover(connection, timeout_s)
+        if login is not None and must_log_in:
+            connection.call(login, timeout_s=LOG_IN_S_MAX)
+            connection.login = number
+
+    def _discover(self, connection: Connection, timeout_s: float) -> None:
+        known = tuple(member.node for member in self._members)[: MEMBER_RECORDS_MAX // 2]
+        records = connection.call(ReadMembers(known), timeout_s=timeout_s).records
+        with self._lock:
+            members = {member.node: member for member in self._members}
+            for record in records:
+                node, fact = NodeId(record.name.decode()), msgpack.decode(record.content, type=MemberFact)
+                if fact.is_removed:
+                    members.pop(node, None)
+                elif node != connection.member.node:  # The file may reach this one by a different address.
+                    members.setdefault(node, MemberAddress(node, fact.address, fact.identity_key))
+            self._members = list(members.values()) or self._members
+            self._discover_at = time.monotonic() + DISCOVER_AGAIN_S
+
+    def _prefer(self, member: MemberAddress) -> None:
+        with self._lock:
+            self._members = sorted(self._members, key=lambda each: each.node != member.node)
+            stale = [connection for connection in self._idle if connection.member != member]
+            self._idle = [connection for connection in self._idle if connection.member == member]
+        for connection in stale:
+            connection.close()
+
+    def _take_idle(self, member: MemberAddress) -> Connection | None:
+        with self._lock:
+            for index in reversed(range(len(self._idle))):
+                if self._idle[index].member == member:
+                    return self._idle.pop(index)
+        return None
+
+    def _keep_idle(self, connection: Connection) -> None:
+        if connection.login not in (0, self._login[0]):  # The client logged out during the call.
+            connection.close()
+            return
+        with self._lock:
+            self._idle.append(connection)

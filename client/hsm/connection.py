@@ -1,0 +1,129 @@
+"""One blocking connection from an application to an HSM node. One thread at a time may use it."""
+
+import socket
+import ssl
+import time
+from collections.abc import Sequence
+from typing import Any, Final
+
+import msgspec
+from msgspec import Raw
+
+from keycluster.client.hsm.credentials import MemberAddress
+from keycluster.cluster.wire.frames import (
+    DEADLINE_MS_MAX,
+    FRAME_BYTES_MAX,
+    FrameMalformed,
+    FrameSplitter,
+    Reply,
+    Request,
+    decode_failure,
+    decode_replies,
+    encode_requests,
+)
+from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest
+from keycluster.cluster.wire.hsm_applications import APPLICATION_ANSWERS
+from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
+
+READ_BYTES: Final = 65_536
+_VERSION_TAG: Final = 0xA0
+_FIELDS_BEFORE_KEY: Final = 5
+"""Serial number, signature algorithm, issuer, validity and subject (RFC 5280, 4.1)."""
+_LONG_LENGTH: Final = 0x80
+_RESPONSES: Final = {**ALL_ANSWERS, **APPLICATION_ANSWERS}
+
+Result = HsmMessage | HsmRefusal
+
+
+class ConnectionLost(Exception):
+    """The connection failed or timed out. The outcome of the requests in flight is unknown."""
+
+
+class Connection:
+    """A connection to one member."""
+
+    def __init__(self, member: MemberAddress, tls: ssl.SSLContext, *, timeout_s: float) -> None:
+        """Connects and verifies the member's identity. Raises `ConnectionLost`."""
+        self.member = member
+        self.login = 0
+        """The number of the client's login that this connection has repeated. 0 means none."""
+        self._splitter = FrameSplitter(FRAME_BYTES_MAX)
+        host, _, port = member.address.rpartition(":")
+        try:
+            with socket.create_connection((host.strip("[]"), int(port)), timeout_s) as plain:
+                plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+                plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
+                self._socket = tls.wrap_socket(plain)
+        except (OSError, ValueError, OverflowError) as error:
+            raise ConnectionLost(_reason(error)) from None
+        if _public_key(self._socket.getpeercert(binary_form=True) or b"") != member.identity_key:
+            self.close()
+            raise ConnectionLost(f"the server at {member.address} is not {member.node}")
+
+    def close(self) -> None:
+        self._socket.close()
+
+    def call(self, request: HsmRequest, *, timeout_s: float) -> Any:
+        """Sends one request and returns its response. Raises `HsmRefusal` or `ConnectionLost`."""
+        [result] = self.call_all([request], timeout_s=timeout_s)
+        if isinstance(result, HsmRefusal):
+            raise result
+        return result
+
+    def call_all(self, requests: Sequence[HsmRequest], *, timeout_s: float) -> list[Result]:
+        """Sends the requests together and returns their results in order. Raises `ConnectionLost`."""
+        deadline, deadline_ms = time.monotonic() + timeout_s, min(int(timeout_s * 1_000) + 1, DEADLINE_MS_MAX)
+        numbered = [Request(n, type(each).__name__, deadline_ms, None, each) for n, each in enumerate(requests, 1)]
+        results: dict[int, Result] = {}
+        try:
+            self._socket.settimeout(timeout_s)
+            self._socket.sendall(encode_requests(numbered))
+            while True:
+                content = self._socket.recv(READ_BYTES)
+                if not content:
+                    raise ConnectionLost("the member closed the connection")
+                for body in self._splitter.feed(content):
+                    for reply in decode_replies(body):
+                        results[reply.id] = _result(reply, requests)
+                if len(results) == len(requests):
+                    return [results[number] for number in range(1, len(requests) + 1)]
+                self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
+        except (OSError, FrameMalformed, msgspec.MsgspecError) as error:
+            raise ConnectionLost(_reason(error)) from None
+
+
+def _result(reply: Reply[Raw], requests: Sequence[HsmRequest]) -> Result:
+    if not 1 <= reply.id <= len(requests):
+        raise FrameMalformed(decode_failure(reply.body).message)
+    if not reply.failed:
+        return msgspec.msgpack.decode(reply.body, type=_RESPONSES[type(requests[reply.id - 1])])
+    failure = decode_failure(reply.body)
+    try:
+        return HsmRefusal(HsmCode(failure.code), failure.message)
+    except ValueError:  # An error code from a newer release.
+        return HsmRefusal(HsmCode.TOKEN_FAILED, failure.message)
+
+
+def _reason(error: Exception) -> str:
+    if isinstance(error, TimeoutError):
+        return "the member didn't respond in time"
+    if isinstance(error, ssl.SSLError):
+        return f"TLS failed ({getattr(error, 'reason', None) or type(error).__name__})"
+    return getattr(error, "strerror", None) or str(error)
+
+
+def _public_key(certificate: bytes) -> bytes:
+    """Returns the SubjectPublicKeyInfo of a certificate that TLS has verified. `ssl` has no call for this."""
+    position = _content(certificate, _content(certificate, 0)[0])[0]
+    for _ in range(_FIELDS_BEFORE_KEY + (certificate[position] == _VERSION_TAG)):
+        position = _content(certificate, position)[1]
+    return certificate[position : _content(certificate, position)[1]]
+
+
+def _content(der: bytes, position: int) -> tuple[int, int]:
+    """Returns the start and end of the content of the DER element at `position`."""
+    length, start = der[position + 1], position + 2
+    if length < _LONG_LENGTH:
+        return start, start + length
+    start += length - _LONG_LENGTH
+    return start, start + int.from_bytes(der[position + 2 : start])

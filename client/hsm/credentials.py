@@ -1,0 +1,101 @@
+"""The credentials file of an application (docs/formats.md, "Credentials of an HSM application").
+
+The file is TOML. OpenSSL skips the text around PEM blocks, so `ssl` loads the certificate and its private key straight
+from it, and the key is never copied to a temporary file.
+"""
+
+import binascii
+import json
+import ssl
+import tomllib
+from collections.abc import Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from keycluster.cluster.types import NodeId
+
+FORMAT: Final = 1
+FILE_BYTES_MAX: Final = 65_536
+
+
+class CredentialsError(Exception):
+    """The credentials file can't be used. The message is one line, and contains nothing from the file."""
+
+
+class MemberAddress(Struct, frozen=True):
+    node: NodeId
+    address: str
+    identity_key: bytes
+    """SubjectPublicKeyInfo, DER. It is pinned, because the tenant's CA also certifies clients."""
+
+
+class _File(Struct, frozen=True):
+    format: int
+    cluster_id: str
+    user: str
+    ca: str
+    members: tuple[MemberAddress, ...]
+
+
+@dataclass(frozen=True, slots=True)
+class HsmCredentials:
+    cluster_id: str
+    user: str
+    """The crypto user that the certificate is for."""
+    members: tuple[MemberAddress, ...]
+    tls: ssl.SSLContext
+
+
+def read_credentials(path: Path) -> HsmCredentials:
+    """Reads a file that `keycluster hsm user credentials` wrote. Raises `CredentialsError`."""
+    try:
+        with path.open("rb") as file:
+            content = file.read(FILE_BYTES_MAX)
+    except OSError as error:
+        raise CredentialsError(f"{path} can't be read: {error.strerror}") from None
+    try:
+        found = msgspec.convert(tomllib.loads(content.decode()), _File)
+    except (ValueError, RecursionError, msgspec.ValidationError):
+        raise CredentialsError(
+            f"{path} is not an HSM credentials file: `keycluster hsm user credentials` writes one"
+        ) from None
+    if found.format != FORMAT:
+        raise CredentialsError(f"{path} has format {found.format}, which needs a newer release of keycluster")
+    if not found.members:
+        raise CredentialsError(f"{path} lists no members")
+    tls = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
+    tls.minimum_version = ssl.TLSVersion.TLSv1_3
+    tls.check_hostname = False  # A member is identified by its pinned key.
+    try:
+        tls.load_verify_locations(cadata=found.ca)
+        tls.load_cert_chain(path, password=b"")
+    except (OSError, ValueError, TypeError):
+        raise CredentialsError(f"{path} has a damaged certificate or private key") from None
+    return HsmCredentials(found.cluster_id, found.user, found.members, tls)
+
+
+def encode_credentials(
+    *, cluster_id: str, user: str, certificate: str, private_key: str, ca: str, members: Sequence[MemberAddress]
+) -> bytes:
+    """Returns the content of a credentials file. `certificate`, `private_key` and `ca` are PEM."""
+    lines = [
+        "# Credentials for a Keycluster HSM cluster. Keep this file secret: it contains a private key.",
+        f"format = {FORMAT}",
+        f"cluster_id = {json.dumps(cluster_id)}",
+        f"user = {json.dumps(user)}",
+    ]
+    # OpenSSL takes the first certificate in the file as the client's own.
+    for name, pem in (("certificate", certificate), ("private_key", private_key), ("ca", ca)):
+        lines.append(f'{name} = """\n{pem.strip()}\n"""')
+    for member in members:
+        lines += [
+            "\n[[members]]",
+            f"node = {json.dumps(member.node)}",
+            f"address = {json.dumps(member.address)}",
+            f'identity_key = "{binascii.b2a_base64(member.identity_key, newline=False).decode()}"',
+        ]
+    return "\n".join([*lines, ""]).encode()

@@ -1,0 +1,292 @@
+"""The requests that concern crypto users and their objects (docs/formats.md, "HSM link"). Link version 2.
+
+An application connects with a certificate that names one crypto user. The certificate alone lets it list that user's
+objects, which contain no secrets. Everything else also needs the user's password.
+"""
+
+from typing import Annotated, ClassVar, Final
+
+from msgspec import Meta
+
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm import (
+    Content,
+    Done,
+    HsmMessage,
+    HsmRequest,
+    HsmRole,
+    KeyName,
+    Password,
+    Session,
+    Spread,
+    UserName,
+)
+from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation
+
+APPLICATIONS_SINCE: Final = 2
+"""The first link version that has crypto users and application keys."""
+CRYPTO_USER: Final = "crypto-user/"
+"""The prefix of the name in an application's certificate. The rest is the crypto user's name."""
+CRYPTO_USER_PATTERN: Final = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,47}\Z"
+CRYPTO_USERS_MAX: Final = 1_024
+OBJECTS_PER_USER_MAX: Final = 4_096
+OBJECTS_MAX: Final = 32_768
+SHARES_MAX: Final = 64
+"""The maximum number of users that one key is shared with."""
+CONNECTIONS_PER_USER_MAX: Final = 512
+"""The limit at each member. A process has one connection, and one more for each concurrent call."""
+LABEL_CHARS_MAX: Final = 255
+ID_BYTES_MAX: Final = 255
+EXTRA_BYTES_MAX: Final = 4_096
+CERTIFICATE_BYTES_MAX: Final = 16_384
+WRAPPED_BYTES_MAX: Final = 8_192
+OBJECTS_PER_PAGE: Final = 32
+"""32 of the largest objects fit into a frame."""
+ATTEMPTS_MAX: Final = 64
+
+CryptoUserName = Annotated[str, Meta(pattern=CRYPTO_USER_PATTERN)]
+
+_LOGGED_IN: Final = (HsmRole.CRYPTO_USER,)
+_OFFICER: Final = (HsmRole.OFFICER,)
+
+
+class Attributes(HsmMessage, frozen=True, gc=False):
+    """The attributes of an object that its owner can change. Labels and ids needn't be unique."""
+
+    label: Annotated[str, Meta(max_length=LABEL_CHARS_MAX)] = ""
+    id: Annotated[bytes, Meta(max_length=ID_BYTES_MAX)] = b""
+    """PKCS #11's CKA_ID. A certificate belongs to the key that has the same owner and id."""
+    extra: Annotated[bytes, Meta(max_length=EXTRA_BYTES_MAX)] = b""
+    """Further attributes, which only the client interprets. They must contain no secrets."""
+
+
+class ObjectInfo(HsmMessage, frozen=True, gc=False):
+    """An application key or a certificate. A key pair is one object."""
+
+    name: bytes
+    """16 bytes that identify the object at every member, and are never reused."""
+    owner: str
+    attributes: Attributes
+    key_type: KeyType | None
+    """None for a certificate."""
+    usage: int
+    """The key's `Usage` flags."""
+    public: bytes
+    """The public key (SubjectPublicKeyInfo) or the certificate, in DER. Empty for an AES key."""
+    is_imported: bool
+    created_at: int
+    """Nanoseconds since the Unix epoch."""
+    shared_with: tuple[str, ...] = ()
+    """Shown only to the owner and the officer."""
+
+
+class Attempt(HsmMessage, frozen=True, gc=False):
+    """One attempt to create an object. The object's name is derived from it and from the owner."""
+
+    nonce: KeyName
+    member: NodeId
+
+
+class Creation(HsmMessage, frozen=True, gc=False):
+    """Makes the creation of an object safe to retry at another member."""
+
+    nonce: KeyName
+    """Random, and new for each attempt."""
+    abandoned: Annotated[tuple[Attempt, ...], Meta(max_length=ATTEMPTS_MAX)] = ()
+    """Earlier attempts that got no response. Their objects are deleted, so that only one has the label."""
+
+
+# Requests from applications
+
+
+class LogInCryptoUser(HsmRequest, frozen=True, gc=False):
+    """Logs in as the crypto user that the certificate names. The response is a `Session`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.APPLICATION, HsmRole.CRYPTO_USER)
+
+    user: UserName
+    password: Password
+
+    def __repr__(self) -> str:
+        return f"LogInCryptoUser({self.user!r})"
+
+
+class ListObjects(HsmRequest, frozen=True, gc=False):
+    """Lists the objects that the user owns or that are shared with it, ordered by name. The officer sees all."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.APPLICATION, HsmRole.CRYPTO_USER, HsmRole.OFFICER)
+
+    after: Annotated[bytes, Meta(max_length=16)] = b""
+
+
+class Objects(HsmMessage, frozen=True, gc=False):
+    objects: tuple[ObjectInfo, ...]
+    """Fewer than `OBJECTS_PER_PAGE` means that there are no more."""
+
+
+class GenerateKey(HsmRequest, frozen=True, gc=False):
+    """Generates a key in the token. The response is an `ObjectInfo`, sent once the key is in two AZs."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
+
+    creation: Creation
+    key_type: KeyType
+    usage: int
+    attributes: Attributes
+
+
+class ReadImportKey(HsmRequest, frozen=True, gc=False):
+    """Returns the public key to which a key must be wrapped for this member. The response is a `WrappingKey`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
+
+
+class WrappingKey(HsmMessage, frozen=True, gc=False):
+    key: ImportKey
+
+
+class ImportWrappedKey(HsmRequest, frozen=True, gc=False):
+    """Imports a key that was wrapped to this member's `ImportKey`. The response is an `ObjectInfo`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
+
+    creation: Creation
+    key_type: KeyType
+    usage: int
+    attributes: Attributes
+    wrapped: Annotated[bytes, Meta(max_length=WRAPPED_BYTES_MAX)]
+    public_key: Annotated[bytes, Meta(max_length=1_024)]
+    """SubjectPublicKeyInfo (DER), which must match the private key. Empty for an AES key."""
+
+
+class StoreCertificate(HsmRequest, frozen=True, gc=False):
+    """Stores an X.509 certificate (DER). The response is an `ObjectInfo`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
+
+    creation: Creation
+    attributes: Attributes
+    certificate: Annotated[bytes, Meta(max_length=CERTIFICATE_BYTES_MAX)]
+
+
+class SetAttributes(HsmRequest, frozen=True, gc=False):
+    """Replaces the attributes of an object that the user owns. The response is a `Spread`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
+
+    name: KeyName
+    attributes: Attributes
+
+
+class ShareKey(HsmRequest, frozen=True, gc=False):
+    """Lets another crypto user use a key and read its certificates, or revokes that. The response is a `Spread`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
+
+    name: KeyName
+    user: CryptoUserName
+    is_shared: bool = True
+
+
+class DeleteObject(HsmRequest, frozen=True, gc=False):
+    """Permanently deletes an object, as its owner or the officer. Idempotent. The response is a `Spread`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.CRYPTO_USER, HsmRole.OFFICER)
+
+    name: KeyName
+
+
+class UseKey(HsmRequest, frozen=True, gc=False):
+    """Signs, decrypts, encrypts or derives with a key. The response is a `Content`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
+
+    name: KeyName
+    operation: Operation
+
+
+# Requests from the officer
+
+
+class EnableApplications(HsmRequest, frozen=True, gc=False):
+    """Gives this member the masking keys for application keys. Idempotent. The response is a `Done`.
+
+    The member fetches them from another member. If no member has them, the one whose name sorts first generates them.
+    """
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+
+class SetCryptoUser(HsmRequest, frozen=True, gc=False):
+    """Creates a crypto user, or resets its password, which unlocks it and revokes its sessions. Returns a `Spread`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+    user: CryptoUserName
+    password: Password
+    is_new: bool
+    """If true, the user must not exist. If false, it must."""
+
+    def __repr__(self) -> str:
+        return f"SetCryptoUser({self.user!r})"
+
+
+class DeleteCryptoUser(HsmRequest, frozen=True, gc=False):
+    """Deletes a crypto user. Refused if it owns objects, unless `with_objects` is set. The response is a `Spread`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+    user: CryptoUserName
+    with_objects: bool = False
+
+
+class ListCryptoUsers(HsmRequest, frozen=True, gc=False):
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+
+class CryptoUserStatus(HsmMessage, frozen=True, gc=False):
+    name: str
+    is_locked: bool
+    objects: int
+    connections: int
+    """The number of connections that are logged in as this user at the responding member."""
+
+
+class CryptoUsers(HsmMessage, frozen=True, gc=False):
+    users: tuple[CryptoUserStatus, ...]
+    is_enabled: bool
+    """Whether the responding member has the masking keys for application keys."""
+
+
+# Requests from other members
+
+
+class FetchMaskingKeys(HsmRequest, frozen=True, gc=False):
+    """Requests the masking keys, wrapped to the caller's transport key.
+
+    The response is a `Content`, which is empty if this member has no masking keys for application keys.
+    """
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.MEMBER,)
+
+    transport_key: Annotated[bytes, Meta(max_length=4_096)]
+
+
+APPLICATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
+    LogInCryptoUser: Session,
+    ListObjects: Objects,
+    GenerateKey: ObjectInfo,
+    ReadImportKey: WrappingKey,
+    ImportWrappedKey: ObjectInfo,
+    StoreCertificate: ObjectInfo,
+    SetAttributes: Spread,
+    ShareKey: Spread,
+    DeleteObject: Spread,
+    UseKey: Content,
+    EnableApplications: Done,
+    SetCryptoUser: Spread,
+    DeleteCryptoUser: Spread,
+    ListCryptoUsers: CryptoUsers,
+    FetchMaskingKeys: Content,
+}
+"""Maps each of these requests to its response type."""
