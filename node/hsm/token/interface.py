@@ -21,6 +21,8 @@ from typing import TYPE_CHECKING, Final, Protocol
 
 from msgspec import Struct
 
+from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation
+
 if TYPE_CHECKING:  # PKCS #11 worker processes import this module, and start faster without trio.
     import trio
 
@@ -61,6 +63,10 @@ class CiphertextRefused(TokenError):
     """Decryption failed: the ciphertext, nonce or additional data doesn't authenticate under the key."""
 
 
+class MechanismRefused(TokenError):
+    """The token doesn't support an operation's parameters, or its input is invalid for the key."""
+
+
 class Use(Struct, frozen=True, array_like=True):
     """One AES-256-GCM encryption or decryption with a tenant key."""
 
@@ -75,6 +81,24 @@ class Use(Struct, frozen=True, array_like=True):
 
     def __repr__(self) -> str:
         return f"Use(key={self.key.hex()}, encrypts={self.encrypts}, {len(self.content)} bytes)"
+
+
+class MaskedKey(Struct, frozen=True, array_like=True):
+    """An application key as members replicate it."""
+
+    key_type: KeyType
+    wrapped: bytes
+    """The private or secret key under a masking key, with whatever the token needs to verify it."""
+    public_key: bytes
+    """SubjectPublicKeyInfo, DER. Empty for an AES key."""
+
+
+class KeyOperation(Struct, frozen=True, array_like=True):
+    """One operation with an application key. The caller has checked that the mechanism fits the key's type."""
+
+    key: bytes
+    key_type: KeyType
+    operation: Operation
 
 
 @dataclass(frozen=True, slots=True)
@@ -172,6 +196,53 @@ class Token(Protocol):
 
         A result is nonce 12 ‖ ciphertext ‖ tag 16, the plaintext, or a `KeyMissing`, `CiphertextRefused` or
         `TokenFailed`.
+        """
+        ...
+
+    # Application keys. Their names are 16 bytes long, and separate from those of tenant keys.
+
+    async def has_application_masking_keys(self) -> bool: ...
+
+    async def make_application_masking_keys(self) -> None:
+        """Generates the masking keys for application keys, on one member only. Does nothing if the token has them.
+
+        From then on `wrap_masking_key` includes them, and `take_masking_key` imports them, even into a token that
+        already has the cluster's first masking key.
+        """
+        ...
+
+    async def make_application_key(self, key_type: KeyType) -> MaskedKey:
+        """Generates a key and returns it wrapped under a masking key. The token doesn't store it."""
+        ...
+
+    async def import_key(self) -> ImportKey:
+        """Returns the public key for wrapped imports. The pair exists only in memory, and serves many imports."""
+        ...
+
+    async def mask_imported_key(self, key_type: KeyType, wrapped: bytes, public_key: bytes) -> MaskedKey:
+        """Rewraps a key from the import key to a masking key. The token doesn't store it.
+
+        Raises `KeyNotAccepted` if it can't be unwrapped, or doesn't match `key_type` and `public_key`.
+        """
+        ...
+
+    async def take_application_key(self, name: bytes, key: MaskedKey) -> None:
+        """Stores a key as `name` and verifies it. Does nothing if it exists. Raises `KeyNotAccepted` or `TokenFull`."""
+        ...
+
+    async def delete_application_key(self, name: bytes) -> None:
+        """Deletes an application key. Does nothing if the key doesn't exist."""
+        ...
+
+    async def application_keys(self) -> Sequence[bytes]:
+        """Returns the names of all application keys, sorted."""
+        ...
+
+    async def operate(self, operations: Sequence[KeyOperation]) -> Sequence[bytes | TokenError]:
+        """Performs a batch of operations, and returns one result for each, in order.
+
+        An error is a `KeyMissing`, `CiphertextRefused`, `MechanismRefused` or `TokenFailed`. Neither this call nor
+        `make_application_key` blocks the event loop or delays `use`.
         """
         ...
 
