@@ -7,7 +7,12 @@ import time
 from statistics import median
 
 import pytest
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    PublicFormat,
+    load_der_private_key,
+    load_der_public_key,
+)
 
 from keycluster.cluster.crypto import key_pairs
 from keycluster.cluster.crypto.hierarchy import Keyring
@@ -76,6 +81,16 @@ def test_what_the_library_lacks_is_refused_by_name(region) -> None:
         )
 
 
+@pytest.mark.parametrize("spec", ["ML_DSA_44", "ML_DSA_65", "ML_DSA_87"])
+def test_ml_dsa_data_key_pair_signs_and_its_private_key_is_a_seed(spec: str) -> None:
+    region = KindsRegion()
+    pair = region.ask("GenerateDataKeyPair", key_id=region.key(), key_pair_spec=spec)
+    private = region.ask("Decrypt", ciphertext_blob=pair.private_key_ciphertext_blob).plaintext
+    assert private == pair.private_key_plaintext
+    assert len(private) == 54  # PKCS #8 around 32 bytes, as at AWS.
+    load_der_public_key(pair.public_key).verify(load_der_private_key(private, None).sign(b"x"), b"x")
+
+
 def test_a_region_with_nodes_of_the_first_release_makes_no_key_pair() -> None:
     with pytest.raises(errors.UnsupportedOperationException, match="all of its nodes"):
         ApplyingContext().create_key(key_spec="RSA_4096", key_usage="SIGN_VERIFY")
@@ -90,7 +105,7 @@ def test_only_the_keys_own_whole_signature_verifies(region, spec, algorithm) -> 
     for wrong in (*damaged(good), foreign):
         with pytest.raises(errors.KMSInvalidSignatureException):
             region.ask("Verify", key_id=key, signature=wrong, **asked)
-    for message_type in ("DIGEST", "EXTERNAL_MU"):
+    for message_type in ("DIGEST", "EXTERNAL_MU", "PRE_HASH"):
         with pytest.raises(errors.ValidationException):
             region.ask("Sign", key_id=key, message_type=message_type, **asked)
 

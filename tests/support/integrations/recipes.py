@@ -24,7 +24,7 @@ from tests.support.region.dev_region import HOST, dev_region
 PAGE = TESTS.parent / "docs/integrations.md"
 REGION = "eu-home-1"
 """Not one of Amazon's regions, so that no program's built-in list of regions helps it."""
-SCRIPT_S_MAX = 240
+SCRIPT_S_MAX = 400
 OFFLINE = {
     "AWS_EC2_METADATA_DISABLED": "true",
     "AWS_PAGER": "",

@@ -14,7 +14,8 @@ def install_provider(shell):
     [directory] = (INSTALLED.parent / "plugins" / PROVIDER).glob("*/*")
     overrides = f'"{PROVIDER}" = "{directory}"\n"hashicorp/aws" = "{directory}"'
     shell.save({"home/.tofurc": f"provider_installation {{\ndev_overrides {{\n{overrides}\n}}\n}}\n"})
-    shell.variables |= {"TF_CLI_ARGS": "-no-color", "TF_INPUT": "0"}
+    # With the default of 25 attempts, an internal error would show as a timeout, without its message.
+    shell.variables |= {"TF_CLI_ARGS": "-no-color", "TF_INPUT": "0", "AWS_MAX_ATTEMPTS": "5"}
 
 
 class Workspace:
@@ -24,6 +25,7 @@ class Workspace:
         self.shell = shell
         self.name = name
         self.variables = variables
+        self.state_file = shell.directory / name / "terraform.tfstate"
         self.endpoints_file = "my-region/endpoints.json"
         install_provider(shell)
         files = {"provider.tf": Recipe(RECIPE).files["provider.tf"], **files}
@@ -54,7 +56,7 @@ class Workspace:
 
     def state(self, mode="managed"):
         """Returns the attributes of each resource or, with the mode `data`, each data source, by address."""
-        content = json.loads((self.shell.directory / self.name / "terraform.tfstate").read_text())
+        content = json.loads(self.state_file.read_text())
         return {
             f"{resource['type']}.{resource['name']}{_index(instance)}": instance["attributes"]
             for resource in content["resources"]

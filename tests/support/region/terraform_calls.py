@@ -1,8 +1,8 @@
 """The calls that Terraform's AWS provider makes for a key with a policy, an alias and a grant.
 
-The provider isn't run here. The calls, their order and their fields come from its source (`internal/service/kms` of
-hashicorp/terraform-provider-aws). It reads back everything that it creates, and any mismatch appears as a difference in
-the next plan.
+This runs without the provider; tests/integrations/test_terraform.py runs the real one. The calls, their order and their
+fields come from its source (`internal/service/kms` of hashicorp/terraform-provider-aws). It reads back everything that
+it creates, and any mismatch appears as a difference in the next plan.
 """
 
 import json
