@@ -145,7 +145,11 @@ def check_total_cost(state: StateReader, holder: Holder) -> None:
 
 def _check_cost(records: Iterable[PolicyRecord], whose: str) -> None:
     steps = read_steps = 0
-    for record in dict.fromkeys(records):
+    seen: set[PolicyRecord] = set()
+    for record in records:
+        if record in seen:  # A managed policy may come through several groups.
+            continue
+        seen.add(record)
         policy = compiled(record.document, PolicyKind.IDENTITY, name=record.name)
         steps, read_steps = steps + policy.steps, read_steps + policy.read_steps
         if steps > budget.POLICY_STEPS_MAX or read_steps > PRINCIPAL_READ_STEPS_MAX:

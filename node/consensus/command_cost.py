@@ -22,7 +22,7 @@ from keycluster.cluster.schema.identities import (
 )
 from keycluster.cluster.schema.issuers import provider_row, provider_url
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.managed_policies import attached_policy, load_default_version
+from keycluster.cluster.schema.managed_policies import attached_policy, load_default_version, policy_row
 from keycluster.cluster.schema.records import (
     AliasRecord,
     KeyRecord,
@@ -87,6 +87,8 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
     keys, target = _key_rows(decoded, state), _target(decoded, state)
     written = max(len(command), sum(map(len, keys)), 0 if target is None else len(encode_record(target)))
     written = max(written, len(_provider_row(decoded, state)))
+    if arn := getattr(body, "policy_arn", ""):
+        written = max(written, len(state.get(Table.MANAGED_POLICIES, policy_row(decoded.caller.account, arn)) or b""))
     new = "".join(getattr(body, field, None) or "" for field in ("policy", "trust_policy", "document"))
     policies = [
         new,

@@ -2,6 +2,7 @@
 
 import pytest
 
+from keycluster.cluster.schema import iam_commands
 from keycluster.cluster.schema.commands import (
     Caller,
     CommandBody,
@@ -20,7 +21,9 @@ from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 from keycluster.node.consensus.command_cost import SMALLEST, UNIT_BYTES, CommandCost, cost_of
 from tests.support.context_on_memory import MemoryState
 from tests.support.expensive_requests import document, largest
+from tests.support.iam_machine import ENCRYPTS, IamMachine
 from tests.support.identity_machine import IdentityMachine, trust_policy
+from tests.support.policy_region import allow
 
 ACCOUNT = AccountId("111122223333")
 KEY = KeyId("1234abcd-12ab-34cd-56ef-1234567890ab")
@@ -97,3 +100,21 @@ def test_a_new_policy_pays_for_the_users_that_it_names() -> None:
     machine = IdentityMachine()
     policy = document([], {"AWS": [f"arn:aws:iam::{ACCOUNT}:user/{number}" for number in range(400)]})
     assert units(machine, PutKeyPolicy(KEY, policy)) > 100
+
+
+def test_managed_policies_and_groups_count() -> None:
+    """A caller's policies count however they reach it, and so do those that `apply` compiles for a new member."""
+    machine = IamMachine()
+    member, arn = machine.delegate("ann", allow("iam:*")), machine.create_policy("long", ENCRYPTS + " " * 20_000)
+    machine.create_user("bob"), machine.create_group("staff")
+    join, untag = iam_commands.AddUserToGroup("staff", "bob"), iam_commands.UntagPolicy(arn, ("a",))
+
+    def costs() -> list[int]:
+        commands = ((DisableKey(KEY), member), (join, machine.caller), (untag, machine.caller))
+        return [cost_of(encode_command(*command), machine.state).units for command in commands]
+
+    assert costs() == [1, 1, 1]
+    machine.ok(iam_commands.AttachGroupPolicy("staff", arn))
+    machine.ok(iam_commands.AddUserToGroup("staff", "ann"))
+    machine.ok(iam_commands.TagPolicy(arn, tuple((f"k{number}", "v" * 256) for number in range(16))))
+    assert costs() == [5, 5, 5]
