@@ -44,6 +44,8 @@ MALFORMED = {
     Service.IAM: {"ValidationError", "MalformedInput"},
     Service.STS: {"ValidationError", "MalformedInput"},
 }
+VALID_IN_FORMS = (("boolean", "perhaps"), ("string", 7))
+"""Values of the wrong type that botocore converts to valid ones when it writes a form."""
 pytestmark = pytest.mark.skipif(not FULL, reason="a region with HSMs, for a minute: KEYCLUSTER_TESTS=full")
 
 CALLS = {**KMS, **KINDS, **IDENTITIES}
@@ -99,7 +101,9 @@ def test_each_member_has_a_legal_and_an_illegal_value(scene: Scene, name: str) -
     assert set().union(*(given for given, _ in calls)) | not_offered == set(members)
     for member, shape in members.items():
         given = next((given for given, _ in calls if member in given), calls[0][0])
-        assert answer(call, {**given, member: illegal(shape)}) in MALFORMED[operation.service], (member, illegal(shape))
+        if operation.service is Service.KMS or (shape.type_name, illegal(shape)) not in VALID_IN_FORMS:
+            code = answer(call, {**given, member: illegal(shape)})
+            assert code in MALFORMED[operation.service], (member, illegal(shape))
         if member in not_offered:
             assert answer(call, {**given, member: VALUES[shape.name][0]}) == "ValidationError", member
     for given, code in calls:
@@ -162,7 +166,7 @@ def test_nothing_is_left_out(request: pytest.FixtureRequest) -> None:
         pytest.skip("counts what all other tests of the file have shown")
     provoked, marked = at_region | in_process, {pair for pair in PAIRS if why_not(*pair)}
     print_table(provoked, marked)
-    assert (len(members_tried), sum(members_tried.values())) == (83, 303)
+    assert (len(members_tried), sum(members_tried.values())) == (152, 478)
     assert working == set(MODEL.operation_names) - set(MULTI_REGION)
     assert set(PAIRS) - provoked == marked
     assert len(PAIRS) == 410

@@ -16,7 +16,7 @@ from keycluster.cluster.wire.errors import (
     UnknownOperationException,
     ValidationException,
 )
-from keycluster.cluster.wire.iam import CreateRoleRequest, CreateUserRequest, ListUsersRequest
+from keycluster.cluster.wire.iam import CreateRoleRequest, CreateUserRequest, ListPoliciesRequest, ListUsersRequest
 from keycluster.cluster.wire.shape import Shape
 from keycluster.cluster.wire.strict import DUPLICATE_TEXT, StrictDecoder
 from keycluster.cluster.wire.sts import AssumeRoleRequest
@@ -82,6 +82,13 @@ def test_refused_member_that_asks_for_nothing_is_no_matter() -> None:
     """An empty list of tags, as tools send it."""
     request = decode(OPERATIONS_OF_IDENTITIES["iam:CreateUser"], {"UserName": "ann", "Tags": []})
     assert request == CreateUserRequest(user_name="ann", tags=())
+
+
+def test_a_boolean_is_true_or_false() -> None:
+    decoder = FormDecoder(ListPoliciesRequest)
+    assert [decoder.decode({"OnlyAttached": text}).only_attached for text in ("true", "false")] == [True, False]
+    with pytest.raises(SerializationException):
+        decoder.decode({"OnlyAttached": "perhaps"})
 
 
 # Against the native API.
