@@ -112,6 +112,8 @@ class SimulatedCaller:
     """The tags that the token or the caller's session passes to a role that it assumes."""
     session_begin: ClusterTime | None = None
     """The start of the session, if an existing one is simulated."""
+    session_name: str = ""
+    """The name that the token gives the new session, if it has one."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -218,11 +220,17 @@ def find_session(
     return None if subject is None else SimulatedCaller(caller, subject, None, passed, session.created)
 
 
-def bearer(region: RegionRecord, asker: Caller, token: WebIdentity, tags: SessionTermsRecord) -> SimulatedCaller:
+def bearer(
+    region: RegionRecord, asker: Caller, token: WebIdentity, tags: SessionTermsRecord, session_name: str
+) -> SimulatedCaller:
     """Returns the principal that presents this identity token to assume a role in the caller's account."""
     caller = replace(web_identity_caller(asker.account, token, asker.source), secure=asker.secure)
     return SimulatedCaller(
-        caller, Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer))), token, tags
+        caller,
+        Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer))),
+        token,
+        tags,
+        session_name=session_name,
     )
 
 
@@ -291,7 +299,9 @@ class SimulatedRequest:
         said = self.asked.conditions.values_for(self.asked.action, NO_VALUES)
         given = tuple((part, values[0]) for (name, part), values in said.items() if name == "aws:RequestTag")
         asked = SessionTermsRecord(tags=given) if token is None else passed
-        context = self._context({**values_of_assuming(role, SESSION, "", asked), **said}, NO_VALUES)
+        context = self._context(
+            {**values_of_assuming(role, self.who.session_name or SESSION, "", asked), **said}, NO_VALUES
+        )
         if token is not None:
             context = token_context(token, context)
         question, verdict = judge_on_role(

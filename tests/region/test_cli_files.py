@@ -64,7 +64,6 @@ TEXTS = {
     "iam policy put --document": ("iam policy put p --user alice --document {}", "identity.json"),
     "iam managed-policy create --document": ("iam managed-policy create {0} --document {0}", "identity.json"),
     "iam managed-policy update --document": ("iam managed-policy update p --document {}", "identity.json"),
-    "iam simulate --policy": ("iam simulate role/deploy kms:ListKeys --policy {}", "identity.json"),
     "iam issuer register --keys": (f"iam issuer register {URL} --keys {{}}", "jwks.json"),
     "--passphrase-file": ("hsm status --tenant {tenant} --passphrase-file {}", "passphrase"),
 }
@@ -88,7 +87,7 @@ OTHERS = {
         "--config", "join --token-file", "--password-file",
         "seal change --add", "key-store create --trust-anchor", "--public-key",
         "audit verify --head", "usage --prices", "simulate --replay", "hsm kmip-client --csr", "--so-pin-file",
-        "--user-pin-file", "dev --seed", "iam assume-role --policy",
+        "--user-pin-file", "dev --seed", "iam assume-role --policy", "iam simulate --policy",
         "iam issuer register --issuer-ca", "iam issuer register --bearer-token-file",
     },
 }  # fmt: skip

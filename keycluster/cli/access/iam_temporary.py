@@ -38,8 +38,8 @@ def add_to(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None
         "--transitive",
         action="append",
         default=[],
-        metavar="KEY",
-        help="pass this session tag on to the roles that the session assumes (repeatable)",
+        metavar="TAG",
+        help="pass the session tag with this key on to the roles that the session assumes (repeatable)",
     )
     add_file_options(assume)
     token = region_command(

@@ -26,7 +26,7 @@ from keycluster.cluster.policies import Decision, PolicyKind, Reason, refusal
 from keycluster.cluster.schema.aws_policies import is_aws_policy
 from keycluster.cluster.schema.groups import groups_of_user
 from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, load_user
-from keycluster.cluster.schema.sessions import NO_TERMS, SessionTermsRecord
+from keycluster.cluster.schema.sessions import SessionTermsRecord
 from keycluster.cluster.state_machine.iam_targets import IamTargets
 from keycluster.cluster.state_machine.session_terms import check_session_policies, session_terms
 from keycluster.cluster.types import ClusterTime
@@ -111,7 +111,9 @@ def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTi
     if request.web_identity_token is None:
         return who
     token = verify_for_account(request.web_identity_token, view, call.caller.account, now)
-    return bearer(region, call.caller, token.identity, NO_TERMS)
+    tags = SessionTermsRecord(tags=token.tags, transitive_tag_keys=token.transitive_tag_keys)
+    session_terms(tags)  # Rejects invalid tags, as the real request would.
+    return bearer(region, call.caller, token.identity, tags, token.session_name)
 
 
 def _existing_session(

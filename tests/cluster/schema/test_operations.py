@@ -52,15 +52,17 @@ def test_operations_of_iam_and_sts_are_aws_s(operation: Operation) -> None:
     model = MODELS[operation.service]
     assert operation.name == operation.action == f"{operation.service}:{operation.title}"
     assert operation.title in model.operation_names
-    is_read = operation.title.startswith(("Get", "List", "DeleteLoginProfile"))
+    is_read = operation.title.startswith(("Get", "List", "DeleteLoginProfile")) and operation.title != "GetSessionToken"
     assert operation.plane is (Plane.READ if is_read else Plane.WRITE)
     assert operation.is_signed == (model.operation_model(operation.title).auth_type != "none")
     members = set(model.operation_model(operation.title).input_shape.members)
     ours = {xform_name(member) for member in members}
+    if not operation.is_signed:
+        ours |= {"principal_tags", "transitive_tag_keys"}  # CloudTrail records the token's tags as parameters.
     assert {*operation.recorded, *operation.refused} <= ours
     assert not set(operation.recorded) & set(operation.refused)
 
 
 def test_number_of_operations_of_sts_and_iam() -> None:
     """These are the operations that the product promises."""
-    assert Counter(operation.service for operation in IDENTITIES.values()) == {Service.STS: 3, Service.IAM: 82}
+    assert Counter(operation.service for operation in IDENTITIES.values()) == {Service.STS: 4, Service.IAM: 82}

@@ -302,7 +302,11 @@ def test_an_identity_token_names_and_tags_its_session(account, node):
         }
         token = ISSUER.token(ISSUER.claims(now(node), **claims))
         role = account.role(allow("kms:*", Condition=from_provider), trust=trusting({"Federated": provider}, actions))
-        return node.call(anonymous_caller(SOURCE), web, RoleArn=role, WebIdentityToken=token, **fields)
+        call = node.call(anonymous_caller(SOURCE), web, RoleArn=role, WebIdentityToken=token, **fields)
+        if call.code in ("", DENIED):
+            simulated = account.ask("SimulateAccess", WebIdentityToken=token, ActionName=web, Resource=role)
+            assert simulated.get("Message") == (call.answer.error and call.answer.error.message)
+        return call
 
     call = assuming([web, TAG], "red")
     assert not account.denial(account.holder(call))

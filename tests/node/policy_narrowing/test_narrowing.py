@@ -39,7 +39,7 @@ CALLERS = {
 ACTIONS = {
     PolicyKind.KEY: ("kms:Encrypt", "kms:Decrypt", "kms:DescribeKey", "kms:PutKeyPolicy"),
     PolicyKind.IDENTITY: ("kms:Encrypt", "kms:Decrypt", "kms:DescribeKey"),
-    PolicyKind.TRUST: ("sts:AssumeRole", "sts:AssumeRoleWithWebIdentity"),
+    PolicyKind.TRUST: ("sts:AssumeRole", "sts:AssumeRoleWithWebIdentity", "sts:TagSession"),
 }
 CONTEXTS = [
     {},
