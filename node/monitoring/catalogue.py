@@ -14,8 +14,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final
 
 if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on generated code.
-    from keycluster.node.issuers.status import failing_issuers
-from keycluster.node.monitoring.snapshot import MetricsSnapshot
+    from keycluster.node.monitoring.snapshot import MetricsSnapshot
 
 PREFIX: Final = "keycluster_"
 TAKEN: Final = ""
@@ -256,7 +255,7 @@ METRICS: Final = (
     _one(
         "issuers_failing",
         "Issuers of identity tokens whose keys the leader couldn't fetch at its latest attempt",
-        lambda seen: len(failing_issuers(seen.member.consensus.view)),
+        lambda seen: seen.failing_issuers,
     ),
     # Backups.
     _one(

@@ -13,6 +13,7 @@ from keycluster.node.audit.delivery import DeliveryStatus
 from keycluster.node.backup.status import backup_status
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import MemberStatus
+from keycluster.node.issuers.status import failing_issuers
 from keycluster.node.member import Member
 from keycluster.node.processes.messages import ApiLoad
 from keycluster.node.processes.supervised import ServerState, SupervisedServer
@@ -124,6 +125,10 @@ class MetricsSnapshot:
     @cached_property
     def backups(self) -> BackupStatus:
         return backup_status(self.member.consensus.view)
+
+    @property
+    def failing_issuers(self) -> int:
+        return len(failing_issuers(self.member.consensus.view))
 
     @property
     def backup_age_s(self) -> float | None:
