@@ -125,7 +125,7 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
             print(stolen.until_ready_says(name, reason), end="")
             assert stolen.stop(name) == 0
             stolen.run("seal", "test", *stolen.config(name), status=1)
-            stolen.run("recover", *stolen.config(name), "--yes", status=1)
+            assert reason in stolen.run("recover", *stolen.config(name), "--yes", status=1)
 
     # The real nodes wait, and open once their devices are back.
     for name in "abc":
@@ -139,11 +139,17 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
     for name in "abc":
         machines.until_ready_says(name)
     assert "before the power cut" in machines.run("decrypt", given=ciphertext.encode())
+
+    for name in "abc":
+        machines.kill(name)
+    machines.run("recover", *machines.config("b"), "--yes")
+    machines.start("b")
+    machines.until_ready_says("b")
     secrets = ("user-pin", json.loads((c / "root-1.json").read_text())["secret_access_key"], "Traceback")
     assert not any(secret in machines.log(name) for secret in secrets for name in "abc")
 
 
-def test_systemd_creds_seals_a_recovered_and_a_restored_node(machines, servers):
+def test_systemd_creds_seals_a_node_and_tang_its_restored_copy(machines, servers):
     def flush():
         """systemd-creds leaves its sessions to the kernel's resource manager, which a software TPM lacks."""
         tcti = f"--tcti=swtpm:host=127.0.0.1,port={servers[1].port}"
@@ -158,8 +164,6 @@ def test_systemd_creds_seals_a_recovered_and_a_restored_node(machines, servers):
     machines.until_ready_says("a")
     machines.run("key", "create", "--alias", "alias/app")
     machines.stop("a")
-    machines.run("recover", *machines.config("a"), "--yes")
-    flush()
     machines.run("access-key", "recover", *machines.config("a"), "--save", "recovered.json")
 
     machines.set_seals("b", by_tang(machines.prepare("b"), servers[0]))

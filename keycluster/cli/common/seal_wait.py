@@ -54,6 +54,7 @@ def wait_for_seal(config: HasSeal, disk: Disk, *, report: Callable[[str], None] 
     """
     if not uses_slots(config, disk):
         return Unsealed(open_seal(config, disk=disk), seal_warning(config))
+    log.info("node tries its seals", seals=[seal.name for seal in config.seal.each])
     passphrase = _PassphraseInput(config.seal)
     unsealer = Unsealer(config.seal, owner_of(config, disk), passphrase=passphrase.read)
     try:
