@@ -113,6 +113,13 @@ groups:
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.job }}: the last verified backup is {{ $value | humanizeDuration }} old"}
 
+      # Identity providers.
+      - alert: KeyclusterIssuerFailing
+        expr: max by (job) (keycluster_issuers_failing) > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }} can't fetch the keys of {{ $value }} issuers of identity tokens"}
+
       # Custom key stores.
       - alert: KeyclusterHsmAway
         expr: keycluster_hsm_links{state="away"} > 0
