@@ -30,6 +30,13 @@ KEY_NAME_BYTES: Final = 16
 NONCE_BYTES: Final = 12
 TAG_BYTES: Final = 16
 RANDOM_BYTES_MAX: Final = 4_096
+TRANSPORT_INFO: Final = b"keycluster/hsm/masking-key/1"
+"""The HPKE context in which software tokens wrap masking keys for each other."""
+
+IMPORT_REFUSED: Final = "the key wasn't wrapped for this token's import key, or doesn't match its type or public key"
+"""One message for every failure of an import, so that it can't serve as a padding oracle."""
+NO_IMPORT_KEY: Final = "the token has no import key, perhaps after a restart: request one and wrap the key again"
+NO_APPLICATION_MASKING_KEYS: Final = "the token has no masking keys for application keys yet"
 
 
 class TokenKind(StrEnum):
@@ -167,6 +174,13 @@ class Token(Protocol):
         """Imports the wrapped masking key. Destroys the transport key pair, even on failure.
 
         Raises `KeyNotAccepted` if the key can't be unwrapped or the token has a different masking key.
+        """
+        ...
+
+    async def back_up_masking_keys(self, recovery_key: bytes) -> bytes:
+        """Wraps all masking keys under an RSA-3072 recovery key (SubjectPublicKeyInfo, DER). See `recovery.py`.
+
+        The caller must have verified that the officer signed `recovery_key`. Raises `KeyNotAccepted`.
         """
         ...
 

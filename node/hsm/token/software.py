@@ -3,18 +3,20 @@
 It is meant for simulations and for machines without a PKCS #11 module. The guarantees of `interface.py` hold only while
 the process is trusted: root on the machine can read the keys.
 
-    token.sealed     the masking key
-    keys/<name>      a tenant key
+    token.sealed              the masking key, and a second one for application keys
+    keys/<name>               a tenant key
+    application-keys/<name>   an application key
 
-All files are sealed as in `identity/sealing.py` and replaced atomically. A key file contains its own name, so one file
-can't be substituted for another. Tenant keys are wrapped with AES key wrap (RFC 3394), the masking key with HPKE.
+A key file contains its own name, so one file can't be substituted for another. Tenant keys are wrapped with AES key
+wrap (RFC 3394). The masking keys are concatenated and wrapped with HPKE.
 """
 
+import hmac
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from functools import partial
 from pathlib import Path
-from typing import Final, TypeVar
+from typing import Final
 
 import msgspec
 import trio
@@ -24,11 +26,16 @@ from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap
 from msgspec import Struct
 
 from keycluster.cluster.environment import Disk, Entropy, WrapError, WrapKeyPair
+from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType
 from keycluster.node.hsm.token.interface import (
+    NO_APPLICATION_MASKING_KEYS,
     NONCE_BYTES,
+    TRANSPORT_INFO,
     CiphertextRefused,
     KeyMissing,
     KeyNotAccepted,
+    KeyOperation,
+    MaskedKey,
     TokenError,
     TokenFailed,
     TokenFull,
@@ -37,25 +44,26 @@ from keycluster.node.hsm.token.interface import (
     Use,
     check_random_count,
 )
-from keycluster.node.identity.sealing import Seal, SealError, SealTag, open_bytes, seal_bytes
+from keycluster.node.hsm.token.recovery import load_recovery_key, wrap_each
+from keycluster.node.hsm.token.sealed_files import SealedFiles
+from keycluster.node.hsm.token.software_applications import SoftwareApplicationKeys
 
 SECRET_BYTES: Final = 32
 """Length of the token's secret, which takes the place of a PIN."""
 KEY_BYTES: Final = 32
 KEYS_MAX: Final = 100_000
 CACHED_KEYS_MAX: Final = 4_096
-TRANSPORT_INFO: Final = b"keycluster/hsm/masking-key/1"
-
-T = TypeVar("T")
 
 _TOKEN: Final = "token.sealed"  # noqa: S105  # A file name, not a secret.
 _KEYS: Final = "keys"
+_APPLICATION_KEYS: Final = "application-keys"
 
 
-class _Content(Struct, frozen=True, array_like=True):
+class _Content(Struct, frozen=True, array_like=True, omit_defaults=True):
     """The contents of `token.sealed`."""
 
     masking_key: bytes = b""
+    application_masking_key: bytes = b""
 
 
 class _Named(Struct, frozen=True, array_like=True):
@@ -84,7 +92,10 @@ class SoftwareToken:
     ) -> None:
         """`secret` is the 32-byte key that seals the files. If the directory has no token yet, one is created."""
         self._folder = folder
-        self._seal = Seal(SealTag.KEY_FILE, secret)
+        self._files = SealedFiles(secret, disk=disk, entropy=entropy)
+        self._applications = SoftwareApplicationKeys(
+            folder / _APPLICATION_KEYS, self._files, entropy=entropy, keys_max=keys_max
+        )
         self._disk = disk
         self._entropy = entropy
         self._label = label
@@ -97,7 +108,7 @@ class SoftwareToken:
         self._trouble = "it isn't open yet"
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        await self._off_the_loop(self._open)
+        await self._files.run(self._open)
         self._trouble = ""
         task_status.started()
         await trio.sleep_forever()
@@ -125,7 +136,8 @@ class SoftwareToken:
 
     async def wrap_masking_key(self, transport_key: bytes) -> bytes:
         try:
-            return self._entropy.wrap(self._masking_key(), to=transport_key, info=TRANSPORT_INFO)
+            keys = self._masking_key() + self._content.application_masking_key
+            return self._entropy.wrap(keys, to=transport_key, info=TRANSPORT_INFO)
         except WrapError as error:
             raise KeyNotAccepted(str(error)) from None
 
@@ -134,13 +146,20 @@ class SoftwareToken:
         if pair is None:
             raise KeyNotAccepted("the token has no transport key: generate one first")
         try:
-            key = self._entropy.unwrap(wrapped, key_pair=pair, info=TRANSPORT_INFO)
+            keys = self._entropy.unwrap(wrapped, key_pair=pair, info=TRANSPORT_INFO)
         except WrapError:
             raise KeyNotAccepted("the masking key wasn't wrapped for this token") from None
         async with self._changing:
-            if len(key) != KEY_BYTES or self._content.masking_key not in (b"", key):
+            own = self._content.masking_key + self._content.application_masking_key
+            shared = min(len(keys), len(own))
+            if len(keys) not in (KEY_BYTES, 2 * KEY_BYTES) or not hmac.compare_digest(keys[:shared], own[:shared]):
                 raise KeyNotAccepted("this is not a masking key, or the token has a different one")
-            await self._keep(_Content(key))
+            if len(keys) > len(own):
+                await self._keep(_Content(keys[:KEY_BYTES], keys[KEY_BYTES:]))
+
+    async def back_up_masking_keys(self, recovery_key: bytes) -> bytes:
+        keys = (self._masking_key(), self._content.application_masking_key)
+        return wrap_each(filter(None, keys), load_recovery_key(recovery_key))
 
     async def make_key(self) -> bytes:
         return aes_key_wrap(self._masking_key(), self._entropy.random_bytes(KEY_BYTES))
@@ -157,21 +176,21 @@ class SoftwareToken:
                 return
             if len(self._names) >= self._keys_max:
                 raise TokenFull(f"the token has reached its limit of {self._keys_max:,} keys")
-            await self._off_the_loop(partial(self._write, self._path(name), _Named(name, key)))
+            await self._files.run(partial(self._files.write, self._path(name), _Named(name, key)))
             self._names.add(name)
 
     async def delete_key(self, name: bytes) -> None:
         async with self._changing:
             self._names.discard(name)
             self._cached.pop(name, None)
-            await self._off_the_loop(partial(self._disk.remove, self._path(name)))
+            await self._files.run(partial(self._disk.remove, self._path(name)))
 
     async def keys(self) -> Sequence[bytes]:
         return sorted(self._names)
 
     async def use(self, uses: Sequence[Use]) -> Sequence[bytes | TokenError]:
         missing = {use.key for use in uses if use.key in self._names and use.key not in self._cached}
-        ciphers = await self._off_the_loop(partial(self._load, missing)) if missing else {}
+        ciphers = await self._files.run(partial(self._load, missing)) if missing else {}
         answers = [self._use(use, ciphers) for use in uses]
         for name, cipher in ciphers.items():
             if name in self._names:  # The key may have been deleted during the load.
@@ -180,13 +199,45 @@ class SoftwareToken:
             self._cached.popitem(last=False)
         return answers
 
+    async def has_application_masking_keys(self) -> bool:
+        return bool(self._content.application_masking_key)
+
+    async def make_application_masking_keys(self) -> None:
+        async with self._changing:
+            if not self._content.application_masking_key:
+                await self._keep(_Content(self._masking_key(), self._entropy.random_bytes(KEY_BYTES)))
+
+    async def make_application_key(self, key_type: KeyType) -> MaskedKey:
+        return await self._applications.make(key_type, self._application_masking_key())
+
+    async def import_key(self) -> ImportKey:
+        return await self._applications.import_key()
+
+    async def mask_imported_key(self, key_type: KeyType, wrapped: bytes, public_key: bytes) -> MaskedKey:
+        return await self._applications.mask_imported(
+            key_type, wrapped=wrapped, public_key=public_key, masking_key=self._application_masking_key()
+        )
+
+    async def take_application_key(self, name: bytes, key: MaskedKey) -> None:
+        await self._applications.take(name, key, self._application_masking_key())
+
+    async def delete_application_key(self, name: bytes) -> None:
+        await self._applications.delete(name)
+
+    async def application_keys(self) -> Sequence[bytes]:
+        return sorted(self._applications.names)
+
+    async def operate(self, operations: Sequence[KeyOperation]) -> Sequence[bytes | TokenError]:
+        return await self._applications.operate(operations)
+
     async def zeroise(self) -> None:
         async with self._changing:
             self._names.clear()
             self._cached.clear()
             self._transport_pair = None
             await self._keep(_Content())
-            await self._off_the_loop(self._remove_keys)
+            await self._files.run(partial(self._files.remove_all, self._folder / _KEYS))
+            await self._applications.zeroise()
 
     # Encryption and decryption.
 
@@ -209,7 +260,7 @@ class SoftwareToken:
     def _load(self, names: Iterable[bytes]) -> dict[bytes, AESGCM]:
         ciphers = {}
         for name in names:
-            content = self._read(self._path(name))
+            content = self._files.read(self._path(name))
             if content is None:  # Deleted concurrently.
                 continue
             named = _named.decode(content)
@@ -223,38 +274,24 @@ class SoftwareToken:
             raise TokenFailed("the token has no masking key yet")
         return self._content.masking_key
 
+    def _application_masking_key(self) -> bytes:
+        if not self._content.application_masking_key:
+            raise TokenFailed(NO_APPLICATION_MASKING_KEYS)
+        return self._content.application_masking_key
+
     # Files.
 
     def _open(self) -> None:
         self._disk.make_folder(self._folder / _KEYS)
-        content = self._read(self._folder / _TOKEN)
+        content = self._files.read(self._folder / _TOKEN)
         if content is not None:
             self._content = _content.decode(content)
-        self._names = {bytes.fromhex(name) for name in self._disk.list(self._folder / _KEYS) if "." not in name}
+        self._names = self._files.key_names(self._folder / _KEYS)
+        self._applications.open()
 
     async def _keep(self, content: _Content) -> None:
-        await self._off_the_loop(partial(self._write, self._folder / _TOKEN, content))
+        await self._files.run(partial(self._files.write, self._folder / _TOKEN, content))
         self._content = content
-
-    def _remove_keys(self) -> None:
-        for name in self._disk.list(self._folder / _KEYS):
-            self._disk.remove(self._folder / _KEYS / name)
 
     def _path(self, name: bytes) -> Path:
         return self._folder / _KEYS / name.hex()
-
-    def _read(self, path: Path) -> bytes | None:
-        sealed = self._disk.read(path)
-        try:
-            return None if sealed is None else open_bytes(sealed, self._seal)
-        except SealError:
-            raise TokenFailed(f"{path} was changed, or is sealed under another secret") from None
-
-    def _write(self, path: Path, content: Struct) -> None:
-        self._disk.replace(path, seal_bytes(msgspec.msgpack.encode(content), self._seal, entropy=self._entropy))
-
-    async def _off_the_loop(self, work: Callable[[], T]) -> T:
-        try:
-            return await self._disk.run(work)
-        except OSError as error:
-            raise TokenFailed(f"the token's files can't be used: {error.strerror or type(error).__name__}") from None

@@ -1,0 +1,87 @@
+"""The public halves of application keys and recovery keys, for both kinds of token."""
+
+from typing import Final, TypeAlias
+
+from cryptography.exceptions import InvalidSignature, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.hazmat.primitives.asymmetric.utils import Prehashed, encode_dss_signature
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
+
+from keycluster.cluster.wire.hsm_mechanisms import DIGEST_INFO_PREFIXES, Hash, KeyType, Mechanism, Operation
+from keycluster.node.hsm.token.interface import KeyNotAccepted
+
+PublicKey: TypeAlias = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
+
+CURVES: Final[dict[KeyType, ec.EllipticCurve]] = {
+    KeyType.P256: ec.SECP256R1(),
+    KeyType.P384: ec.SECP384R1(),
+    KeyType.P521: ec.SECP521R1(),
+}
+RSA_EXPONENT_BITS_MAX: Final = 64
+"""OpenSSL rejects larger public exponents in large keys."""
+
+_RSA_ENCRYPTION: Final = bytes.fromhex("06092a864886f70d010101")
+_EC_PUBLIC_KEY: Final = bytes.fromhex("06072a8648ce3d0201")
+_HEAD_BYTES: Final = 20
+_TEST_DIGEST: Final = b"keycluster/hsm/pairwise-test/1.."
+
+
+def names_algorithm(key_type: KeyType, der: bytes) -> bool:
+    """Whether a SubjectPublicKeyInfo or PKCS #8 structure begins with the key type's algorithm identifier.
+
+    Check this before parsing untrusted keys: the library tests the primes of other algorithms while it holds the GIL.
+    """
+    return (_RSA_ENCRYPTION if key_type.is_rsa else _EC_PUBLIC_KEY) in der[:_HEAD_BYTES]
+
+
+def load_public_key(key_type: KeyType, der: bytes) -> PublicKey:
+    """Parses an untrusted SubjectPublicKeyInfo. Raises `KeyNotAccepted` unless it is a key of this type."""
+    try:
+        key = load_der_public_key(der) if names_algorithm(key_type, der) else None
+    except (ValueError, UnsupportedAlgorithm):
+        key = None
+    if (
+        isinstance(key, rsa.RSAPublicKey)
+        and key_type.is_rsa
+        and key.key_size == key_type.bits
+        and key.public_numbers().e.bit_length() <= RSA_EXPONENT_BITS_MAX
+    ):
+        return key
+    if isinstance(key, ec.EllipticCurvePublicKey) and key_type.is_ec and key.curve.name == CURVES[key_type].name:
+        return key
+    raise KeyNotAccepted(f"the public key is not a valid {key_type} key")
+
+
+def public_der(key: PublicKey) -> bytes:
+    return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+
+
+def pairwise_test(key_type: KeyType) -> Operation:
+    """Returns a signing operation whose result `passes_pairwise_test` verifies."""
+    if key_type.is_rsa:
+        return Operation(Mechanism.RSA_PKCS1, DIGEST_INFO_PREFIXES[Hash.SHA256] + _TEST_DIGEST)
+    return Operation(Mechanism.ECDSA, _TEST_DIGEST)
+
+
+def passes_pairwise_test(key: PublicKey, signature: bytes) -> bool:
+    """Whether the result of `pairwise_test` came from this key's private half."""
+    prehashed = Prehashed(hashes.SHA256())
+    try:
+        if isinstance(key, rsa.RSAPublicKey):
+            key.verify(signature, _TEST_DIGEST, padding.PKCS1v15(), prehashed)
+        else:
+            half = len(signature) // 2
+            r, s = int.from_bytes(signature[:half]), int.from_bytes(signature[half:])
+            key.verify(encode_dss_signature(r, s), _TEST_DIGEST, ec.ECDSA(prehashed))
+    except InvalidSignature:
+        return False
+    return True
+
+
+def load_point(key_type: KeyType, point: bytes) -> ec.EllipticCurvePublicKey | None:
+    """Returns the public key at an uncompressed point, or None if the point isn't on the key type's curve."""
+    try:
+        return ec.EllipticCurvePublicKey.from_encoded_point(CURVES[key_type], point) if point[:1] == b"\4" else None
+    except ValueError:
+        return None

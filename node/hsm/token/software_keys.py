@@ -1,0 +1,174 @@
+"""The software token's application keys in memory: parsing, validation and operations.
+
+Key material is PKCS #8 (DER) for a private key, and the bytes of an AES key. The library releases the GIL while it
+computes, so these functions can run in a thread. It draws ECDSA nonces and PSS salts from its own random source.
+"""
+
+from collections.abc import Callable, Mapping
+from typing import Any, Final, TypeAlias
+
+from cryptography.exceptions import InternalError, InvalidTag, UnsupportedAlgorithm
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
+from cryptography.hazmat.primitives.asymmetric.utils import NoDigestInfo, Prehashed, decode_dss_signature
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap_with_padding
+from cryptography.hazmat.primitives.serialization import load_der_private_key
+
+from keycluster.cluster.crypto.key_pairs import pkcs8
+from keycluster.cluster.environment import Entropy
+from keycluster.cluster.key_specs import KEY_SPECS
+from keycluster.cluster.wire.hsm_mechanisms import Hash, KeyType, Mechanism, Operation
+from keycluster.node.hsm.token.interface import (
+    IMPORT_REFUSED,
+    CiphertextRefused,
+    KeyNotAccepted,
+    MechanismRefused,
+    TokenError,
+)
+from keycluster.node.hsm.token.public_keys import (
+    load_point,
+    load_public_key,
+    names_algorithm,
+    pairwise_test,
+    passes_pairwise_test,
+    public_der,
+)
+
+LoadedKey: TypeAlias = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | AESGCM
+
+IMPORT_KEY_TYPE: Final = KeyType.RSA_3072
+IMPORT_HASH: Final = Hash.SHA256
+
+_HASHES: Final[Mapping[Hash, hashes.HashAlgorithm]] = {hash_: getattr(hashes, hash_.name)() for hash_ in Hash}
+
+
+def new_material(key_type: KeyType, entropy: Entropy) -> bytes:
+    """Generates a key, which can take seconds for RSA."""
+    if key_type.is_aes:
+        return entropy.random_bytes(key_type.bits // 8)
+    return entropy.new_private_key(KEY_SPECS[f"{'RSA_' if key_type.is_rsa else 'ECC_NIST_P'}{key_type.bits}"])
+
+
+def load_key(key_type: KeyType, material: bytes) -> LoadedKey:
+    """Parses material that was generated here or has passed `checked_material`."""
+    if key_type.is_aes:
+        return AESGCM(material)
+    # Validating an RSA key's primes would hold the GIL for up to half a second.
+    key = load_der_private_key(material, None, unsafe_skip_rsa_key_validation=True)
+    assert isinstance(key, rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey)
+    return key
+
+
+def public_key_of(key: LoadedKey) -> bytes:
+    return b"" if isinstance(key, AESGCM) else public_der(key.public_key())
+
+
+def unwrap_import(import_key: rsa.RSAPrivateKey, wrapped: bytes) -> bytes:
+    """Returns the material of a key that was wrapped as `ImportKey` describes. Raises `KeyNotAccepted`."""
+    size = import_key.key_size // 8
+    try:
+        carrier = import_key.decrypt(wrapped[:size], _oaep(IMPORT_HASH, b""))
+        return aes_key_unwrap_with_padding(carrier, wrapped[size:])
+    except (ValueError, InvalidUnwrap):
+        raise KeyNotAccepted(IMPORT_REFUSED) from None
+
+
+def checked_material(key_type: KeyType, material: bytes, public_key: bytes) -> bytes:
+    """Validates an imported key against its type and public key, and returns it in canonical form."""
+    if key_type.is_aes:
+        if len(material) * 8 != key_type.bits or public_key:
+            raise KeyNotAccepted(IMPORT_REFUSED)
+        return material
+    public = load_public_key(key_type, public_key)
+    try:
+        key = load_key(key_type, material) if names_algorithm(key_type, material) else None
+    except (ValueError, TypeError, UnsupportedAlgorithm, InternalError):
+        key = None
+    if key is not None and public_key_of(key) == public_der(public) and _is_consistent(key):
+        signature = operate(key_type, key, pairwise_test(key_type))
+        if isinstance(signature, bytes) and passes_pairwise_test(public, signature):
+            return pkcs8(key)
+    raise KeyNotAccepted(IMPORT_REFUSED)
+
+
+def _is_consistent(key: LoadedKey) -> bool:
+    """Whether an RSA key's numbers fit together (RFC 8017, 3.2). The pairwise test then rules out composite factors."""
+    if not isinstance(key, rsa.RSAPrivateKey):
+        return True
+    numbers = key.private_numbers()
+    p, q, d, e, n = numbers.p, numbers.q, numbers.d, numbers.public_numbers.e, numbers.public_numbers.n
+    return (
+        p * q == n
+        and n % 2 == 1
+        and max(p, q, d) < n
+        and (numbers.dmp1, numbers.dmq1) == (d % (p - 1), d % (q - 1))
+        and e * d % (p - 1) == e * d % (q - 1) == numbers.iqmp * q % p == 1
+        and numbers.iqmp < p
+    )
+
+
+def operate(key_type: KeyType, key: LoadedKey, operation: Operation) -> bytes | TokenError:
+    try:
+        return _OPERATIONS[operation.mechanism](key_type, key, operation)
+    except TokenError as error:
+        return error
+    except (ValueError, InternalError):
+        return MechanismRefused(f"the input or parameters of {operation.mechanism} don't fit a {key_type} key")
+
+
+def _sign_pkcs1(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operation) -> bytes:
+    return key.sign(operation.data, padding.PKCS1v15(), NoDigestInfo())
+
+
+def _sign_pss(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operation) -> bytes:
+    hash_ = _HASHES[operation.hash]
+    return key.sign(operation.data, padding.PSS(padding.MGF1(hash_), operation.salt_bytes), Prehashed(hash_))
+
+
+def _sign_ecdsa(key_type: KeyType, key: ec.EllipticCurvePrivateKey, operation: Operation) -> bytes:
+    # The library only compares the digest's length with the hash's, and SHAKE can have any length.
+    signature = key.sign(operation.data, ec.ECDSA(Prehashed(hashes.SHAKE256(len(operation.data)))))
+    size = (key_type.bits + 7) // 8
+    r, s = decode_dss_signature(signature)
+    return r.to_bytes(size) + s.to_bytes(size)
+
+
+def _decrypt_oaep(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operation) -> bytes:
+    try:
+        return key.decrypt(operation.data, _oaep(operation.hash, operation.aad))
+    except ValueError:
+        raise CiphertextRefused("the ciphertext doesn't decrypt") from None
+
+
+def _oaep(hash_: Hash, label: bytes) -> padding.OAEP:
+    return padding.OAEP(padding.MGF1(_HASHES[hash_]), _HASHES[hash_], label or None)
+
+
+def _agree(key_type: KeyType, key: ec.EllipticCurvePrivateKey, operation: Operation) -> bytes:
+    peer = load_point(key_type, operation.data)
+    if peer is None:
+        raise MechanismRefused(f"the peer's key is not an uncompressed point on {key_type}")
+    return key.exchange(ec.ECDH(), peer)
+
+
+def _encrypt_gcm(_key_type: KeyType, key: AESGCM, operation: Operation) -> bytes:
+    return key.encrypt(operation.nonce, operation.data, operation.aad)
+
+
+def _decrypt_gcm(_key_type: KeyType, key: AESGCM, operation: Operation) -> bytes:
+    try:
+        return key.decrypt(operation.nonce, operation.data, operation.aad)
+    except InvalidTag:
+        raise CiphertextRefused("the ciphertext doesn't verify") from None
+
+
+_OPERATIONS: Final[Mapping[Mechanism, Callable[[KeyType, Any, Operation], bytes]]] = {
+    Mechanism.RSA_PKCS1: _sign_pkcs1,
+    Mechanism.RSA_PSS: _sign_pss,
+    Mechanism.ECDSA: _sign_ecdsa,
+    Mechanism.RSA_OAEP: _decrypt_oaep,
+    Mechanism.ECDH: _agree,
+    Mechanism.AES_GCM_ENCRYPT: _encrypt_gcm,
+    Mechanism.AES_GCM_DECRYPT: _decrypt_gcm,
+}
