@@ -65,7 +65,7 @@ CONNECTIONS_MAX: Final = 8
 BATCH_MAX: Final = 64
 BATCH_BYTES_MAX: Final = 512 << 10
 
-_TRY_ANOTHER: Final = (HsmCode.KEY_NOT_FOUND, HsmCode.TOO_FEW_COPIES, HsmCode.NOT_ENABLED)
+_TRY_ANOTHER: Final = (HsmCode.KEY_NOT_FOUND, HsmCode.USER_NOT_FOUND, HsmCode.TOO_FEW_COPIES, HsmCode.NOT_ENABLED)
 """Errors of a member that may lag or be partitioned. They are final once every reachable member has been tried."""
 
 T = TypeVar("T")
@@ -273,6 +273,8 @@ class HsmClient:
                     result = self._run_at(member, send, timeout_s)
                 except ConnectionLost as error:
                     errors[member.node] = error
+                    while stale := self._take_idle(member):
+                        stale.close()
                 except HsmRefusal as refusal:
                     if not refusal.retryable and refusal.code not in _TRY_ANOTHER:
                         raise
@@ -298,19 +300,26 @@ class HsmClient:
         with self._calls:
             connection = self._take_idle(member) or Connection(member, self.credentials.tls, timeout_s=timeout_s)
             try:
-                self._prepare(connection, timeout_s)
-                result = send(connection, timeout_s)
-            except HsmRefusal as refusal:
-                if refusal.code is HsmCode.SESSION_REVOKED:
-                    connection.close()
-                else:
-                    self._keep_idle(connection)
+                result = self._send(connection, send, timeout_s)
+            except HsmRefusal:
+                self._keep_idle(connection)
                 raise
             except BaseException:
                 connection.close()
                 raise
             self._keep_idle(connection)
             return result
+
+    def _send(self, connection: Connection, send: Callable[[Connection, float], T], timeout_s: float) -> T:
+        try:
+            self._prepare(connection, timeout_s)
+            return send(connection, timeout_s)
+        except HsmRefusal as refusal:
+            if refusal.code is not HsmCode.SESSION_REVOKED:
+                raise
+        connection.login = 0  # The officer may have unlocked the user by setting the same password.
+        self._prepare(connection, timeout_s)
+        return send(connection, timeout_s)
 
     def _prepare(self, connection: Connection, timeout_s: float) -> None:
         """Repeats the login on a new connection, and refreshes the list of members from time to time."""

@@ -22,7 +22,6 @@ from keycluster.cluster.wire.frames import (
     encode_requests,
 )
 from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest
-from keycluster.cluster.wire.hsm_applications import APPLICATION_ANSWERS
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 
 READ_BYTES: Final = 65_536
@@ -30,7 +29,6 @@ _VERSION_TAG: Final = 0xA0
 _FIELDS_BEFORE_KEY: Final = 5
 """Serial number, signature algorithm, issuer, validity and subject (RFC 5280, 4.1)."""
 _LONG_LENGTH: Final = 0x80
-_RESPONSES: Final = {**ALL_ANSWERS, **APPLICATION_ANSWERS}
 
 Result = HsmMessage | HsmRefusal
 
@@ -96,7 +94,7 @@ def _result(reply: Reply[Raw], requests: Sequence[HsmRequest]) -> Result:
     if not 1 <= reply.id <= len(requests):
         raise FrameMalformed(decode_failure(reply.body).message)
     if not reply.failed:
-        return msgspec.msgpack.decode(reply.body, type=_RESPONSES[type(requests[reply.id - 1])])
+        return msgspec.msgpack.decode(reply.body, type=ALL_ANSWERS[type(requests[reply.id - 1])])
     failure = decode_failure(reply.body)
     try:
         return HsmRefusal(HsmCode(failure.code), failure.message)

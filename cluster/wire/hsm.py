@@ -80,7 +80,7 @@ class HsmCode(StrEnum):
     MECHANISM_INVALID = "MechanismInvalid"
     """The mechanism doesn't fit the key's type, or the token doesn't support its parameters."""
     SESSION_REVOKED = "SessionRevoked"
-    """The officer has reset or deleted the crypto user, or revoked the application's certificate."""
+    """The officer has reset the crypto user's password, so the client must log in again."""
 
 
 class HsmRefusal(Exception):

@@ -23,11 +23,9 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation
 
-APPLICATIONS_SINCE: Final = 2
-"""The first link version that has crypto users and application keys."""
 CRYPTO_USER: Final = "crypto-user/"
-"""The prefix of the name in an application's certificate. The rest is the crypto user's name."""
-CRYPTO_USER_PATTERN: Final = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,47}\Z"
+"""The prefix of the name in an application's certificate. See `certificate_name`."""
+CRYPTO_USER_PATTERN: Final = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,39}\Z"
 CRYPTO_USERS_MAX: Final = 1_024
 OBJECTS_PER_USER_MAX: Final = 4_096
 OBJECTS_MAX: Final = 32_768
@@ -48,6 +46,7 @@ CryptoUserName = Annotated[str, Meta(pattern=CRYPTO_USER_PATTERN)]
 
 _LOGGED_IN: Final = (HsmRole.CRYPTO_USER,)
 _OFFICER: Final = (HsmRole.OFFICER,)
+_MEMBER: Final = (HsmRole.MEMBER,)
 
 
 class Attributes(HsmMessage, frozen=True, gc=False):
@@ -209,9 +208,9 @@ class UseKey(HsmRequest, frozen=True, gc=False):
 
 
 class EnableApplications(HsmRequest, frozen=True, gc=False):
-    """Gives this member the masking keys for application keys. Idempotent. The response is a `Done`.
+    """Makes this member send the masking keys for application keys to the members that lack them. Returns a `Spread`.
 
-    The member fetches them from another member. If no member has them, the one whose name sorts first generates them.
+    If no member has them, the one whose name sorts first generates them.
     """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
@@ -246,13 +245,14 @@ class ListCryptoUsers(HsmRequest, frozen=True, gc=False):
 
 class CryptoUserStatus(HsmMessage, frozen=True, gc=False):
     name: str
+    generation: int
     is_locked: bool
     objects: int
     connections: int
-    """The number of connections that are logged in as this user at the responding member."""
+    """The number of this user's connections to the responding member."""
 
 
-class CryptoUsers(HsmMessage, frozen=True, gc=False):
+class CryptoUserList(HsmMessage, frozen=True, gc=False):
     users: tuple[CryptoUserStatus, ...]
     is_enabled: bool
     """Whether the responding member has the masking keys for application keys."""
@@ -261,15 +261,27 @@ class CryptoUsers(HsmMessage, frozen=True, gc=False):
 # Requests from other members
 
 
-class FetchMaskingKeys(HsmRequest, frozen=True, gc=False):
-    """Requests the masking keys, wrapped to the caller's transport key.
+class ReadMaskingState(HsmRequest, frozen=True, gc=False):
+    roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
 
-    The response is a `Content`, which is empty if this member has no masking keys for application keys.
-    """
 
-    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.MEMBER,)
+class MaskingState(HsmMessage, frozen=True, gc=False):
+    is_enabled: bool
+    """Whether the responding member has the masking keys for application keys."""
 
-    transport_key: Annotated[bytes, Meta(max_length=4_096)]
+
+class OfferMaskingKeys(HsmRequest, frozen=True, gc=False):
+    """Makes the member's token generate a transport key pair. The response is a `Content` with the public key."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
+
+
+class TakeMaskingKeys(HsmRequest, frozen=True, gc=False):
+    """Delivers the masking keys, wrapped to the member's transport key. The response is a `Done`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
+
+    wrapped: Annotated[bytes, Meta(max_length=65_536)]
 
 
 APPLICATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
@@ -283,10 +295,17 @@ APPLICATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     ShareKey: Spread,
     DeleteObject: Spread,
     UseKey: Content,
-    EnableApplications: Done,
+    EnableApplications: Spread,
     SetCryptoUser: Spread,
     DeleteCryptoUser: Spread,
-    ListCryptoUsers: CryptoUsers,
-    FetchMaskingKeys: Content,
+    ListCryptoUsers: CryptoUserList,
+    ReadMaskingState: MaskingState,
+    OfferMaskingKeys: Content,
+    TakeMaskingKeys: Done,
 }
 """Maps each of these requests to its response type."""
+
+
+def certificate_name(user: str, generation: int) -> str:
+    """Returns the name in the certificates of a crypto user's applications."""
+    return f"{CRYPTO_USER}{user}/{generation}"

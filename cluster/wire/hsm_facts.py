@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmMessage
+from keycluster.cluster.wire.hsm_mechanisms import KeyType
 
 OFFICER: Final = "officer"
 """The officer's name in certificates and as an origin. No member has it."""
@@ -39,7 +40,17 @@ class FactKind(IntEnum):
     service. A release that doesn't know a prefix stores and forwards the record without reading it."""
     REVOCATION = 6
     """Revokes KMIP client certificates. A member of link version 1 can't decode this kind, so it can't open a store
-    that has one, and the others exchange no records with it once there is one."""
+    that has one, and the others exchange no records with it once there is one. The same holds for all later kinds."""
+    CRYPTO_USER = 7
+    """A crypto user's record, named by the user name."""
+    APPLICATION_OBJECT = 8
+    """An application key or a certificate, named by the object's name. Immutable."""
+    OBJECT_ATTRIBUTES = 9
+    """An object's `Attributes`, named like the object. The first is written once the object is in two AZs."""
+    KEY_SHARE = 10
+    """Shares a key or revokes that, named by the object's name ‖ the user name."""
+    OBJECT_DELETED = 11
+    """A tombstone, named like the object. It permanently deletes the object, its attributes and its shares."""
 
 
 class Fact(HsmMessage, frozen=True, gc=False):
@@ -85,6 +96,35 @@ class UserFact(Struct, frozen=True, array_like=True):
     """The number of times that the officer has set the password. Sessions from an earlier epoch are invalid."""
     is_locked: bool = False
     is_deleted: bool = False
+
+
+class CryptoUserFact(UserFact, frozen=True, array_like=True):
+    generation: int = 1
+    """Counts the users that have had this name. A new one gets no keys, shares or certificates of an earlier one."""
+
+
+class ObjectFact(Struct, frozen=True, array_like=True):
+    owner: str
+    generation: int
+    """The owner's generation."""
+    key_type: KeyType | None
+    """None for a certificate."""
+    usage: int
+    wrapped: bytes
+    """The private or secret key, wrapped under a masking key."""
+    public: bytes
+    """The public key (SubjectPublicKeyInfo) or the certificate, in DER."""
+    is_imported: bool
+    created_at: int
+
+    def __repr__(self) -> str:
+        return f"ObjectFact(owner={self.owner!r}, key_type={self.key_type})"
+
+
+class ShareFact(Struct, frozen=True, array_like=True):
+    generation: int
+    """The generation of the user that the key is shared with."""
+    is_shared: bool
 
 
 class RevocationFact(Struct, frozen=True, array_like=True):

@@ -17,6 +17,7 @@ from keycluster.cluster.wire.hsm import (
     Spread,
     UserName,
 )
+from keycluster.cluster.wire.hsm_applications import APPLICATION_ANSWERS
 from keycluster.cluster.wire.hsm_facts import Fact
 
 FACTS_MAX: Final = 256
@@ -278,6 +279,7 @@ class Members(HsmMessage, frozen=True, gc=False):
 
 ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     **ANSWERS,
+    **APPLICATION_ANSWERS,
     ReadStatus: HsmStatus,
     SetPassword: Spread,
     DeleteUser: Spread,

@@ -1,8 +1,10 @@
 """The identity and login state of a client connected to an HSM node."""
 
+from collections.abc import Awaitable, Callable
 from dataclasses import dataclass
+from typing import Any
 
-from keycluster.cluster.wire.hsm import HsmRole
+from keycluster.cluster.wire.hsm import HsmMessage, HsmRole
 
 
 @dataclass(slots=True)
@@ -17,3 +19,13 @@ class ClientSession:
     user: str = ""
     epoch: int = 0
     """The version of the user's password at login. The session is revoked when the user's `epoch` changes."""
+    serial: str = ""
+    """The serial number of an application's certificate, in hexadecimal. Empty for other clients."""
+
+    @property
+    def is_application(self) -> bool:
+        return bool(self.serial)
+
+
+Handler = Callable[[ClientSession, Any, bytes], Awaitable[HsmMessage]]
+"""Executes a client's request. The third argument is the id of the KMS request that caused it."""

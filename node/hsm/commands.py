@@ -4,9 +4,11 @@ Every command is logged before its response is sent. Replication between members
 its origin, and the origin's log has the command that caused it.
 """
 
-from collections.abc import Awaitable, Callable, Sequence
+from collections.abc import Sequence
 from contextlib import suppress
-from typing import Any, Final
+from typing import Final
+
+import trio
 
 from keycluster.cluster.environment import ByteStream, Clock
 from keycluster.cluster.invariant import require
@@ -28,6 +30,7 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
     Session,
 )
+from keycluster.cluster.wire.hsm_applications import CRYPTO_USER, ReadMaskingState, UseKey
 from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,
@@ -48,7 +51,8 @@ from keycluster.cluster.wire.hsm_officer import (
     WhoIsLoggedIn,
     WrapMaskingKey,
 )
-from keycluster.node.hsm.client_session import ClientSession
+from keycluster.node.hsm.applications.commands import ApplicationCommands, subject_of
+from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
 from keycluster.node.hsm.facts import FactRefused
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
@@ -62,8 +66,6 @@ from keycluster.node.hsm.tenant import KMIP_CLIENT, certified_name
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm.users import Users
 
-Handler = Callable[[ClientSession, Any, bytes], Awaitable[HsmMessage]]
-
 BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
     RevokeCertificate, Introduce, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions,
@@ -73,8 +75,12 @@ BEFORE_READY: Final = (
 These are the peers' replication requests and the officer's commands. Users must wait: a password may have changed, and
 checking the new password against the old hash could lock the user out.
 """
-UNLOGGED: Final = (Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers)
+UNLOGGED: Final = (
+    Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers, ReadMaskingState,
+)  # fmt: skip
 """Requests that aren't logged. They also work while the log can't be written, so that the officer can see why."""
+CANCELLED: Final = "Cancelled"
+"""The logged outcome of a command whose connection closed while it ran. It may have taken effect."""
 FOR_REMOVED: Final = (ReadStatus, ReadLog, ReadFacts, ChangeMember, ReadMembers)
 """Requests that a removed member still serves."""
 
@@ -90,6 +96,7 @@ class CommandHandler:
         access: ClientAccess,
         keys: TenantKeys,
         encryptions: EncryptionBudget,
+        applications: ApplicationCommands,
         token: Token,
         log: HsmLog,
         rate: KeyUseLimiter,
@@ -98,13 +105,15 @@ class CommandHandler:
         self._members = members
         self._users = users
         self._keys = keys
+        self._applications = applications
         self._token = token
         self._log = log
         self._rate = rate
         self._clock = clock
         self._handlers: dict[type[HsmRequest], Handler] = {
+            **applications.handlers,
             LogIn: self._log_in,
-            ChangePassword: lambda client, asked, _: users.change_password(client, asked.password),
+            ChangePassword: self._change_password,
             MakeKey: lambda _client, asked, request_id: keys.make(asked, request_id),
             DeleteKey: lambda _client, asked, _: keys.delete(asked),
             ListKeys: self._list_keys,
@@ -125,7 +134,7 @@ class CommandHandler:
             WhoIsLoggedIn: self._who_is_logged_in,
             ReadMembers: lambda _client, asked, _: members.read_members(asked),
         }
-        require({*self._handlers, Encrypt, Decrypt} == set(ALL_ANSWERS), "every operation of the link has a handler")
+        require({*self._handlers, Encrypt, Decrypt, UseKey} == set(ALL_ANSWERS), "every operation has a handler")
 
     # Clients.
 
@@ -134,6 +143,11 @@ class CommandHandler:
         if stream.peer_certificate is None or stream.peer_public_key is None:
             return None
         client = ClientSession(certified_name(stream.peer_certificate), stream.peer_public_key, stream.peer_address)
+        if client.name.startswith(CRYPTO_USER):
+            client.serial = ClientCertificate.read(stream.peer_certificate).serial
+            with suppress(HsmRefusal):  # `check` tries again, and the first request gets the error.
+                self._applications.users.admit(client)
+            return client
         if client.name == OFFICER:
             client.role = HsmRole.OFFICER
         elif self._members.knows(client.public_key):
@@ -143,11 +157,19 @@ class CommandHandler:
         return client
 
     def depart(self, client: ClientSession) -> None:
-        self._users.clients.remove(client)
+        if not client.is_application:
+            self._users.clients.remove(client)
+        elif client.role is not None:
+            self._applications.users.depart(client)
 
     def check(self, client: ClientSession, kind: type[HsmRequest]) -> None:
         """Raises `HsmRefusal` unless the client may send this kind of request now."""
-        if client.role is HsmRole.USER:
+        if client.is_application:
+            if client.role is None:
+                self._applications.users.admit(client)
+            if not self._members.trouble():  # Otherwise this member may not know the user yet.
+                self._applications.check(client, kind)
+        elif client.role is HsmRole.USER:
             self._users.check(client)
         if client.role is None and self._members.knows(client.public_key):  # It joined after it connected.
             client.role = HsmRole.MEMBER
@@ -175,6 +197,10 @@ class CommandHandler:
             answer = refusal_of(error)
         except FactRefused as reason:
             answer = HsmRefusal(HsmCode.INVALID, str(reason))
+        except trio.Cancelled:
+            if type(request) not in UNLOGGED:
+                self._note(client, request, request_id, None)
+            raise
         if type(request) in UNLOGGED or (isinstance(request, ReadLog) and request.file):
             return answer  # Logging each page that is read would keep the reader from ever reaching the end.
         self._note(client, request, request_id, answer)
@@ -198,11 +224,25 @@ class CommandHandler:
             self._note(client, request, request_id, answer)
         return await self._logged(answers)
 
+    async def use_keys(self, client: ClientSession, requests: Sequence[UseKey]) -> list[HsmMessage | HsmRefusal]:
+        """Executes a batch of operations with application keys. Returns the responses once they are logged."""
+        if self._log.trouble:
+            return [HsmRefusal(HsmCode.NOT_READY, self._log.trouble)] * len(requests)
+        answers: list[HsmMessage | HsmRefusal]
+        try:
+            self.check(client, UseKey)
+            answers = [*await self._applications.use(client, requests)]
+        except HsmRefusal as refusal:
+            answers = [refusal] * len(requests)
+        for request, answer in zip(requests, answers, strict=True):
+            self._note(client, request, b"", answer)
+        return await self._logged(answers)
+
     def _note(
-        self, client: ClientSession, request: HsmRequest, request_id: bytes, answer: HsmMessage | HsmRefusal
+        self, client: ClientSession, request: HsmRequest, request_id: bytes, answer: HsmMessage | HsmRefusal | None
     ) -> None:
-        outcome = answer.code.value if isinstance(answer, HsmRefusal) else ""
-        operation, subject = type(request).__name__, _subject(request)
+        outcome = answer.code.value if isinstance(answer, HsmRefusal) else CANCELLED if answer is None else ""
+        operation, subject = type(request).__name__, _subject(request) or subject_of(request, answer)
         self._log.put(
             LogEntry(
                 self._clock.wall(),
@@ -226,11 +266,15 @@ class CommandHandler:
     # Handlers.
 
     async def _log_in(self, client: ClientSession, request: LogIn, _request_id: bytes) -> HsmMessage:
-        if client.role in (HsmRole.OFFICER, HsmRole.MEMBER) or client.name.startswith(KMIP_CLIENT):
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer, members and KMIP clients can't log in as users")
+        if client.role in (HsmRole.OFFICER, HsmRole.MEMBER) or client.name.startswith((KMIP_CLIENT, CRYPTO_USER)):
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "only a region's certificate can log in as this kind of user")
         await self._users.log_in(client, request)
         me = self._members.me
         return Session(HSM_LINK_VERSION, me.cluster_id, me.node, me.az, HsmRole.USER)
+
+    async def _change_password(self, client: ClientSession, request: ChangePassword, _request_id: bytes) -> HsmMessage:
+        users = self._applications.users if client.is_application else self._users
+        return await users.change_password(client, request.password)
 
     async def _list_keys(self, _client: ClientSession, request: ListKeys, _request_id: bytes) -> HsmMessage:
         return self._keys.names(request)

@@ -98,6 +98,8 @@ class FactStore:
         self.withheld: set[bytes] = set()
         self._load()
         self.has_revocations = any(self.of(FactKind.REVOCATION))
+        self.needs_version_2 = any(kind >= FactKind.REVOCATION for kind, _ in self._facts)
+        """Whether there is a record that a member of link version 1 can't decode."""
 
     @classmethod
     def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "FactStore":
@@ -175,6 +177,7 @@ class FactStore:
         self.withheld.difference_update(self._released(change))
         self.withheld.update(change.withheld)
         self.has_revocations |= any(fact.kind is FactKind.REVOCATION for fact in change.facts)
+        self.needs_version_2 |= any(fact.kind >= FactKind.REVOCATION for fact in change.facts)
 
     def _released(self, change: StoreUpdate) -> list[bytes]:
         return [fact.name for fact in change.facts if self.is_withheld(fact)]

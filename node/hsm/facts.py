@@ -17,7 +17,19 @@ from msgspec import Struct
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
-from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact, RevocationFact, UserFact
+from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.hsm_facts import (
+    OFFICER,
+    CryptoUserFact,
+    Fact,
+    FactKind,
+    KeyFact,
+    MemberFact,
+    ObjectFact,
+    RevocationFact,
+    ShareFact,
+    UserFact,
+)
 
 SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
 MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
@@ -33,7 +45,20 @@ _CONTENTS: Final[dict[FactKind, type[Struct]]] = {
     FactKind.USER: UserFact,
     FactKind.KEY: KeyFact,
     FactKind.REVOCATION: RevocationFact,
+    FactKind.CRYPTO_USER: CryptoUserFact,
+    FactKind.APPLICATION_OBJECT: ObjectFact,
+    FactKind.OBJECT_ATTRIBUTES: Attributes,
+    FactKind.KEY_SHARE: ShareFact,
 }
+_TOMBSTONES: Final = {
+    FactKind.KEY: FactKind.KEY_DELETED,
+    FactKind.APPLICATION_OBJECT: FactKind.OBJECT_DELETED,
+    FactKind.OBJECT_ATTRIBUTES: FactKind.OBJECT_DELETED,
+    FactKind.KEY_SHARE: FactKind.OBJECT_DELETED,
+}
+"""The kind of record that deletes each kind. Its name is the first 16 bytes of the deleted record's."""
+_IMMUTABLE: Final = (FactKind.KEY, FactKind.KEY_DELETED, FactKind.APPLICATION_OBJECT, FactKind.OBJECT_DELETED)
+_NAMED_BY_OBJECT: Final = (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES, FactKind.OBJECT_DELETED)
 
 
 class FactRefused(Exception):
@@ -70,6 +95,12 @@ def check_fact(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes | N
         raise FactRefused("a key record's name must end with the member that signed it")
     if fact.kind is FactKind.KEY_DELETED and len(fact.name) != KEY_NAME_BYTES:
         raise FactRefused("a key deletion record has a name of the wrong length")
+    if fact.kind in _NAMED_BY_OBJECT and len(fact.name) != KEY_NAME_BYTES:
+        raise FactRefused("an object's record has a name of the wrong length")
+    if fact.kind is FactKind.KEY_SHARE and not fact.name[KEY_NAME_BYTES:].isascii():
+        raise FactRefused("a share record must name an object and a user")
+    if fact.kind is FactKind.CRYPTO_USER and not fact.name.isascii():
+        raise FactRefused("a crypto user's name must be ASCII")
     public_key = key_of(fact.origin)
     if public_key is None:
         raise FactRefused(f"{fact.origin!r} is not a member")
@@ -97,10 +128,18 @@ def supersedes(new: Fact, old: Fact | None) -> bool:
     """Whether `new` replaces `old`, a record of the same kind and name."""
     if old is None:
         return True
-    if new.kind in (FactKind.KEY, FactKind.KEY_DELETED):  # These are immutable.
+    if new.kind in _IMMUTABLE:
         return False
     # The content breaks the tie only if an origin reused a version after its disk was rolled back.
     return (new.version, new.origin, new.content) > (old.version, old.origin, old.content)
+
+
+def is_news(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> bool:
+    """Whether a replica, which `lookup` reads, has neither this record nor one that supersedes or deletes it."""
+    tombstone = _TOMBSTONES.get(fact.kind)
+    if tombstone is not None and lookup(tombstone, fact.name[:KEY_NAME_BYTES]) is not None:
+        return False
+    return supersedes(fact, lookup(fact.kind, fact.name))
 
 
 def merge(known: dict[FactId, Fact], facts: Iterable[Fact]) -> None:

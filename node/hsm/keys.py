@@ -28,6 +28,7 @@ from keycluster.node.hsm.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyMissing,
+    MechanismRefused,
     Token,
     TokenError,
     TokenFull,
@@ -41,6 +42,7 @@ AZS_MIN: Final = 2
 _CODES: Final = {
     KeyMissing: HsmCode.KEY_NOT_FOUND,
     CiphertextRefused: HsmCode.CIPHERTEXT_INVALID,
+    MechanismRefused: HsmCode.MECHANISM_INVALID,
     TokenFull: HsmCode.TOKEN_FULL,
 }
 

@@ -6,11 +6,10 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
 from keycluster.node.hsm import member_reports
-from keycluster.node.hsm.facts import FactId, is_kmip_object, merge, supersedes
+from keycluster.node.hsm.facts import FactId, is_kmip_object, is_news, merge
 from keycluster.node.hsm_link import HsmLink
 
 PAGE_S_MAX: Final = 60.0
@@ -22,6 +21,11 @@ _NOUNS: Final = {
     FactKind.KEY_DELETED: "key deletions",
     FactKind.OBJECT: "certificate records",
     FactKind.REVOCATION: "revocations",
+    FactKind.CRYPTO_USER: "crypto users",
+    FactKind.APPLICATION_OBJECT: "application keys and certificates",
+    FactKind.OBJECT_ATTRIBUTES: "labels",
+    FactKind.KEY_SHARE: "key shares",
+    FactKind.OBJECT_DELETED: "application key deletions",
 }
 
 
@@ -50,9 +54,7 @@ class MemberRecords:
         """Whether `fact` has information that this replica lacks, and that would be lost without it."""
         if fact.kind is FactKind.OBJECT and fact.name.startswith(member_reports.PREFIX):
             return False  # Each member rewrites its own report.
-        if fact.kind is FactKind.KEY and self.get(FactKind.KEY_DELETED, fact.name[:KEY_NAME_BYTES]) is not None:
-            return False
-        return supersedes(fact, self.get(fact.kind, fact.name))
+        return is_news(fact, self.get)
 
 
 def summary(facts: Iterable[Fact]) -> str:

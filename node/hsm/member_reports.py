@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm import HSM_LINK_VERSION
+from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
 from keycluster.node.hsm.facts import content_of
@@ -46,3 +46,13 @@ async def members_older_than(version: int, sharing: ReplicatedState, others: Pee
         for node in sharing.others()
         if (responses[node].link_version if node in responses else reported_version(sharing, node)) < version
     ]
+
+
+async def require_version(sharing: ReplicatedState, others: PeerConnections, feature: str) -> None:
+    """Raises `HsmRefusal` unless every member has link version 2. Call it before storing a record of that version.
+
+    Once such a record exists, older members get no records, so there is nothing to check.
+    """
+    if not sharing.store.needs_version_2 and (outdated := await members_older_than(2, sharing, others)):
+        text = f"for {feature}, {', '.join(outdated)} must first run release 0.3.0 or later, or be removed"
+        raise HsmRefusal(HsmCode.NOT_ENABLED, text)

@@ -166,7 +166,7 @@ class MembershipCommands:
         members = tuple(fact for fact, _ in self._sharing.members().values())
         if self.knows(public_key) and not self.is_living(public_key):
             return Facts(members, (), request.after)  # So that it learns of its removal.
-        if self.knows(public_key) and request.link_version < REVOCATIONS_SINCE and self._sharing.store.has_revocations:
+        if self.knows(public_key) and request.link_version < REVOCATIONS_SINCE and self._sharing.store.needs_version_2:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT)
         facts: list[Fact] = []
         last, size = request.after, 0

@@ -40,7 +40,7 @@ ANSWER_S_MAX: Final = 5.0
 """Timeout for requests to a member. One that takes longer is disconnected, and skipped until it responds again."""
 DIAL_AGAIN_FIRST_S: Final = 0.05
 DIAL_AGAIN_LONGEST_S: Final = 2.0
-OUTDATED_TEXT: Final = "the cluster has revoked certificates, which a member of release 0.2.0 would accept: upgrade it"
+OUTDATED_TEXT: Final = "the cluster uses features that a member of release 0.2.0 doesn't support: upgrade it"
 
 M = TypeVar("M", bound=HsmMessage)
 
@@ -118,14 +118,20 @@ class PeerConnections:
         return Spread(tuple(sorted(self._sharing.others().keys() - await self.tell([fact]))))
 
     async def ask(
-        self, request: HsmRequest, answer: type[M], *, only: Collection[NodeId] | None = None
+        self,
+        request: HsmRequest,
+        answer: type[M],
+        *,
+        only: Collection[NodeId] | None = None,
+        timeout_s: float | None = None,
     ) -> dict[NodeId, M]:
         """Sends a request to the connected members concurrently, and returns the successful responses."""
         answers: dict[NodeId, M] = {}
+        deadline = trio.current_time() + (ANSWER_S_MAX if timeout_s is None else timeout_s)
 
         async def ask_one(node: NodeId, link: HsmLink) -> None:
             try:
-                answers[node] = await link.ask(request, answer, deadline=trio.current_time() + ANSWER_S_MAX)
+                answers[node] = await link.ask(request, answer, deadline=deadline)
             except LinkLost as error:
                 link.lose(str(error))
             except HsmRefusal as refusal:
@@ -167,7 +173,7 @@ class PeerConnections:
             await link.ask(Introduce(own), Done)
         except HsmRefusal as refusal:  # If this member was removed, the first poll will show that.
             is_outdated = refusal.code is HsmCode.INVALID  # Link version 1 doesn't support the request.
-            if is_outdated and self._sharing.store.has_revocations:
+            if is_outdated and self._sharing.store.needs_version_2:
                 raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT) from None
         try:
             while True:

@@ -17,22 +17,24 @@ from typing import Final
 
 import structlog
 import trio
+from msgspec import Struct
 from msgspec.structs import replace
 
 from keycluster.cluster.environment import Disk
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
-from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact
+from keycluster.cluster.wire.hsm_facts import OFFICER, CryptoUserFact, Fact, FactKind, KeyFact, MemberFact
+from keycluster.node.hsm.applications.objects import OBJECT_KINDS, Account, ApplicationObjects
 from keycluster.node.hsm.fact_store import FactStore, LocalKeyState, StoreUpdate
 from keycluster.node.hsm.facts import (
     FactRefused,
     FactSigner,
     check_fact,
     content_of,
+    is_news,
     key_fact_name,
     material_name,
-    supersedes,
 )
 from keycluster.node.hsm.key_material import KeyMaterialStore
 from keycluster.node.hsm.token.interface import Token, TokenError
@@ -85,6 +87,7 @@ class ReplicatedState:
         self.keys: dict[bytes, dict[bytes, Fact]] = {}
         """The `KEY` records, by key name and then by material name."""
         self.materials = KeyMaterialStore(token)
+        self.objects = ApplicationObjects(store, token, self._write_in_turn)
         self._disk = disk
         self._signer = signer
         self._encryptions_max = encryptions_max
@@ -108,6 +111,7 @@ class ReplicatedState:
                 if not self.materials.has(material_name(fact)):
                     await self.materials.take(fact)
             await self._take_out_deleted()
+        await self.objects.begin()
 
     # Members.
 
@@ -132,6 +136,12 @@ class ReplicatedState:
         known = self.members().get(self.me.node)
         return known is not None and known[1].is_removed
 
+    def crypto_account(self, name: str) -> Account | None:
+        """Returns the account of the crypto user that has this name now."""
+        fact = self.store.get(FactKind.CRYPTO_USER, name.encode())
+        user = None if fact is None else content_of(fact, CryptoUserFact)
+        return None if user is None or user.is_deleted else Account(name, user.generation)
+
     # Merging records.
 
     async def learn(self, facts: Sequence[Fact]) -> MergeResult:
@@ -146,7 +156,7 @@ class ReplicatedState:
                 await self.materials.zeroise()
             return learnt
         others = self._checked([fact for fact in facts if fact.kind is not FactKind.MEMBER], learnt)
-        await self._keep([fact for fact in others if fact.kind not in _KEYS])
+        await self._keep([fact for fact in others if fact.kind not in _KEYS and fact.kind not in OBJECT_KINDS])
         deleted = {fact.name for fact in others if fact.kind is FactKind.KEY_DELETED}
         keys = [
             fact
@@ -158,7 +168,12 @@ class ReplicatedState:
             async with self._changing_keys:
                 await self._keep([fact for fact in keys if await self._is_taken(fact, learnt)])
                 await self._take_out_deleted(learnt)
+        learnt.postponed += await self.objects.merge([fact for fact in others if fact.kind in OBJECT_KINDS])
         return learnt
+
+    def sign(self, kind: FactKind, name: bytes, content: Struct | bytes = b"", *, version: int = 1) -> Fact:
+        """Signs a record as its origin, without storing it."""
+        return self._signer.say(kind, name, content, version=version)
 
     async def say(self, kind: FactKind, name: bytes, content: bytes, *, leap: int = 1) -> Fact:
         """Signs and stores a new version of a record, as its origin. Raises `FactRefused` or `TokenError`.
@@ -213,9 +228,7 @@ class ReplicatedState:
         return None if known is None else content_of(known, MemberFact).identity_key
 
     def _is_news(self, fact: Fact) -> bool:
-        if fact.kind is FactKind.KEY and self.store.get(FactKind.KEY_DELETED, fact.name[:KEY_NAME_BYTES]):
-            return False
-        return supersedes(fact, self.store.get(fact.kind, fact.name))
+        return is_news(fact, self.store.get)
 
     async def _keep(self, facts: Sequence[Fact]) -> None:
         """Writes records to disk. A key and its deletion must not be in the same call."""
@@ -244,8 +257,11 @@ class ReplicatedState:
 
     async def note_place(self, node: NodeId, place: int) -> None:
         """Saves the replication cursor: this node has all of the member's records up to sequence number `place`."""
+        await self._write_in_turn(StoreUpdate(places={node: place}))
+
+    async def _write_in_turn(self, change: StoreUpdate) -> None:
         async with self._writing:
-            await self._write(StoreUpdate(places={node: place}))
+            await self._write(change)
 
     async def _write(self, change: StoreUpdate) -> None:
         """Commits a change. Raises `HsmRefusal` if the disk is full; any other failure stops the node."""

@@ -18,6 +18,10 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.config import ListenerConfig
+from keycluster.node.hsm.applications.commands import ApplicationCommands
+from keycluster.node.hsm.applications.crypto_users import CryptoUsers
+from keycluster.node.hsm.applications.keys import ApplicationKeys
+from keycluster.node.hsm.applications.masking_keys import MaskingKeys
 from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget
@@ -92,12 +96,31 @@ class HsmNode:
         self.keys = TenantKeys(self.sharing, self.others, encryptions, token=self.token, clock=clock)
         members = MembershipCommands(self.sharing, self.others, token=self.token, log=self.log)
         rate = KeyUseLimiter(clock, config.uses_per_second)
+        masking = MaskingKeys(self.sharing, self.others, token=self.token)
+        self.application_keys = ApplicationKeys(self.sharing, self.others, masking, token=self.token, clock=clock)
+        self.crypto_users = CryptoUsers(
+            self.sharing,
+            self.others,
+            entropy=entropy,
+            helpers=environment.helpers,
+            clock=clock,
+            connections_max=config.link.connections_max,
+        )
+        applications = ApplicationCommands(
+            self.crypto_users,
+            self.application_keys,
+            masking,
+            me=self.sharing.me,
+            clock=clock,
+            uses_per_second=config.uses_per_second,
+        )
         self.commands = CommandHandler(
             members=members,
             users=self.users,
             access=access,
             keys=self.keys,
             encryptions=encryptions,
+            applications=applications,
             token=self.token,
             log=self.log,
             rate=rate,

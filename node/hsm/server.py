@@ -1,8 +1,7 @@
 """The server side of the HSM link protocol (`cluster/wire/hsm.py`).
 
-One task reads each connection. The encryptions and decryptions from one receive are executed as a batch, and their
-responses sent in one frame. Other requests get their own task, so that key operations never wait behind a key creation
-or a login.
+One task reads each connection. The key operations from one receive are executed as a batch, and their responses sent in
+one frame. Other requests get their own task, so that key operations never wait behind a key creation or a login.
 """
 
 from collections.abc import Sequence
@@ -36,6 +35,7 @@ from keycluster.cluster.wire.hsm import (
     HsmRequest,
     MakeKey,
 )
+from keycluster.cluster.wire.hsm_applications import UseKey
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.commands import CommandHandler
@@ -97,6 +97,8 @@ class _Connection:
                 await self._carry_out([asked for body in splitter.feed(content) for asked in decode_requests(body)])
                 if self._client.role is not None:
                     splitter.frame_bytes_max = FRAME_BYTES_MAX
+                elif self._client.is_application:  # It is over its limit of connections.
+                    return
         except FrameMalformed as reason:
             await self._send([Reply(0, True, Failure(HsmCode.INVALID, str(reason), False))])
         except (trio.BrokenResourceError, trio.ClosedResourceError):
@@ -111,8 +113,9 @@ class _Connection:
         return b""
 
     async def _carry_out(self, requests: Sequence[Request[Raw]]) -> None:
-        """Executes encryptions and decryptions inline, and starts a task for each other request."""
+        """Executes key operations inline, and starts a task for each other request."""
         uses: list[tuple[int, Encrypt | Decrypt, bytes]] = []
+        key_uses: list[tuple[int, UseKey]] = []
         replies: list[Reply[HsmMessage | Failure]] = []
         for request in requests:
             try:
@@ -122,6 +125,8 @@ class _Connection:
                 continue
             if isinstance(asked.request, Encrypt | Decrypt):
                 uses.append((asked.number, asked.request, asked.request_id))
+            elif isinstance(asked.request, UseKey):
+                key_uses.append((asked.number, asked.request))
             elif self._client.role is None:  # Inline, because later requests depend on the login.
                 await self._answer(asked)
             elif self._slow < SLOW_MAX:
@@ -133,6 +138,9 @@ class _Connection:
             numbers, asked_uses, request_ids = zip(*uses, strict=True)
             answers = await self._commands.use(self._client, asked_uses, request_ids)
             replies += map(_reply, numbers, answers)
+        if key_uses:
+            answers = await self._commands.use_keys(self._client, [request for _, request in key_uses])
+            replies += map(_reply, [number for number, _ in key_uses], answers)
         if replies:
             await self._send(replies)
 

@@ -4,13 +4,14 @@ Five different wrong passwords in a row on one member lock the user on all membe
 attacker who guesses passwords can't stop a region. Only the officer can unlock a user, by setting a new password, which
 revokes the user's sessions.
 
-A user can be logged in from only one client at a time. A client is a key that the tenant's CA has certified; all nodes
-of a region present the same one.
+Except for crypto users (`applications/crypto_users.py`), a user can be logged in from only one client at a time. A
+client is a key that the tenant's CA has certified; all nodes of a region present the same one.
 """
 
 import hmac
+from abc import ABC, abstractmethod
 from collections import defaultdict
-from typing import Final
+from typing import Final, Generic, TypeVar
 
 import msgspec
 import trio
@@ -18,7 +19,7 @@ import trio
 from keycluster.cluster.environment import Clock, Entropy, Helpers
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, HsmRole, LogIn, Spread
-from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, PasswordHash, UserFact
+from keycluster.cluster.wire.hsm_facts import OFFICER, FactKind, PasswordHash, UserFact
 from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus, WhoIsLoggedIn
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import content_of
@@ -40,14 +41,19 @@ member that lags.
 """
 
 
-class Users:
-    """Manages users and logins, and tracks the clients of all connections."""
+U = TypeVar("U", bound=UserFact)
+
+
+class PasswordLogins(ABC, Generic[U]):
+    """The passwords and lockouts of one kind of user."""
+
+    kind: FactKind
+    record_type: type[U]
 
     def __init__(
         self, sharing: ReplicatedState, others: PeerConnections, *, entropy: Entropy, helpers: Helpers, clock: Clock
     ) -> None:
         self._clock = clock
-        self.clients: list[ClientSession] = []
         self._sharing = sharing
         self._others = others
         self._passwords = Passwords(entropy, helpers)
@@ -61,44 +67,36 @@ class Users:
         This cache skips Argon2id when all of a region's nodes log in together.
         """
 
-    def find(self, name: str) -> UserFact | None:
-        fact = self._sharing.store.get(FactKind.USER, name.encode())
-        user = None if fact is None else content_of(fact, UserFact)
+    @abstractmethod
+    def check(self, client: ClientSession) -> None:
+        """Raises `HsmRefusal` if the client's session has been revoked."""
+
+    def _record(self, name: str) -> U | None:
+        fact = self._sharing.store.get(self.kind, name.encode())
+        return None if fact is None else content_of(fact, self.record_type)
+
+    def find(self, name: str) -> U | None:
+        user = self._record(name)
         return None if user is None or user.is_deleted else user
 
-    def is_shut_out(self, name: str) -> bool:
-        """Whether the officer has deleted the user or KMIP client with this name.
-
-        KMIP clients authenticate only by certificate, so deleting a client's name is the way to block it.
-        """
-        fact = self._sharing.store.get(FactKind.USER, name.encode())
-        return fact is not None and content_of(fact, UserFact).is_deleted
-
-    def _existing(self, name: str) -> UserFact:
+    def _existing(self, name: str) -> U:
         user = self.find(name)
         if user is None:
             raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"there is no user {name!r}")
         return user
 
-    def check(self, client: ClientSession) -> None:
-        """Raises `HsmRefusal` if the client's session has been revoked."""
-        user = self.find(client.user)
-        if user is None or user.epoch != client.epoch:
-            client.role = None
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has revoked this session: log in again")
-
     # Logins.
 
-    async def log_in(self, client: ClientSession, request: LogIn) -> None:
-        """Authenticates the client as a user. Raises `HsmRefusal`."""
-        self._existing(request.user)
-        turn = self._turns[request.user]
+    def _login_turn(self, name: str) -> trio.Lock:
+        """Returns the lock that serialises a user's logins, so that each guess is counted before the next one."""
+        self._existing(name)
+        turn = self._turns[name]
         if turn.statistics().tasks_waiting >= WAITING_MAX:
             raise HsmRefusal(HsmCode.THROTTLED, "too many concurrent logins")
-        async with turn:  # Serialised, so that each guess is counted before the next one starts.
-            await self._log_in(client, request)
+        return turn
 
-    async def _log_in(self, client: ClientSession, request: LogIn) -> None:
+    async def _authenticate(self, request: LogIn) -> U:
+        """Verifies a password, under `_login_turn`. Raises `HsmRefusal`."""
         user = self._existing(request.user)
         if user.is_locked:
             raise HsmRefusal(HsmCode.USER_LOCKED, "too many wrong passwords: the officer can unlock the user")
@@ -108,7 +106,7 @@ class Users:
                 self._wrong.pop(request.user)
             raise HsmRefusal(HsmCode.WRONG_PASSWORD, "the password is wrong")
         self._wrong.pop(request.user, None)
-        await self._take_over(client, request.user, user.epoch)
+        return user
 
     async def _is_right(self, request: LogIn, user: UserFact) -> bool:
         """Verifies a password, and records a wrong one in `_wrong`.
@@ -131,6 +129,75 @@ class Users:
         self._proved[request.user] = user, proof
         return True
 
+    # Updates.
+
+    async def change_password(self, client: ClientSession, password: str) -> Spread:
+        """Changes the logged-in user's own password. Its sessions continue. Raises `HsmRefusal`."""
+        new = await self._passwords.hash(password)
+        async with self._turns[client.user]:
+            self.check(client)
+            user = self._existing(client.user)
+            return await self._change(client.user, msgspec.structs.replace(user, password=new))
+
+    def names(self) -> list[str]:
+        known = (fact.name.decode() for fact in self._sharing.store.of(self.kind))
+        return sorted(name for name in known if self.find(name) is not None)
+
+    def _epoch(self, name: str) -> int:
+        user = self._record(name)
+        return 0 if user is None else user.epoch
+
+    async def _change_as_officer(self, name: str, user: UserFact) -> Spread:
+        known = self._sharing.store.get(self.kind, name.encode())
+        by_time = self._clock.wall() // SECOND * OFFICER_LEAP - (0 if known is None else known.version)
+        return await self._change(name, user, leap=max(OFFICER_LEAP, by_time))
+
+    async def _change(self, name: str, user: UserFact, *, leap: int = 1) -> Spread:
+        return await self._others.spread(
+            await self._sharing.say(self.kind, name.encode(), msgspec.msgpack.encode(user), leap=leap)
+        )
+
+
+class Users(PasswordLogins[UserFact]):
+    """Manages `kmsuser` and its like, and tracks the clients of all connections except applications'."""
+
+    kind = FactKind.USER
+    record_type = UserFact
+
+    def __init__(
+        self, sharing: ReplicatedState, others: PeerConnections, *, entropy: Entropy, helpers: Helpers, clock: Clock
+    ) -> None:
+        super().__init__(sharing, others, entropy=entropy, helpers=helpers, clock=clock)
+        self.clients: list[ClientSession] = []
+
+    def is_shut_out(self, name: str) -> bool:
+        """Whether the officer has deleted the user or KMIP client with this name.
+
+        KMIP clients authenticate only by certificate, so deleting a client's name is the way to block it.
+        """
+        fact = self._sharing.store.get(FactKind.USER, name.encode())
+        return fact is not None and content_of(fact, UserFact).is_deleted
+
+    def check(self, client: ClientSession) -> None:
+        user = self.find(client.user)
+        if user is None or user.epoch != client.epoch:
+            client.role = None
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has revoked this session: log in again")
+
+    def status(self) -> tuple[UserStatus, ...]:
+        def client_of(name: str) -> str:
+            return next((client.name for client in self.clients if client.user == name), "")
+
+        users = ((name, self.find(name)) for name in self.names())
+        return tuple(UserStatus(name, user is not None and user.is_locked, client_of(name)) for name, user in users)
+
+    # Logins.
+
+    async def log_in(self, client: ClientSession, request: LogIn) -> None:
+        """Authenticates the client as a user. Raises `HsmRefusal`."""
+        async with self._login_turn(request.user):
+            await self._take_over(client, request.user, (await self._authenticate(request)).epoch)
+
     async def _take_over(self, client: ClientSession, name: str, epoch: int) -> None:
         """Logs the client in, unless another client is logged in as this user on any member.
 
@@ -151,15 +218,7 @@ class Users:
         """Returns the public key of the client that is logged in as this user on this member, or b""."""
         return next((c.public_key for c in self.clients if c.user == name and c is not besides), b"")
 
-    # Updates.
-
-    async def change_password(self, client: ClientSession, password: str) -> Spread:
-        """Changes the logged-in user's own password. Its sessions continue. Raises `HsmRefusal`."""
-        new = await self._passwords.hash(password)
-        async with self._turns[client.user]:
-            self.check(client)
-            user = self._existing(client.user)
-            return await self._change(client.user, msgspec.structs.replace(user, password=new))
+    # Updates by the officer.
 
     async def set_password(self, name: str, password: str) -> Spread:
         """Sets a password as the officer, creating the user if necessary. Raises `HsmRefusal`."""
@@ -181,28 +240,3 @@ class Users:
         self._existing(name)
         async with self._turns[name]:
             return await self._change_as_officer(name, msgspec.structs.replace(self._existing(name), is_deleted=True))
-
-    def names(self) -> list[str]:
-        known = (fact.name.decode() for fact in self._sharing.store.of(FactKind.USER))
-        return sorted(name for name in known if self.find(name) is not None)
-
-    def status(self) -> tuple[UserStatus, ...]:
-        def client_of(name: str) -> str:
-            return next((client.name for client in self.clients if client.user == name), "")
-
-        users = ((name, self.find(name)) for name in self.names())
-        return tuple(UserStatus(name, user is not None and user.is_locked, client_of(name)) for name, user in users)
-
-    def _epoch(self, name: str) -> int:
-        fact: Fact | None = self._sharing.store.get(FactKind.USER, name.encode())
-        return 0 if fact is None else content_of(fact, UserFact).epoch
-
-    async def _change_as_officer(self, name: str, user: UserFact) -> Spread:
-        known = self._sharing.store.get(FactKind.USER, name.encode())
-        by_time = self._clock.wall() // SECOND * OFFICER_LEAP - (0 if known is None else known.version)
-        return await self._change(name, user, leap=max(OFFICER_LEAP, by_time))
-
-    async def _change(self, name: str, user: UserFact, *, leap: int = 1) -> Spread:
-        return await self._others.spread(
-            await self._sharing.say(FactKind.USER, name.encode(), msgspec.msgpack.encode(user), leap=leap)
-        )

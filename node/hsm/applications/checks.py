@@ -1,0 +1,123 @@
+"""Validates requests for application keys, so that every kind of token gives the same error and gets no bad input."""
+
+from typing import Final
+
+from cryptography import x509
+from cryptography.exceptions import UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
+
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_mechanisms import (
+    DATA_BYTES_MAX,
+    GCM_NONCE_BYTES,
+    GCM_TAG_BYTES,
+    HASH_BYTES,
+    USAGES,
+    KeyType,
+    Mechanism,
+    Operation,
+    mechanisms_of,
+    possible_usage,
+)
+
+CURVES: Final[dict[KeyType, ec.EllipticCurve]] = {
+    KeyType.P256: ec.SECP256R1(),
+    KeyType.P384: ec.SECP384R1(),
+    KeyType.P521: ec.SECP521R1(),
+}
+PKCS1_PADDING_BYTES: Final = 11
+ECDSA_DIGEST_BYTES_MAX: Final = 1_024
+_MECHANISMS: Final = {key_type: mechanisms_of(key_type) for key_type in KeyType}
+_USAGES: Final = {mechanism: int(usage) for mechanism, usage in USAGES.items()}
+
+
+def check_usage(key_type: KeyType, usage: int) -> None:
+    possible = possible_usage(key_type)
+    if usage & ~int(possible):
+        names = " and ".join(str(flag.name).lower() for flag in possible)
+        raise HsmRefusal(HsmCode.INVALID, f"a key of type {key_type} can only {names}")
+
+
+def key_type_of(public_key: object) -> KeyType | None:
+    """Returns the type of a public key of `cryptography`, or None if application keys can't have it."""
+    if isinstance(public_key, rsa.RSAPublicKey):
+        return next((each for each in KeyType if each.is_rsa and each.bits == public_key.key_size), None)
+    if isinstance(public_key, ec.EllipticCurvePublicKey):
+        return next((each for each, curve in CURVES.items() if curve.name == public_key.curve.name), None)
+    return None
+
+
+def canonical_public_key(key_type: KeyType, public_key: bytes) -> bytes:
+    """Returns the public key of an import in its usual encoding. Raises `HsmRefusal` if it has another type."""
+    if key_type.is_aes:
+        return b""
+    try:
+        loaded = load_der_public_key(public_key)
+    except (ValueError, UnsupportedAlgorithm):
+        raise HsmRefusal(HsmCode.INVALID, "the public key is not a SubjectPublicKeyInfo in DER") from None
+    if key_type_of(loaded) is not key_type:
+        raise HsmRefusal(HsmCode.INVALID, f"the public key is not of type {key_type}")
+    return loaded.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+
+
+def check_certificate(certificate: bytes) -> None:
+    try:
+        x509.load_der_x509_certificate(certificate)
+    except (ValueError, x509.InvalidVersion):
+        raise HsmRefusal(HsmCode.INVALID, "this is not an X.509 certificate in DER") from None
+
+
+def check_operation(key_type: KeyType, usage: int, operation: Operation) -> None:
+    """Raises `HsmRefusal` unless a key of this type and usage can perform the operation."""
+    mechanism = operation.mechanism
+    if mechanism not in _MECHANISMS[key_type]:
+        raise HsmRefusal(HsmCode.MECHANISM_INVALID, f"{mechanism} doesn't work with a key of type {key_type}")
+    if not usage & _USAGES[mechanism]:
+        raise HsmRefusal(HsmCode.USAGE_NOT_ALLOWED, f"the key may not {str(USAGES[mechanism].name).lower()}")
+    if key_type.is_ec:
+        _check_ec(key_type, operation)
+    elif key_type.is_rsa:
+        _check_rsa(key_type.bits // 8, operation)
+    else:
+        _check_aes(operation)
+
+
+def _check_ec(key_type: KeyType, operation: Operation) -> None:
+    if operation.mechanism is Mechanism.ECDSA:
+        _check_length(operation, 1, ECDSA_DIGEST_BYTES_MAX)
+        return
+    try:  # A module that accepts a point of another curve leaks the private key.
+        ec.EllipticCurvePublicKey.from_encoded_point(CURVES[key_type], operation.data)
+        is_valid = operation.data.startswith(b"\x04")
+    except ValueError:
+        is_valid = False
+    if not is_valid:
+        raise HsmRefusal(HsmCode.INVALID, f"the peer's key is not an uncompressed point on {key_type}")
+
+
+def _check_rsa(modulus_bytes: int, operation: Operation) -> None:
+    if operation.mechanism is Mechanism.RSA_PKCS1:
+        _check_length(operation, 0, modulus_bytes - PKCS1_PADDING_BYTES)
+    elif operation.mechanism is Mechanism.RSA_PSS:
+        digest_bytes = HASH_BYTES[operation.hash]
+        _check_length(operation, digest_bytes, digest_bytes)
+        if operation.salt_bytes > modulus_bytes - digest_bytes - 2:
+            raise HsmRefusal(HsmCode.MECHANISM_INVALID, "the salt is too long for the key")
+    elif len(operation.data) != modulus_bytes:
+        raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, f"a ciphertext for this key has {modulus_bytes} bytes")
+
+
+def _check_aes(operation: Operation) -> None:
+    if len(operation.nonce) != GCM_NONCE_BYTES:
+        raise HsmRefusal(HsmCode.MECHANISM_INVALID, f"AES-GCM needs a nonce of {GCM_NONCE_BYTES} bytes")
+    if operation.mechanism is Mechanism.AES_GCM_ENCRYPT:
+        _check_length(operation, 0, DATA_BYTES_MAX)
+    elif len(operation.data) < GCM_TAG_BYTES:
+        raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, "the ciphertext is too short")
+
+
+def _check_length(operation: Operation, least: int, most: int) -> None:
+    if not least <= len(operation.data) <= most:
+        allowed = f"{least:,}" if least == most else f"{least:,} to {most:,}"
+        raise HsmRefusal(HsmCode.INVALID, f"{operation.mechanism} takes {allowed} bytes, not {len(operation.data):,}")

@@ -1,0 +1,168 @@
+"""The handlers for the requests of `cluster/wire/hsm_applications.py`. `CommandHandler` checks roles and logs."""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from typing import Final
+
+from keycluster.cluster.environment import Clock
+from keycluster.cluster.wire.hsm import (
+    HSM_LINK_VERSION,
+    Content,
+    HsmCode,
+    HsmMessage,
+    HsmRefusal,
+    HsmRequest,
+    HsmRole,
+    Session,
+    Spread,
+)
+from keycluster.cluster.wire.hsm_applications import (
+    OBJECTS_PER_PAGE,
+    CryptoUserList,
+    CryptoUserStatus,
+    DeleteCryptoUser,
+    DeleteObject,
+    EnableApplications,
+    GenerateKey,
+    ImportWrappedKey,
+    ListCryptoUsers,
+    ListObjects,
+    LogInCryptoUser,
+    ObjectInfo,
+    Objects,
+    OfferMaskingKeys,
+    ReadImportKey,
+    ReadMaskingState,
+    SetAttributes,
+    SetCryptoUser,
+    ShareKey,
+    StoreCertificate,
+    TakeMaskingKeys,
+    UseKey,
+    WrappingKey,
+    certificate_name,
+)
+from keycluster.node.hsm.applications.crypto_users import CryptoUsers
+from keycluster.node.hsm.applications.keys import ApplicationKeys
+from keycluster.node.hsm.applications.masking_keys import MaskingKeys
+from keycluster.node.hsm.applications.objects import Account
+from keycluster.node.hsm.client_session import ClientSession, Handler
+from keycluster.node.hsm.rate_limit import KeyUseLimiter
+from keycluster.node.hsm.replicated_state import MemberIdentity
+
+WRITES_PER_SECOND: Final = 100
+"""The rate at which one crypto user may create, change and delete objects at one member."""
+_WRITES: Final = (GenerateKey, ImportWrappedKey, StoreCertificate, SetAttributes, ShareKey, DeleteObject)
+
+
+class ApplicationCommands:
+    """Maps requests to crypto users' accounts, and enforces each user's own rate limits."""
+
+    def __init__(
+        self,
+        users: CryptoUsers,
+        keys: ApplicationKeys,
+        masking: MaskingKeys,
+        *,
+        me: MemberIdentity,
+        clock: Clock,
+        uses_per_second: int,
+    ) -> None:
+        self.users = users
+        self._keys = keys
+        self._masking = masking
+        self._me = me
+        self._uses: defaultdict[str, KeyUseLimiter] = defaultdict(lambda: KeyUseLimiter(clock, uses_per_second))
+        self._writes: defaultdict[str, KeyUseLimiter] = defaultdict(lambda: KeyUseLimiter(clock, WRITES_PER_SECOND))
+        own = self._account
+        self.handlers: dict[type[HsmRequest], Handler] = {
+            LogInCryptoUser: self._log_in,
+            ListObjects: self._list_objects,
+            GenerateKey: lambda client, request, _: keys.generate(own(client), request),
+            ReadImportKey: self._read_import_key,
+            ImportWrappedKey: lambda client, request, _: keys.import_wrapped(own(client), request),
+            StoreCertificate: lambda client, request, _: keys.store_certificate(own(client), request),
+            SetAttributes: lambda client, request, _: keys.set_attributes(
+                own(client), request.name, request.attributes
+            ),
+            ShareKey: lambda client, request, _: keys.share(
+                own(client), request.name, users.account(request.user), is_shared=request.is_shared
+            ),
+            DeleteObject: lambda client, request, _: keys.delete(self._account_or_officer(client), request.name),
+            EnableApplications: lambda _client, _request, _: masking.enable(),
+            SetCryptoUser: self._set_user,
+            DeleteCryptoUser: self._delete_user,
+            ListCryptoUsers: self._list_users,
+            ReadMaskingState: lambda _client, _request, _: masking.state(),
+            OfferMaskingKeys: lambda _client, _request, _: masking.make_transport_key(),
+            TakeMaskingKeys: lambda _client, request, _: masking.take(request),
+        }
+
+    def check(self, client: ClientSession, kind: type[HsmRequest]) -> None:
+        """Raises `HsmRefusal` if an application's access is revoked, or if it exceeds a rate limit."""
+        self.users.check(client)
+        if kind in _WRITES and not self._writes[client.user].take(1):
+            raise HsmRefusal(HsmCode.THROTTLED, f"a crypto user may make {WRITES_PER_SECOND} updates per second")
+        if kind is not UseKey and not self._uses[client.user].take(1):
+            raise _throttled()
+
+    async def use(self, client: ClientSession, requests: Sequence[UseKey]) -> list[Content | HsmRefusal]:
+        allowed = self._uses[client.user].take(len(requests))
+        results = await self._keys.use(self._account(client), requests[:allowed])
+        return results if allowed == len(requests) else results + [_throttled()] * (len(requests) - allowed)
+
+    def _account(self, client: ClientSession) -> Account:
+        return self.users.account(client.user)
+
+    def _account_or_officer(self, client: ClientSession) -> Account | None:
+        return None if client.role is HsmRole.OFFICER else self._account(client)
+
+    async def _log_in(self, client: ClientSession, request: LogInCryptoUser, _request_id: bytes) -> Session:
+        await self.users.log_in(client, request)
+        return Session(HSM_LINK_VERSION, self._me.cluster_id, self._me.node, self._me.az, HsmRole.CRYPTO_USER)
+
+    async def _list_objects(self, client: ClientSession, request: ListObjects, _request_id: bytes) -> Objects:
+        account = self._account_or_officer(client)
+        return Objects(tuple(self._keys.objects(account, after=request.after, limit=OBJECTS_PER_PAGE)))
+
+    async def _read_import_key(self, _client: ClientSession, _request: ReadImportKey, _id: bytes) -> WrappingKey:
+        return WrappingKey(await self._keys.import_key())
+
+    async def _set_user(self, _client: ClientSession, request: SetCryptoUser, _request_id: bytes) -> Spread:
+        await self._masking.require()
+        return await self.users.set(request)
+
+    async def _delete_user(self, _client: ClientSession, request: DeleteCryptoUser, _request_id: bytes) -> Spread:
+        account = self.users.account(request.user)
+        if (count := self._keys.count(account)) and not request.with_objects:
+            raise HsmRefusal(HsmCode.INVALID, f"{request.user} still owns keys or certificates ({count:,})")
+        missing = {*(await self.users.delete(request.user)).missing}  # First, so that it can't create any more.
+        if request.with_objects:
+            missing.update((await self._keys.delete_owned(account)).missing)
+        return Spread(tuple(sorted(missing)))
+
+    async def _list_users(self, _client: ClientSession, _request: ListCryptoUsers, _id: bytes) -> CryptoUserList:
+        statuses = []
+        for name in self.users.names():
+            account, user = self.users.account(name), self.users.find(name)
+            connections = self.users.connections[certificate_name(*account)]
+            is_locked = user is not None and user.is_locked
+            statuses.append(CryptoUserStatus(*account, is_locked, self._keys.count(account), connections))
+        return CryptoUserList(tuple(statuses), (await self._masking.state()).is_enabled)
+
+
+def subject_of(request: HsmRequest, response: HsmMessage | HsmRefusal | None) -> str:
+    """Returns the object or user that one of these requests refers to, for the log."""
+    if isinstance(request, UseKey):
+        return f"{request.name.hex()} {request.operation.mechanism}"
+    if isinstance(request, ShareKey):
+        return f"{request.name.hex()} {'+' if request.is_shared else '-'}{request.user}"
+    if isinstance(request, SetAttributes | DeleteObject):
+        return request.name.hex()
+    if isinstance(request, LogInCryptoUser | SetCryptoUser | DeleteCryptoUser):
+        return request.user
+    return f"{response.name.hex()} {response.key_type or 'certificate'}" if isinstance(response, ObjectInfo) else ""
+
+
+def _throttled() -> HsmRefusal:
+    return HsmRefusal(HsmCode.THROTTLED, "the crypto user's rate limit (uses_per_second) is exceeded")

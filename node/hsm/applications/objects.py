@@ -1,0 +1,151 @@
+"""The replicated application keys and certificates on this member.
+
+As with tenant keys, a key is imported into the token before its record is written, and removed after its tombstone is.
+
+An object is visible only once it has an `OBJECT_ATTRIBUTES` record, which its creator writes after a second AZ has
+stored the object. So any member may serve every object that is visible to it.
+"""
+
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+import trio
+
+from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
+from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, ShareFact
+from keycluster.node.hsm.fact_store import FactStore, StoreUpdate
+from keycluster.node.hsm.facts import FactId, content_of, is_news, merge
+from keycluster.node.hsm.token.interface import MaskedKey, Token, TokenError
+
+OBJECT_KINDS: Final = (
+    FactKind.APPLICATION_OBJECT,
+    FactKind.OBJECT_ATTRIBUTES,
+    FactKind.KEY_SHARE,
+    FactKind.OBJECT_DELETED,
+)
+
+
+class Account(NamedTuple):
+    """An owner or user of objects. A crypto user that is deleted and created again is a different account."""
+
+    name: str
+    generation: int = 0
+
+
+@dataclass(slots=True)
+class StoredObject:
+    """The merged records of one object, which may arrive in any order."""
+
+    content: ObjectFact | None = None
+    attributes: Attributes | None = None
+    shares: dict[str, ShareFact] = field(default_factory=dict)
+
+    def is_shared_with(self, account: Account) -> bool:
+        return self.shares.get(account.name) == ShareFact(account.generation, True)
+
+
+def owner_of(content: ObjectFact) -> Account:
+    return Account(content.owner, content.generation)
+
+
+class ApplicationObjects:
+    """Merges the records of `OBJECT_KINDS` into the store, and keeps the token and an index consistent with them."""
+
+    def __init__(self, store: FactStore, token: Token, write: Callable[[StoreUpdate], Awaitable[None]]) -> None:
+        self.by_name: dict[bytes, StoredObject] = {}
+        self.owned: defaultdict[Account, set[bytes]] = defaultdict(set)
+        """The names of each account's objects, including those that aren't visible yet."""
+        self.shared: defaultdict[str, set[bytes]] = defaultdict(set)
+        """The names of the keys that have a share record for each user, even a revoked one."""
+        self._store = store
+        self._token = token
+        self._write = write
+        self._merging = trio.Lock()
+        self._deleted_keys: set[bytes] = set()
+        """Deleted keys that the token may still have."""
+        for kind in OBJECT_KINDS:
+            for fact in store.of(kind):
+                self._index(fact)
+
+    async def begin(self) -> None:
+        """Reconciles the token's keys with the records on disk. Raises `TokenError`."""
+        if not self._store.needs_version_2:
+            return
+        present = set(await self._token.application_keys())
+        for name, stored in list(self.by_name.items()):
+            if stored.content is not None and name not in present:
+                await self._import(name, stored.content)
+        for name in sorted(present):
+            if self._store.get(FactKind.OBJECT_DELETED, name) is not None:
+                await self._token.delete_application_key(name)
+
+    async def merge(self, facts: Sequence[Fact]) -> list[str]:
+        """Stores verified records. Returns the reason for each key that the token can't import or delete now."""
+        postponed: list[str] = []
+        if not facts and not self._deleted_keys:
+            return postponed
+        async with self._merging:
+            await self._commit([fact for fact in facts if fact.kind is FactKind.OBJECT_DELETED])
+            accepted = []
+            for fact in facts:
+                try:
+                    if fact.kind is FactKind.APPLICATION_OBJECT and is_news(fact, self._store.get):
+                        await self._import(fact.name, content_of(fact, ObjectFact))
+                    accepted.append(fact)
+                except TokenError as error:
+                    postponed.append(str(error))
+            await self._commit(accepted)
+            for name in sorted(self._deleted_keys):
+                try:
+                    await self._token.delete_application_key(name)
+                    self._deleted_keys.discard(name)
+                except TokenError as error:
+                    postponed.append(str(error))
+        return postponed
+
+    async def _import(self, name: bytes, content: ObjectFact) -> None:
+        if content.key_type is not None:
+            await self._token.take_application_key(name, MaskedKey(content.key_type, content.wrapped, content.public))
+
+    async def _commit(self, facts: Sequence[Fact]) -> None:
+        news: dict[FactId, Fact] = {}
+        merge(news, (fact for fact in facts if is_news(fact, self._store.get)))
+        if not news:
+            return
+        deleted = [name for kind, name in news if kind is FactKind.OBJECT_DELETED]
+        await self._write(StoreUpdate(list(news.values()), [each for name in deleted for each in self._records(name)]))
+        for fact in news.values():
+            self._index(fact)
+
+    def _records(self, name: bytes) -> list[FactId]:
+        users = self.by_name[name].shares if name in self.by_name else ()
+        shares = [(FactKind.KEY_SHARE, name + user.encode()) for user in users]
+        return [(FactKind.APPLICATION_OBJECT, name), (FactKind.OBJECT_ATTRIBUTES, name), *shares]
+
+    def _index(self, fact: Fact) -> None:
+        name = fact.name[:KEY_NAME_BYTES]
+        if fact.kind is FactKind.OBJECT_DELETED:
+            self._forget(name)
+            return
+        stored = self.by_name.setdefault(name, StoredObject())
+        if fact.kind is FactKind.APPLICATION_OBJECT:
+            stored.content = content_of(fact, ObjectFact)
+            self.owned[owner_of(stored.content)].add(name)
+        elif fact.kind is FactKind.OBJECT_ATTRIBUTES:
+            stored.attributes = content_of(fact, Attributes)
+        else:
+            user = fact.name[KEY_NAME_BYTES:].decode()
+            stored.shares[user] = content_of(fact, ShareFact)
+            self.shared[user].add(name)
+
+    def _forget(self, name: bytes) -> None:
+        stored = self.by_name.pop(name, StoredObject())
+        for user in stored.shares:
+            self.shared[user].discard(name)
+        if stored.content is not None:
+            self.owned[owner_of(stored.content)].discard(name)
+            if stored.content.key_type is not None:
+                self._deleted_keys.add(name)
