@@ -3,8 +3,9 @@
 client.py       HsmClient: one method per operation, and failover between members
 connection.py   one blocking TLS connection to a member
 credentials.py  the credentials file: a crypto user's certificate, the tenant's CA and the members
+signing.py      signatures and CSRs in standard formats
 wrapping.py     wraps a key for import
 
-The PKCS #11 library starts one process per application, so only `wrapping.py` imports `cryptography`, and nothing here
+The PKCS #11 library starts one process per application, so only the last two import `cryptography`, and nothing here
 imports an event loop.
 """

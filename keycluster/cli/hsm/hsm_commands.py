@@ -1,7 +1,8 @@
 """The arguments of `keycluster hsm …`, the tenant's commands for dedicated HSMs.
 
-All except `hsm node` are run by the officer, and need the tenant directory and its passphrase. `init`, `join` and
-`renew` run on the member's machine; the others run on any machine that reaches the members.
+Except for `hsm node` and a crypto user's commands, they are run by the officer, and need the tenant directory
+and its passphrase. `init`, `join` and `renew` run on the member's machine; the others run on any machine that reaches
+the members.
 """
 
 import argparse
@@ -14,6 +15,7 @@ from typing import Final
 from keycluster.cli.common.connection import add_connection_options
 from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.output import Output
+from keycluster.cli.hsm import application_commands
 
 DESCRIPTION: Final = (
     "Dedicated HSM nodes hold one tenant's keys in two or more AZs, out of reach of the region's operator. See "
@@ -90,6 +92,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     _officers(group, "status", "show the status of every member", _later("officer", "status"))
     _add_users(group)
     _add_keys(group)
+    application_commands.add_to(group, _officers, _later)
     register = _officers(
         group,
         "register",

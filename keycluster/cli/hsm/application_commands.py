@@ -1,0 +1,172 @@
+"""The arguments of `keycluster hsm enable-applications`, `hsm user …` and `hsm key …`."""
+
+import argparse
+from collections.abc import Callable
+from pathlib import Path
+from typing import Final
+
+from keycluster.cli.common.output import Output
+
+KEY_TYPES: Final = ("rsa-2048", "rsa-3072", "rsa-4096", "p-256", "p-384", "p-521", "aes-128", "aes-192", "aes-256")
+USAGES: Final = ("sign", "decrypt", "derive", "encrypt")
+HASHES: Final = ("sha256", "sha384", "sha512")
+
+ENABLE_DESCRIPTION: Final = (
+    "Gives every member the masking keys for application keys. Run it once per cluster, while all members are running. "
+    "It is safe to repeat. After the first crypto user is created, no member can go back to release 0.2.0."
+)
+USER_DESCRIPTION: Final = (
+    "Crypto users own application keys. See docs/hsm-applications.md. For kmsuser and KMIP clients, use `hsm users`."
+)
+KEY_DESCRIPTION: Final = (
+    "Manages and uses a crypto user's application keys. See docs/hsm-applications.md. For the keys of a custom key "
+    "store, use `hsm keys`."
+)
+SIGN_DESCRIPTION: Final = (
+    "Signs a file of any size. Only its digest is sent to the HSM. `openssl dgst -sha256 -verify PUBLIC.pem -signature "
+    "SIGNATURE FILE` verifies the result."
+)
+IMPORT_DESCRIPTION: Final = (
+    "Imports an existing private key or AES key. The key is wrapped on this machine, so that only a token can unwrap "
+    "it. Delete the file afterwards."
+)
+
+Run = Callable[[argparse.Namespace, Output], int | None]
+Later = Callable[[str, str], Run]
+AddOfficerCommand = Callable[..., argparse.ArgumentParser]
+
+
+def add_to(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
+) -> None:
+    """`officers` adds a command that takes the tenant directory. `later` imports a command when it runs."""
+    officers(
+        group,
+        "enable-applications",
+        "prepare the cluster for application keys",
+        later("crypto_users", "enable"),
+        description=ENABLE_DESCRIPTION,
+    )
+    users = group.add_parser("user", help="manage crypto users", description=USER_DESCRIPTION)
+    _add_users(users.add_subparsers(title="commands", metavar="COMMAND", required=True), officers, later)
+    keys = group.add_parser("key", help="generate and use application keys", description=KEY_DESCRIPTION)
+    commands = keys.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    _add_key_management(commands, later)
+    _add_key_use(commands, later)
+
+
+def _add_users(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
+) -> None:
+    def command(name: str, help_text: str, function: str, *, takes_user: bool = True) -> argparse.ArgumentParser:
+        parser = officers(group, name, help_text, later("crypto_users", function))
+        if takes_user:
+            parser.add_argument("user", metavar="NAME", help="the crypto user")
+        return parser
+
+    for name, help_text in (("create", "create a crypto user"), ("reset", "reset a user's password and unlock it")):
+        command(name, help_text, name).add_argument(
+            "--password-file",
+            type=Path,
+            metavar="FILE",
+            help="read the new password from this file (default: generate one and print it once)",
+        )
+    command("list", "list the crypto users and their credentials", "list_users", takes_user=False)
+    command("credentials", "write a credentials file for a user's application", "credentials").add_argument(
+        "--out", type=Path, required=True, metavar="FILE", help="the new file"
+    )
+    command("revoke", "revoke one credentials file permanently", "revoke", takes_user=False).add_argument(
+        "serial", metavar="SERIAL", help="its serial number, as `hsm user list` shows it"
+    )
+    command("delete", "delete a crypto user", "delete").add_argument(
+        "--with-keys", action="store_true", help="also delete its keys and certificates permanently"
+    )
+    command("keys", "list the keys and certificates of all users", "list_keys", takes_user=False)
+    command("delete-key", "delete any user's key or certificate", "delete_key", takes_user=False).add_argument(
+        "name", metavar="OBJECT", help="the name that `hsm user keys` shows: 32 hexadecimal digits"
+    )
+    change = _user_command(group, "change-password", "change your own password, as a crypto user", later)
+    change.add_argument(
+        "--new-password-file", type=Path, metavar="FILE", help="read the new password from this file (default: prompt)"
+    )
+
+
+def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentParser]", later: Later) -> None:
+    generate = _user_command(group, "generate", "generate a key inside the HSMs", later)
+    generate.add_argument("--type", required=True, choices=KEY_TYPES, metavar="TYPE", help=", ".join(KEY_TYPES))
+    imported = _user_command(group, "import", "import an existing key", later, description=IMPORT_DESCRIPTION)
+    _add_input(imported, "a private key (PEM or DER), or with --aes the key's raw bytes")
+    imported.add_argument("--aes", action="store_true", help="the file holds an AES key")
+    imported.add_argument(
+        "--key-passphrase-file", type=Path, metavar="FILE", help="read the passphrase of an encrypted key from here"
+    )
+    for parser in (generate, imported):
+        parser.add_argument("label", metavar="LABEL", help="the new key's label")
+        parser.add_argument("--id", metavar="HEX", help="the key's PKCS #11 id (default: random)")
+        parser.add_argument(
+            "--usage",
+            action="append",
+            choices=USAGES,
+            help="an operation that the key allows; repeat for more (default: sign; for AES, encrypt and decrypt)",
+        )
+    _user_command(group, "list", "list the keys and certificates that you can use", later, logs_in=False)
+    for name, help_text in (("share", "let another crypto user use a key"), ("unshare", "stop sharing a key")):
+        share = _user_command(group, name, help_text, later)
+        _add_key(share)
+        share.add_argument("user", metavar="USER", help="the other crypto user")
+    _add_key(_user_command(group, "delete", "permanently delete a key and its certificates", later))
+
+
+def _add_key_use(group: "argparse._SubParsersAction[argparse.ArgumentParser]", later: Later) -> None:
+    public = _user_command(group, "public-key", "print a key's public key as PEM", later, logs_in=False)
+    sign = _user_command(group, "sign", "sign a file", later, description=SIGN_DESCRIPTION)
+    _add_input(sign, "the file to sign")
+    sign.add_argument("--out", type=Path, required=True, metavar="FILE", help="where to write the signature")
+    sign.add_argument("--pss", action="store_true", help="use RSA-PSS instead of PKCS #1 v1.5")
+    csr = _user_command(group, "csr", "create a certificate signing request", later)
+    csr.add_argument("--subject", required=True, metavar="NAME", help="for example CN=www.example.com,O=Example")
+    csr.add_argument(
+        "--san", action="append", default=[], metavar="HOST", help="a DNS name or IP address; repeat for more"
+    )
+    csr.add_argument("--out", type=Path, metavar="FILE", help="where to write the request (default: print it)")
+    for parser in (sign, csr):
+        parser.add_argument("--hash", choices=HASHES, default="sha256", help="the hash function (default: sha256)")
+        parser.add_argument("--force", action="store_true", help="replace an existing file")
+    certificate = _user_command(group, "certificate", "print a key's certificate, or store a new one", later)
+    _add_input(certificate, "store this certificate (PEM or DER) in place of the current one", required=False)
+    for parser in (public, sign, csr, certificate):
+        _add_key(parser)
+
+
+def _add_key(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("key", metavar="KEY", help="the key's label, or the name that `hsm key list` shows")
+
+
+def _add_input(parser: argparse.ArgumentParser, help_text: str, *, required: bool = True) -> None:
+    parser.add_argument("--in", dest="source", type=Path, required=required, metavar="FILE", help=help_text)
+
+
+def _user_command(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]",
+    name: str,
+    help_text: str,
+    later: Later,
+    *,
+    description: str = "",
+    logs_in: bool = True,
+) -> argparse.ArgumentParser:
+    parser = group.add_parser(name, help=help_text, description=description or help_text)
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    parser.add_argument(
+        "--credentials", type=Path, required=True, metavar="FILE", help="the file from `hsm user credentials`"
+    )
+    parser.add_argument(
+        "--password-file",
+        type=Path,
+        metavar="FILE",
+        help="read the crypto user's password from this file (default: prompt, or the first line of standard input)"
+        if logs_in
+        else "ignored: this command needs no password",
+    )
+    parser.set_defaults(run=later("application_keys", f"run_{name.replace('-', '_')}"))
+    return parser

@@ -1,0 +1,273 @@
+"""The officer's commands for application keys: `hsm enable-applications` and `hsm user …`."""
+
+import argparse
+import re
+import sys
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from typing import Final
+
+import trio
+
+from keycluster.cli.common.file_kinds import FileKind
+from keycluster.cli.common.files import written
+from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY, client_files, new_password
+from keycluster.cli.common.hsm_tenant import (
+    NOT_REACHED,
+    OfficerSession,
+    read_secret,
+    report_change,
+    unless_at,
+    warn_of_missing,
+    with_officer,
+)
+from keycluster.cli.common.output import CommandFailed, Output, when
+from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
+from keycluster.cli.hsm.application_keys import print_objects
+from keycluster.client.hsm.credentials import MemberAddress, encode_credentials
+from keycluster.cluster.environment import Environment, TlsIdentity
+from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, KEY_NAME_BYTES, HsmRequest, Spread
+from keycluster.cluster.wire.hsm_applications import (
+    CRYPTO_USER,
+    CRYPTO_USER_PATTERN,
+    OBJECTS_PER_PAGE,
+    CryptoUserList,
+    CryptoUserStatus,
+    DeleteCryptoUser,
+    DeleteObject,
+    EnableApplications,
+    ListCryptoUsers,
+    ListObjects,
+    ObjectInfo,
+    Objects,
+    SetCryptoUser,
+    certificate_name,
+)
+from keycluster.cluster.wire.hsm_officer import RecordCertificate, RevokeCertificate
+from keycluster.node.hsm.applications.masking_keys import TRANSFER_S_MAX
+from keycluster.node.hsm.kmip.certificates import ClientCertificate, is_revoked, issue, recorded_certificate
+from keycluster.node.hsm.officer import Officer, Responses, read_status
+from keycluster.node.hsm.tenant import KnownCluster
+from keycluster.node.hsm_link import HsmLink
+from keycluster.node.identity.pki import new_private_key, public_key_of_private
+
+UPDATE_S_MAX: Final = 120.0
+"""Timeout for an update, which may delete thousands of keys from a token."""
+LIST_HINT: Final = "`keycluster hsm user list` shows the crypto users and their credentials"
+
+
+def enable(options: argparse.Namespace, output: Output) -> int:
+    """Returns exit status 1 if a member still lacks the masking keys."""
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        lists = await _user_lists(officer)
+        holders = [node for node, listed in lists.answers.items() if listed.is_enabled]
+        if not holders and lists.missing:
+            reasons = "; ".join(f"{node}: {why}" for node, why in lists.missing.items())
+            raise CommandFailed(f"every member must be serving ({reasons})")
+        if not output.json:
+            print("copying the masking keys between the tokens", file=sys.stderr, flush=True)
+        source = min(holders or lists.answers)
+        async with officer.link(next(member for member in officer.members if member.node == source)) as link:
+            deadline = trio.current_time() + 2 * TRANSFER_S_MAX * len(officer.members)
+            return await link.ask(EnableApplications(), Spread, deadline=deadline)
+
+    missing = with_officer(options, act).missing
+    line = f"not yet enabled at {', '.join(missing)}: run this again once they are serving"
+    output.result({"Missing": list(missing)}, lines=[line if missing else "application keys are enabled"])
+    return NOT_REACHED if missing else 0
+
+
+def create(options: argparse.Namespace, output: Output) -> int:
+    return _set_password(options, output, is_new=True)
+
+
+def reset(options: argparse.Namespace, output: Output) -> int:
+    return _set_password(options, output, is_new=False)
+
+
+def _set_password(options: argparse.Namespace, output: Output, *, is_new: bool) -> int:
+    name = _checked_name(options.user)
+    given = None if options.password_file is None else read_secret(options.password_file, "Password")
+    if given is None:
+        check_stdout()
+    session = OfficerSession(options)
+
+    def set_password(*, is_new: bool) -> tuple[str, Spread]:
+        async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Spread]:
+            password = given or new_password(environment.entropy)
+            return password, await _update(officer, SetCryptoUser(name, password, is_new))
+
+        return session.run(act)
+
+    value, line = {"User": name}, f"{name} is created" if is_new else f"{name} is reset"
+    if given is not None:
+        return report_change(output, value, [line], set_password(is_new=is_new)[1].missing)
+    with uninterrupted():
+        password, spread = set_password(is_new=is_new)
+        # Setting another password that nobody sees revokes this one.
+        with revoked_unless_delivered(
+            f"the password of {name}",
+            lambda: set_password(is_new=False),
+            by_hand=f"run `keycluster hsm user reset {name}`",
+        ):
+            lines = [f"{line}, with the password {password} (it is shown nowhere else)"]
+            return report_change(output, {**value, "Password": password}, lines, spread.missing)
+
+
+def delete(options: argparse.Namespace, output: Output) -> int:
+    name = _checked_name(options.user)
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        if (count := max(user.objects for user in await _statuses_of(officer, name))) and not options.with_keys:
+            hint = "--with-keys deletes them too, permanently"
+            raise CommandFailed(f"{name} still owns keys or certificates ({count:,})", hint=hint)
+        return await _update(officer, DeleteCryptoUser(name, options.with_keys))
+
+    return report_change(output, {"User": name}, [f"{name} is deleted"], with_officer(options, act).missing)
+
+
+def list_users(options: argparse.Namespace, output: Output) -> None:
+    async def act(
+        officer: Officer, _known: KnownCluster, _environment: Environment
+    ) -> tuple[Responses[CryptoUserList], list[ClientCertificate]]:
+        return await _user_lists(officer), await _valid_certificates(officer)
+
+    lists, certificates = with_officer(options, act)
+    found: dict[str, list[CryptoUserStatus]] = {}
+    for listed in lists.answers.values():
+        for user in listed.users:
+            found.setdefault(user.name, []).append(user)
+    rows, values = [], []
+    for name, statuses in sorted(found.items()):
+        is_locked, objects = any(each.is_locked for each in statuses), max(each.objects for each in statuses)
+        connections = sum(each.connections for each in statuses)
+        subject = certificate_name(name, max(each.generation for each in statuses))
+        serials = [each.serial for each in certificates if each.name == subject]
+        rows.append([name, "locked" if is_locked else "active", f"{objects:,}", f"{connections:,}", " ".join(serials)])
+        values.append(
+            {"Name": name, "Locked": is_locked, "Objects": objects, "Connections": connections, "Credentials": serials}
+        )
+    value = {"Users": values, "Missing": list(lists.missing)}
+    output.table(["USER", "STATE", "OBJECTS", "CONNECTIONS", "CREDENTIALS"], rows, value=value)
+    warn_of_missing(lists.missing)
+
+
+def credentials(options: argparse.Namespace, output: Output) -> None:
+    name = _checked_name(options.user)
+
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> ClientCertificate:
+        subject = certificate_name(name, max(user.generation for user in await _statuses_of(officer, name)))
+        private_key, now_s = new_private_key(environment.entropy), environment.clock.wall() // SECOND
+        public_key = public_key_of_private(private_key)
+        certificate = issue(officer.tenant, subject, public_key, issued_s=now_s, entropy=environment.entropy)
+        pem = client_files(TlsIdentity(certificate.der, private_key), officer.tenant.ca)
+        with written(options.out, replaces=FileKind.EMPTY) as file:
+            await _update(officer, RecordCertificate(certificate.der))  # So that it can be listed and revoked.
+            file.write(
+                encode_credentials(
+                    cluster_id=officer.tenant.cluster_id,
+                    user=name,
+                    certificate=pem[CERTIFICATE].decode(),
+                    private_key=pem[KEY].decode(),
+                    ca=pem[CA].decode(),
+                    members=[MemberAddress(each.node, each.address, each.identity_key) for each in officer.members],
+                )
+            )
+        return certificate
+
+    certificate = with_officer(options, act)
+    output.result(
+        {"User": name, "File": str(options.out), "Serial": certificate.serial, "Expires": certificate.expires_s},
+        lines=[
+            f"{options.out} has credentials for {name}: keep it secret",
+            f"serial number {certificate.serial}, valid until {when(certificate.expires_s)}",
+        ],
+    )
+
+
+def revoke(options: argparse.Namespace, output: Output) -> int:
+    serial = options.serial.lower()
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        records, missing = await officer.records()
+        certificates = filter(None, map(recorded_certificate, records.facts.values()))
+        if not any(each.serial == serial and each.name.startswith(CRYPTO_USER) for each in certificates):
+            raise CommandFailed(f"no credentials have the serial number {serial}{unless_at(missing)}", hint=LIST_HINT)
+        return await _update(officer, RevokeCertificate(serial))
+
+    missing = with_officer(options, act).missing
+    return report_change(output, {"Serial": serial}, [f"the credentials {serial} are revoked"], missing)
+
+
+def list_keys(options: argparse.Namespace, output: Output) -> None:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> list[ObjectInfo]:
+        found: list[ObjectInfo] = []
+        async with _upgraded_link(officer) as link:
+            while True:
+                page = await link.ask(ListObjects(found[-1].name if found else b""), Objects)
+                found += page.objects
+                if len(page.objects) < OBJECTS_PER_PAGE:
+                    return found
+
+    print_objects(with_officer(options, act), output)
+
+
+def delete_key(options: argparse.Namespace, output: Output) -> int:
+    if not re.fullmatch(f"[0-9a-fA-F]{{{2 * KEY_NAME_BYTES}}}", options.name):
+        raise CommandFailed(f"{options.name!r} is not an object's name", hint="`keycluster hsm user keys` shows them")
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+        return await _update(officer, DeleteObject(bytes.fromhex(options.name)))
+
+    missing = with_officer(options, act).missing
+    return report_change(output, {"Name": options.name}, [f"{options.name} is deleted"], missing)
+
+
+def _checked_name(name: str) -> str:
+    if not re.match(CRYPTO_USER_PATTERN, name):
+        hint = "a name has up to 40 letters, digits, `.`, `_` and `-`, and begins with a letter or digit"
+        raise CommandFailed(f"a crypto user can't be named {name!r}", hint=hint)
+    return name
+
+
+def _outdated(nodes: Sequence[NodeId]) -> CommandFailed:
+    return CommandFailed(f"for application keys, {', '.join(nodes)} must first run release 0.3.0 or later")
+
+
+@asynccontextmanager
+async def _upgraded_link(officer: Officer) -> AsyncIterator[HsmLink]:
+    await officer.learn_members()
+    async with officer.any_link() as link:
+        status = await read_status(link)
+        if status.link_version < HSM_LINK_VERSION:
+            raise _outdated([status.node])
+        yield link
+
+
+async def _update(officer: Officer, request: HsmRequest) -> Spread:
+    async with _upgraded_link(officer) as link:
+        return await link.ask(request, Spread, deadline=trio.current_time() + UPDATE_S_MAX)
+
+
+async def _user_lists(officer: Officer) -> Responses[CryptoUserList]:
+    statuses = (await officer.ask_living(read_status)).answers
+    if outdated := [node for node, status in statuses.items() if status.link_version < HSM_LINK_VERSION]:
+        raise _outdated(outdated)
+    return await officer.ask_living(lambda link: link.ask(ListCryptoUsers(), CryptoUserList))
+
+
+async def _statuses_of(officer: Officer, name: str) -> list[CryptoUserStatus]:
+    """Returns a user's status at each member that knows it. Raises CommandFailed if none does."""
+    lists = await _user_lists(officer)
+    found = [user for listed in lists.answers.values() for user in listed.users if user.name == name]
+    if not found:
+        raise CommandFailed(f"there is no crypto user {name}{unless_at(lists.missing)}", hint=LIST_HINT)
+    return found
+
+
+async def _valid_certificates(officer: Officer) -> list[ClientCertificate]:
+    records, _ = await officer.records()
+    certificates = filter(None, map(recorded_certificate, records.facts.values()))
+    return sorted((each for each in certificates if not is_revoked(each, records.get)), key=lambda each: each.issued_s)

@@ -1,0 +1,100 @@
+"""Crypto users on an in-process HSM cluster, with the real blocking client.
+
+async with application_cluster(tmp_path) as cluster:
+    alice = await cluster.user("alice")                       # Created and logged in.
+    key = await alice.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
+"""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import ExitStack, asynccontextmanager
+from functools import partial
+from pathlib import Path
+
+import trio
+
+from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY, client_files
+from keycluster.client.hsm.client import HsmClient
+from keycluster.client.hsm.credentials import MemberAddress, encode_credentials, read_credentials
+from keycluster.cluster.environment import TlsIdentity
+from keycluster.cluster.wire.hsm import HsmRefusal, Spread
+from keycluster.cluster.wire.hsm_applications import EnableApplications, SetCryptoUser, certificate_name
+from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
+from keycluster.node.hsm.token.interface import TokenKind
+from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+
+PASSWORD = "a crypto password"
+
+
+class ThreadedClient:
+    """An `HsmClient` whose methods run in a thread, because the members need this thread's event loop."""
+
+    def __init__(self, client: HsmClient) -> None:
+        self.blocking = client
+
+    def __getattr__(self, name: str):
+        method = getattr(self.blocking, name)
+        return lambda *arguments, **named: trio.to_thread.run_sync(partial(method, *arguments, **named))
+
+
+class ApplicationCluster:
+    def __init__(self, hsm: HsmCluster, folder: Path, stack: ExitStack) -> None:
+        self.hsm, self._folder, self._stack = hsm, folder, stack
+        self._files = 0
+
+    async def as_officer(self, request, place: int = 0):
+        async with self.hsm.officer.link(self.hsm.members[place]) as link:
+            return await link.ask(request, ALL_ANSWERS[type(request)], deadline=trio.current_time() + 120)
+
+    def identity(self, user: str, generation: int = 1) -> TlsIdentity:
+        return self.hsm.new_client(certificate_name(user, generation))
+
+    def credentials(self, user: str, *, generation: int = 1, places: Sequence[int] | None = None) -> Path:
+        """Writes a credentials file that lists these members, by default all."""
+        pem = client_files(self.identity(user, generation), self.hsm.tenant_ca)
+        members = self.hsm.members if places is None else [self.hsm.members[place] for place in places]
+        self._files += 1
+        path = self._folder / f"{user}-{self._files}.toml"
+        path.write_bytes(
+            encode_credentials(
+                cluster_id=self.hsm.cluster_id,
+                user=user,
+                certificate=pem[CERTIFICATE].decode(),
+                private_key=pem[KEY].decode(),
+                ca=pem[CA].decode(),
+                members=[MemberAddress(each.node, each.address, each.identity_key) for each in members],
+            )
+        )
+        return path
+
+    def client(self, user: str, *, timeout_s: float = 20, **how) -> ThreadedClient:
+        """Returns a client that hasn't logged in. With `places=[n]` it starts at that member."""
+        client = HsmClient(read_credentials(self.credentials(user, **how)), timeout_s=timeout_s)
+        return ThreadedClient(self._stack.enter_context(client))
+
+    async def user(self, name: str, **how) -> ThreadedClient:
+        """Creates a crypto user, and returns a client that is logged in."""
+        await self.as_officer(SetCryptoUser(name, PASSWORD, is_new=True), min(self.hsm.running))
+        client = self.client(name, **how)
+        await client.log_in(name, PASSWORD)
+        return client
+
+
+@asynccontextmanager
+async def application_cluster(
+    folder: Path, *, azs: Sequence[str] = ("a", "b"), token_kind: TokenKind = TokenKind.SOFTWARE, enable: bool = True
+) -> AsyncIterator[ApplicationCluster]:
+    with ExitStack() as stack:
+        async with hsm_cluster(folder, azs=azs, token_kind=token_kind) as hsm:
+            cluster = ApplicationCluster(hsm, folder, stack)
+            if enable:
+                assert await cluster.as_officer(EnableApplications()) == Spread()
+            yield cluster
+
+
+async def code_of(call):
+    """Returns the error code with which an awaitable is refused, or None if it succeeds."""
+    try:
+        await call
+    except HsmRefusal as refusal:
+        return refusal.code
+    return None
