@@ -88,12 +88,12 @@ class LeaseGrantor:
             self._progress.popleft()
 
     def lags_too_far(self, member: NodeId, now: Instant) -> bool:
-        """Whether the member lags too far behind to get a lease (L2).
+        """Whether the member lags too far behind to get a lease (design.md, rule L2).
 
-        A counted member lags too far if it hasn't reached the leader's applied index of L ago. So a member whose apply
-        hangs gets no new lease, its last one expires, and writes continue: it delays them once, by 2L at worst.
+        A lease holder lags too far if it is more than one lease period behind the leader. So a member whose apply hangs
+        gets no new lease, its last one expires, and writes continue: it delays them once, by two periods at worst.
 
-        A member that isn't counted must have caught up further: to within L/2, and to the leader's applied index at its
+        Any other member must have caught up further: to within half a period, and to the leader's applied index at its
         election. Otherwise it would stall all writes again with each lease that it gets.
         """
         allowed, needed = self._lease_ns, LogIndex(0)

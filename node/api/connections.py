@@ -205,8 +205,8 @@ class Connections:
         return list(self._by_access_key)
 
     def access_keys_from(self, source: bytes) -> set[str]:
-        """Returns the access keys of open connections that derive from `source`, the hashed id of a user, role, access
-        key or token issuer."""
+        """Returns the access keys that open connections use, and that must be revoked together with `source`: the
+        hashed id of a user, role, access key or token issuer."""
         return {self._known[scope].access_key_id for scope in self._by_source.get(source, ())}
 
     def withdraw(self, access_key_id: str) -> None:

@@ -1,4 +1,4 @@
-"""Notifies members that `keycluster recover` dropped (`recovery.py`). They may still be running, unaware of it.
+"""Tells the members dropped by `keycluster recover` (`recovery.py`) to stop. They may still be running.
 
 A dropped member that restarts dials the region, gets a `Rejection` (`peer_directory.py`), and stops. But if it was also
 recovered as a lone survivor, each side has dropped the other and neither dials. So the leader periodically calls

@@ -46,7 +46,7 @@ class KernelSync:
         self.is_busy = False
 
     async def sync(self, descriptor: int) -> bool:
-        """Like `os.fdatasync`, and waits for completion even if cancelled. Returns False if submission fails."""
+        """Like `os.fdatasync`, and waits even if cancelled. Returns False if the kernel didn't start the sync."""
         _REQUEST.pack_into(self._request, 0, 0, 0, 0, _FDATASYNC, 0, descriptor, 0, 0, 0, 0, _TELLS_EVENTFD, self._done)
         self.is_busy = True
         try:
