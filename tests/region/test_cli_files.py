@@ -79,6 +79,11 @@ OTHERS = {
     "a seal, which is used if it exists (tests/cli/test_seal_command.py)": {
         "seal change --key-file", "seal change --pipe",
     },
+    "files of a crypto user's commands (tests/node/hsm/applications/test_key_commands.py)": {
+        "--credentials", "hsm user credentials --out", "hsm user change-password --new-password-file",
+        "hsm key import --in", "hsm key import --key-passphrase-file", "hsm key sign --in", "hsm key sign --out",
+        "hsm key csr --out", "hsm key certificate --in",
+    },
     "a directory in which Keycluster names the files": {
         "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",
     },
@@ -92,7 +97,7 @@ OTHERS = {
     },
 }  # fmt: skip
 SHARED = {"--config", "--dir", "--endpoints", "--passphrase-file", "--password-file", "--public-key", "--shares-file"}
-SHARED |= {"--so-pin-file", "--tenant", "--user-pin-file"}
+SHARED |= {"--credentials", "--so-pin-file", "--tenant", "--user-pin-file"}
 """Options that many commands read with the same code."""
 
 VICTIMS = {

@@ -56,6 +56,10 @@ WITH_ALIAS = {
 NOT_LOOKED_UP = {
     "kubernetes-kms --key": "it passes the alias to every Encrypt; tests/region/test_kubernetes_kms.py moves one",
     "hsm keys delete KEY": "a key in an HSM has no alias",
+    **{
+        f"hsm key {command} KEY": "an application key has a label, not an alias"
+        for command in ("share", "unshare", "delete", "public-key", "sign", "csr", "certificate")
+    },
     "audit query --key": "it reads files without a region; tests/node/audit_tools/reading has its aliases",
 }
 KINDS = {"aes": "", "external": "--origin external", "p256": "--spec p256", "hmac": "--spec HMAC_256"}
