@@ -1,11 +1,12 @@
-# Prometheus alert rules. They expect one scrape job per region, with a name that starts with "keycluster".
+# Prometheus alert rules. They expect one scrape job per region, with a name that starts with "keycluster", and one
+# per HSM cluster, with a name that starts with "keycluster-hsm".
 # docs/monitoring.md says how to respond to each alert.
 groups:
   - name: keycluster
     rules:
       # Requests are failing or slow.
       - alert: KeyclusterRegionDown
-        expr: (sum by (job) (keycluster_ready) or sum by (job) (up{job=~"keycluster.*"})) == 0
+        expr: (sum by (job) (keycluster_ready) or sum by (job) (up{job=~"keycluster.*", job!~"keycluster-hsm.*"})) == 0
         for: 30s
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.job }}: no node is ready to serve reads and writes"}
@@ -126,3 +127,68 @@ groups:
         for: 5m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} can't reach {{ $value }} HSMs"}
+
+  - name: keycluster-hsm
+    rules:
+      # Requests are failing.
+      - alert: KeyclusterHsmClusterDown
+        expr: (sum by (job) (keycluster_hsm_ready) or sum by (job) (up{job=~"keycluster-hsm.*"})) == 0
+        for: 30s
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.job }}: no HSM node is ready"}
+      - alert: KeyclusterHsmNotReady
+        expr: keycluster_hsm_ready == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} is not ready to serve requests"}
+      - alert: KeyclusterHsmTokenFails
+        expr: |
+          keycluster_hsm_token_failing == 1
+          or on (job, instance) sum by (job, instance) (rate(keycluster_hsm_requests_total{outcome="TokenFailed"}[2m])) > 0
+        for: 3m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: the token is failing"}
+      - alert: KeyclusterHsmLogFails
+        expr: keycluster_hsm_log_failing == 1
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} can't write its log, so it rejects requests"}
+
+      # The next failure may lose keys.
+      - alert: KeyclusterHsmKeysInOneAz
+        expr: max by (job) (keycluster_hsm_keys_in_one_az) > 0 or min by (job) (keycluster_hsm_azs) < 2
+        for: 10m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.job }} has keys that are stored in fewer than two AZs"}
+      - alert: KeyclusterHsmNoSecondAz
+        expr: keycluster_hsm_azs_reachable < 2 and keycluster_hsm_azs >= 2
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} reaches no other AZ, so it can't create keys"}
+      - alert: KeyclusterHsmMemberUnreachable
+        expr: keycluster_hsm_member_reachable == 0
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} can't reach {{ $labels.member }}"}
+      - alert: KeyclusterHsmMemberBehind
+        expr: keycluster_hsm_member_unsynced_seconds > 300 and keycluster_hsm_member_reachable == 1
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} hasn't caught up with {{ $labels.member }} for {{ $value | humanizeDuration }}"}
+
+      # A member needs attention.
+      - alert: KeyclusterHsmCertificateExpires
+        expr: keycluster_hsm_certificate_remaining_seconds < 30 * 86400
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: the {{ $labels.certificate }} certificate has {{ $value | humanizeDuration }} left"}
+      - alert: KeyclusterHsmDiskFull
+        expr: keycluster_hsm_disk_free_bytes < 2 * 1024^3
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has only {{ $value | humanize1024 }}B of free disk space"}
+      - alert: KeyclusterHsmKeysScarce
+        expr: keycluster_hsm_keys_scarce > 0
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has used over half of its encryption budget for {{ $value }} keys"}

@@ -590,10 +590,15 @@ def _check_proxy(proxy: str) -> None:
 def _metrics(metrics: _Metrics | UnsetType) -> MetricsConfig | None:
     if isinstance(metrics, UnsetType):
         return MetricsConfig(METRICS_LISTEN_DEFAULT, is_default=True)
+    return checked_metrics(MetricsConfig(metrics.listen, metrics.tls, metrics.connections_max))
+
+
+def checked_metrics(metrics: MetricsConfig) -> MetricsConfig | None:
+    """Returns None if the port is disabled. Raises `ConfigError`."""
     if not metrics.listen:
         return None
     _check_port("metrics", metrics.listen, may_be_exposed=metrics.tls, connections=metrics.connections_max)
-    return MetricsConfig(metrics.listen, metrics.tls, metrics.connections_max)
+    return metrics
 
 
 def _check_port(place: str, listen: str, *, may_be_exposed: bool, connections: int) -> None:

@@ -1,21 +1,23 @@
-"""Generates the table of metrics in docs/monitoring.md from the metrics catalogue."""
+"""Generates the tables of metrics in docs/monitoring.md from the metrics catalogues."""
 
-from typing import Final
+from typing import Any, Final
 
 from keycluster.node.monitoring.catalogue import METRICS, Metric
+from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS
 
 _HEAD: Final = "| metric | kind | labels | meaning |\n| --- | --- | --- | --- |\n"
 
 
 def with_metrics(page: str) -> str:
-    """Returns the page with its table of metrics regenerated. The rest of the page is left unchanged."""
-    before, head, rest = page.partition(_HEAD)
-    if not head:
-        raise ValueError("docs/monitoring.md has no table of metrics any more")
-    after = rest[rest.index("\n\n") :]
-    return before + head + "\n".join(map(_row, METRICS)) + after
+    """Returns the page with its tables of metrics regenerated. The rest of the page is left unchanged."""
+    result, *sections = page.split(_HEAD)
+    if len(sections) != 2:
+        raise ValueError("docs/monitoring.md must have a table of metrics for nodes, and one for HSM nodes")
+    for section, metrics in zip(sections, (METRICS, HSM_METRICS), strict=True):
+        result += _HEAD + "\n".join(map(_row, metrics)) + section[section.index("\n\n") :]
+    return result
 
 
-def _row(metric: Metric) -> str:
+def _row(metric: Metric[Any]) -> str:
     labels = ", ".join(f"`{label}`" for label in metric.labels)
     return f"| `{metric.name}` | {metric.kind} | {labels} | {metric.text} |"

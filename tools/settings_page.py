@@ -61,6 +61,7 @@ _SMALLEST: Final = {
         token = {kind = "software"}
         link = {listen = "127.0.0.1:1"}
         kmip = {advertised = "127.0.0.1:2"}
+        metrics = {}
     """,
 }
 """Minimal configuration files, with only the required settings."""

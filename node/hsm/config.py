@@ -33,15 +33,18 @@ from msgspec import UNSET, Struct, UnsetType
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.node.config import (
+    METRICS_CONNECTIONS_MAX,
     NAME,
     NAME_TEXT,
     ConfigError,
     ListenerConfig,
     ListenerTable,
+    MetricsConfig,
     SealConfig,
     SealTable,
     check_name,
     checked_listener,
+    checked_metrics,
     checked_path,
     checked_seal,
     one_of,
@@ -56,6 +59,8 @@ LINK_CONNECTIONS_MAX: Final = 1_024
 KMIP_PORT: Final = 5696
 """The IANA-registered port."""
 KMIP_CONNECTIONS_MAX: Final = 256
+METRICS_LISTEN_DEFAULT: Final = "127.0.0.1:7901"
+"""Differs from a KMS node's, so that both can run on one machine."""
 USES_PER_SECOND_DEFAULT: Final = 10_000
 USES_PER_SECOND_MAX: Final = 10_000_000
 LOG_BYTES_DEFAULT: Final = 4 << 30
@@ -94,6 +99,8 @@ class HsmConfig:
     """Rate limit for encryptions and decryptions on this node."""
     log_bytes: int = LOG_BYTES_DEFAULT
     """Maximum total size of the node's log files."""
+    metrics: MetricsConfig | None = None
+    """The monitoring port, or None if it is disabled."""
 
 
 class _Token(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -119,6 +126,17 @@ class _Kmip(ListenerTable, forbid_unknown_fields=True, kw_only=True):
     """
 
 
+class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
+    """The port for monitoring systems ([monitoring.md](monitoring.md#hsm-nodes)). Omit this table to disable it."""
+
+    listen: str = METRICS_LISTEN_DEFAULT
+    """`HOST:PORT` to listen on."""
+    tls: bool = False
+    """Whether the port uses TLS. Required unless `listen` is a loopback address."""
+    connections_max: int = METRICS_CONNECTIONS_MAX
+    """Maximum number of concurrent connections."""
+
+
 class _Limits(Struct, forbid_unknown_fields=True, kw_only=True):
     uses_per_second: int = USES_PER_SECOND_DEFAULT
     """Rate limit for encryptions and decryptions on this node."""
@@ -138,11 +156,13 @@ class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     link: ListenerTable
     """The listener for the other members, the officer, and the regions that use the keys."""
     kmip: _Kmip | UnsetType = UNSET
+    metrics: _Metrics | UnsetType = UNSET
     limits: _Limits = msgspec.field(default_factory=_Limits)
 
 
 HSM_TABLES: Final[dict[str, type[Struct]]] = {
-    "": _File, "seal": SealTable, "token": _Token, "link": ListenerTable, "kmip": _Kmip, "limits": _Limits,
+    "": _File, "seal": SealTable, "token": _Token, "link": ListenerTable, "kmip": _Kmip, "metrics": _Metrics,
+    "limits": _Limits,
 }  # fmt: skip
 
 
@@ -188,6 +208,9 @@ def write_hsm_config(config: HsmConfig) -> str:
             lines.append(toml_line("connections_max", server.connections_max))
     if config.kmip is not None:
         lines.append(toml_line("active_keys_of", config.active_keys_of))
+    if config.metrics is not None:
+        lines += ["\n[metrics]\n", toml_line("listen", config.metrics.listen), toml_line("tls", config.metrics.tls)]
+        lines.append(toml_line("connections_max", config.metrics.connections_max))
     lines += ["\n[limits]\n", toml_line("uses_per_second", config.uses_per_second)]
     return "".join([*lines, toml_line("log_bytes", config.log_bytes)])
 
@@ -219,7 +242,19 @@ def _checked(file: _File, folder: Path) -> HsmConfig:
         active_keys_of=active_keys_of,
         uses_per_second=limits.uses_per_second,
         log_bytes=limits.log_bytes,
+        metrics=_metrics(file.metrics),
     )
+
+
+def _metrics(table: _Metrics | UnsetType) -> MetricsConfig | None:
+    if isinstance(table, UnsetType):
+        return None
+    return checked_metrics(MetricsConfig(table.listen, table.tls, table.connections_max))
+
+
+def is_hsm_config(table: dict[str, Any]) -> bool:
+    """Whether a parsed configuration file is an HSM node's, and not a KMS node's."""
+    return "link" in table or "token" in table
 
 
 def refuse_own_token(seal: SealConfig, token: TokenConfig) -> None:

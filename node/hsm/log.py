@@ -6,6 +6,7 @@ no result is released, and the entries are retried in a new file until the write
 When the files exceed their size limit, the oldest are deleted. The hash chain (`log_files.py`) continues across that.
 """
 
+from collections import Counter
 from dataclasses import dataclass, field
 from functools import partial
 from pathlib import Path
@@ -67,12 +68,15 @@ class HsmLog:
         self._comes = trio.Event()
         self.head = BEGINNING
         self.entries = 0
+        self.counts: Counter[tuple[str, ...]] = Counter()
+        """The number of entries since startup, by operation and outcome."""
         self.trouble = ""
         """The reason why the log can't be written, or ""."""
 
     def put(self, entry: LogEntry) -> None:
         """Queues an entry. The caller must await `kept` before it sends the response."""
         self._batch.entries.append(entry)
+        self.counts[entry.operation, entry.outcome] += 1
 
     async def kept(self) -> None:
         """Waits until all queued entries are on disk. Raises `NotLogged` if the write fails or times out."""

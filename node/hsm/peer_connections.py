@@ -65,6 +65,8 @@ class PeerConnections:
         self._lacking: dict[NodeId, str] = {}
         """The reason why the token couldn't import a member's keys, by member."""
         self.has_caught_up = False
+        self.synced_at: dict[NodeId, float] = {}
+        """The event loop's time at which this node last had all of each member's records."""
 
     @property
     def reached(self) -> set[NodeId]:
@@ -211,6 +213,8 @@ class PeerConnections:
         self._lacking.pop(node, None)
         if lacking:
             self._lacking[node] = lacking
+        else:
+            self.synced_at[node] = trio.current_time()
 
     async def _get_encryptions(self, link: HsmLink) -> None:
         """Asks a peer for part of its encryption budget for the keys that were created before this node joined."""

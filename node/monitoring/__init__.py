@@ -1,7 +1,8 @@
 """A node's monitoring endpoints: liveness, readiness and Prometheus metrics.
 
-catalogue    each metric's name, description and source
-snapshot     the view of the node from which values are read
-families     conversion to the types of the Prometheus client library
-listener     the HTTP server
+catalogue      each metric's name, description and source
+hsm_catalogue  the same for an HSM node
+snapshot       the view of the node from which values are read
+families       conversion to the types of the Prometheus client library
+listener       the HTTP server
 """

@@ -11,7 +11,7 @@ from collections import Counter
 from collections.abc import Callable, Iterator, Mapping
 from dataclasses import dataclass
 from enum import StrEnum
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on generated code.
     from keycluster.node.monitoring.snapshot import MetricsSnapshot
@@ -31,9 +31,11 @@ Labels = tuple[str, ...]
 Times = list[float]
 """Histogram values in the layout of `ResponseCounts.times`: a count per bucket, then the sum."""
 
+Snapshot = TypeVar("Snapshot")
+
 
 @dataclass(frozen=True, slots=True)
-class Metric:
+class Metric(Generic[Snapshot]):
     """A Prometheus metric family: values that share a name and differ in their labels."""
 
     name: str
@@ -41,10 +43,12 @@ class Metric:
     """The description, shown in the docs and as Prometheus' HELP text."""
     kind: Kind
     labels: Labels
-    read: "Callable[[MetricsSnapshot], Mapping[Labels, float | Times]]"
+    read: Callable[[Snapshot], Mapping[Labels, float | Times]]
 
 
-def _one(name: str, text: str, read: "Callable[[MetricsSnapshot], float | None]", *, kind: Kind = Kind.GAUGE) -> Metric:
+def _one(
+    name: str, text: str, read: "Callable[[MetricsSnapshot], float | None]", *, kind: Kind = Kind.GAUGE
+) -> "Metric[MetricsSnapshot]":
     """Defines a metric without labels. It is omitted while its value is None."""
 
     def values(seen: "MetricsSnapshot") -> Mapping[Labels, float | Times]:
@@ -54,7 +58,7 @@ def _one(name: str, text: str, read: "Callable[[MetricsSnapshot], float | None]"
     return Metric(PREFIX + name, text, kind, (), values)
 
 
-def _count(name: str, text: str, read: "Callable[[MetricsSnapshot], float]") -> Metric:
+def _count(name: str, text: str, read: "Callable[[MetricsSnapshot], float]") -> "Metric[MetricsSnapshot]":
     return _one(name, text, read, kind=Kind.COUNTER)
 
 
@@ -65,7 +69,7 @@ def _each(
     read: "Callable[[MetricsSnapshot], Mapping[Labels, float | Times]]",
     *,
     kind: Kind = Kind.GAUGE,
-) -> Metric:
+) -> "Metric[MetricsSnapshot]":
     return Metric(PREFIX + name, text, kind, labels, read)
 
 

@@ -3,7 +3,7 @@
 from collections.abc import Iterable
 from enum import StrEnum
 from itertools import accumulate
-from typing import Final, cast
+from typing import TYPE_CHECKING, Final, cast
 
 from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily, HistogramMetricFamily
 from prometheus_client.core import Metric as Family
@@ -13,19 +13,21 @@ from prometheus_client.registry import Collector
 
 from keycluster.cluster.environment import ProcessUsage
 from keycluster.node.api.response_counts import BOUNDS_S
-from keycluster.node.monitoring.catalogue import METRICS, Kind, Metric, Times
-from keycluster.node.monitoring.snapshot import MetricsSnapshot
+from keycluster.node.monitoring.catalogue import METRICS, Kind, Metric, Snapshot, Times
 from keycluster.node.system.process_usage import own_usage, start_time, total
+
+if TYPE_CHECKING:  # An HSM node must not have to import a KMS node's code.
+    from keycluster.node.monitoring.snapshot import MetricsSnapshot
 
 NO_CHILDREN: Final = ProcessUsage()
 
 
-def families(seen: MetricsSnapshot) -> list[Family]:
+def families(seen: "MetricsSnapshot") -> list[Family]:
     """Reads all metrics into a snapshot that is independent of the node, so that another thread can render it."""
-    return [_family(metric, seen) for metric in METRICS]
+    return [family(metric, seen) for metric in METRICS]
 
 
-def _family(metric: Metric, seen: MetricsSnapshot) -> Family:
+def family(metric: Metric[Snapshot], seen: Snapshot) -> Family:
     if metric.kind is Kind.HISTOGRAM:
         histogram = HistogramMetricFamily(metric.name, metric.text, labels=metric.labels)
         for labels, times in metric.read(seen).items():
@@ -34,10 +36,10 @@ def _family(metric: Metric, seen: MetricsSnapshot) -> Family:
             histogram.add_metric(labels, list(zip(bounds, accumulate(counts), strict=True)), total)
         return histogram
     made = CounterMetricFamily if metric.kind is Kind.COUNTER else GaugeMetricFamily
-    family = made(metric.name, metric.text, labels=metric.labels)
+    samples = made(metric.name, metric.text, labels=metric.labels)
     for labels, value in metric.read(seen).items():
-        family.add_metric(labels, float(cast(float, value)))
-    return family
+        samples.add_metric(labels, float(cast(float, value)))
+    return samples
 
 
 class _Known(Collector):

@@ -4,22 +4,33 @@ It must never harm the node. So each connection is limited to one small request 
 off the event loop and cached for a second, and a node whose port is in use runs without it.
 """
 
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing
 from dataclasses import replace
 from http import HTTPStatus
 from math import inf
-from typing import Final
+from typing import TYPE_CHECKING, Final
 
 import structlog
 import trio
+from prometheus_client.core import Metric as Family
 
-from keycluster.cluster.environment import AddressReport, ByteStream, Network, Renewable, ServeLimits, TlsIdentity
+from keycluster.cluster.environment import (
+    AddressReport,
+    ByteStream,
+    Network,
+    ProcessUsage,
+    Renewable,
+    ServeLimits,
+    TlsIdentity,
+)
 from keycluster.node.api.http import HttpParser, HttpRequest
 from keycluster.node.api.limits import DEFAULT_LIMITS, READ_BYTES
 from keycluster.node.config import MetricsConfig
 from keycluster.node.monitoring.families import Format, families, write
-from keycluster.node.monitoring.snapshot import MetricsSnapshot
+
+if TYPE_CHECKING:  # An HSM node must not have to import a KMS node's code.
+    from keycluster.node.monitoring.snapshot import MetricsSnapshot
 
 CONNECTION_S_MAX: Final = 10.0
 """Time limit for one connection. Equal to Prometheus' default scrape timeout."""
@@ -88,20 +99,11 @@ class ProbeListener:
         raise NotImplementedError
 
 
-class MonitoringListener(ProbeListener):
-    """The running node's health checks and metrics."""
+class MetricsListener(ProbeListener):
+    """A running node's health checks and metrics. A subclass supplies the readiness and the values."""
 
-    def __init__(
-        self,
-        config: MetricsConfig,
-        *,
-        network: Network,
-        identity: Renewable[TlsIdentity],
-        look: Callable[[], MetricsSnapshot],
-    ) -> None:
-        """`look` returns a current snapshot of the node."""
+    def __init__(self, config: MetricsConfig, *, network: Network, identity: Renewable[TlsIdentity]) -> None:
         super().__init__(config, network=network, identity=identity)
-        self._look = look
         self._writes = trio.Lock()
         self._written: dict[Format, tuple[float, bytes]] = {}
         """The cached metrics in each format, with the time when they were rendered."""
@@ -113,7 +115,7 @@ class MonitoringListener(ProbeListener):
             case b"/health":
                 return HTTPStatus.OK, _line("alive"), PLAIN
             case b"/ready":
-                reason = self._look().not_ready()
+                reason = await self._not_ready()
                 if reason:
                     return HTTPStatus.SERVICE_UNAVAILABLE, _line(f"not ready: {reason}"), PLAIN
                 return HTTPStatus.OK, _line("ready"), PLAIN
@@ -127,10 +129,41 @@ class MonitoringListener(ProbeListener):
         async with self._writes:
             at, text = self._written.get(form, (-inf, b""))
             if trio.current_time() - at > KEPT_S:
-                seen = self._look()
-                text = await trio.to_thread.run_sync(write, families(seen), form, seen.children_usage)
+                collected, children = await self._collect()
+                text = await trio.to_thread.run_sync(write, collected, form, children)
                 self._written[form] = trio.current_time(), text
             return text
+
+    async def _not_ready(self) -> str:
+        """Returns the reason why the node isn't ready, or ""."""
+        raise NotImplementedError
+
+    async def _collect(self) -> tuple[Iterable[Family], ProcessUsage]:
+        """Returns the current metrics, and the resource usage of the node's child processes."""
+        raise NotImplementedError
+
+
+class MonitoringListener(MetricsListener):
+    """A KMS node's health checks and metrics."""
+
+    def __init__(
+        self,
+        config: MetricsConfig,
+        *,
+        network: Network,
+        identity: Renewable[TlsIdentity],
+        look: Callable[[], "MetricsSnapshot"],
+    ) -> None:
+        """`look` returns a current snapshot of the node."""
+        super().__init__(config, network=network, identity=identity)
+        self._look = look
+
+    async def _not_ready(self) -> str:
+        return self._look().not_ready()
+
+    async def _collect(self) -> tuple[Iterable[Family], ProcessUsage]:
+        seen = self._look()
+        return families(seen), seen.children_usage
 
 
 async def _read(stream: ByteStream, parser: HttpParser) -> HttpRequest | None:

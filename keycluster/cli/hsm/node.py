@@ -1,5 +1,6 @@
 """`keycluster hsm node`: the process of one HSM node."""
 
+from contextlib import closing
 from pathlib import Path
 from typing import Final
 
@@ -20,7 +21,8 @@ from keycluster.node.hsm.run import HsmNode, open_facts
 from keycluster.node.hsm.secrets import LOCK_NAME, open_hsm_secrets
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.identity.seal_source import seal_warning
-from keycluster.node.identity.sealing import SealError
+from keycluster.node.identity.sealing import Seal, SealError
+from keycluster.node.monitoring.sealed import SealedListener
 from keycluster.node.system.environment import real_environment
 
 STOPPED_BY: Final = (StoreError, TokenError, InvariantBroken, OSError)
@@ -54,7 +56,7 @@ def run_hsm_node_process(path: Path) -> None:
 def _run(config: HsmConfig, environment: Environment) -> None:
     disk = environment.disk
     try:
-        secrets = open_hsm_secrets(wait_for_seal(config, disk).seal, data=config.data, disk=disk)
+        secrets = open_hsm_secrets(_unseal(config, environment), data=config.data, disk=disk)
         if not secrets.is_joined:
             raise CommandFailed(f"{config.data} isn't a member yet", hint="run `keycluster hsm init` or `join` again")
         if (secrets.node, secrets.az) != (config.node, config.az):
@@ -71,6 +73,13 @@ def _run(config: HsmConfig, environment: Environment) -> None:
         raise CommandFailed(str(error)) from None
     finally:
         store.close()
+
+
+def _unseal(config: HsmConfig, environment: Environment) -> Seal:
+    if config.metrics is None or config.metrics.tls:  # The port's certificate is sealed too.
+        return wait_for_seal(config, environment.disk).seal
+    with closing(SealedListener(config.metrics, network=environment.network)) as listener:
+        return wait_for_seal(config, environment.disk, report=listener.report).seal
 
 
 async def _serve(node: HsmNode) -> None:

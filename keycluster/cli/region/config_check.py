@@ -37,7 +37,7 @@ from keycluster.node.config import (
 )
 from keycluster.node.consensus.store_executor import LOW_BYTES
 from keycluster.node.data_directory import LOCK_NAME, is_unfinished
-from keycluster.node.hsm.config import HSM_TABLES, HsmConfig, hsm_config_of
+from keycluster.node.hsm.config import HSM_TABLES, HsmConfig, hsm_config_of, is_hsm_config
 from keycluster.node.hsm.secrets import open_hsm_secrets
 from keycluster.node.identity.seal_source import OTHERS_MODE, seal_warning, uses_slots
 from keycluster.node.identity.sealing import (
@@ -95,7 +95,7 @@ def check_config(path: Path) -> list[Finding]:
     except ConfigError as error:
         raise ConfigError(f"{path}: {error}") from None
     folder = path.absolute().parent
-    if "link" in table or "token" in table:
+    if is_hsm_config(table):
         config, findings = _read(table, HSM_TABLES, partial(hsm_config_of, folder=folder))
     else:
         config, findings = _read(table, NODE_TABLES, partial(config_of, folder=folder))
@@ -177,8 +177,12 @@ def _addresses(config: Config, *, runs: bool) -> Iterator[Finding]:
 
 def _listeners(config: Config) -> dict[str, ListenerConfig]:
     if isinstance(config, HsmConfig):
-        return {"link": config.link} | ({} if config.kmip is None else {"kmip": config.kmip})
-    return {"peer": config.peer, "native": config.native, "aws": config.aws}
+        listeners = {"link": config.link} | ({} if config.kmip is None else {"kmip": config.kmip})
+    else:
+        listeners = {"peer": config.peer, "native": config.native, "aws": config.aws}
+    if (metrics := config.metrics) is not None and not metrics.is_default:
+        listeners["metrics"] = ListenerConfig(metrics.listen, metrics.listen, metrics.tls, metrics.connections_max)
+    return listeners
 
 
 def _overlap(one: str, other: str) -> bool:

@@ -21,7 +21,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser = commands.add_parser("ready", help="check whether a node is ready to serve", description=DESCRIPTION)
     parser.add_argument("--json", action="store_true", help="print JSON")
     node = parser.add_mutually_exclusive_group(required=True)
-    node.add_argument("--config", type=Path, metavar="FILE", help="the configuration of a node on this machine")
+    node.add_argument("--config", type=Path, metavar="FILE", help="the configuration of a local node or HSM node")
     node.add_argument("--dir", type=Path, metavar="DIR", help="check all nodes of this `keycluster dev` directory")
     node.add_argument("--url", metavar="URL", help="a monitoring port, as in https://HOST:7900")
     parser.set_defaults(run=_run)
@@ -39,12 +39,16 @@ def _run(options: argparse.Namespace, output: Output) -> None:
 
 def _configured_url(path: Path) -> str:
     from keycluster.node.addresses import join_address, split_address
-    from keycluster.node.config import ConfigError, load_config
+    from keycluster.node.config import ConfigError, config_of, read_toml
+    from keycluster.node.hsm.config import hsm_config_of, is_hsm_config
 
     try:
-        metrics = load_config(path).metrics
+        table = read_toml(path.read_bytes())
+        metrics = (hsm_config_of if is_hsm_config(table) else config_of)(table, folder=path.absolute().parent).metrics
+    except OSError as error:
+        raise CommandFailed(f"{path}: {error.strerror}") from None
     except ConfigError as error:
-        raise CommandFailed(str(error)) from None
+        raise CommandFailed(f"{path}: {error}") from None
     if metrics is None:
         raise CommandFailed(f"{path} disables the monitoring port", hint="set `listen` in [metrics]")
     host, port = split_address(metrics.listen)

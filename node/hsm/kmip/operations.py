@@ -100,7 +100,11 @@ class KmipOperations:
         call.uid, call.now = "", self._clock.wall()
         payload, refusal = await _attempt(call, item)
         if item.operation not in UNRECORDED:
-            name = words_of(Operation(item.operation)) if item.operation in HANDLERS else str(item.operation)
+            name = "Unsupported"  # The operation is a metric's label, so a client must not be able to choose it.
+            if item.operation in HANDLERS:
+                name = words_of(Operation(item.operation))
+            else:
+                call.uid = f"operation {item.operation}"
             outcome = "" if refusal is None else refusal.outcome
             try:
                 await self._keeper.host.record(call.client, f"KMIP {name}", call.uid, outcome)

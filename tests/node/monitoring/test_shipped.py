@@ -4,12 +4,13 @@ import re
 
 from keycluster.cluster.wire.errors import ERRORS
 from keycluster.node.monitoring.catalogue import METRICS, Kind
+from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS
 from tests.support.shipped_monitoring import DASHBOARD, QUERIES, ROOT, RULES
 
 HISTOGRAM = ("_bucket", "_sum", "_count")
 SERIES = {
     metric.name + ending: {*metric.labels, "job", "instance", "le"}
-    for metric in METRICS
+    for metric in (*METRICS, *HSM_METRICS)
     for ending in (HISTOGRAM if metric.kind is Kind.HISTOGRAM else ("",))
 }
 

@@ -1,0 +1,118 @@
+"""An HSM node's monitoring port: its readiness, and the values of its metrics."""
+
+from collections.abc import Iterable
+from contextlib import suppress
+from importlib.metadata import version
+from typing import Final
+
+import trio
+from cryptography import x509
+from prometheus_client.core import Metric as Family
+
+from keycluster.cluster.environment import Environment, ProcessUsage
+from keycluster.cluster.types import SECOND
+from keycluster.node.config import MetricsConfig
+from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.keys import AZS_MIN
+from keycluster.node.hsm.log import HsmLog
+from keycluster.node.hsm.membership import MembershipCommands
+from keycluster.node.hsm.peer_connections import PeerConnections
+from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.secrets import HsmSecrets
+from keycluster.node.hsm.token.interface import Token
+from keycluster.node.monitoring.families import NO_CHILDREN, family
+from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS, HsmSnapshot
+from keycluster.node.monitoring.listener import MetricsListener
+
+DISK_S_MAX: Final = 1.0
+
+
+class HsmMonitoring(MetricsListener):
+    """Serves `/health`, `/ready` and `/metrics`. A request causes no call to a PKCS #11 module or another member."""
+
+    def __init__(
+        self,
+        config: HsmConfig,
+        listener: MetricsConfig,
+        *,
+        environment: Environment,
+        secrets: HsmSecrets,
+        sharing: ReplicatedState,
+        others: PeerConnections,
+        members: MembershipCommands,
+        token: Token,
+        log: HsmLog,
+    ) -> None:
+        super().__init__(listener, network=environment.network, identity=secrets.identity)
+        self._node = config
+        self._clock = environment.clock
+        self._disk = environment.disk
+        self._disk_threads = trio.CapacityLimiter(1)
+        self._sharing = sharing
+        self._others = others
+        self._members = members
+        self._token = token
+        self._log = log
+        self._release = version("keycluster")
+        self._expiries_s = {"member": _expiry_s(secrets.certificate), "ca": _expiry_s(secrets.tenant_ca)}
+        self._started_s = self._clock.wall() / SECOND
+
+    async def _not_ready(self) -> str:
+        """Returns a fixed text for token and log errors, because theirs may name paths and labels."""
+        if trouble := self._members.trouble():
+            return trouble
+        if (await self._token.status()).trouble:
+            return "the token is failing"
+        if self._log.trouble:
+            return "the log can't be written"
+        if min(self._expiries_s.values()) < self._clock.wall() / SECOND:
+            return "the node's certificate or the cluster's CA has expired"
+        return ""
+
+    async def _collect(self) -> tuple[Iterable[Family], ProcessUsage]:
+        snapshot = await self._snapshot()
+        return [family(metric, snapshot) for metric in HSM_METRICS], NO_CHILDREN
+
+    async def _snapshot(self) -> HsmSnapshot:
+        is_ready, token, free = not await self._not_ready(), await self._token.status(), await self._free_bytes()
+        sharing, reached, now_s = self._sharing, self._others.reached, self._clock.wall() / SECOND
+        peers = {} if sharing.is_removed else sharing.others()
+        azs = {sharing.me.az, *(member.az for member in peers.values())}
+        synced, uptime_s = self._others.synced_at, now_s - self._started_s
+        return HsmSnapshot(
+            identity=(sharing.me.node, sharing.me.az, token.kind.value, self._release),
+            is_ready=is_ready,
+            is_token_failing=bool(token.trouble),
+            is_log_failing=bool(self._log.trouble),
+            lacks_keys=bool(self._others.lacking),
+            requests=dict(self._log.counts),
+            reachable={node: node in reached for node in peers},
+            unsynced_s={node: trio.current_time() - synced[node] if node in synced else uptime_s for node in peers},
+            azs=len(azs),
+            reachable_azs=len({sharing.me.az, *(member.az for node, member in peers.items() if node in reached)}),
+            key_store_keys=len(sharing.keys),
+            keys_in_one_az=self._keys_in_one_az(azs),
+            scarce_keys=sum(state.used > state.left for state in sharing.store.keys.values()),
+            certificates_remaining_s={name: expiry - now_s for name, expiry in self._expiries_s.items()},
+            disk_free_bytes=free,
+        )
+
+    def _keys_in_one_az(self, azs: set[str]) -> int:
+        """Counts the keys that fewer than two AZs are known to have. Copies in an AZ without members don't count."""
+        states = self._sharing.store.keys
+        return sum(
+            any(len(azs.intersection(states[each].azs)) < AZS_MIN for each in materials if each in states)
+            for materials in self._sharing.keys.values()
+        )
+
+    async def _free_bytes(self) -> int | None:
+        """Returns None if the disk fails or hangs, because the other metrics matter most at that time."""
+        with trio.move_on_after(DISK_S_MAX), suppress(OSError):
+            return await trio.to_thread.run_sync(
+                self._disk.free, self._node.data, abandon_on_cancel=True, limiter=self._disk_threads
+            )
+        return None
+
+
+def _expiry_s(certificate: bytes) -> float:
+    return x509.load_der_x509_certificate(certificate).not_valid_after_utc.timestamp()

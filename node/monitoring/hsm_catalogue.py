@@ -1,0 +1,106 @@
+"""The catalogue of an HSM node's metrics. `make api` writes the same table to docs/monitoring.md.
+
+Anyone who can reach the port can read the metrics, so no label names a key, a user or a client.
+"""
+
+from collections.abc import Callable, Mapping
+from dataclasses import dataclass
+from typing import Final
+
+from keycluster.cluster.types import NodeId
+from keycluster.node.monitoring.catalogue import Kind, Labels, Metric, Times
+
+PREFIX: Final = "keycluster_hsm_"
+
+
+@dataclass(frozen=True, slots=True)
+class HsmSnapshot:
+    """The values of one scrape. The catalogue below describes them."""
+
+    identity: Labels
+    is_ready: bool
+    is_token_failing: bool
+    is_log_failing: bool
+    lacks_keys: bool
+    requests: Mapping[Labels, int]
+    reachable: Mapping[NodeId, bool]
+    unsynced_s: Mapping[NodeId, float]
+    azs: int
+    reachable_azs: int
+    key_store_keys: int
+    keys_in_one_az: int
+    scarce_keys: int
+    certificates_remaining_s: Mapping[str, float]
+    disk_free_bytes: int | None
+
+
+def _gauge(name: str, text: str, read: Callable[[HsmSnapshot], float | None]) -> Metric[HsmSnapshot]:
+    """Defines a gauge without labels. It is omitted while its value is None."""
+
+    def values(snapshot: HsmSnapshot) -> Mapping[Labels, float | Times]:
+        value = read(snapshot)
+        return {} if value is None else {(): value}
+
+    return Metric(PREFIX + name, text, Kind.GAUGE, (), values)
+
+
+def _gauges(
+    name: str, text: str, label: str, read: Callable[[HsmSnapshot], Mapping[NodeId, float] | Mapping[str, float]]
+) -> Metric[HsmSnapshot]:
+    def values(snapshot: HsmSnapshot) -> Mapping[Labels, float | Times]:
+        return {(key,): value for key, value in read(snapshot).items()}
+
+    return Metric(PREFIX + name, text, Kind.GAUGE, (label,), values)
+
+
+HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
+    Metric(
+        PREFIX + "node_info",
+        "Always 1. The labels identify the member, its kind of token and its release",
+        Kind.GAUGE,
+        ("node", "az", "token", "release"),
+        lambda now: {now.identity: 1},
+    ),
+    _gauge("ready", "1 if the member can serve requests, as reported by `/ready`", lambda now: now.is_ready),
+    Metric(
+        PREFIX + "requests_total",
+        "Requests by operation and outcome, as in the member's log. The outcome is empty for a successful request",
+        Kind.COUNTER,
+        ("operation", "outcome"),
+        lambda now: now.requests,
+    ),
+    _gauge("token_failing", "1 if the token can't be opened or used", lambda now: now.is_token_failing),
+    _gauge("log_failing", "1 if the log can't be written, so that requests fail", lambda now: now.is_log_failing),
+    _gauges("member_reachable", "1 if this member is connected to the other", "member", lambda now: now.reachable),
+    _gauges(
+        "member_unsynced_seconds",
+        "Time since this member last had all of the other's records, or since it started. Normally at most 5",
+        "member",
+        lambda now: now.unsynced_s,
+    ),
+    _gauge("keys_missing", "1 if the token couldn't import keys that other members have", lambda now: now.lacks_keys),
+    _gauge("azs", "AZs that have a member. Every member stores every key", lambda now: now.azs),
+    _gauge(
+        "azs_reachable",
+        "AZs that this member is connected to, including its own. Creating a key needs two",
+        lambda now: now.reachable_azs,
+    ),
+    _gauge(
+        "keys",
+        "Keys of custom key stores, and the key that encrypts KMIP objects",
+        lambda now: now.key_store_keys,
+    ),
+    _gauge("keys_in_one_az", "Those of the keys that aren't known to be in two AZs", lambda now: now.keys_in_one_az),
+    _gauge(
+        "keys_scarce",
+        "Keys for which this member has used more than half of its encryption budget",
+        lambda now: now.scarce_keys,
+    ),
+    _gauges(
+        "certificate_remaining_seconds",
+        "Time until a certificate expires: the node's own (`member`), or the cluster's (`ca`)",
+        "certificate",
+        lambda now: now.certificates_remaining_s,
+    ),
+    _gauge("disk_free_bytes", "Free space on the data directory's disk", lambda now: now.disk_free_bytes),
+)
