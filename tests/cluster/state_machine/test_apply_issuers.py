@@ -174,6 +174,7 @@ SAME_SETTINGS = discovery_digest(DISCOVERY.document_url, DISCOVERY.allowed_hosts
         (None, SAME_SETTINGS, False),
         (None, fingerprint(OLD[0]), True),
     ],
+    ids=["same discovery", "other discovery", "discovery to file", "file to discovery", "same file"],
 )
 def test_replay_keeps_an_issuer_only_if_its_source_of_keys_is_still_trusted(machine, at_backup, later, stays):
     machine.ok(replace(REGISTER, discovery=at_backup))
