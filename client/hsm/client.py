@@ -196,11 +196,12 @@ class HsmClient:
         batch: list[UseKey] = []
         size = 0
         for request in requests:
-            if len(batch) == BATCH_MAX or size > BATCH_BYTES_MAX:
+            request_size = len(request.operation.data) + len(request.operation.aad)
+            if batch and (len(batch) == BATCH_MAX or size + request_size > BATCH_BYTES_MAX):
                 results += self._use_batch(batch)
                 batch, size = [], 0
             batch.append(request)
-            size += len(request.operation.data) + len(request.operation.aad)
+            size += request_size
         return results + self._use_batch(batch) if batch else results
 
     def _use_batch(self, requests: Sequence[UseKey]) -> list[bytes | HsmRefusal]:

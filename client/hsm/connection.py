@@ -73,9 +73,12 @@ class Connection:
         deadline, deadline_ms = time.monotonic() + timeout_s, min(int(timeout_s * 1_000) + 1, DEADLINE_MS_MAX)
         numbered = [Request(n, type(each).__name__, deadline_ms, None, each) for n, each in enumerate(requests, 1)]
         results: dict[int, Result] = {}
+        frame = encode_requests(numbered)
+        if len(frame) > FRAME_BYTES_MAX:  # The member would close the connection, which looks like a failure.
+            return [HsmRefusal(HsmCode.INVALID, "the request is too large")] * len(requests)
         try:
             self._socket.settimeout(timeout_s)
-            self._socket.sendall(encode_requests(numbered))
+            self._socket.sendall(frame)
             while True:
                 content = self._socket.recv(READ_BYTES)
                 if not content:

@@ -26,6 +26,8 @@ from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation
 CRYPTO_USER: Final = "crypto-user/"
 """The prefix of the name in an application's certificate. See `certificate_name`."""
 CRYPTO_USER_PATTERN: Final = r"\A[A-Za-z0-9][A-Za-z0-9_.-]{0,39}\Z"
+SHARED_WITH_PATTERN: Final = rf"{CRYPTO_USER_PATTERN}|\Akmip/[A-Za-z0-9_.-]{{1,59}}\Z"
+"""A key can be shared with a crypto user, or with a KMIP client or group."""
 CRYPTO_USERS_MAX: Final = 1_024
 OBJECTS_PER_USER_MAX: Final = 4_096
 OBJECTS_MAX: Final = 32_768
@@ -178,12 +180,12 @@ class SetAttributes(HsmRequest, frozen=True, gc=False):
 
 
 class ShareKey(HsmRequest, frozen=True, gc=False):
-    """Lets another crypto user use a key and read its certificates, or revokes that. The response is a `Spread`."""
+    """Lets another user use a key and read its certificates, or revokes that. The response is a `Spread`."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
 
     name: KeyName
-    user: CryptoUserName
+    user: Annotated[str, Meta(pattern=SHARED_WITH_PATTERN)]
     is_shared: bool = True
 
 

@@ -110,10 +110,10 @@ def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentPars
             help="an operation that the key allows; repeat for more (default: sign; for AES, encrypt and decrypt)",
         )
     _user_command(group, "list", "list the keys and certificates that you can use", later, logs_in=False)
-    for name, help_text in (("share", "let another crypto user use a key"), ("unshare", "stop sharing a key")):
+    for name, help_text in (("share", "let another user use a key"), ("unshare", "stop sharing a key")):
         share = _user_command(group, name, help_text, later)
         _add_key(share)
-        share.add_argument("user", metavar="USER", help="the other crypto user")
+        share.add_argument("user", metavar="USER", help="the other crypto user, or kmip/GROUP for KMIP clients")
     _add_key(_user_command(group, "delete", "permanently delete a key and its certificates", later))
 
 

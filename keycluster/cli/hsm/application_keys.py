@@ -4,6 +4,7 @@ import argparse
 import hashlib
 import ipaddress
 import os
+import re
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager, suppress
@@ -27,7 +28,13 @@ from keycluster.client.hsm.wrapping import wrap_key
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmRefusal
-from keycluster.cluster.wire.hsm_applications import ID_BYTES_MAX, LABEL_CHARS_MAX, Attributes, ObjectInfo
+from keycluster.cluster.wire.hsm_applications import (
+    ID_BYTES_MAX,
+    LABEL_CHARS_MAX,
+    SHARED_WITH_PATTERN,
+    Attributes,
+    ObjectInfo,
+)
 from keycluster.cluster.wire.hsm_mechanisms import Hash, KeyType, Usage
 from keycluster.node.hsm.applications.checks import key_type_of
 
@@ -210,11 +217,12 @@ def _find_pair(objects: Sequence[ObjectInfo], wanted: str) -> ObjectInfo:
 
 
 def _certificates_of(key: ObjectInfo, objects: Sequence[ObjectInfo]) -> list[ObjectInfo]:
-    """Returns a key's certificates, newest first."""
+    """Returns a key's own certificates, newest first. Other programs may store their issuers' under the same id."""
     if key.key_type is None or not key.attributes.id:
         return []
     beside = [each for each in objects if (each.owner, each.attributes.id) == (key.owner, key.attributes.id)]
-    return sorted((each for each in beside if each.key_type is None), key=lambda each: -each.created_at)
+    certificates = [each for each in beside if each.key_type is None and key.public and key.public in each.public]
+    return sorted(certificates, key=lambda each: -each.created_at)
 
 
 def run_share(options: argparse.Namespace, output: Output) -> int:
@@ -226,6 +234,8 @@ def run_unshare(options: argparse.Namespace, output: Output) -> int:
 
 
 def _share(options: argparse.Namespace, output: Output, *, is_shared: bool) -> int:
+    if not re.match(SHARED_WITH_PATTERN, options.user):
+        raise CommandFailed(f"{options.user!r} is neither a crypto user's name nor kmip/GROUP")
     with _client(options) as client:
         key = _find(client.objects(), options.key)
         spread = client.share(key.name, options.user, is_shared=is_shared)

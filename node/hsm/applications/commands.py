@@ -49,6 +49,7 @@ from keycluster.node.hsm.applications.objects import Account
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.rate_limit import KeyUseLimiter
 from keycluster.node.hsm.replicated_state import MemberIdentity
+from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 WRITES_PER_SECOND: Final = 100
 """The rate at which one crypto user may create, change and delete objects at one member."""
@@ -86,7 +87,7 @@ class ApplicationCommands:
                 own(client), request.name, request.attributes
             ),
             ShareKey: lambda client, request, _: keys.share(
-                own(client), request.name, users.account(request.user), is_shared=request.is_shared
+                own(client), request.name, self._recipient(request.user), is_shared=request.is_shared
             ),
             DeleteObject: lambda client, request, _: keys.delete(self._account_or_officer(client), request.name),
             EnableApplications: lambda _client, _request, _: masking.enable(),
@@ -113,6 +114,9 @@ class ApplicationCommands:
 
     def _account(self, client: ClientSession) -> Account:
         return self.users.account(client.user)
+
+    def _recipient(self, name: str) -> Account:
+        return Account(name) if name.startswith(KMIP_CLIENT) else self.users.account(name)
 
     def _account_or_officer(self, client: ClientSession) -> Account | None:
         return None if client.role is HsmRole.OFFICER else self._account(client)

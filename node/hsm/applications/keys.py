@@ -43,6 +43,7 @@ from keycluster.node.hsm.applications.objects import Account, StoredObject, owne
 from keycluster.node.hsm.keys import refusal_of
 from keycluster.node.hsm.peer_connections import PeerConnections
 from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.token.interface import KeyNotAccepted, KeyOperation, MaskedKey, Token, TokenError
 
 NAME_LABEL: Final = b"keycluster/hsm/application-object/1"
@@ -121,6 +122,8 @@ class ApplicationKeys:
         )  # fmt: skip
 
     def _is_in_force(self, user: str, share: ShareFact) -> bool:
+        if user.startswith(KMIP_CLIENT):
+            return share.is_shared
         return share.is_shared and self._sharing.crypto_account(user) == Account(user, share.generation)
 
     def _find(self, account: Account, name: bytes, *, must_own: bool = False) -> ObjectFact:

@@ -5,19 +5,25 @@ async with application_cluster(tmp_path) as cluster:
     key = await alice.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
 """
 
+import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
 from functools import partial
 from pathlib import Path
 
 import trio
+from cryptography.hazmat.primitives.asymmetric import ec, padding
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import load_der_public_key
 
 from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY, client_files
 from keycluster.client.hsm.client import HsmClient
 from keycluster.client.hsm.credentials import MemberAddress, encode_credentials, read_credentials
+from keycluster.client.hsm.signing import sign_digest
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.wire.hsm import HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_applications import EnableApplications, SetCryptoUser, certificate_name
+from keycluster.cluster.wire.hsm_applications import EnableApplications, ObjectInfo, SetCryptoUser, certificate_name
+from keycluster.cluster.wire.hsm_mechanisms import Hash
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
@@ -98,3 +104,14 @@ async def code_of(call):
     except HsmRefusal as refusal:
         return refusal.code
     return None
+
+
+def check_signs(client: HsmClient, key: ObjectInfo) -> None:
+    """Signs a message with an RSA or EC key, and verifies the signature."""
+    signature = sign_digest(client, key, hashlib.sha256(b"message").digest(), Hash.SHA256)
+    algorithm = (padding.PKCS1v15(), SHA256()) if key.key_type.is_rsa else (ec.ECDSA(SHA256()),)
+    load_der_public_key(key.public).verify(signature, b"message", *algorithm)
+
+
+async def sign_and_verify(client: ThreadedClient, key: ObjectInfo) -> None:
+    await trio.to_thread.run_sync(check_signs, client.blocking, key)
