@@ -99,6 +99,10 @@ class HsmClient:
         self._lock = threading.Lock()
         self._calls = threading.Semaphore(CONNECTIONS_MAX)
 
+    def _check_fork(self) -> None:
+        if self._process != os.getpid():  # The connections and locks are the parent's.
+            self._start_process()
+
     def __enter__(self) -> Self:
         return self
 
@@ -108,6 +112,7 @@ class HsmClient:
     def close(self) -> None:
         """Logs out and closes the connections. The client can be used again."""
         self._set_login(None)
+        self._check_fork()
         with self._lock:
             idle, self._idle = self._idle, []
         for connection in idle:
@@ -121,7 +126,7 @@ class HsmClient:
         try:
             self._run(lambda _connection, _timeout_s: None)
         except BaseException:
-            self._set_login(None)
+            self.close()
             raise
 
     def log_out(self) -> None:
@@ -263,8 +268,7 @@ class HsmClient:
 
     def _run(self, send: Callable[[Connection, float], T]) -> T:
         """Calls `send` with a connection and a timeout, at one member after another until it succeeds."""
-        if self._process != os.getpid():  # The connections and locks are the parent's.
-            self._start_process()
+        self._check_fork()
         deadline = time.monotonic() + self._timeout_s
         timeout_s, pause_s = FIRST_TIMEOUT_S, PAUSE_FIRST_S
         while True:

@@ -168,7 +168,7 @@ class ReplicatedState:
             async with self._changing_keys:
                 await self._keep([fact for fact in keys if await self._is_taken(fact, learnt)])
                 await self._take_out_deleted(learnt)
-        learnt.postponed += await self.objects.merge([fact for fact in others if fact.kind in OBJECT_KINDS])
+        learnt.postponed += map(str, await self.objects.merge([fact for fact in others if fact.kind in OBJECT_KINDS]))
         return learnt
 
     def sign(self, kind: FactKind, name: bytes, content: Struct | bytes = b"", *, version: int = 1) -> Fact:

@@ -133,8 +133,8 @@ class PasswordLogins(ABC, Generic[U]):
 
     async def change_password(self, client: ClientSession, password: str) -> Spread:
         """Changes the logged-in user's own password. Its sessions continue. Raises `HsmRefusal`."""
-        new = await self._passwords.hash(password)
-        async with self._turns[client.user]:
+        async with self._login_turn(client.user):  # So that one user can't fill the queue of password hashes.
+            new = await self._passwords.hash(password)
             self.check(client)
             user = self._existing(client.user)
             return await self._change(client.user, msgspec.structs.replace(user, password=new))

@@ -2,22 +2,30 @@
 
 import json
 import shutil
+import subprocess
+import sys
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import trio
+from cryptography import x509
 
 from keycluster import KeyClient
 from keycluster.client.endpoints import read_endpoints
+from tests.support.full import FULL
+from tests.support.node.hsm.node_processes import until
+from tests.support.released import released_python
 from tests.support.stored.contents import check_description, check_use
 from tests.support.stored.features import (
+    MESSAGE,
     TIMEOUT_S,
     UNDELIVERED_CONTEXT,
     check_key_kinds,
     check_key_store,
     check_kmip,
     check_permissions,
+    client_of,
     features_of,
 )
 from tests.support.stored.stored_region import (
@@ -66,6 +74,7 @@ async def test_region_and_hsm_cluster_go_on(region: StoredRegion) -> None:
         await check_key_kinds(region.endpoints(name), features)
         await check_permissions(region.endpoints(name), region)
         await check_key_store(region.endpoints(name), features)
+    check_application_keys(region)
     check_kmip(region)
     for config in region.hsm_configs:
         assert region.run(*KEYCLUSTER, "hsm", "log", config.stem, *OFFICER)
@@ -74,6 +83,63 @@ async def test_region_and_hsm_cluster_go_on(region: StoredRegion) -> None:
             await trio.sleep(0.5)
     region.stop()
     region.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
+
+
+def check_application_keys(region: StoredRegion) -> None:
+    """The stored HSM cluster gets its masking keys, and a new crypto user's key signs."""
+    hsm, user = (*KEYCLUSTER, "hsm"), ("--credentials", "web.toml", "--password-file", "hsm/passphrase")
+    region.run(*hsm, "enable-applications", *OFFICER)
+    region.run(*hsm, "user", "create", "web", "--password-file", "hsm/passphrase", *OFFICER)
+    region.run(*hsm, "user", "credentials", "web", "--out", "web.toml", *OFFICER)
+    region.run(*hsm, "key", "generate", "tls", "--type", "p-256", *user)
+    request = region.run(*hsm, "key", "csr", "tls", "--subject", "CN=example.com", *user)
+    assert x509.load_pem_x509_csr(request.encode()).is_signature_valid
+
+
+@pytest.mark.skipif(not FULL, reason="runs release 0.2.0: KEYCLUSTER_TESTS=full")
+@pytest.mark.timeout(900)
+async def test_hsm_cluster_is_upgraded_member_by_member_without_a_failed_call(region: StoredRegion) -> None:
+    old, features, calls = StoredRegion(region.folder, released_python("0.2.0")), features_of(region), 0
+
+    async def decrypt_forever() -> None:
+        nonlocal calls
+        async with client_of(region.endpoints(), features.root.access_key_id, features.root.secret) as root:
+            while True:
+                assert (await root.decrypt(ciphertext_blob=features.in_hsm.output)).plaintext == MESSAGE
+                calls += 1
+                await trio.sleep(0.02)
+
+    def until_all_serve() -> None:
+        command = [sys.executable, *KEYCLUSTER, "hsm", "status", *OFFICER]
+        until(lambda: subprocess.run(command, cwd=region.folder, capture_output=True, check=False).returncode == 0)
+
+    def upgrade() -> None:
+        for config in region.hsm_configs:
+            with pytest.raises(AssertionError, match=f"{config.stem}.* must first run release 0.3.0"):
+                region.run(*KEYCLUSTER, "hsm", "enable-applications", *OFFICER)
+            with pytest.raises(AssertionError, match=r"must first run release 0\.3\.0"):
+                region.run(*KEYCLUSTER, "hsm", "user", "create", "web", *OFFICER)
+            old.end(config.stem)
+            region.start_hsm(config)
+            until_all_serve()
+        check_application_keys(region)
+        check_kmip(region)
+
+    try:
+        for config in region.hsm_configs:
+            old.start_hsm(config)
+        region.start()
+        await region.serve()
+        for name in region.names:
+            await check_key_store(region.endpoints(name), features)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(decrypt_forever)
+            await trio.to_thread.run_sync(upgrade)
+            nursery.cancel_scope.cancel()
+    finally:
+        old.end()
+    assert calls > 0
+    print(f"\n{calls:,} Decrypt calls through the custom key store during the upgrade: none failed")
 
 
 @pytest.mark.smoke

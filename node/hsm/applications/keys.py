@@ -196,7 +196,7 @@ class ApplicationKeys:
                 confirmation = await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes)
                 self._require_other_az(await self._others.tell([record, confirmation]))
                 return self.visible(account, name)
-            except (HsmRefusal, trio.Cancelled):
+            except (HsmRefusal, TokenError, trio.Cancelled):
                 with trio.move_on_after(ROLLBACK_S_MAX, shield=True), suppress(HsmRefusal):
                     await self._delete_all([name])
                 raise
@@ -221,9 +221,9 @@ class ApplicationKeys:
         known = self._sharing.store.get(kind, name)
         version = max(self._clock.wall() * 1_000 // SECOND, 1 if known is None else known.version + 1)
         fact = self._sharing.sign(kind, name, content, version=version)
-        merged = await self._sharing.learn([fact])
-        if merged.postponed and self._sharing.store.get(kind, name) is None:
-            raise HsmRefusal(HsmCode.TOKEN_FAILED, merged.postponed[0])
+        errors = await self._objects.merge([fact])
+        if errors and self._sharing.store.get(kind, name) is None:
+            raise errors[0]
         return fact
 
     # Updates.
@@ -258,7 +258,7 @@ class ApplicationKeys:
         missing: set[NodeId] = set()
         for start in range(0, len(names), FACTS_MAX):
             tombstones = [self._sharing.sign(FactKind.OBJECT_DELETED, name) for name in names[start:][:FACTS_MAX]]
-            await self._sharing.learn(tombstones)
+            await self._objects.merge(tombstones)
             missing |= self._sharing.others().keys() - await self._others.tell(tombstones)
         return Spread(tuple(sorted(missing)))
 

@@ -64,6 +64,8 @@ class ApplicationObjects:
         self._token = token
         self._write = write
         self._merging = trio.Lock()
+        self._in_token: set[bytes] = set()
+        """Keys that the token may have. One whose import was cancelled has no record."""
         self._deleted_keys: set[bytes] = set()
         """Deleted keys that the token may still have."""
         for kind in OBJECT_KINDS:
@@ -75,6 +77,7 @@ class ApplicationObjects:
         if not self._store.needs_version_2:
             return
         present = set(await self._token.application_keys())
+        self._in_token |= present
         for name, stored in list(self.by_name.items()):
             if stored.content is not None and name not in present:
                 await self._import(name, stored.content)
@@ -82,9 +85,9 @@ class ApplicationObjects:
             if self._store.get(FactKind.OBJECT_DELETED, name) is not None:
                 await self._token.delete_application_key(name)
 
-    async def merge(self, facts: Sequence[Fact]) -> list[str]:
-        """Stores verified records. Returns the reason for each key that the token can't import or delete now."""
-        postponed: list[str] = []
+    async def merge(self, facts: Sequence[Fact]) -> list[TokenError]:
+        """Stores verified records. Returns the error for each key that the token can't import or delete now."""
+        postponed: list[TokenError] = []
         if not facts and not self._deleted_keys:
             return postponed
         async with self._merging:
@@ -96,18 +99,19 @@ class ApplicationObjects:
                         await self._import(fact.name, content_of(fact, ObjectFact))
                     accepted.append(fact)
                 except TokenError as error:
-                    postponed.append(str(error))
+                    postponed.append(error)
             await self._commit(accepted)
             for name in sorted(self._deleted_keys):
                 try:
                     await self._token.delete_application_key(name)
                     self._deleted_keys.discard(name)
                 except TokenError as error:
-                    postponed.append(str(error))
+                    postponed.append(error)
         return postponed
 
     async def _import(self, name: bytes, content: ObjectFact) -> None:
         if content.key_type is not None:
+            self._in_token.add(name)
             await self._token.take_application_key(name, MaskedKey(content.key_type, content.wrapped, content.public))
 
     async def _commit(self, facts: Sequence[Fact]) -> None:
@@ -147,5 +151,6 @@ class ApplicationObjects:
             self.shared[user].discard(name)
         if stored.content is not None:
             self.owned[owner_of(stored.content)].discard(name)
-            if stored.content.key_type is not None:
-                self._deleted_keys.add(name)
+        if name in self._in_token:
+            self._in_token.remove(name)
+            self._deleted_keys.add(name)

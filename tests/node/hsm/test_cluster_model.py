@@ -23,8 +23,13 @@ from keycluster.cluster.wire.hsm import (
     HsmRefusal,
     HsmRole,
     MakeKey,
+    Spread,
 )
-from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.cluster.wire.hsm_applications import Attributes, Creation, EnableApplications, GenerateKey, UseKey
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
+from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
+from keycluster.node.hsm.applications.objects import Account
 from keycluster.node.hsm.ceremony import join_cluster
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import KMIP_OBJECT
@@ -37,9 +42,11 @@ from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, name, named
 
 SEEDS = int(os.environ.get("HSM_MODEL_SEEDS", "30" if FULL else "3"))
-STEPS = 80
+STEPS = 100
 LIVING_MAX = 4
 REGION = ClientSession("region", b"", "", HsmRole.USER, KMS_USER, epoch=1)
+OWNER, GUEST = Account("alice", 1), Account("kmip/guest")
+NONCE = bytes(12)
 
 
 @dataclass
@@ -86,6 +93,46 @@ class Object:
         return (await call(node, Operation.DESTROY, [named(self.uid)])).refusal is None
 
 
+@dataclass
+class ApplicationKey:
+    """An application key, which its owner may share with a guest."""
+
+    name: bytes
+    ciphertext: bytes
+    share: Fact | None = None
+    """The latest record that shares the key or revokes that."""
+    is_shared: bool = False
+    is_deleted: bool = False
+
+    def is_at(self, node: HsmNode) -> bool:
+        store = node.sharing.store
+        if self.is_deleted:
+            return store.get(FactKind.OBJECT_DELETED, self.name) is not None
+        return all(store.get(kind, self.name) for kind in (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES))
+
+    def is_share_at(self, node: HsmNode) -> bool:
+        return self.share is not None and node.sharing.store.get(FactKind.KEY_SHARE, self.share.name) == self.share
+
+    async def is_served(self, node: HsmNode) -> bool:
+        is_served = await self._decrypts(node, OWNER)
+        assert is_served is (self.name in await node.token.application_keys())
+        if self.share is None or self.is_share_at(node):
+            assert await self._decrypts(node, GUEST) is (is_served and self.is_shared)
+        return is_served
+
+    async def _decrypts(self, node: HsmNode, account: Account) -> bool:
+        operation = KeyOperation(Mechanism.AES_GCM_DECRYPT, self.ciphertext, nonce=NONCE)
+        [answer] = await node.application_keys.use(account, [UseKey(self.name, operation)])
+        assert answer == Content(self.name) or answer.code is HsmCode.KEY_NOT_FOUND, answer
+        return answer == Content(self.name)
+
+    async def delete(self, node: HsmNode) -> bool:
+        return self.is_at(node) and bool(await node.application_keys.delete(OWNER, self.name))
+
+
+Item = Key | Object | ApplicationKey
+
+
 class Model:
     def __init__(self, cluster: HsmCluster, seed: int) -> None:
         self.cluster = cluster
@@ -93,8 +140,9 @@ class Model:
         self.officer = cluster.officer
         self.living: dict[int, HsmNode] = dict(cluster.running)
         """Members that are neither lost nor removed. A stopped member's node reflects its disk."""
-        self.items: list[Key | Object] = []
+        self.items: list[Item] = []
         self.failed_names: list[str] = []
+        self.failed_labels: set[str] = set()
         self.counts: Counter[str] = Counter()
 
     def pick(self, places) -> int | None:
@@ -105,7 +153,7 @@ class Model:
         place = self.pick(place for place, node in self.cluster.running.items() if node.others.has_caught_up)
         return None if place is None else self.cluster.running[place]
 
-    def acknowledge(self, item: Key | Object) -> None:
+    def acknowledge(self, item: Item) -> None:
         assert len({node.config.az for node in self.living.values() if item.is_at(node)}) >= 2
         self.items.append(item)
         self.counts[type(item).__name__] += 1
@@ -131,6 +179,33 @@ class Model:
         made = Object(answer.payload[-1].value)
         made.content = (await call(node, Operation.GET, [named(made.uid)])).payload
         self.acknowledge(made)
+
+    async def generate_key(self) -> None:
+        nonce, node = self.random.randbytes(16), self.serving()
+        if node is None:
+            return
+        request = GenerateKey(Creation(nonce), KeyType.AES_256, Usage.ENCRYPT | Usage.DECRYPT, Attributes(nonce.hex()))
+        try:
+            key = await node.application_keys.generate(OWNER, request)
+        except HsmRefusal as refusal:
+            if refusal.code is not HsmCode.TOO_FEW_COPIES:
+                raise
+            self.failed_labels.add(nonce.hex())
+            return
+        operation = KeyOperation(Mechanism.AES_GCM_ENCRYPT, key.name, nonce=NONCE)
+        [sealed] = await node.application_keys.use(OWNER, [UseKey(key.name, operation)])
+        self.acknowledge(ApplicationKey(key.name, sealed.content))
+
+    async def share(self) -> None:
+        """Shares a key or revokes that, at a member that may have missed the previous update."""
+        keys = [item for item in self.items if isinstance(item, ApplicationKey) and not item.is_deleted]
+        at, node = self.pick(range(len(keys))), self.serving()
+        if at is not None and node and (key := keys[at]).is_at(node):
+            key.is_shared = not key.is_shared
+            await node.application_keys.share(OWNER, key.name, GUEST, is_shared=key.is_shared)
+            key.share = node.sharing.store.get(FactKind.KEY_SHARE, key.name + GUEST.name.encode())
+            assert await key.is_served(node)
+            self.counts["shares"] += 1
 
     async def delete(self) -> None:
         at, node = self.pick(at for at, item in enumerate(self.items) if not item.is_deleted), self.serving()
@@ -200,7 +275,9 @@ class Model:
         except OfficerFailed:
             self.counts["removals refused"] += 1
             return
-        assert not await self.living.pop(place).token.keys()
+        token = self.living.pop(place).token
+        assert not await token.keys()
+        assert not await token.application_keys()
         await self.cluster.stop(place)
         self.counts["removed"] += 1
 
@@ -231,6 +308,8 @@ class Model:
         for item in self.items:
             for node in self.living.values():
                 assert await item.is_served(node) is not item.is_deleted, (item, node.config.node)
+        for node in self.living.values():
+            assert self.failed_labels.isdisjoint(key.attributes.label for key in node.application_keys.objects(OWNER))
         if len(azs := {node.config.az for node in self.living.values()}) == 1:
             await self._join(min({"a", "b"} - azs))
             await self._until_settled()
@@ -242,11 +321,16 @@ class Model:
     async def _until_settled(self) -> None:
         await self.cluster.until_all_serve()
         await self.cluster.until(lambda: all(item.is_at(node) for item in self.items for node in self.living.values()))
+        keys, nodes = [item for item in self.items if isinstance(item, ApplicationKey)], self.living.values()
+        # The latest share record wins everywhere, unless it was lost with its member.
+        await self.cluster.until(lambda: all(len({key.is_share_at(node) for node in nodes}) == 1 for key in keys))
+        await self.cluster.until(lambda: not any(node.sharing.objects._merging.locked() for node in nodes))
 
 
 WEIGHTS = {
     Model.make_key: 8, Model.create_object: 12, Model.delete: 7, Model.cut: 5, Model.stop: 2, Model.start: 3,
     Model.lose: 2, Model.join: 4, Model.remove: 4, Model.remove_lost: 1, Model.heal: 3,
+    Model.generate_key: 10, Model.share: 6,
 }  # fmt: skip
 
 
@@ -255,6 +339,8 @@ WEIGHTS = {
 @pytest.mark.usefixtures("quick_polls")
 async def test_nothing_acknowledged_is_lost_and_nothing_deleted_comes_back(tmp_path: Path, seed: int) -> None:
     async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        async with cluster.officer.link(cluster.members[0]) as link:
+            await link.ask(EnableApplications(), Spread)
         model = Model(cluster, seed)
         for step in random.Random(seed).choices(list(WEIGHTS), list(WEIGHTS.values()), k=STEPS):
             print(step.__name__)
@@ -263,4 +349,4 @@ async def test_nothing_acknowledged_is_lost_and_nothing_deleted_comes_back(tmp_p
             model.check_held()
         await model.heal()
         print("counts", dict(model.counts))
-        assert model.counts["Key"] + model.counts["Object"]
+        assert model.counts["Key"] + model.counts["Object"] + model.counts["ApplicationKey"]

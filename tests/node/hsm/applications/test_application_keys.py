@@ -57,6 +57,15 @@ ECDSA = Operation(Mechanism.ECDSA, bytes(32))
 NONCE = bytes(12)
 
 
+def logged(folder: Path) -> set[tuple[str, ...]]:
+    frames = (frame for log in folder.glob("*/log/*") for frame in read_frames(log.read_bytes()))
+    return {(each.user, each.operation, each.subject, each.outcome) for frame in frames for each in frame.entries}
+
+
+async def hang(*_arguments: object) -> None:
+    await trio.sleep_forever()
+
+
 @pytest.mark.parametrize("kind", TokenKind)
 async def test_keys_work_at_a_member_that_joins_later_and_after_a_restart(tmp_path: Path, kind: TokenKind) -> None:
     async with application_cluster(tmp_path, token_kind=kind) as cluster:
@@ -164,10 +173,7 @@ async def test_only_the_owner_and_those_it_shares_with_use_a_key_and_every_use_i
         await alice.delete(key.name)
         for node in cluster.hsm.running.values():
             assert not await node.token.application_keys()
-    frames = (frame for log in sorted(tmp_path.glob("*/log/*")) for frame in read_frames(log.read_bytes()))
-    entries = [entry for frame in frames for entry in frame.entries]
-    done = {(entry.user, entry.operation, entry.subject, entry.outcome) for entry in entries}
-    assert done >= {
+    assert logged(tmp_path) >= {
         ("alice", "GenerateKey", f"{key.name.hex()} p-256", ""),
         ("alice", "ShareKey", f"{key.name.hex()} +bob", ""),
         ("bob", "UseKey", f"{key.name.hex()} ecdsa", ""),
@@ -182,7 +188,7 @@ async def test_a_key_that_one_az_has_is_neither_visible_nor_kept(tmp_path: Path,
         first, second = cluster.hsm.running.values()
         asked, seen = trio.Event(), []
 
-        async def hang(_name, _key):
+        async def look_and_hang(_name, _key):
             seen.extend(first.application_keys.objects(None))
             asked.set()
             await trio.sleep_forever()
@@ -191,7 +197,7 @@ async def test_a_key_that_one_az_has_is_neither_visible_nor_kept(tmp_path: Path,
             await asked.wait()
             await cluster.hsm.stop(1)
 
-        monkeypatch.setattr(second.token, "take_application_key", hang)
+        monkeypatch.setattr(second.token, "take_application_key", look_and_hang)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(stop_second)
             assert await code_of(alice.generate_key(KeyType.P256, Usage.SIGN, TLS)) is HsmCode.TOO_FEW_COPIES
@@ -226,7 +232,7 @@ async def test_calls_fail_over_and_a_lost_response_leaves_one_key(tmp_path: Path
         assert [node.application_keys.objects(None) for node in hsm.running.values()] == [[key]] * 3
 
         for place in (1, 2):
-            monkeypatch.setattr(hsm.running[place].token, "operate", lambda _: trio.sleep_forever())
+            monkeypatch.setattr(hsm.running[place].token, "operate", hang)
         await sign_and_verify(alice, key)
 
         impatient = cluster.client("alice", timeout_s=0.1)

@@ -75,6 +75,7 @@ async def test_a_certificate_is_good_for_its_own_user_only(tmp_path: Path) -> No
         hsm = cluster.hsm
         alice, _ = await cluster.user("alice"), await cluster.user("bob")
         assert await code_of(alice.log_in("bob", PASSWORD)) is HsmCode.WRONG_PASSWORD
+        assert await code_of(alice.delete(bytes(16))) is HsmCode.NOT_ALLOWED
         assert await code_of(cluster.as_officer(SetCryptoUser(KMS_USER, PASSWORD, is_new=True))) is HsmCode.INVALID
         async with hsm.link(0, log_in=False) as region:
             assert await code_of(region.ask(LogInCryptoUser("bob", PASSWORD), Session)) is HsmCode.NOT_ALLOWED
