@@ -148,6 +148,8 @@ def test_every_resource_is_applied_changed_imported_and_destroyed(tmp_path):
         workspace.state_file.write_text(stale_state)
         workspace.destroy("-refresh=false")
         workspace.state_file.write_text(stale_state)
+        # The provider polls for a missing grant for minutes, and never reads a ciphertext.
+        workspace.tofu("state rm aws_kms_grant.outside aws_kms_grant.constrained aws_kms_ciphertext.secret")
         assert f"Plan: {len(state)} to add, 0 to change, 0 to destroy." in workspace.tofu("plan")
 
 
