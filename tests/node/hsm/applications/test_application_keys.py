@@ -206,6 +206,27 @@ async def test_a_key_that_one_az_has_is_neither_visible_nor_kept(tmp_path: Path,
         assert not await first.token.application_keys()
 
 
+async def test_the_later_update_wins_after_a_partition(tmp_path: Path) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        hsm, guest = cluster.hsm, Account("kmip/guest")
+        one, other = (node.application_keys for node in hsm.running.values())
+        kept, deleted = [
+            await one.generate(ALICE, GenerateKey(Creation(os.urandom(16)), KeyType.P256, Usage.SIGN, TLS))
+            for _ in range(2)
+        ]
+        await hsm.cut(0, 1)
+        await other.delete(ALICE, deleted.name)
+        for key in (kept, kept, deleted):
+            assert await one.share(ALICE, key.name, guest, is_shared=True) == Spread(("hsm-b",))
+        await one.set_attributes(ALICE, deleted.name, Attributes("renamed"))
+        await trio.sleep(0.01)
+        await other.share(ALICE, kept.name, guest, is_shared=False)
+        hsm.cuts.clear()
+        await hsm.until_all_serve()
+        assert one.objects(None) == other.objects(None) == [kept]
+        assert one.objects(guest) == other.objects(guest) == []
+
+
 async def test_calls_fail_over_and_a_lost_response_leaves_one_key(tmp_path: Path, monkeypatch) -> None:
     monkeypatch.setattr("keycluster.client.hsm.client.FIRST_TIMEOUT_S", 0.5)
     async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
