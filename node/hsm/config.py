@@ -139,7 +139,7 @@ class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
 
 class _Limits(Struct, forbid_unknown_fields=True, kw_only=True):
     uses_per_second: int = USES_PER_SECOND_DEFAULT
-    """Rate limit for encryptions and decryptions on this node."""
+    """Rate limit for encryptions and decryptions on this node. Each crypto user has its own, of the same size."""
     log_bytes: int = LOG_BYTES_DEFAULT
     """Maximum size of the node's own log, at least 1048576. The oldest files are deleted first."""
 
