@@ -3,15 +3,18 @@
 There are two kinds of token: any PKCS #11 module (`pkcs11/`), and the software token (`software.py`) for simulations
 and for machines without a module. All tokens of a cluster are of the same kind.
 
-A token holds three kinds of key:
+A token holds these kinds of key:
 
 - The *masking key* wraps tenant keys for other members. It exists only in the cluster's tokens and never encrypts data.
   It leaves a token only wrapped under a new member's transport key.
 - A *transport key* pair receives the masking key, once. It is then destroyed, whether or not the import succeeded.
 - *Tenant keys* are AES-256 keys. Each is generated as a temporary object, wrapped and destroyed. Every member,
   including the one that generated it, then imports it as a key that can't be wrapped or read.
+- *Application keys* are the RSA, EC and AES keys of crypto users. They are replicated like tenant keys, but under
+  additional masking keys.
+- An *import key* pair receives existing keys, which their owners have wrapped.
 
-Tenant key names are 16 bytes long. The token only protects the keys; the caller checks the user's permissions.
+Key names are 16 bytes long. The token only protects the keys; the caller checks the user's permissions.
 """
 
 from collections.abc import Sequence
@@ -106,6 +109,9 @@ class KeyOperation(Struct, frozen=True, array_like=True):
     key: bytes
     key_type: KeyType
     operation: Operation
+
+    def missing(self) -> KeyMissing:
+        return KeyMissing(f"the token has no {self.key_type} key {self.key.hex()}")
 
 
 @dataclass(frozen=True, slots=True)

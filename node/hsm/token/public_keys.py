@@ -57,23 +57,23 @@ def public_der(key: PublicKey) -> bytes:
     return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
-def pairwise_test(key_type: KeyType) -> Operation:
-    """Returns a signing operation whose result `passes_pairwise_test` verifies."""
+def pairwise_test(key_type: KeyType, digest: bytes = _TEST_DIGEST) -> Operation:
+    """Returns an operation that signs a 32-byte digest, and whose result `passes_pairwise_test` verifies."""
     if key_type.is_rsa:
-        return Operation(Mechanism.RSA_PKCS1, DIGEST_INFO_PREFIXES[Hash.SHA256] + _TEST_DIGEST)
-    return Operation(Mechanism.ECDSA, _TEST_DIGEST)
+        return Operation(Mechanism.RSA_PKCS1, DIGEST_INFO_PREFIXES[Hash.SHA256] + digest)
+    return Operation(Mechanism.ECDSA, digest)
 
 
-def passes_pairwise_test(key: PublicKey, signature: bytes) -> bool:
+def passes_pairwise_test(key: PublicKey, signature: bytes, digest: bytes = _TEST_DIGEST) -> bool:
     """Whether the result of `pairwise_test` came from this key's private half."""
     prehashed = Prehashed(hashes.SHA256())
     try:
         if isinstance(key, rsa.RSAPublicKey):
-            key.verify(signature, _TEST_DIGEST, padding.PKCS1v15(), prehashed)
+            key.verify(signature, digest, padding.PKCS1v15(), prehashed)
         else:
             half = len(signature) // 2
             r, s = int.from_bytes(signature[:half]), int.from_bytes(signature[half:])
-            key.verify(encode_dss_signature(r, s), _TEST_DIGEST, ec.ECDSA(prehashed))
+            key.verify(encode_dss_signature(r, s), digest, ec.ECDSA(prehashed))
     except InvalidSignature:
         return False
     return True

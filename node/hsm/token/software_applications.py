@@ -24,7 +24,6 @@ from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType
 from keycluster.node.hsm.token import software_keys
 from keycluster.node.hsm.token.interface import (
     NO_IMPORT_KEY,
-    KeyMissing,
     KeyNotAccepted,
     KeyOperation,
     MaskedKey,
@@ -138,7 +137,7 @@ class SoftwareApplicationKeys:
         )
         results = compute() if is_quick else await _in_thread(compute, self._operations)
         return [
-            result if operation.key in self.names else _missing(operation)  # It may have been deleted meanwhile.
+            result if operation.key in self.names else operation.missing()  # It may have been deleted meanwhile.
             for operation, result in zip(operations, results, strict=True)
         ]
 
@@ -194,12 +193,8 @@ def _operate(operation: KeyOperation, key: tuple[KeyType, LoadedKey] | TokenErro
     if isinstance(key, TokenError):
         return key
     if key is None or key[0] is not operation.key_type:
-        return _missing(operation)
+        return operation.missing()
     return software_keys.operate(*key, operation.operation)
-
-
-def _missing(operation: KeyOperation) -> KeyMissing:
-    return KeyMissing(f"the token has no {operation.key_type} key {operation.key.hex()}")
 
 
 def _mask(key_type: KeyType, material: bytes, masking_key: bytes) -> MaskedKey:

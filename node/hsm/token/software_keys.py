@@ -26,8 +26,8 @@ from keycluster.node.hsm.token.interface import (
     MechanismRefused,
     TokenError,
 )
+from keycluster.node.hsm.token.operation_checks import GCM_REFUSED, OAEP_REFUSED, check_operation, size_of
 from keycluster.node.hsm.token.public_keys import (
-    load_point,
     load_public_key,
     names_algorithm,
     pairwise_test,
@@ -110,6 +110,7 @@ def _is_consistent(key: LoadedKey) -> bool:
 
 def operate(key_type: KeyType, key: LoadedKey, operation: Operation) -> bytes | TokenError:
     try:
+        check_operation(key_type, operation)
         return _OPERATIONS[operation.mechanism](key_type, key, operation)
     except TokenError as error:
         return error
@@ -129,7 +130,7 @@ def _sign_pss(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operation) 
 def _sign_ecdsa(key_type: KeyType, key: ec.EllipticCurvePrivateKey, operation: Operation) -> bytes:
     # The library only compares the digest's length with the hash's, and SHAKE can have any length.
     signature = key.sign(operation.data, ec.ECDSA(Prehashed(hashes.SHAKE256(len(operation.data)))))
-    size = (key_type.bits + 7) // 8
+    size = size_of(key_type)
     r, s = decode_dss_signature(signature)
     return r.to_bytes(size) + s.to_bytes(size)
 
@@ -138,18 +139,15 @@ def _decrypt_oaep(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operati
     try:
         return key.decrypt(operation.data, _oaep(operation.hash, operation.aad))
     except ValueError:
-        raise CiphertextRefused("the ciphertext doesn't decrypt") from None
+        raise CiphertextRefused(OAEP_REFUSED) from None
 
 
 def _oaep(hash_: Hash, label: bytes) -> padding.OAEP:
     return padding.OAEP(padding.MGF1(_HASHES[hash_]), _HASHES[hash_], label or None)
 
 
-def _agree(key_type: KeyType, key: ec.EllipticCurvePrivateKey, operation: Operation) -> bytes:
-    peer = load_point(key_type, operation.data)
-    if peer is None:
-        raise MechanismRefused(f"the peer's key is not an uncompressed point on {key_type}")
-    return key.exchange(ec.ECDH(), peer)
+def _agree(_key_type: KeyType, key: ec.EllipticCurvePrivateKey, operation: Operation) -> bytes:
+    return key.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(key.curve, operation.data))
 
 
 def _encrypt_gcm(_key_type: KeyType, key: AESGCM, operation: Operation) -> bytes:
@@ -160,7 +158,7 @@ def _decrypt_gcm(_key_type: KeyType, key: AESGCM, operation: Operation) -> bytes
     try:
         return key.decrypt(operation.nonce, operation.data, operation.aad)
     except InvalidTag:
-        raise CiphertextRefused("the ciphertext doesn't verify") from None
+        raise CiphertextRefused(GCM_REFUSED) from None
 
 
 _OPERATIONS: Final[Mapping[Mechanism, Callable[[KeyType, Any, Operation], bytes]]] = {

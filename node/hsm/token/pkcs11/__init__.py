@@ -10,4 +10,6 @@ key_user.py    encrypts and decrypts
 objects.py     keys as token objects, and authentication of the node's own keys
 templates.py   the attributes that keep keys secret
 module.py      ctypes bindings for the module's functions; `constants.py` has the standard's constants
+
+The `application_*.py` modules do the same for application keys, and `oaep.py` fills a gap of some modules.
 """

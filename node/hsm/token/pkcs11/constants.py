@@ -18,6 +18,8 @@ CKO_PRIVATE_KEY: Final = 3
 CKO_SECRET_KEY: Final = 4
 
 CKK_RSA: Final = 0x0
+CKK_EC: Final = 0x3
+CKK_GENERIC_SECRET: Final = 0x10
 CKK_AES: Final = 0x1F
 
 CKA_CLASS: Final = 0x0
@@ -45,17 +47,37 @@ CKA_VALUE_LEN: Final = 0x161
 CKA_EXTRACTABLE: Final = 0x162
 CKA_MODIFIABLE: Final = 0x170
 CKA_COPYABLE: Final = 0x171
+CKA_EC_PARAMS: Final = 0x180
+CKA_EC_POINT: Final = 0x181
 CKA_WRAP_WITH_TRUSTED: Final = 0x210
 CKA_UNWRAP_TEMPLATE: Final = 0x40000212
+CKA_ALLOWED_MECHANISMS: Final = 0x40000600
 
 CKM_RSA_PKCS_KEY_PAIR_GEN: Final = 0x0
+CKM_RSA_PKCS: Final = 0x1
+CKM_RSA_X_509: Final = 0x3
 CKM_RSA_PKCS_OAEP: Final = 0x9
+CKM_RSA_PKCS_PSS: Final = 0xD
 CKM_SHA_1: Final = 0x220
+CKM_SHA256: Final = 0x250
+CKM_SHA224: Final = 0x255
+CKM_SHA384: Final = 0x260
+CKM_SHA512: Final = 0x270
+CKM_EC_KEY_PAIR_GEN: Final = 0x1040
+CKM_ECDSA: Final = 0x1041
+CKM_ECDH1_DERIVE: Final = 0x1050
 CKM_AES_KEY_GEN: Final = 0x1080
 CKM_AES_GCM: Final = 0x1087
 CKM_AES_KEY_WRAP: Final = 0x2109
+CKM_AES_KEY_WRAP_PAD: Final = 0x210A
+CKM_AES_KEY_WRAP_KWP: Final = 0x210B  # PKCS #11 3.0
 
 CKG_MGF1_SHA1: Final = 1
+CKG_MGF1_SHA256: Final = 2
+CKG_MGF1_SHA384: Final = 3
+CKG_MGF1_SHA512: Final = 4
+CKG_MGF1_SHA224: Final = 5
+CKD_NULL: Final = 1
 CKZ_DATA_SPECIFIED: Final = 1
 
 CKR_DEVICE_MEMORY: Final = 0x31
@@ -103,8 +125,26 @@ ERROR_NAMES: Final = {
     0x102: "CKR_USER_PIN_NOT_INITIALIZED",
     0x110: "CKR_WRAPPED_KEY_INVALID",
     0x112: "CKR_WRAPPED_KEY_LEN_RANGE",
+    0x140: "CKR_CURVE_NOT_SUPPORTED",
+    0x150: "CKR_BUFFER_TOO_SMALL",
     0x190: "CKR_CRYPTOKI_NOT_INITIALIZED",
 }
+
+
+def _codes(*names: str) -> frozenset[int]:
+    codes = {name: code for code, name in ERROR_NAMES.items()}
+    return frozenset(codes[f"CKR_{name}"] for name in names)
+
+
+UNSUPPORTED: Final = _codes(
+    "ARGUMENTS_BAD", "CURVE_NOT_SUPPORTED", "DATA_LEN_RANGE", "KEY_SIZE_RANGE", "MECHANISM_INVALID",
+    "MECHANISM_PARAM_INVALID",
+)  # fmt: skip
+"""The errors with which modules reject a mechanism, size or parameter that they don't implement."""
+DEVICE_FAULTS: Final = _codes(
+    "DEVICE_ERROR", "DEVICE_MEMORY", "DEVICE_REMOVED", "HOST_MEMORY", "SESSION_HANDLE_INVALID", "TOKEN_NOT_PRESENT"
+)
+"""Errors that are never caused by bad input."""
 
 FUNCTIONS: Final = (
     "C_Initialize", "C_Finalize", "C_GetInfo", "C_GetFunctionList", "C_GetSlotList", "C_GetSlotInfo", "C_GetTokenInfo",

@@ -5,27 +5,29 @@ so no other process can see them and they disappear when this process exits.
 """
 
 import hmac
-from collections.abc import Callable
+from collections.abc import Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenFailed, TokenFull
+from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys, Unwrap
+from keycluster.node.hsm.token.pkcs11.application_templates import Family
 from keycluster.node.hsm.token.pkcs11.constants import (
     CKA_EXTRACTABLE,
-    CKA_ID,
-    CKA_LABEL,
     CKA_MODULUS,
     CKA_PUBLIC_EXPONENT,
     CKA_SENSITIVE,
-    CKA_TOKEN,
     CKR_DEVICE_MEMORY,
 )
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
     DeleteKey,
     DeleteOwnKeys,
+    HasApplicationMaskingKeys,
     HasMaskingKey,
     ListKeys,
+    MakeApplicationMaskingKeys,
     MakeKey,
     MakeMaskingKey,
     MakeTransportKey,
@@ -45,9 +47,13 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     NEW_TENANT_KEY,
     NEW_TRANSPORT_PUBLIC_KEY,
     TENANT_KEY,
+    TRANSPORT_KEY_BYTES,
     TRANSPORT_KEY_EXPONENT,
     TRANSPORT_PRIVATE_KEY,
     TRUSTED_PUBLIC_KEY,
+    changed,
+    lasting,
+    temporary,
 )
 
 MASKING_KEY_LABEL: Final = "masking key"
@@ -67,25 +73,38 @@ class KeyAdmin:
         self._transport_pair: tuple[int, int] | None = None
         """Handles of the transport pair's public and private key."""
         self._masking_key, self._witness = self._find_masking_key()
+        self._application_masking = ApplicationMaskingKeys(token)
 
-    # The masking key.
+    # The masking keys.
 
     def has_masking_key(self, _call: HasMaskingKey) -> Answer:
         return [b""] if self._masking_key else []
 
     def make_masking_key(self, _call: MakeMaskingKey) -> Answer:
-        """Generates the masking key and imports it as later members do, so that it gets the same attributes."""
         if not self._masking_key:
-            new = self._module.generate_key(self._token.session, NEW_MASKING_KEY)
-            carrier = self._module.generate_key(self._token.session, CARRIER_KEY)
-            try:
-                wrapped = self._module.wrap_key(
-                    self._token.session, new, under=carrier, mechanism=Mechanisms.AES_KEY_WRAP
-                )
-                self._take_masking_key(partial(self._unwrap, wrapped, under=carrier, mechanism=Mechanisms.AES_KEY_WRAP))
-            finally:
-                self._destroy(new, carrier)
+            with self._new_masking_key() as unwrap:
+                self._take_masking_key(unwrap)
         return []
+
+    def has_application_masking_keys(self, _call: HasApplicationMaskingKeys) -> Answer:
+        return [b""] if self._application_masking.complete_set() else []
+
+    def make_application_masking_keys(self, _call: MakeApplicationMaskingKeys) -> Answer:
+        self._require_masking_key()
+        for family in Family:
+            if self._application_masking.find(family) is None:
+                with self._new_masking_key() as unwrap:
+                    self._application_masking.store(family, unwrap)
+        return []
+
+    @contextmanager
+    def _new_masking_key(self) -> Iterator[Unwrap]:
+        """Generates a masking key to be imported as later members import it, so that it gets the same attributes."""
+        new = self._module.generate_key(self._token.session, NEW_MASKING_KEY)
+        carrier = self._module.generate_key(self._token.session, CARRIER_KEY)
+        with self._token.destroying(new, carrier):
+            wrapped = self._module.wrap_key(self._token.session, new, under=carrier, mechanism=Mechanisms.AES_KEY_WRAP)
+            yield partial(self._unwrap, wrapped, under=carrier, mechanism=Mechanisms.AES_KEY_WRAP)
 
     def make_transport_key(self, _call: MakeTransportKey) -> Answer:
         public, _ = self._new_transport_pair()
@@ -104,52 +123,57 @@ class KeyAdmin:
         try:
             # Logging out invalidated the old handle.
             self._masking_key, self._witness = self._find_masking_key()
+            keys = (self._require_masking_key(), *self._application_masking.complete_set().values())
             return [
-                self._module.wrap_key(
-                    self._token.session, self._require_masking_key(), under=trusted, mechanism=Mechanisms.RSA_OAEP
-                )
+                self._module.wrap_key(self._token.session, key, under=trusted, mechanism=Mechanisms.RSA_OAEP)
+                for key in keys
             ]
         finally:
-            self._destroy(trusted)
+            self._token.destroy(trusted)
 
     def take_masking_key(self, call: TakeMaskingKey) -> Answer:
         pair, self._transport_pair = self._transport_pair, None
         if pair is None:
             raise KeyNotAccepted("the token has no transport key: generate one first")
-        try:
-            self._take_masking_key(partial(self._unwrap, call.wrapped, under=pair[1], mechanism=Mechanisms.RSA_OAEP))
-        finally:
-            self._destroy(*pair)
+        starts = range(0, len(call.wrapped), TRANSPORT_KEY_BYTES)
+        blocks = (call.wrapped[start : start + TRANSPORT_KEY_BYTES] for start in starts)
+        unwraps = [partial(self._unwrap, block, under=pair[1], mechanism=Mechanisms.RSA_OAEP) for block in blocks]
+        with self._token.destroying(*pair):
+            if len(unwraps) not in (1, 1 + len(Family)):
+                raise KeyNotAccepted("these are not the masking keys of a PKCS #11 token")
+            self._take_masking_key(unwraps[0])
+            if len(unwraps) > 1:
+                self._application_masking.take_all(dict(zip(Family, unwraps[1:], strict=True)))
         return []
 
-    def _take_masking_key(self, unwrap: Callable[[Template], int]) -> None:
+    def _take_masking_key(self, unwrap: Unwrap) -> None:
         """Imports the masking key by unwrapping it twice.
 
         The first copy is a session object. It generates the witness (a wrapped test key), which is stored in the ID of
         the second, persistent copy.
         """
         try:
-            temporary = unwrap(_temporary(MASKING_KEY))
+            copy = unwrap(temporary(MASKING_KEY))
         except Pkcs11Error as error:
             self._token.try_out()
             raise KeyNotAccepted(f"the masking key wasn't wrapped for this token ({error})") from None
         try:
             if self._masking_key:
-                if self._opens(self._witness, under=temporary):
+                if self._opens(self._witness, under=copy):
                     return
                 raise KeyNotAccepted("the token has a different masking key")
-            witness = self._make_key(under=temporary)
+            witness = self._make_key(under=copy)
             id_ = witness + self._token.mark(MASKING_KEY_LABEL.encode(), witness)
-            self._accept_masking_key(unwrap(_lasting(MASKING_KEY, MASKING_KEY_LABEL, id_)), witness)
+            self._accept_masking_key(unwrap(lasting(MASKING_KEY, MASKING_KEY_LABEL, id_)), witness)
         finally:
-            self._destroy(temporary)
+            self._token.destroy(copy)
 
     def _unwrap(self, wrapped: bytes, template: Template, *, under: int, mechanism: Mechanism) -> int:
         return self._module.unwrap_key(self._token.session, wrapped, template, under=under, mechanism=mechanism)
 
     def _accept_masking_key(self, key: int, witness: bytes) -> None:
         if not self._token.has_attributes(key, MASKING_KEY) or self._betrays(key, witness):
-            self._destroy(key)
+            self._token.destroy(key)
             raise KeyNotAccepted("the module doesn't protect masking keys: it ignores attributes that they must have")
         self._masking_key, self._witness = key, witness
 
@@ -158,9 +182,7 @@ class KeyAdmin:
 
         Tests whether it can unwrap a tenant key as readable, or wrap the masking key under an untrusted key.
         """
-        readable = tuple(
-            (type_, {CKA_SENSITIVE: False, CKA_EXTRACTABLE: True}.get(type_, value)) for type_, value in TENANT_KEY
-        )
+        readable = changed(TENANT_KEY, {CKA_SENSITIVE: False, CKA_EXTRACTABLE: True})
         if self._opens(witness, under=key, template=readable):
             return True
         try:
@@ -195,7 +217,7 @@ class KeyAdmin:
     def _drop_transport_pair(self) -> None:
         pair, self._transport_pair = self._transport_pair, None
         if pair:
-            self._destroy(*pair)
+            self._token.destroy(*pair)
 
     # Tenant keys.
 
@@ -208,7 +230,7 @@ class KeyAdmin:
             wrapped = self._module.wrap_key(self._token.session, key, under=under, mechanism=Mechanisms.AES_KEY_WRAP)
             return wrapped + self._token.prove(key)
         finally:
-            self._destroy(key)
+            self._token.destroy(key)
 
     def take_key(self, call: TakeKey) -> Answer:
         """Imports a tenant key without checking for duplicates, because SoftHSM's searches slow down with every key.
@@ -220,13 +242,13 @@ class KeyAdmin:
         if len(call.wrapped) != WRAPPED_KEY_BYTES:
             raise KeyNotAccepted("this is not a wrapped AES-256 key")
         wrapped, proof = call.wrapped[:-PROOF_BYTES], call.wrapped[-PROOF_BYTES:]
-        template = _lasting(TENANT_KEY, call.name.hex(), proof + self._token.mark(call.name, proof))
+        template = lasting(TENANT_KEY, call.name.hex(), proof + self._token.mark(call.name, proof))
         try:
             key = self._unwrap(wrapped, template, under=masking_key, mechanism=Mechanisms.AES_KEY_WRAP)
         except Pkcs11Error as error:
             raise self._why_not_taken(error, call.wrapped) from None
         if not self._token.is_proved(key, proof) or not self._token.has_attributes(key, TENANT_KEY):
-            self._destroy(key)
+            self._token.destroy(key)
             raise KeyNotAccepted("the imported key failed verification, or the module ignores its attributes")
         return []
 
@@ -244,7 +266,7 @@ class KeyAdmin:
 
     def delete_key(self, call: DeleteKey) -> Answer:
         label = call.name.hex()
-        self._destroy(*(key.handle for key in self._token.found(label, anew=True)))
+        self._token.destroy(*(key.handle for key in self._token.found(label, anew=True)))
         self._token.forget(label)
         return []
 
@@ -258,7 +280,7 @@ class KeyAdmin:
 
     def delete_own_keys(self, _call: DeleteOwnKeys) -> Answer:
         self._drop_transport_pair()
-        self._destroy(*self._token.own_keys())
+        self._token.destroy(*self._token.own_keys())
         self._masking_key, self._witness = None, b""
         return []
 
@@ -266,23 +288,11 @@ class KeyAdmin:
         """Whether this wrapped tenant key can be unwrapped with these attributes. Stores nothing."""
         try:
             key = self._unwrap(
-                wrapped[:-PROOF_BYTES], _temporary(template), under=under, mechanism=Mechanisms.AES_KEY_WRAP
+                wrapped[:-PROOF_BYTES], temporary(template), under=under, mechanism=Mechanisms.AES_KEY_WRAP
             )
         except Pkcs11Error:
             return False
         try:
             return self._token.is_proved(key, wrapped[-PROOF_BYTES:])
         finally:
-            self._destroy(key)
-
-    def _destroy(self, *objects: int) -> None:
-        for object_ in objects:
-            self._module.destroy_object(self._token.session, object_)
-
-
-def _temporary(template: Template) -> Template:
-    return ((CKA_TOKEN, False), *template)
-
-
-def _lasting(template: Template, label: str, id_: bytes) -> Template:
-    return ((CKA_TOKEN, True), (CKA_LABEL, label.encode()), (CKA_ID, id_), *template)
+            self._token.destroy(key)

@@ -10,10 +10,14 @@ from typing import ClassVar, Final, TypeAlias
 import msgspec
 from msgspec import Struct
 
+from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyMissing,
     KeyNotAccepted,
+    KeyOperation,
+    MaskedKey,
+    MechanismRefused,
     TokenError,
     TokenFailed,
     TokenFull,
@@ -22,6 +26,10 @@ from keycluster.node.hsm.token.interface import (
 
 FRAME_BYTES_MAX: Final = 16 << 20
 """Maximum frame size. The names of 100,000 keys take 2 MB, and a batch of encryptions takes 1 MB."""
+USE_BYTES_MIN: Final = 1 << 10
+"""Minimum weight of one operation. This limits a batch to 256 operations, which slow hardware completes in a second."""
+SLOW_USE_BYTES: Final = 16 << 10
+"""Weight of an operation with an RSA, P-384 or P-521 key."""
 
 
 class PinRefused(TokenFailed):
@@ -39,7 +47,8 @@ class Refusal(Struct, frozen=True, array_like=True):
 
 
 ERRORS: Final[dict[str, type[TokenError]]] = {
-    kind.__name__: kind for kind in (TokenFailed, TokenFull, KeyMissing, KeyNotAccepted, CiphertextRefused, PinRefused)
+    kind.__name__: kind
+    for kind in (TokenFailed, TokenFull, KeyMissing, KeyNotAccepted, CiphertextRefused, MechanismRefused, PinRefused)
 }
 
 Answer: TypeAlias = Sequence[bytes | Refusal]
@@ -58,6 +67,10 @@ class Call(Struct, frozen=True, array_like=True, tag=True):
 
     seconds: ClassVar[float] = 10.0
     """Timeout of the call. After it, the module is assumed to hang and its process is killed."""
+
+    def weight(self) -> int:
+        """Returns the bytes that the call counts towards a batch's size limit."""
+        return 0
 
 
 class MakeToken(Call, frozen=True):
@@ -121,6 +134,23 @@ class UseKeys(Call, frozen=True):
 
     uses: tuple[Use, ...]
 
+    def weight(self) -> int:
+        return sum(max(USE_BYTES_MIN, len(use.content) + len(use.aad)) for use in self.uses)
+
+
+class Operate(Call, frozen=True):
+    """Performs operations with application keys. The response has one result for each."""
+
+    operations: tuple[KeyOperation, ...]
+
+    def weight(self) -> int:
+        return sum(
+            max(USE_BYTES_MIN, len(each.operation.data) + len(each.operation.aad))
+            if each.key_type is KeyType.P256 or each.key_type.is_aes
+            else SLOW_USE_BYTES + len(each.operation.aad)
+            for each in self.operations
+        )
+
 
 class RandomBytes(Call, frozen=True):
     count: int
@@ -141,7 +171,7 @@ class MakeTransportKey(Call, frozen=True):
 
 
 class WrapMaskingKey(Call, frozen=True):
-    """Wraps the masking key for a new member.
+    """Wraps the masking keys for a new member or a backup. The response has one RSA block for each.
 
     Slow, because it logs in as the officer and then as the user again, which rereads the label of every key.
     """
@@ -174,6 +204,57 @@ class ListKeys(Call, frozen=True):
     seconds: ClassVar[float] = 300.0
 
 
+class HasApplicationMaskingKeys(Call, frozen=True):
+    """Checks for the masking keys of application keys. The response is empty if one is missing."""
+
+
+class MakeApplicationMaskingKeys(Call, frozen=True):
+    seconds: ClassVar[float] = 120.0
+
+
+class ApplicationKeyCall(Call, frozen=True):
+    """Base class of the calls that `ApplicationKeyAdmin` handles."""
+
+
+class MakeApplicationKey(ApplicationKeyCall, frozen=True):
+    """Returns a new key's wrapped form and public key. RSA-4096 takes minutes on slow hardware."""
+
+    seconds: ClassVar[float] = 300.0
+
+    key_type: KeyType
+
+
+class GetImportKey(ApplicationKeyCall, frozen=True):
+    """Returns the public key for wrapped imports. The first call generates it, and may wait for other RSA keys."""
+
+    seconds: ClassVar[float] = 300.0
+
+
+class MaskImportedKey(ApplicationKeyCall, frozen=True):
+    """Returns an imported key's wrapped form and public key. May wait for the generation of RSA keys."""
+
+    seconds: ClassVar[float] = 120.0
+
+    key_type: KeyType
+    wrapped: bytes
+    public_key: bytes
+
+
+class TakeApplicationKey(ApplicationKeyCall, frozen=True):
+    name: bytes
+    key: MaskedKey
+
+
+class DeleteApplicationKey(ApplicationKeyCall, frozen=True):
+    name: bytes
+
+
+class ListApplicationKeys(ApplicationKeyCall, frozen=True):
+    """Lists the application keys, without the partial ones."""
+
+    seconds: ClassVar[float] = 300.0
+
+
 class Wipe(Call, frozen=True):
     """Reinitialises the token with the same label and PINs."""
 
@@ -181,7 +262,7 @@ class Wipe(Call, frozen=True):
 
 
 class DeleteOwnKeys(Call, frozen=True):
-    """Destroys the masking key and all tenant keys of this node, and nothing else in the token."""
+    """Destroys all keys of this node, and nothing else in the token."""
 
     seconds: ClassVar[float] = 3_600.0
 
@@ -204,6 +285,15 @@ AnyCall: TypeAlias = (
     | DeleteKey
     | ListKeys
     | Wipe
+    | Operate
+    | HasApplicationMaskingKeys
+    | MakeApplicationMaskingKeys
+    | MakeApplicationKey
+    | GetImportKey
+    | MaskImportedKey
+    | TakeApplicationKey
+    | DeleteApplicationKey
+    | ListApplicationKeys
 )
 
 

@@ -26,8 +26,11 @@ from keycluster.node.hsm.token.pkcs11.structures import (
 
 SLOTS_MAX: Final = 1_024
 FOUND_AT_ONCE: Final = 1_024
-WRAPPED_BYTES_MAX: Final = 1_024
-"""Maximum size of a wrapped key: the result of wrapping under an 8,192-bit RSA key."""
+WRAPPED_BYTES_MAX: Final = 4_096
+"""Maximum size of a wrapped key. An RSA-4096 private key has about 2,400 bytes."""
+RSA_BYTES_MAX: Final = 512
+"""Maximum size of a signature or RSA plaintext."""
+MECHANISMS_MAX: Final = 4_096
 VALUE_BYTES: Final = 512
 """Buffer size for each attribute when several are read in one call."""
 NOT_THERE: Final = c_ulong(-1).value
@@ -43,6 +46,7 @@ class Pkcs11Error(Exception):
 
     def __init__(self, function: str, code: int) -> None:
         super().__init__(f"{function} returned {ERROR_NAMES.get(code, hex(code))}")
+        self.function = function
         self.code = code
 
 
@@ -60,6 +64,7 @@ _ARGUMENTS: Final[dict[str, tuple[Any, ...]]] = {
     "C_Initialize": (_P,),
     "C_GetSlotList": (c_ubyte, _P, _UP),
     "C_GetTokenInfo": (_U, _P),
+    "C_GetMechanismList": (_U, _P, _UP),
     "C_InitToken": (_U, _B, _U, _B),
     "C_InitPIN": (_U, _B, _U),
     "C_OpenSession": (_U, _U, _P, _P, _UP),
@@ -80,6 +85,9 @@ _ARGUMENTS: Final[dict[str, tuple[Any, ...]]] = {
     "C_Encrypt": (_U, _B, _U, _P, _UP),
     "C_DecryptInit": (_U, _P, _U),
     "C_Decrypt": (_U, _B, _U, _P, _UP),
+    "C_SignInit": (_U, _P, _U),
+    "C_Sign": (_U, _B, _U, _P, _UP),
+    "C_DeriveKey": (_U, _P, _U, _P, _U, _UP),
     "C_GenerateRandom": (_U, _P, _U),
 }
 
@@ -135,6 +143,11 @@ class Module:
             text.decode(errors="replace").rstrip(" ") for text in (info.label, info.maker, info.model, info.serial)
         )
         return TokenInfo(label, maker, model, serial, info.flags)
+
+    def mechanisms(self, slot: int) -> frozenset[int]:
+        mechanisms, count = (c_ulong * MECHANISMS_MAX)(), c_ulong(MECHANISMS_MAX)
+        self._call["C_GetMechanismList"](slot, mechanisms, byref(count))
+        return frozenset(mechanisms[: count.value])
 
     def init_token(self, slot: int, *, officer_pin: bytes, label: str) -> None:
         """Initialises the token, which destroys all its objects."""
@@ -221,11 +234,13 @@ class Module:
         self._call["C_GenerateKey"](session, byref(Mechanisms.AES_KEY_GEN), *encoded(template), byref(made))
         return made.value
 
-    def generate_key_pair(self, session: int, *, public: Template, private: Template) -> tuple[int, int]:
+    def generate_key_pair(
+        self, session: int, *, public: Template, private: Template, mechanism: Mechanism = Mechanisms.RSA_KEY_PAIR_GEN
+    ) -> tuple[int, int]:
         public_key, private_key = c_ulong(), c_ulong()
         self._call["C_GenerateKeyPair"](
             session,
-            byref(Mechanisms.RSA_KEY_PAIR_GEN),
+            byref(mechanism),
             *encoded(public),
             *encoded(private),
             byref(public_key),
@@ -245,7 +260,26 @@ class Module:
         )
         return made.value
 
-    # AES-256-GCM.
+    # Private keys.
+
+    def sign(self, session: int, key: int, content: bytes, mechanism: Mechanism) -> bytes:
+        self._call["C_SignInit"](session, byref(mechanism), key)
+        output, length = self._gcm.output(RSA_BYTES_MAX)
+        self._call["C_Sign"](session, content, len(content), output, byref(length))
+        return ctypes.string_at(output, length.value)
+
+    def decrypt_rsa(self, session: int, key: int, ciphertext: bytes, mechanism: Mechanism) -> bytes:
+        self._call["C_DecryptInit"](session, byref(mechanism), key)
+        output, length = self._gcm.output(RSA_BYTES_MAX)
+        self._call["C_Decrypt"](session, ciphertext, len(ciphertext), output, byref(length))
+        return ctypes.string_at(output, length.value)
+
+    def derive_key(self, session: int, key: int, template: Template, mechanism: Mechanism) -> int:
+        made = c_ulong()
+        self._call["C_DeriveKey"](session, byref(mechanism), key, *encoded(template), byref(made))
+        return made.value
+
+    # AES-GCM.
 
     def encrypt(self, session: int, key: int, nonce: bytes, plaintext: bytes, aad: bytes) -> tuple[bytes, bytes]:
         """Returns the nonce and the ciphertext with its tag. Modules in FIPS mode replace `nonce` with their own."""

@@ -16,11 +16,12 @@ import os
 from collections.abc import Iterator, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass
+from functools import cached_property
 from typing import Final
 
+from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.node.hsm.token.interface import KEY_NAME_BYTES, NONCE_BYTES, TAG_BYTES, KeyMissing, TokenFailed
 from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_CLASS,
     CKA_ID,
     CKA_LABEL,
     CKA_TOKEN,
@@ -29,7 +30,7 @@ from keycluster.node.hsm.token.pkcs11.constants import (
     CKF_TOKEN_INITIALIZED,
     CKF_USER_PIN_FINAL_TRY,
     CKF_USER_PIN_INITIALIZED,
-    CKO_SECRET_KEY,
+    CKM_AES_KEY_WRAP_KWP,
     CKR_PIN_INCORRECT,
     CKR_PIN_LOCKED,
     CKU_SO,
@@ -37,7 +38,7 @@ from keycluster.node.hsm.token.pkcs11.constants import (
 )
 from keycluster.node.hsm.token.pkcs11.messages import CheckPins, MakeToken, Open, PinRefused
 from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.structures import Template, encoded_value
+from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template, encoded_value
 from keycluster.node.hsm.token.pkcs11.templates import NEW_TENANT_KEY
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
 
@@ -48,7 +49,7 @@ MARK_BYTES: Final = 16
 
 @dataclass(frozen=True, slots=True)
 class FoundKey:
-    """A secret key in the token, not yet verified as the node's own."""
+    """An object in the token, not yet verified as the node's own."""
 
     handle: int
     id_: bytes
@@ -74,9 +75,9 @@ class OpenToken:
         self.info = module.token_info(self.slot)
         self.session = self._log_in()
         self._handles: set[int] = set()
-        """Handles of all secret keys that have been read."""
+        """Handles of all objects that have been read."""
         self._found: dict[str, list[FoundKey]] = {}
-        """The secret keys that have been read, by label."""
+        """The objects that have been read, by label."""
 
     def _log_in(self) -> int:
         opening, session = self._opening, self.module.open_session(self.slot)
@@ -112,6 +113,12 @@ class OpenToken:
             self.slot = _find_slot(self.module, self._opening.label)
             self.session = self._log_in()
 
+    @cached_property
+    def padded_key_wrap(self) -> Mechanism:
+        """AES key wrap with padding (RFC 5649). Before PKCS #11 3.0 named it KWP, many modules offered it as PAD."""
+        has_kwp = CKM_AES_KEY_WRAP_KWP in self.module.mechanisms(self.slot)
+        return Mechanisms.AES_KEY_WRAP_KWP if has_kwp else Mechanisms.AES_KEY_WRAP_PAD
+
     def _forget_all(self) -> None:
         self._handles.clear()
         self._found.clear()
@@ -146,7 +153,7 @@ class OpenToken:
     # Objects.
 
     def found(self, label: str, *, anew: bool = False) -> Sequence[FoundKey]:
-        """Returns all secret keys with this label, including those that aren't the node's.
+        """Returns all objects with this label, including those that aren't the node's.
 
         With `anew`, rescans the token even if the label is cached. A scan takes longer the more keys the token has.
         """
@@ -154,14 +161,41 @@ class OpenToken:
             self.look()
         return self._found.get(label, [])
 
-    def forget(self, label: str) -> None:
-        """Drops the cached keys with this label after a deletion or import, because the module may reuse handles."""
-        for key in self._found.pop(label, []):
-            self._handles.discard(key.handle)
+    def marked(self, label: str) -> Iterator[FoundKey]:
+        """Yields the objects with this label whose ID ends in the node's mark. The caller must verify their proofs.
+
+        Yields the cached objects first, and rescans the token only if the caller asks for more.
+        """
+        cached = list(self._found.get(label, []))
+        yield from (key for key in cached if self._is_marked(label.encode(), key))
+        self.look()
+        new = self._found.get(label, [])[len(cached) :]
+        yield from (key for key in new if self._is_marked(label.encode(), key))
+
+    def _is_marked(self, name: bytes, key: FoundKey) -> bool:
+        return hmac.compare_digest(key.id_[-MARK_BYTES:], self.mark(name, key.id_[:-MARK_BYTES]))
+
+    def forget(self, label: str) -> list[int]:
+        """Drops the cached keys with this label, because the module may reuse their handles. Returns the handles."""
+        handles = [key.handle for key in self._found.pop(label, [])]
+        self._handles.difference_update(handles)
+        return handles
+
+    def destroy(self, *objects: int) -> None:
+        for object_ in objects:
+            self.module.destroy_object(self.session, object_)
+
+    @contextmanager
+    def destroying(self, *objects: int) -> Iterator[None]:
+        """Destroys the objects at the end of the block."""
+        try:
+            yield
+        finally:
+            self.destroy(*objects)
 
     def look(self) -> None:
         """Caches the label and ID of each new key. A search by label would read the label of every key."""
-        handles = set(self.module.find_objects(self.session, ((CKA_CLASS, CKO_SECRET_KEY), (CKA_TOKEN, True))))
+        handles = set(self.module.find_objects(self.session, ((CKA_TOKEN, True),)))
         for handle in handles - self._handles:
             label, id_ = self.module.attributes(self.session, handle, (CKA_LABEL, CKA_ID))
             found = self._found.setdefault((label or b"").decode(errors="replace"), [])
@@ -187,17 +221,22 @@ class OpenToken:
         names = {name: found for label, found in self._found.items() if (name := _name(label))}
         return {name for name, found in names.items() if any(self._verified(key, name) for key in found)}
 
+    def application_keys(self) -> list[tuple[KeyType, bytes]]:
+        """Returns the type and name of each object that is labelled as an application key, without verifying it."""
+        self.look()
+        types = {str(key_type): key_type for key_type in KeyType}
+        parts = (label.partition(" ") for label in self._found)
+        return [(types[type_], name) for type_, _, rest in parts if type_ in types and (name := _name(rest))]
+
     def own_keys(self) -> list[int]:
-        """Returns the handles of all secret keys whose CKA_ID ends in this node's HMAC, even of unusable keys."""
+        """Returns the handles of all keys whose CKA_ID ends in this node's HMAC, even of unusable keys."""
         self._forget_all()
         self.look()
         return [
             key.handle
             for label, found in self._found.items()
             for key in found
-            if hmac.compare_digest(
-                key.id_[-MARK_BYTES:], self.mark(_name(label) or label.encode(), key.id_[:-MARK_BYTES])
-            )
+            if self._is_marked(_name(label) or label.encode(), key)
         ]
 
     def _verified(self, key: FoundKey, name: bytes) -> TenantKey | None:
@@ -217,6 +256,10 @@ class OpenToken:
             if type_ != CKA_VALUE_LEN and not isinstance(value, tuple)
         }
         return self.module.attributes(self.session, object_, wanted) == list(wanted.values())
+
+
+def application_label(key_type: KeyType, name: bytes) -> str:
+    return f"{key_type} {name.hex()}"
 
 
 def make_token(module: Module, call: MakeToken) -> None:

@@ -11,6 +11,7 @@ call reveals a masking key or tenant key in plaintext:
 MODIFIABLE comes last, because SoftHSM rejects any attribute after it.
 """
 
+from collections.abc import Mapping
 from typing import Final
 
 from keycluster.node.hsm.token.pkcs11.constants import (
@@ -20,7 +21,9 @@ from keycluster.node.hsm.token.pkcs11.constants import (
     CKA_DERIVE,
     CKA_ENCRYPT,
     CKA_EXTRACTABLE,
+    CKA_ID,
     CKA_KEY_TYPE,
+    CKA_LABEL,
     CKA_MODIFIABLE,
     CKA_MODULUS_BITS,
     CKA_PRIVATE,
@@ -43,15 +46,16 @@ from keycluster.node.hsm.token.pkcs11.constants import (
     CKO_PUBLIC_KEY,
     CKO_SECRET_KEY,
 )
-from keycluster.node.hsm.token.pkcs11.structures import Template
+from keycluster.node.hsm.token.pkcs11.structures import Template, Value
 
 KEY_BYTES: Final = 32
 TRANSPORT_KEY_BITS: Final = 3_072
 """128 bits of security (NIST SP 800-57, part 1)."""
+TRANSPORT_KEY_BYTES: Final = TRANSPORT_KEY_BITS // 8
 TRANSPORT_KEY_EXPONENT: Final = 65_537
 
 _AES: Final[Template] = ((CKA_CLASS, CKO_SECRET_KEY), (CKA_KEY_TYPE, CKK_AES))
-_FIXED: Final[Template] = ((CKA_COPYABLE, False), (CKA_MODIFIABLE, False))
+FIXED: Final[Template] = ((CKA_COPYABLE, False), (CKA_MODIFIABLE, False))
 _NO_SIGNATURES: Final[Template] = ((CKA_SIGN, False), (CKA_VERIFY, False), (CKA_DERIVE, False))
 
 TENANT_KEY: Final[Template] = (
@@ -64,7 +68,7 @@ TENANT_KEY: Final[Template] = (
     (CKA_WRAP, False),
     (CKA_UNWRAP, False),
     *_NO_SIGNATURES,
-    *_FIXED,
+    *FIXED,
 )
 """Attributes of an imported (unwrapped) tenant key."""
 
@@ -80,11 +84,11 @@ NEW_TENANT_KEY: Final[Template] = (
     (CKA_WRAP, False),
     (CKA_UNWRAP, False),
     *_NO_SIGNATURES,
-    *_FIXED,
+    *FIXED,
 )
 """Attributes of a newly generated tenant key. It is a session object, private to the process that wraps it."""
 
-_MASKING_KEY: Final[Template] = (
+MASKING_ATTRIBUTES: Final[Template] = (
     *_AES,
     (CKA_PRIVATE, True),
     (CKA_SENSITIVE, True),
@@ -97,7 +101,7 @@ _MASKING_KEY: Final[Template] = (
     *_NO_SIGNATURES,
 )
 
-MASKING_KEY: Final[Template] = (*_MASKING_KEY, (CKA_UNWRAP_TEMPLATE, TENANT_KEY), *_FIXED)
+MASKING_KEY: Final[Template] = (*MASKING_ATTRIBUTES, (CKA_UNWRAP_TEMPLATE, TENANT_KEY), *FIXED)
 """Attributes of the masking key. It must be extractable, or a lost member could never be replaced."""
 
 NEW_MASKING_KEY: Final[Template] = (
@@ -112,7 +116,7 @@ NEW_MASKING_KEY: Final[Template] = (
     (CKA_WRAP, False),
     (CKA_UNWRAP, False),
     *_NO_SIGNATURES,
-    *_FIXED,
+    *FIXED,
 )
 """Attributes of the newly generated masking key, before the first member imports it as all later members do."""
 
@@ -128,8 +132,8 @@ CARRIER_KEY: Final[Template] = (
     (CKA_WRAP, True),
     (CKA_UNWRAP, True),
     *_NO_SIGNATURES,
-    (CKA_UNWRAP_TEMPLATE, (*_MASKING_KEY, *_FIXED)),
-    *_FIXED,
+    (CKA_UNWRAP_TEMPLATE, (*MASKING_ATTRIBUTES, *FIXED)),
+    *FIXED,
 )
 """Attributes of the temporary key that wraps the new masking key on the first member, instead of a transport key."""
 
@@ -145,8 +149,8 @@ TRANSPORT_PRIVATE_KEY: Final[Template] = (
     (CKA_SIGN_RECOVER, False),
     (CKA_DERIVE, False),
     (CKA_UNWRAP, True),
-    (CKA_UNWRAP_TEMPLATE, (*_MASKING_KEY, *_FIXED)),
-    *_FIXED,
+    (CKA_UNWRAP_TEMPLATE, (*MASKING_ATTRIBUTES, *FIXED)),
+    *FIXED,
 )
 """Attributes of the private transport key. It is a session object, so the user's other processes never see it."""
 
@@ -169,3 +173,18 @@ NEW_TRANSPORT_PUBLIC_KEY: Final[Template] = (
 
 TRUSTED_PUBLIC_KEY: Final[Template] = (*TRANSPORT_PUBLIC_KEY, (CKA_TRUSTED, True))
 """Attributes of a new member's public transport key, which the security officer imports as trusted."""
+
+
+def temporary(template: Template) -> Template:
+    """Returns the template of a session object with these attributes."""
+    return ((CKA_TOKEN, False), *template)
+
+
+def lasting(template: Template, label: str, id_: bytes) -> Template:
+    """Returns the template of a token object with these attributes."""
+    return ((CKA_TOKEN, True), (CKA_LABEL, label.encode()), (CKA_ID, id_), *template)
+
+
+def changed(template: Template, changes: Mapping[int, Value]) -> Template:
+    """Returns the template with other values for some of its attributes."""
+    return tuple((type_, changes.get(type_, value)) for type_, value in template)

@@ -1,20 +1,28 @@
 """The `Token` implementation for PKCS #11 modules.
 
-The node calls the module only in worker processes. One of them, the *keeper*, generates keys and performs the security
-officer's operations; the others encrypt and decrypt. All state lives in the token. This module only caches the key
-names, which it reads at startup.
+The node calls the module only in worker processes. They form four pools, so that slow work in one delays no other:
+
+    keeper              stores and deletes keys, generates all but RSA keys, and acts as the security officer
+    key_users           encrypt and decrypt with tenant keys
+    application_users   use application keys; started once there are any
+    generator           generates RSA keys and unwraps users' imports; started on demand
+
+All state lives in the token. This module only caches the key names, which it reads at startup.
 """
 
 import hmac
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
 import trio
 
+from keycluster.cluster.wire.hsm_mechanisms import Hash, ImportKey, KeyType
 from keycluster.node.hsm.token.interface import (
     KeyMissing,
     KeyNotAccepted,
+    KeyOperation,
+    MaskedKey,
     TokenError,
     TokenFailed,
     TokenFull,
@@ -24,20 +32,30 @@ from keycluster.node.hsm.token.interface import (
     check_random_count,
 )
 from keycluster.node.hsm.token.pkcs11.messages import (
+    Answer,
     AnyCall,
     CheckPins,
+    DeleteApplicationKey,
     DeleteKey,
     DeleteOwnKeys,
     FindToken,
+    GetImportKey,
+    HasApplicationMaskingKeys,
     HasMaskingKey,
+    ListApplicationKeys,
     ListKeys,
+    MakeApplicationKey,
+    MakeApplicationMaskingKeys,
     MakeKey,
     MakeMaskingKey,
     MakeToken,
     MakeTransportKey,
+    MaskImportedKey,
     Open,
+    Operate,
     RandomBytes,
     Refusal,
+    TakeApplicationKey,
     TakeKey,
     TakeMaskingKey,
     UseKeys,
@@ -46,16 +64,20 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     values,
 )
 from keycluster.node.hsm.token.pkcs11.process import ProcessEnded, worker_process
-from keycluster.node.hsm.token.pkcs11.templates import TRANSPORT_KEY_BITS
+from keycluster.node.hsm.token.pkcs11.templates import TRANSPORT_KEY_BITS, TRANSPORT_KEY_BYTES
 from keycluster.node.hsm.token.pkcs11.worker_pool import WorkerPool
+from keycluster.node.hsm.token.recovery import load_recovery_key
 
 SECRET_BYTES: Final = 32
 KEYS_MAX: Final = 20_000
-"""Maximum keys in a token. SoftHSM takes 0.03 ms per stored key to find a new one, which is 0.6 s at this limit."""
+"""Maximum tenant keys in a token, and separately the maximum application keys. SoftHSM takes 0.03 ms per stored key to
+find a new one, which is 0.6 s for this many."""
 KEY_USERS: Final = 2
 """Worker processes that encrypt and decrypt. One keeps up with SoftHSM; the second serves while the first restarts."""
 USES_AT_ONCE: Final = 64
 """Maximum encryptions and decryptions in one call to a worker. Larger batches are split across workers."""
+OPERATIONS_AT_ONCE: Final = 16
+"""Maximum operations with application keys in one call to a worker. They can be a hundred times slower than AES."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -139,10 +161,13 @@ class Pkcs11Token:
         self._label = module.label
         self._keys_max = keys_max
         self._names: set[bytes] = set()
+        self._application_names: set[bytes] = set()
         for_users = Open(module.path, module.label, secrets.user_pin, secrets.mark_key)
         for_keeper = Open(module.path, module.label, secrets.user_pin, secrets.mark_key, secrets.officer_pin)
         self.keeper = WorkerPool(for_keeper, variables=module.variables, count=1, batches=False)
         self.key_users = WorkerPool(for_users, variables=module.variables, count=key_users, batches=True)
+        self.application_users = WorkerPool(for_users, variables=module.variables, count=key_users, batches=True)
+        self.generator = WorkerPool(for_users, variables=module.variables, count=1, batches=False)
         self._is_open = False
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -150,7 +175,12 @@ class Pkcs11Token:
             async with trio.open_nursery() as nursery:
                 await nursery.start(self.keeper.run)  # Starts first, so that a wrong PIN is tried only once.
                 self._names = set(await self.keeper.ask(ListKeys()))
+                self._application_names = set(await self.keeper.ask(ListApplicationKeys()))
                 await nursery.start(self.key_users.run)
+                nursery.start_soon(self.application_users.run_on_demand)
+                nursery.start_soon(self.generator.run_on_demand)
+                if self._application_names:
+                    self.application_users.warm_up()
                 self._is_open = True
                 task_status.started()
         except BaseExceptionGroup as group:
@@ -162,7 +192,8 @@ class Pkcs11Token:
             self._is_open = False
 
     async def status(self) -> TokenStatus:
-        trouble = self.keeper.trouble or self.key_users.trouble or ("" if self._is_open else "it isn't open")
+        pools = (self.keeper, self.key_users, self.application_users, self.generator)
+        trouble = next((pool.trouble for pool in pools if pool.trouble), "" if self._is_open else "it isn't open")
         return TokenStatus(
             TokenKind.PKCS11, self._label, self.keeper.model, self.keeper.serial, len(self._names), trouble
         )
@@ -188,8 +219,11 @@ class Pkcs11Token:
         """`transport_key` is the modulus of an RSA key. Its exponent is always 65,537."""
         if int.from_bytes(transport_key, "big").bit_length() != TRANSPORT_KEY_BITS or not transport_key[-1] & 1:
             raise KeyNotAccepted("this is not a PKCS #11 token's transport key")
-        [wrapped] = await self.keeper.ask(WrapMaskingKey(transport_key))
-        return wrapped
+        return b"".join(await self.keeper.ask(WrapMaskingKey(transport_key)))
+
+    async def back_up_masking_keys(self, recovery_key: bytes) -> bytes:
+        modulus = load_recovery_key(recovery_key).public_numbers().n
+        return await self.wrap_masking_key(modulus.to_bytes(TRANSPORT_KEY_BYTES))
 
     async def take_masking_key(self, wrapped: bytes) -> None:
         await self.keeper.ask(TakeMaskingKey(wrapped))
@@ -223,9 +257,7 @@ class Pkcs11Token:
         asked = [self.key_users.put(UseKeys(tuple(uses[index] for index in part))) for part in parts]
         answers: dict[int, bytes | Refusal] = {}
         for part, ask in zip(parts, asked, strict=True):
-            answer = await ask.wait()
-            # If the whole call failed, the response is a single error.
-            answers.update(zip(part, answer if len(answer) == len(part) else [answer[0]] * len(part), strict=True))
+            answers.update(_by_index(part, await ask.wait()))
         return [self._answer(use, answers.get(index)) for index, use in enumerate(uses)]
 
     def _answer(self, use: Use, answer: bytes | Refusal | None) -> bytes | TokenError:
@@ -233,10 +265,71 @@ class Pkcs11Token:
             return KeyMissing(f"the token has no key {use.key.hex()}")
         return answer.error() if isinstance(answer, Refusal) else answer
 
+    # Application keys.
+
+    async def has_application_masking_keys(self) -> bool:
+        return bool(await self.keeper.ask(HasApplicationMaskingKeys()))
+
+    async def make_application_masking_keys(self) -> None:
+        await self.keeper.ask(MakeApplicationMaskingKeys())
+
+    async def make_application_key(self, key_type: KeyType) -> MaskedKey:
+        pool = self.generator if key_type.is_rsa else self.keeper
+        return MaskedKey(key_type, *await pool.ask(MakeApplicationKey(key_type)))
+
+    async def import_key(self) -> ImportKey:
+        [public_key] = await self.generator.ask(GetImportKey())
+        return ImportKey(public_key, Hash.SHA1)
+
+    async def mask_imported_key(self, key_type: KeyType, wrapped: bytes, public_key: bytes) -> MaskedKey:
+        return MaskedKey(key_type, *await self.generator.ask(MaskImportedKey(key_type, wrapped, public_key)))
+
+    async def take_application_key(self, name: bytes, key: MaskedKey) -> None:
+        if name in self._application_names:
+            return
+        if len(self._application_names) >= self._keys_max:
+            raise TokenFull(f"the token has reached its limit of {self._keys_max:,} application keys")
+        await self.keeper.ask(TakeApplicationKey(name, key))
+        self._application_names.add(name)
+        self.application_users.warm_up()
+
+    async def delete_application_key(self, name: bytes) -> None:
+        self._application_names.discard(name)  # Stop new uses of the key immediately.
+        self.application_users.forget(name)
+        await self.keeper.ask(DeleteApplicationKey(name))
+        self._application_names.discard(name)  # A concurrent `take_application_key` may have added it again.
+
+    async def application_keys(self) -> Sequence[bytes]:
+        return sorted(self._application_names)
+
+    async def operate(self, operations: Sequence[KeyOperation]) -> Sequence[bytes | TokenError]:
+        names = self._application_names
+        known = [index for index, operation in enumerate(operations) if operation.key in names]
+        parts = [known[start : start + OPERATIONS_AT_ONCE] for start in range(0, len(known), OPERATIONS_AT_ONCE)]
+        calls = [self.application_users.put(Operate(tuple(operations[index] for index in part))) for part in parts]
+        answers: dict[int, bytes | Refusal] = {}
+        for part, call in zip(parts, calls, strict=True):
+            answers.update(_by_index(part, await call.wait()))
+        results: list[bytes | TokenError] = []
+        for index, operation in enumerate(operations):
+            answer = answers.get(index)
+            if answer is None or operation.key not in names:  # The key may have been deleted during the call.
+                results.append(operation.missing())
+            else:
+                results.append(answer.error() if isinstance(answer, Refusal) else answer)
+        return results
+
     async def zeroise(self) -> None:
-        async with self.key_users.stopped():  # A token with open sessions can't be initialised.
+        # A token with open sessions can't be initialised.
+        async with self.key_users.stopped(), self.application_users.stopped(), self.generator.stopped():
             await self.keeper.ask(DeleteOwnKeys() if self._is_borrowed else Wipe())
             self._names.clear()
+            self._application_names.clear()
+
+
+def _by_index(indexes: Sequence[int], answer: Answer) -> Iterable[tuple[int, bytes | Refusal]]:
+    """Pairs each operation of a call with its result. If the whole call failed, the response is a single error."""
+    return zip(indexes, answer if len(answer) == len(indexes) else [answer[0]] * len(indexes), strict=True)
 
 
 def _first(group: BaseExceptionGroup[TokenError]) -> TokenError:

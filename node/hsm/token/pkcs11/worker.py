@@ -10,7 +10,7 @@ import signal
 import sys
 from collections.abc import Callable, Mapping
 from contextlib import suppress
-from typing import BinaryIO, Final
+from typing import TYPE_CHECKING, BinaryIO, Final
 
 from keycluster.cluster.wire.frames import LENGTH_BYTES, frame
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed, TokenFull
@@ -20,18 +20,23 @@ from keycluster.node.hsm.token.pkcs11.key_user import KeyUser
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
     AnyCall,
+    ApplicationKeyCall,
     Call,
     CheckPins,
     DeleteKey,
     DeleteOwnKeys,
     FindToken,
+    HasApplicationMaskingKeys,
     HasMaskingKey,
+    ListApplicationKeys,
     ListKeys,
+    MakeApplicationMaskingKeys,
     MakeKey,
     MakeMaskingKey,
     MakeToken,
     MakeTransportKey,
     Open,
+    Operate,
     PinRefused,
     RandomBytes,
     Refusal,
@@ -48,9 +53,15 @@ from keycluster.node.hsm.token.pkcs11.objects import OpenToken, check_pins, labe
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
 from keycluster.node.system.hardening import harden
 
+if TYPE_CHECKING:  # These import `cryptography`, so a process loads them only when it handles application keys.
+    from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
+    from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser
+
 KEEPER_CALLS: Final[Mapping[type[Call], Callable[..., Answer]]] = {
     HasMaskingKey: KeyAdmin.has_masking_key,
     MakeMaskingKey: KeyAdmin.make_masking_key,
+    HasApplicationMaskingKeys: KeyAdmin.has_application_masking_keys,
+    MakeApplicationMaskingKeys: KeyAdmin.make_application_masking_keys,
     MakeTransportKey: KeyAdmin.make_transport_key,
     WrapMaskingKey: KeyAdmin.wrap_masking_key,
     TakeMaskingKey: KeyAdmin.take_masking_key,
@@ -72,10 +83,14 @@ class Worker:
         self._token: OpenToken | None = None
         self._keeper: KeyAdmin | None = None
         self._key_user: KeyUser | None = None
+        self._application_admin: ApplicationKeyAdmin | None = None
+        self._application_user: ApplicationKeyUser | None = None
 
     def forget(self, names: list[bytes]) -> None:
         if self._key_user:
             self._key_user.forget(names)
+        if self._application_user:
+            self._application_user.forget(names)
 
     def answer(self, call: AnyCall) -> Answer:
         try:
@@ -99,11 +114,28 @@ class Worker:
             raise TokenFailed("the token isn't open")
         if isinstance(call, UseKeys):
             return self._key_user.use_all(call)
+        if isinstance(call, Operate | ApplicationKeyCall):
+            return self._with_application_keys(self._token, call)
         if isinstance(call, RandomBytes):
             return [self._token.module.random_bytes(self._token.session, call.count)]
         if self._keeper is None:
             raise TokenFailed("this process only uses keys")
         return KEEPER_CALLS[type(call)](self._keeper, call)
+
+    def _with_application_keys(self, token: OpenToken, call: Operate | ApplicationKeyCall) -> Answer:
+        if isinstance(call, Operate):
+            if self._application_user is None:
+                from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser  # noqa: PLC0415
+
+                self._application_user = ApplicationKeyUser(token)
+            return self._application_user.operate_all(call)
+        if isinstance(call, ListApplicationKeys) and not token.application_keys():
+            return []
+        if self._application_admin is None:
+            from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin  # noqa: PLC0415
+
+            self._application_admin = ApplicationKeyAdmin(token)
+        return self._application_admin.answer(call)
 
     def _open(self, call: Open) -> Answer:
         files = TokenFiles(call.label)

@@ -16,7 +16,7 @@ import trio
 
 from keycluster.node.actors import RESTART_FIRST_S, RESTART_LONGEST_S
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
-from keycluster.node.hsm.token.pkcs11.messages import Answer, AnyCall, Open, PinRefused, Refusal, UseKeys, values
+from keycluster.node.hsm.token.pkcs11.messages import Answer, AnyCall, Open, PinRefused, Refusal, values
 from keycluster.node.hsm.token.pkcs11.process import (
     KILLED_WITHIN_S,
     ProcessEnded,
@@ -27,9 +27,6 @@ from keycluster.node.hsm.token.pkcs11.process import (
 
 BATCH_BYTES_MAX: Final = 256 << 10
 """Size limit of a batch with more than one call. Larger batches would leave the other workers idle."""
-USE_BYTES_MIN: Final = 1 << 10
-"""Minimum bytes that one encryption or decryption counts towards `BATCH_BYTES_MAX`. This limits a batch to 256
-operations, which slow hardware completes in a second."""
 WAITING_MAX: Final = 4_096
 """Maximum queue length. A token that is this far behind can't respond in time."""
 WAITING_SECONDS: Final = 5.0
@@ -48,8 +45,7 @@ class PendingCall:
 
     def __init__(self, call: AnyCall) -> None:
         self.call = call
-        uses = call.uses if isinstance(call, UseKeys) else ()
-        self.size = sum(max(USE_BYTES_MIN, len(use.content) + len(use.aad)) for use in uses)
+        self.size = call.weight()
         self.tries = 0
         self.is_awaited = True
         self._answered = trio.Event()
@@ -88,6 +84,7 @@ class WorkerPool:
         self._processes: set[WorkerProcess] = set()
         self._may_run = trio.Event()
         self._may_run.set()
+        self._is_wanted = trio.Event()
         self.trouble = ""
         """The reason why no worker can start, or ""."""
         self.model = self.serial = ""
@@ -100,12 +97,23 @@ class WorkerPool:
                     starting.start_soon(nursery.start, self._keep_one, nursery)
             task_status.started()
 
+    async def run_on_demand(self) -> None:
+        """Runs the pool from the first call or `warm_up` on. If a worker can't open the token, only calls fail."""
+        await self._is_wanted.wait()
+        async with trio.open_nursery() as nursery:
+            for _ in range(self._count):
+                nursery.start_soon(self._keep_one, nursery)
+
+    def warm_up(self) -> None:
+        self._is_wanted.set()
+
     async def ask(self, call: AnyCall) -> Sequence[bytes]:
         """Executes the call and returns the response's values. Raises `TokenError`."""
         return values(await self.put(call).wait())
 
     def put(self, call: AnyCall) -> PendingCall:
         """Queues the call. It always gets a response, which may be an error."""
+        self._is_wanted.set()
         asked = PendingCall(call)
         if self.trouble and not self._has_open():
             asked.fail(self.trouble)
@@ -137,23 +145,26 @@ class WorkerPool:
         finally:
             self._may_run.set()
 
-    async def _keep_one(self, nursery: trio.Nursery, task_status: trio.TaskStatus[None]) -> None:
-        """Keeps one worker running, and restarts it with exponential backoff."""
-        pause, is_first, tries = RESTART_FIRST_S, True, OPENING_TRIES
+    async def _keep_one(self, nursery: trio.Nursery, task_status: trio.TaskStatus[None] | None = None) -> None:
+        """Keeps one worker running, and restarts it with exponential backoff.
+
+        With a `task_status`, raises if the first worker can't open the token.
+        """
+        pause, tries = RESTART_FIRST_S, OPENING_TRIES
         while True:
             await self._may_run.wait()
             try:
                 async with worker_process(self._variables) as process:
                     nursery.start_soon(self._wake_at_end, process)
                     await self._open(process)
-                    if is_first:
+                    if task_status is not None:
                         task_status.started()
-                        is_first = False
+                        task_status = None
                     if await self._serve(process):
                         pause = RESTART_FIRST_S
             except (ProcessEnded, TokenError) as error:
                 tries -= 1
-                if is_first and (not tries or type(error) is not TokenFailed):
+                if task_status is not None and (not tries or type(error) is not TokenFailed):
                     raise (error if isinstance(error, TokenError) else TokenFailed(str(error))) from None
                 log.warning("a new PKCS #11 process can't open the token", reason=str(error))
                 if isinstance(error, PinRefused):

@@ -1,0 +1,52 @@
+"""Checks an operation's input before a token sees it, so that all tokens reject the same input in the same way."""
+
+from typing import Final
+
+from keycluster.cluster.wire.hsm_mechanisms import (
+    GCM_NONCE_BYTES,
+    GCM_TAG_BYTES,
+    HASH_BYTES,
+    KeyType,
+    Mechanism,
+    Operation,
+    mechanisms_of,
+)
+from keycluster.node.hsm.token.interface import CiphertextRefused, MechanismRefused
+from keycluster.node.hsm.token.public_keys import load_point
+
+OAEP_REFUSED: Final = "the ciphertext doesn't decrypt"
+"""One message for every OAEP failure, so that it can't serve as a padding oracle."""
+GCM_REFUSED: Final = "the ciphertext doesn't verify"
+
+_PKCS1_PADDING_BYTES: Final = 11
+_SIZES: Final = {key_type: (key_type.bits + 7) // 8 for key_type in KeyType}
+_MECHANISMS: Final = {key_type: mechanisms_of(key_type) for key_type in KeyType}
+
+
+def size_of(key_type: KeyType) -> int:
+    """Returns the bytes in the key's modulus, curve order or value."""
+    return _SIZES[key_type]
+
+
+def check_operation(key_type: KeyType, operation: Operation) -> None:
+    """Raises `MechanismRefused`, or `CiphertextRefused` for a ciphertext of an impossible length."""
+    mechanism, length, size = operation.mechanism, len(operation.data), _SIZES[key_type]
+    if mechanism not in _MECHANISMS[key_type]:
+        raise MechanismRefused(f"{mechanism} doesn't work with {key_type} keys")
+    match mechanism:
+        case Mechanism.ECDSA | Mechanism.RSA_PKCS1 if not length:
+            raise MechanismRefused("the input to sign is empty")
+        case Mechanism.RSA_PKCS1 if length > size - _PKCS1_PADDING_BYTES:
+            raise MechanismRefused(f"{key_type} keys sign at most {size - _PKCS1_PADDING_BYTES} bytes")
+        case Mechanism.RSA_PSS if length != HASH_BYTES[operation.hash]:
+            raise MechanismRefused(f"a {operation.hash} digest has {HASH_BYTES[operation.hash]} bytes, not {length}")
+        case Mechanism.RSA_PSS if operation.salt_bytes > size - length - 2:
+            raise MechanismRefused(f"with this key and hash, the salt has at most {size - length - 2} bytes")
+        case Mechanism.RSA_OAEP if length != size:
+            raise CiphertextRefused(OAEP_REFUSED)
+        case Mechanism.ECDH if load_point(key_type, operation.data) is None:
+            raise MechanismRefused(f"the peer's key is not an uncompressed point on {key_type}")
+        case Mechanism.AES_GCM_ENCRYPT | Mechanism.AES_GCM_DECRYPT if len(operation.nonce) != GCM_NONCE_BYTES:
+            raise MechanismRefused(f"the nonce must have {GCM_NONCE_BYTES} bytes")
+        case Mechanism.AES_GCM_DECRYPT if length < GCM_TAG_BYTES:
+            raise CiphertextRefused(GCM_REFUSED)

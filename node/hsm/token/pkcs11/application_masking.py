@@ -1,0 +1,119 @@
+"""The masking keys of application keys, one for each `Family`.
+
+Such a key can't unwrap an AES test key, as the first masking key does to identify itself. Its *witness* is therefore a
+constant key wrapped under it. Its CKA_ID is the witness and the node's mark (`objects.py`).
+"""
+
+import hmac
+from collections.abc import Callable, Mapping
+from typing import TypeAlias
+
+from keycluster.node.hsm.token.interface import NO_APPLICATION_MASKING_KEYS, KeyNotAccepted, TokenFailed
+from keycluster.node.hsm.token.pkcs11 import application_templates
+from keycluster.node.hsm.token.pkcs11.application_templates import READABLE_SECRET, TEST_KEY, Family
+from keycluster.node.hsm.token.pkcs11.constants import CKA_KEY_TYPE, CKK_AES
+from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
+from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, OpenToken
+from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template
+from keycluster.node.hsm.token.pkcs11.templates import changed, lasting, temporary
+
+Unwrap: TypeAlias = Callable[[Template], int]
+"""Unwraps one particular key with the given attributes, and returns its handle."""
+
+
+def masking_key_label(family: Family) -> str:
+    return f"masking key for {family}"
+
+
+class ApplicationMaskingKeys:
+    """Finds, verifies and stores the masking keys. They are used and replicated only as a complete set."""
+
+    def __init__(self, token: OpenToken) -> None:
+        self._token = token
+        self._module = token.module
+
+    def wrapping(self, family: Family) -> Mechanism:
+        """Returns the mechanism with which the family's masking key wraps."""
+        return Mechanisms.AES_KEY_WRAP if family is Family.AES else self._token.padded_key_wrap
+
+    def template(self, family: Family) -> Template:
+        return application_templates.masking_key(family, self.wrapping(family))
+
+    def complete_set(self) -> Mapping[Family, int]:
+        """Returns the handles of all masking keys, or nothing if one is missing."""
+        keys = {}
+        for family in Family:
+            key = self.find(family)
+            if key is None:
+                return {}
+            keys[family] = key
+        return keys
+
+    def require(self, family: Family) -> int:
+        keys = self.complete_set()
+        if not keys:
+            raise TokenFailed(NO_APPLICATION_MASKING_KEYS)
+        return keys[family]
+
+    def find(self, family: Family) -> int | None:
+        label = masking_key_label(family)
+        for key in self._token.marked(label):
+            try:
+                if hmac.compare_digest(self._witness(family, key.handle), key.id_[:-MARK_BYTES]):
+                    return key.handle
+            except Pkcs11Error:
+                self._token.try_out()
+        return None
+
+    def take_all(self, unwraps: Mapping[Family, Unwrap]) -> None:
+        """Imports another member's masking keys. They replace an incomplete set, which a crash may have left."""
+        is_complete = bool(self.complete_set())
+        for family, unwrap in unwraps.items():
+            witness, own = self._witness_of_wrapped(family, unwrap), self.find(family)
+            if own is not None and hmac.compare_digest(witness, self._witness(family, own)):
+                continue
+            if is_complete:
+                raise KeyNotAccepted("the token has a different masking key for application keys")
+            self.store(family, unwrap)
+
+    def store(self, family: Family, unwrap: Unwrap) -> None:
+        """Stores a masking key in place of any earlier one. Raises `KeyNotAccepted`."""
+        label, witness = masking_key_label(family), self._witness_of_wrapped(family, unwrap)
+        self._token.destroy(*(key.handle for key in self._token.marked(label)))
+        self._token.forget(label)
+        key = unwrap(lasting(self.template(family), label, witness + self._token.mark(label.encode(), witness)))
+        if not self.is_protected(family, key):
+            self._token.destroy(key)
+            raise KeyNotAccepted("the module doesn't protect masking keys: it ignores attributes that they must have")
+
+    def is_protected(self, family: Family, key: int) -> bool:
+        """Whether the key has its attributes, unwraps nothing as a readable secret, and can't wrap itself."""
+        if not self._token.has_attributes(key, self.template(family)):
+            return False
+        session, wrapping, witness = self._token.session, self.wrapping(family), self._witness(family, key)
+        for readable in (READABLE_SECRET, changed(READABLE_SECRET, {CKA_KEY_TYPE: CKK_AES})):
+            try:
+                exposed = self._module.unwrap_key(session, witness, readable, under=key, mechanism=wrapping)
+            except Pkcs11Error:
+                continue
+            self._token.destroy(exposed)
+            return False
+        try:
+            self._module.wrap_key(session, key, under=key, mechanism=wrapping)
+        except Pkcs11Error:
+            return True
+        return False
+
+    def _witness_of_wrapped(self, family: Family, unwrap: Unwrap) -> bytes:
+        try:
+            key = unwrap(temporary(self.template(family)))
+        except Pkcs11Error as error:
+            self._token.try_out()
+            raise KeyNotAccepted(f"the module can't import the masking key for {family} keys ({error})") from None
+        with self._token.destroying(key):
+            return self._witness(family, key)
+
+    def _witness(self, family: Family, key: int) -> bytes:
+        test_key = self._module.create_object(self._token.session, TEST_KEY)
+        with self._token.destroying(test_key):
+            return self._module.wrap_key(self._token.session, test_key, under=key, mechanism=self.wrapping(family))

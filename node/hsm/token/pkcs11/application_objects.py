@@ -1,0 +1,84 @@
+"""Application keys as token objects, and their authentication.
+
+The label is the key's type and name. As in `objects.py`, the ID is a proof and the node's mark. The proof is:
+
+    AES   a nonce and the GCM tag of an empty message
+    EC    the public key, as a compressed point
+    RSA   the SHA-256 digest of the public key, which the private key's attributes contain
+
+A private key is verified by signing a random digest, so a planted key with a copied ID fails.
+"""
+
+import hashlib
+import os
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
+
+from keycluster.cluster.wire.hsm_mechanisms import KeyType
+from keycluster.node.hsm.token.operation_checks import size_of
+from keycluster.node.hsm.token.pkcs11.application_operations import operate
+from keycluster.node.hsm.token.pkcs11.application_templates import CURVE_OIDS
+from keycluster.node.hsm.token.pkcs11.constants import CKA_EC_PARAMS, CKA_EC_POINT, CKA_MODULUS, CKA_PUBLIC_EXPONENT
+from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
+from keycluster.node.hsm.token.pkcs11.objects import OpenToken
+from keycluster.node.hsm.token.public_keys import (
+    CURVES,
+    PublicKey,
+    load_point,
+    pairwise_test,
+    passes_pairwise_test,
+    public_der,
+)
+
+_DIGEST_BYTES: Final = 32
+
+
+def proof_of(public_key: PublicKey) -> bytes:
+    if isinstance(public_key, rsa.RSAPublicKey):
+        return hashlib.sha256(public_der(public_key)).digest()
+    return public_key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
+
+
+def read_public_key(token: OpenToken, key_type: KeyType, object_: int) -> PublicKey | None:
+    """Returns the public key in a public key object or an RSA private key object, or None if it is invalid."""
+    if key_type.is_ec:
+        [point] = token.module.attributes(token.session, object_, (CKA_EC_POINT,))
+        # The standard puts a DER header before the point, but some modules don't.
+        return load_point(key_type, (point or b"")[-1 - 2 * size_of(key_type) :])
+    modulus, exponent = token.module.attributes(token.session, object_, (CKA_MODULUS, CKA_PUBLIC_EXPONENT))
+    try:
+        return rsa.RSAPublicNumbers(int.from_bytes(exponent or b""), int.from_bytes(modulus or b"")).public_key()
+    except ValueError:
+        return None
+
+
+def is_whole(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> bool:
+    """Whether the object's import was completed. Much faster than `is_proved`, because it signs nothing."""
+    if key_type.is_aes:
+        return token.is_proved(key, proof)
+    return _public_key(token, key_type, key, proof) is not None
+
+
+def is_proved(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> bool:
+    """Whether the object is the key that `proof` identifies. False on any error of the module."""
+    if key_type.is_aes:
+        return token.is_proved(key, proof)
+    digest = os.urandom(_DIGEST_BYTES)
+    try:
+        public_key = _public_key(token, key_type, key, proof)
+        return public_key is not None and passes_pairwise_test(
+            public_key, operate(token, key_type, key, pairwise_test(key_type, digest)), digest
+        )
+    except Pkcs11Error:
+        return False
+
+
+def _public_key(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> PublicKey | None:
+    if key_type.is_rsa:
+        public_key = read_public_key(token, key_type, key)
+        return public_key if public_key is not None and proof_of(public_key) == proof else None
+    if token.module.attributes(token.session, key, (CKA_EC_PARAMS,)) != [CURVE_OIDS[key_type]]:
+        return None
+    return ec.EllipticCurvePublicKey.from_encoded_point(CURVES[key_type], proof)
