@@ -135,8 +135,10 @@ class HsmNode:
             log=self.log,
             rate=rate,
             clock=clock,
+            helpers=environment.helpers,
         )
-        self.kmip = KmipOperations(kmip_host, SharedObjects(self.sharing, self.others), clock=clock, entropy=entropy)
+        kmip_objects = SharedObjects(self.sharing, self.others)
+        self.kmip = KmipOperations(kmip_host, kmip_objects, self.application_keys, clock=clock, entropy=entropy)
         self._monitoring = config.metrics and HsmMonitoring(
             config,
             config.metrics,

@@ -112,6 +112,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     client.add_argument("name", metavar="NAME", help="CLIENT, or GROUP/CLIENT: a group's clients share their objects")
     client.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new directory for the client's files")
     client.add_argument("--csr", type=Path, metavar="FILE", help="certify this request's key instead of generating one")
+    client.add_argument(
+        "--operations", metavar="LIST", help="permit only these operations, as in locate,sign (default: all)"
+    )
     _add_certificates(group)
     log = _officers(
         group, "log", "print and verify a member's audit log", _later("log", "show_log"), needs_tenant=False

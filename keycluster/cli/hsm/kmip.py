@@ -20,6 +20,7 @@ from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, FactKind, UserF
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RecordCertificate, RevokeCertificate
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.kmip.certificates import (
+    LIMITED,
     ClientCertificate,
     is_revoked,
     issue,
@@ -27,7 +28,7 @@ from keycluster.node.hsm.kmip.certificates import (
     requested_key,
     revocation_of,
 )
-from keycluster.node.hsm.kmip.clients import NoKmipClient, owner_of
+from keycluster.node.hsm.kmip.clients import OPERATION_NAMES, NoKmipClient, owner_of
 from keycluster.node.hsm.member_records import MemberRecords
 from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status
 from keycluster.node.hsm.tenant import CLIENTS_NAME, KMIP_CLIENT, KnownCluster
@@ -44,7 +45,8 @@ UPGRADE_TEXT: Final = "the members must first run release 0.3.0 or later"
 def certify_client(options: argparse.Namespace, output: Output) -> None:
     """Issues a KMIP client certificate, and writes the client's files to a directory. Raises CommandFailed."""
     name = KMIP_CLIENT + options.name
-    owner = _checked_owner(name)
+    operations = _checked_operations(getattr(options, "operations", None))
+    owner = _checked_owner(name, NAME_CHARS_MAX - (0 if operations is None else len(LIMITED)))
     request = getattr(options, "csr", None)
     requested = None if request is None else _requested_key(request)
     files = {"Certificate": CERTIFICATE, **({} if requested else {"Key": KEY}), "Ca": CA}
@@ -59,7 +61,9 @@ def certify_client(options: argparse.Namespace, output: Output) -> None:
         # The members' clocks may be ahead of this one.
         issued_s = max(environment.clock.wall() // SECOND, revocation_of(name, records.get).until_s + 1)
         public_key = requested or public_key_of_private(private_key)
-        certificate = issue(officer.tenant, name, public_key, issued_s=issued_s, entropy=environment.entropy)
+        certificate = issue(
+            officer.tenant, name, public_key, issued_s=issued_s, entropy=environment.entropy, operations=operations
+        )
         _deliver(certificate, private_key, officer.tenant.ca, tenant=options.tenant, out=options.out)
         if records.facts:
             with suppress(OfficerFailed, LinkLost, HsmRefusal):  # Members also record it at its first use.
@@ -72,10 +76,11 @@ def certify_client(options: argparse.Namespace, output: Output) -> None:
     certificate = with_officer(options, act)
     value = {"Client": name, "SeesObjectsOf": owner, "Serial": certificate.serial, "Expires": certificate.expires_s}
     output.result(
-        {**value, **{what: str(options.out / file) for what, file in files.items()}},
+        {**value, "Operations": operations, **{what: str(options.out / file) for what, file in files.items()}},
         lines=[
             f"{name} is certified: {options.out} has {', '.join(files.values())}",
             f"serial number {certificate.serial}, valid until {when(certificate.expires_s)}",
+            *([] if operations is None else [f"it permits only {', '.join(operations)}"]),
         ],
     )
 
@@ -89,8 +94,19 @@ def list_certificates(options: argparse.Namespace, output: Output) -> None:
     records, missing, now_s = with_officer(options, act)
     rows, values = [], []
     for each in _certificates(records, options.tenant):
+        if not each.name.startswith(KMIP_CLIENT):  # A crypto user's.
+            continue
         state = _state(each, records, now_s)
-        rows.append([each.name, each.serial, when(each.issued_s), when(each.expires_s), state])
+        rows.append(
+            [
+                each.name,
+                each.serial,
+                when(each.issued_s),
+                when(each.expires_s),
+                state,
+                ",".join(each.operations or ["all"]),
+            ]
+        )
         values.append(
             {
                 "Client": each.name,
@@ -98,10 +114,11 @@ def list_certificates(options: argparse.Namespace, output: Output) -> None:
                 "Issued": each.issued_s,
                 "Expires": each.expires_s,
                 "State": state,
+                "Operations": each.operations,
             }
         )
     value = {"Certificates": values, "Missing": list(missing)}
-    output.table(["CLIENT", "SERIAL", "ISSUED", "EXPIRES", "STATE"], rows, value=value)
+    output.table(["CLIENT", "SERIAL", "ISSUED", "EXPIRES", "STATE", "OPERATIONS"], rows, value=value)
     warn_of_missing(missing)
 
 
@@ -159,9 +176,19 @@ async def check_may_restore(name: str, link: HsmLink) -> None:
         raise CommandFailed(f"{name} can't be let in, because its old certificates would work again: {UPGRADE_TEXT}")
 
 
-def _checked_owner(name: str) -> str:
-    hint = f"a name is CLIENT or GROUP/CLIENT: up to {NAME_CHARS_MAX - len(KMIP_CLIENT)} letters, digits, `.`, `_`, `-`"
-    if len(name) > NAME_CHARS_MAX:
+def _checked_operations(text: str | None) -> list[str] | None:
+    if text is None:
+        return None
+    known, names = list(OPERATION_NAMES.values()), [name.strip().lower() for name in text.split(",")]
+    for name in names:
+        if name not in known:
+            raise CommandFailed(f"{name!r} is not a KMIP operation", hint=f"the operations are {', '.join(known)}")
+    return [name for name in known if name in names]
+
+
+def _checked_owner(name: str, chars_max: int) -> str:
+    hint = f"a name is CLIENT or GROUP/CLIENT: up to {chars_max - len(KMIP_CLIENT)} letters, digits, `.`, `_`, `-`"
+    if len(name) > chars_max:
         raise CommandFailed("the client's name is too long", hint=hint)
     try:
         return owner_of(name)

@@ -13,8 +13,8 @@ from typing import Final
 from msgspec import Struct
 
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed
-from keycluster.node.hsm.kmip.spec import ResultReason, State, Tag
-from keycluster.node.hsm.kmip.ttlv import Item, Kind, decode, encode, integer, structure, text
+from keycluster.node.hsm.kmip.spec import LinkType, ResultReason, State, Tag
+from keycluster.node.hsm.kmip.ttlv import Item, Kind, decode, encode, enumeration, integer, structure, text
 
 ATTRIBUTES_MAX: Final = 128
 """Maximum attributes per object. NetApp sets 16 custom attributes on its keys."""
@@ -55,6 +55,9 @@ class Name:
     ALGORITHM = "Cryptographic Algorithm"
     LENGTH = "Cryptographic Length"
     PARAMETERS = "Cryptographic Parameters"
+    DOMAIN_PARAMETERS = "Cryptographic Domain Parameters"
+    OBJECT_GROUP = "Object Group"
+    LINK = "Link"
     USAGE_MASK = "Cryptographic Usage Mask"
     STATE = "State"
     INITIAL_DATE = "Initial Date"
@@ -102,7 +105,7 @@ RULES: Final[dict[str, Rule]] = {
     Name.CERTIFICATE_IDENTIFIER: Rule(Kind.STRUCTURE, ClientPermission.GIVES),
     Name.CERTIFICATE_SUBJECT: Rule(Kind.STRUCTURE, ClientPermission.GIVES),
     Name.CERTIFICATE_ISSUER: Rule(Kind.STRUCTURE, ClientPermission.GIVES),
-    "Cryptographic Domain Parameters": Rule(Kind.STRUCTURE, ClientPermission.GIVES),
+    Name.DOMAIN_PARAMETERS: Rule(Kind.STRUCTURE, ClientPermission.GIVES),
     "Operation Policy Name": Rule(Kind.TEXT, ClientPermission.CHANGES),  # VAST and Synology set it. It has no effect.
     Name.USAGE_MASK: Rule(Kind.INTEGER, ClientPermission.GIVES),
     Name.STATE: Rule(Kind.ENUMERATION, ClientPermission.READS),
@@ -115,8 +118,8 @@ RULES: Final[dict[str, Rule]] = {
     Name.COMPROMISE_OCCURRENCE_DATE: Rule(Kind.DATE, ClientPermission.READS),
     Name.COMPROMISE_DATE: Rule(Kind.DATE, ClientPermission.READS),
     Name.REVOCATION_REASON: Rule(Kind.STRUCTURE, ClientPermission.READS),
-    "Object Group": Rule(Kind.TEXT, ClientPermission.CHANGES, many=True),
-    "Link": Rule(Kind.STRUCTURE, ClientPermission.CHANGES, many=True),
+    Name.OBJECT_GROUP: Rule(Kind.TEXT, ClientPermission.CHANGES, many=True),
+    Name.LINK: Rule(Kind.STRUCTURE, ClientPermission.CHANGES, many=True),
     "Application Specific Information": Rule(Kind.STRUCTURE, ClientPermission.CHANGES, many=True),
     "Contact Information": Rule(Kind.TEXT, ClientPermission.CHANGES),
     Name.LAST_CHANGE_DATE: Rule(Kind.DATE, ClientPermission.READS),
@@ -261,6 +264,33 @@ def find(attributes: Iterable[Attribute], name: str, index: int = 0) -> Attribut
 def with_value(attributes: tuple[Attribute, ...], name: str, value: Item) -> tuple[Attribute, ...]:
     """Sets a single-instance attribute on the server's behalf, without checking the client's access."""
     return (*(each for each in attributes if each.name != name), attribute(name, value))
+
+
+def overridden(attributes: tuple[Attribute, ...], overrides: tuple[Attribute, ...]) -> tuple[Attribute, ...]:
+    """Replaces all instances of the attributes that `overrides` has, and adds those that are new."""
+    names = {each.name for each in overrides}
+    return (*(each for each in attributes if each.name not in names), *overrides)
+
+
+def link(kind: LinkType, uid: str) -> Attribute:
+    fields = enumeration(Tag.LINK_TYPE, kind), text(Tag.LINKED_OBJECT_IDENTIFIER, uid)
+    return attribute(Name.LINK, structure(Tag.ATTRIBUTE_VALUE, *fields))
+
+
+def with_link(attributes: tuple[Attribute, ...], kind: LinkType, uid: str) -> tuple[Attribute, ...]:
+    """Sets the link of this kind, replacing any that the client has given."""
+    others = tuple(each for each in attributes if linked((each,), kind) is None)
+    return _with(others, RequestAttribute(Name.LINK, None, link(kind, uid).value), ResultReason.INVALID_FIELD)
+
+
+def linked(attributes: Iterable[Attribute], kind: LinkType) -> str | None:
+    """Returns the identifier in the first link of this kind. Skips links that a client has stored malformed."""
+    for each in attributes:
+        if each.name == Name.LINK and isinstance(items := each.value.value, tuple):
+            values = {item.tag: item.value for item in items}
+            if values.get(Tag.LINK_TYPE) == kind and isinstance(uid := values.get(Tag.LINKED_OBJECT_IDENTIFIER), str):
+                return uid
+    return None
 
 
 def _with(attributes: tuple[Attribute, ...], given: RequestAttribute, if_taken: ResultReason) -> tuple[Attribute, ...]:

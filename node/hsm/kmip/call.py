@@ -30,6 +30,8 @@ class Call:
     """The ID Placeholder (KMIP 1.4, 4): the previous operation's object, used by operations that name none."""
     uid: str = ""
     """Identifier of the current operation's object, for the log."""
+    detail: str = ""
+    """The mechanism, or a second object's identifier, for the log."""
 
     @property
     def now_s(self) -> int:
@@ -46,10 +48,12 @@ class Call:
         return self.uid
 
     def load(self, fields: Fields) -> ManagedObject:
-        return self.keeper.load(self.client.owner, self.about(fields))
+        """Returns the request's object, for reading or use. It may be a key that a crypto user has shared."""
+        owner, uid = self.client.owner, self.about(fields)
+        return self.keeper.token_keys.find_shared(owner, uid) or self.keeper.load(owner, uid)
 
-    def identifier(self) -> Item:
-        return text(Tag.UNIQUE_IDENTIFIER, self.uid)
+    def identifier(self, uid: str = "") -> Item:
+        return text(Tag.UNIQUE_IDENTIFIER, uid or self.uid)
 
 
 Handler = Callable[[Call, Fields], Awaitable[Payload]]

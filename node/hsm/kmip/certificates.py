@@ -1,6 +1,6 @@
 """Issues KMIP client certificates, and checks them against the revocations in the cluster's signed records."""
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Final
@@ -31,6 +31,11 @@ RECORD_PREFIX: Final = b"certificate/"
 """Prefix of the serial number in the name of the `OBJECT` record that holds a DER certificate."""
 SERIAL_PREFIX: Final = b"serial/"
 """Prefix of the serial number in the name of the record that revokes one certificate."""
+LIMITED: Final = "+limited"
+"""Appended to the common name of a certificate that permits only the operations in its subject's OU attributes.
+
+Release 0.2.0 would ignore those attributes, but it rejects such a name.
+"""
 
 Lookup = Callable[[FactKind, bytes], Fact | None]
 
@@ -42,12 +47,17 @@ class ClientCertificate:
     """Lower-case hexadecimal, without leading zeros."""
     expires_s: int
     der: bytes
+    operations: tuple[str, ...] | None = None
+    """The names of the permitted operations, or None for all."""
 
     @classmethod
     def read(cls, der: bytes) -> "ClientCertificate":
         """Parses a DER certificate. Raises `ValueError`."""
         loaded = x509.load_der_x509_certificate(der)
-        return cls(certified_name(der), f"{loaded.serial_number:x}", int(loaded.not_valid_after_utc.timestamp()), der)
+        name, expires_s = certified_name(der), int(loaded.not_valid_after_utc.timestamp())
+        units = loaded.subject.get_attributes_for_oid(NameOID.ORGANIZATIONAL_UNIT_NAME)
+        operations = tuple(str(unit.value) for unit in units) if name.endswith(LIMITED) else None
+        return cls(name.removesuffix(LIMITED), f"{loaded.serial_number:x}", expires_s, der, operations)
 
     @property
     def issued_s(self) -> int:
@@ -101,7 +111,15 @@ def requested_key(request: bytes) -> bytes:
     return key.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
-def issue(tenant: Tenant, name: str, public_key: bytes, *, issued_s: int, entropy: Entropy) -> ClientCertificate:
+def issue(
+    tenant: Tenant,
+    name: str,
+    public_key: bytes,
+    *,
+    issued_s: int,
+    entropy: Entropy,
+    operations: Sequence[str] | None = None,
+) -> ClientCertificate:
     """Issues a certificate for TLS client authentication only. `public_key`: RSA or EC, SubjectPublicKeyInfo, DER."""
     ca, ca_key = x509.load_der_x509_certificate(tenant.ca), load_der_private_key(tenant.authority.private_key, None)
     key = load_der_public_key(public_key)
@@ -111,10 +129,12 @@ def issue(tenant: Tenant, name: str, public_key: bytes, *, issued_s: int, entrop
         digital_signature=True, content_commitment=False, key_encipherment=False, data_encipherment=False,
         key_agreement=False, key_cert_sign=False, crl_sign=False, encipher_only=False, decipher_only=False,
     )  # fmt: skip
+    subject = [x509.NameAttribute(NameOID.ORGANIZATIONAL_UNIT_NAME, operation) for operation in operations or ()]
+    subject.append(x509.NameAttribute(NameOID.COMMON_NAME, name if operations is None else name + LIMITED))
     signed = (
         x509.CertificateBuilder()
         .issuer_name(ca.subject)
-        .subject_name(x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, name)]))
+        .subject_name(x509.Name(subject))
         .public_key(key)
         .serial_number(int.from_bytes(entropy.random_bytes(SERIAL_BYTES), "big") >> 2 | 1)
         .not_valid_before(ca.not_valid_before_utc)

@@ -1,7 +1,7 @@
 """Encrypt and Decrypt with AES keys (KMIP 1.4, 4.29 and 4.30).
 
-The key is decrypted for the duration of one call, as for `Get`. The client chooses the mode, even ECB: the key is its
-own, and the specification's basic profile requires it.
+A stored key is decrypted for the duration of one call, as for `Get`. The client chooses the mode, even ECB: the key is
+its own, and the specification's basic profile requires it. A key in the tokens is used there, and only with GCM.
 """
 
 from dataclasses import dataclass
@@ -11,6 +11,8 @@ from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.padding import PKCS7
 
+from keycluster.cluster.wire.hsm_mechanisms import DATA_BYTES_MAX, GCM_TAG_BYTES, Mechanism, Operation
+from keycluster.node.hsm.kmip import asymmetric
 from keycluster.node.hsm.kmip.attributes import Name
 from keycluster.node.hsm.kmip.call import Call, Payload
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed
@@ -21,11 +23,11 @@ from keycluster.node.hsm.kmip.spec import (
     ObjectType,
     Padding,
     ResultReason,
-    State,
     Tag,
     UsageMask,
 )
 from keycluster.node.hsm.kmip.ttlv import octets
+from keycluster.node.hsm.kmip.usage import check_is_whole, check_may_use, parameters_of
 
 BLOCK_BYTES: Final = 16
 KEY_BYTES: Final = (16, 24, 32)
@@ -41,8 +43,6 @@ TAG_BYTES: Final = range(12, 17)
 """Allowed GCM tag lengths. Shorter tags are too easy to forge (NIST SP 800-38D, 5.2.1.2)."""
 GCM_SINCE: Final = (1, 4)
 """The first KMIP version with fields for a GCM tag and additional data."""
-READING_STATES: Final = (State.ACTIVE, State.DEACTIVATED, State.COMPROMISED)
-"""States in which a key may decrypt. Data stays readable after its key is deactivated (KMIP 1.4, 3.22)."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -54,15 +54,21 @@ class Parameters:
 
 async def encrypt(call: Call, fields: Fields) -> Payload:
     kept = call.load(fields)
-    _check_may_use(call, kept, encrypts=True)
+    if kept.kind is ObjectType.PUBLIC_KEY:
+        return await asymmetric.encrypt(call, kept, fields)
+    _check_may_use(call, kept, UsageMask.ENCRYPT)
     parameters = _parameters(call, kept, fields)
     data = needed(fields.octets(Tag.DATA), Tag.DATA)
     iv, aad = fields.octets(Tag.IV_COUNTER_NONCE), fields.octets(Tag.AUTHENTICATED_ENCRYPTION_ADDITIONAL_DATA)
-    _check_is_whole(fields)
+    check_is_whole(fields)
     fields.end()
     new_iv = b"" if iv is not None else await _new_iv(call, parameters.mode)
-    key = await _aes_key(call, kept)
-    content, tag = _encrypted(key, parameters, iv=_checked(iv or new_iv, parameters.mode), data=data, aad=aad or b"")
+    iv = _checked(iv or new_iv, parameters.mode)
+    if kept.token_key:
+        output = await _in_token(call, kept, Operation(Mechanism.AES_GCM_ENCRYPT, data, nonce=iv, aad=aad or b""))
+        content, tag = output[:-GCM_TAG_BYTES], output[-GCM_TAG_BYTES:]
+    else:
+        content, tag = _encrypted(await _aes_key(call, kept), parameters, iv=iv, data=data, aad=aad or b"")
     return (
         call.identifier(),
         octets(Tag.DATA, content),
@@ -73,16 +79,23 @@ async def encrypt(call: Call, fields: Fields) -> Payload:
 
 async def decrypt(call: Call, fields: Fields) -> Payload:
     kept = call.load(fields)
-    _check_may_use(call, kept, encrypts=False)
+    if kept.kind is ObjectType.PRIVATE_KEY:
+        return await asymmetric.decrypt(call, kept, fields)
+    _check_may_use(call, kept, UsageMask.DECRYPT)
     parameters = _parameters(call, kept, fields)
     data, tag = needed(fields.octets(Tag.DATA), Tag.DATA), fields.octets(Tag.AUTHENTICATED_ENCRYPTION_TAG)
     iv, aad = fields.octets(Tag.IV_COUNTER_NONCE), fields.octets(Tag.AUTHENTICATED_ENCRYPTION_ADDITIONAL_DATA)
-    _check_is_whole(fields)
+    check_is_whole(fields)
     fields.end()
     if parameters.mode is not CipherMode.ECB:
         needed(iv, Tag.IV_COUNTER_NONCE)
     if parameters.mode is CipherMode.GCM and len(needed(tag, Tag.AUTHENTICATED_ENCRYPTION_TAG)) not in TAG_BYTES:
         raise KmipRefusal(ResultReason.INVALID_FIELD, "the tag is too short or too long")
+    if kept.token_key:
+        if len(tag or b"") != GCM_TAG_BYTES:
+            raise _only_gcm()
+        operation = Operation(Mechanism.AES_GCM_DECRYPT, data + (tag or b""), nonce=iv or b"", aad=aad or b"")
+        return call.identifier(), octets(Tag.DATA, await _in_token(call, kept, operation))
     key = await _aes_key(call, kept)
     try:
         plain = _decrypted(key, parameters, iv=_checked(iv or b"", parameters.mode), data=data, aad=aad or b"", tag=tag)
@@ -94,22 +107,15 @@ async def decrypt(call: Call, fields: Fields) -> Payload:
 # Request validation.
 
 
-def _check_may_use(call: Call, kept: ManagedObject, *, encrypts: bool) -> None:
-    state, now_s = kept.state(call.now_s), call.now_s
-    start, stop = kept.number(Name.PROCESS_START_DATE), kept.number(Name.PROTECT_STOP_DATE)
+def _check_may_use(call: Call, kept: ManagedObject, usage: UsageMask) -> None:
     if kept.kind is not ObjectType.SYMMETRIC_KEY or kept.number(Name.ALGORITHM) not in (None, Algorithm.AES):
-        raise KmipRefusal(ResultReason.PERMISSION_DENIED, "only AES keys can encrypt and decrypt")
-    if not (kept.number(Name.USAGE_MASK) or 0) & (UsageMask.ENCRYPT if encrypts else UsageMask.DECRYPT):
-        raise KmipRefusal(ResultReason.PERMISSION_DENIED, "the key's usage mask doesn't allow this")
-    fits = state is State.ACTIVE and (stop is None or now_s < stop) if encrypts else state in READING_STATES
-    if not fits or (start is not None and now_s < start):
-        raise KmipRefusal(ResultReason.PERMISSION_DENIED, "the key's state or dates don't allow this now")
+        message = "Encrypt needs an AES key or an RSA public key, and Decrypt an AES key or an RSA private key"
+        raise KmipRefusal(ResultReason.PERMISSION_DENIED, message)
+    check_may_use(call, kept, usage)
 
 
 def _parameters(call: Call, kept: ManagedObject, fields: Fields) -> Parameters:
-    """Returns the request's Cryptographic Parameters, or else the first ones stored with the object."""
-    item = fields.one(Tag.CRYPTOGRAPHIC_PARAMETERS) or kept.value(Name.PARAMETERS)
-    chosen = Fields(needed(item, Tag.CRYPTOGRAPHIC_PARAMETERS))
+    chosen = parameters_of(kept, fields)
     mode = needed(chosen.enumeration(Tag.BLOCK_CIPHER_MODE, CipherMode), Tag.BLOCK_CIPHER_MODE)
     padding = chosen.enumeration(Tag.PADDING_METHOD, Padding)
     tag_bytes = chosen.integer(Tag.TAG_LENGTH) or TAG_BYTES[-1]
@@ -119,14 +125,14 @@ def _parameters(call: Call, kept: ManagedObject, fields: Fields) -> Parameters:
         raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "GCM needs KMIP 1.4")
     if tag_bytes not in TAG_BYTES:
         raise KmipRefusal(ResultReason.INVALID_FIELD, f"a tag must have {TAG_BYTES[0]} to {TAG_BYTES[-1]} bytes")
+    if kept.token_key and (mode, tag_bytes) != (CipherMode.GCM, GCM_TAG_BYTES):
+        raise _only_gcm()
     return Parameters(mode, padding is Padding.PKCS5 and mode in (CipherMode.CBC, CipherMode.ECB), tag_bytes)
 
 
-def _check_is_whole(fields: Fields) -> None:
-    """Rejects multi-part (streaming) operations. A single part that is marked both first and last is accepted."""
-    is_first, is_last = fields.boolean(Tag.INIT_INDICATOR), fields.boolean(Tag.FINAL_INDICATOR)
-    if is_first is not is_last or fields.octets(Tag.CORRELATION_VALUE) is not None:
-        raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, "multi-part encryption and decryption aren't supported")
+def _only_gcm() -> KmipRefusal:
+    message = f"a key in the HSM's tokens supports only GCM, with a tag of {GCM_TAG_BYTES} bytes"
+    return KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, message)
 
 
 async def _new_iv(call: Call, mode: CipherMode) -> bytes:
@@ -141,6 +147,13 @@ def _checked(iv: bytes, mode: CipherMode) -> bytes:
 
 
 # AES.
+
+
+async def _in_token(call: Call, kept: ManagedObject, operation: Operation) -> bytes:
+    if max(len(operation.data) - GCM_TAG_BYTES, len(operation.aad)) > DATA_BYTES_MAX:
+        raise KmipRefusal(ResultReason.INVALID_FIELD, f"a key in the tokens takes at most {DATA_BYTES_MAX:,} bytes")
+    call.detail = operation.mechanism
+    return await call.keeper.token_keys.use(kept.owner, kept.token_key, operation)
 
 
 async def _aes_key(call: Call, kept: ManagedObject) -> bytes:

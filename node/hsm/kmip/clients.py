@@ -14,9 +14,13 @@ from dataclasses import dataclass
 from typing import Final
 
 from keycluster.node.hsm.kmip.certificates import ClientCertificate
+from keycluster.node.hsm.kmip.spec import Operation
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 _NAME: Final = re.compile(KMIP_CLIENT + r"([A-Za-z0-9._-]+)(/[A-Za-z0-9._-]+)?")
+ALWAYS_PERMITTED: Final = (Operation.DISCOVER_VERSIONS, Operation.QUERY)
+OPERATION_NAMES: Final = {each: each.name.lower().replace("_", "-") for each in Operation}
+"""The operations' names in certificates and on the command line."""
 
 
 class NoKmipClient(Exception):
@@ -35,6 +39,10 @@ class KmipClient:
     activates: bool = False
     """Whether the client's new keys are activated immediately."""
     certificate: ClientCertificate | None = None
+
+    def may(self, operation: Operation) -> bool:
+        permitted = None if self.certificate is None else self.certificate.operations
+        return permitted is None or operation in ALWAYS_PERMITTED or OPERATION_NAMES[operation] in permitted
 
 
 def client_of(

@@ -1,6 +1,9 @@
 """The KMIP server's access to its HSM node: the token, the log and the node's readiness."""
 
-from keycluster.cluster.environment import Clock
+from collections.abc import Callable
+from typing import TypeVar
+
+from keycluster.cluster.environment import Clock, Helpers
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmRefusal, MakeKey
 from keycluster.node.hsm.keys import KMIP_KEY, TenantKeys, refusal_of
 from keycluster.node.hsm.kmip.client_access import ClientAccess
@@ -10,6 +13,8 @@ from keycluster.node.hsm.log_files import LogEntry
 from keycluster.node.hsm.membership import MembershipCommands
 from keycluster.node.hsm.rate_limit import KeyUseLimiter
 from keycluster.node.hsm.token.interface import Token, TokenError
+
+T = TypeVar("T")
 
 
 class KmipHost:
@@ -25,6 +30,7 @@ class KmipHost:
         log: HsmLog,
         rate: KeyUseLimiter,
         clock: Clock,
+        helpers: Helpers,
     ) -> None:
         self._members = members
         self._access = access
@@ -33,6 +39,7 @@ class KmipHost:
         self._log = log
         self._rate = rate
         self._clock = clock
+        self._helpers = helpers
 
     async def check(self, client: KmipClient) -> None:
         """Rejects blocked and revoked clients, and all clients while the node isn't ready."""
@@ -47,6 +54,10 @@ class KmipHost:
             return await self._token.random_bytes(count)
         except TokenError as error:
             raise refusal_of(error) from None
+
+    async def compute(self, work: Callable[[], T]) -> T:
+        """Runs an RSA or EC operation off the event loop."""
+        return await self._helpers.compute(work)
 
     async def encrypt(self, content: bytes, aad: bytes) -> bytes:
         """Encrypts under the KMIP key, which all the cluster's tokens hold and no user of the HSM link may use.
@@ -70,9 +81,13 @@ class KmipHost:
         """Decrypts the output of `encrypt`, from any member."""
         return await self._use(Decrypt(KMIP_KEY, content, aad))
 
-    async def _use(self, request: Encrypt | Decrypt) -> bytes:
+    def charge(self) -> None:
+        """Counts one use of a key in the token towards the node's rate limit."""
         if not self._rate.take(1):
             raise HsmRefusal(HsmCode.THROTTLED, "this HSM node's rate limit (uses_per_second) is exceeded")
+
+    async def _use(self, request: Encrypt | Decrypt) -> bytes:
+        self.charge()
         [answer] = await self._keys.use([request])
         if isinstance(answer, HsmRefusal):
             raise answer

@@ -1,6 +1,5 @@
 """Lifecycle operations: Create, Register, Activate, Revoke and Destroy (KMIP 1.4, 4.1, 4.3, 4.19 to 4.21)."""
 
-import uuid
 from typing import Final
 
 from msgspec.structs import replace
@@ -8,43 +7,58 @@ from msgspec.structs import replace
 from keycluster.node.hsm.kmip.attributes import Attribute, Name, at_creation, find, with_value
 from keycluster.node.hsm.kmip.call import Call, Payload
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed
-from keycluster.node.hsm.kmip.objects import TAGS, ManagedObject, implied_attributes, marks, new_key, with_inherent
+from keycluster.node.hsm.kmip.objects import TAGS, ManagedObject, implied_attributes, key_item, marks, with_inherent
 from keycluster.node.hsm.kmip.shared_objects import VersionStep
-from keycluster.node.hsm.kmip.spec import COMPROMISES, Algorithm, ObjectType, ResultReason, RevocationReason, State, Tag
+from keycluster.node.hsm.kmip.spec import (
+    COMPROMISES,
+    Algorithm,
+    KeyFormat,
+    ObjectType,
+    ResultReason,
+    RevocationReason,
+    State,
+    Tag,
+)
 from keycluster.node.hsm.kmip.ttlv import Item, date, enumeration, integer
 
 ALGORITHMS: Final = frozenset(Algorithm)
 AES_BITS: Final = (128, 192, 256)
 DEFAULT_BITS: Final = 256
 HMAC_BITS: Final = range(128, 1_025, 8)
-SET_BY_SERVER: Final = frozenset({Name.DIGEST, Name.ORIGINAL_CREATION_DATE, Name.ACTIVATION_DATE})
+SET_BY_SERVER: Final = frozenset({Name.DIGEST, Name.ORIGINAL_CREATION_DATE, Name.ACTIVATION_DATE, Name.LINK})
 """Attributes that may differ between a request and its retry."""
+INHERENT: Final = (Name.SENSITIVE, Name.ALWAYS_SENSITIVE, Name.EXTRACTABLE, Name.NEVER_EXTRACTABLE)
 
 
 async def create(call: Call, fields: Fields) -> Payload:
     kind = needed(fields.enumeration(Tag.OBJECT_TYPE, ObjectType), Tag.OBJECT_TYPE)
-    attributes = _template(fields)
+    attributes = read_template(fields)
     fields.end()
     if kind is not ObjectType.SYMMETRIC_KEY:
         raise KmipRefusal(ResultReason.INVALID_FIELD, "Create supports only symmetric keys")
     if find(attributes, Name.LENGTH) is None:
         attributes = with_value(attributes, Name.LENGTH, integer(Tag.ATTRIBUTE_VALUE, DEFAULT_BITS))
-    algorithm, bits = _number(attributes, Name.ALGORITHM), _number(attributes, Name.LENGTH)
-    _number(attributes, Name.USAGE_MASK)
+    await _keep(call, kind, await generate_key(call, attributes), attributes, is_generated=True)
+    return enumeration(Tag.OBJECT_TYPE, kind), call.identifier()
+
+
+async def generate_key(call: Call, attributes: tuple[Attribute, ...]) -> Item:
+    """Generates a symmetric key with the algorithm and length in `attributes`."""
+    algorithm, bits = required_number(attributes, Name.ALGORITHM), required_number(attributes, Name.LENGTH)
+    required_number(attributes, Name.USAGE_MASK)
     if algorithm not in ALGORITHMS:
-        raise KmipRefusal(ResultReason.INVALID_FIELD, f"Create doesn't support algorithm {algorithm}")
+        raise KmipRefusal(ResultReason.INVALID_FIELD, f"keys of algorithm {algorithm} can't be generated")
     if bits not in (AES_BITS if algorithm == Algorithm.AES else HMAC_BITS):
         raise KmipRefusal(
             ResultReason.INVALID_FIELD, f"{Algorithm(algorithm).name} doesn't support keys of {bits} bits"
         )
-    key = new_key(algorithm, await call.keeper.host.random_bytes(bits // 8))
-    await _keep(call, kind, key, attributes, is_generated=True)
-    return enumeration(Tag.OBJECT_TYPE, kind), call.identifier()
+    material = await call.keeper.host.random_bytes(bits // 8)
+    return key_item(Tag.SYMMETRIC_KEY, KeyFormat.RAW, material, algorithm=algorithm, bits=bits)
 
 
 async def register(call: Call, fields: Fields) -> Payload:
     kind = needed(fields.enumeration(Tag.OBJECT_TYPE, ObjectType), Tag.OBJECT_TYPE)
-    attributes = _template(fields)
+    attributes = read_template(fields)
     item = needed(fields.one(TAGS[kind]), TAGS[kind])
     fields.end()
     for implied in implied_attributes(kind, item):
@@ -57,8 +71,8 @@ async def register(call: Call, fields: Fields) -> Payload:
     return (call.identifier(),)
 
 
-def _template(fields: Fields) -> tuple[Attribute, ...]:
-    item = fields.one(Tag.TEMPLATE_ATTRIBUTE)
+def read_template(fields: Fields, tag: Tag = Tag.TEMPLATE_ATTRIBUTE) -> tuple[Attribute, ...]:
+    item = fields.one(tag)
     if item is None:
         return ()
     template = Fields(item)
@@ -67,47 +81,55 @@ def _template(fields: Fields) -> tuple[Attribute, ...]:
     return attributes
 
 
-def _number(attributes: tuple[Attribute, ...], name: str) -> int:
+def required_number(attributes: tuple[Attribute, ...], name: str) -> int:
     found = find(attributes, name)
     if found is None or not isinstance(found.value.value, int):
         raise KmipRefusal(ResultReason.INVALID_FIELD, f"a new key needs the attribute {name}")
     return found.value.value
 
 
-async def _keep(
-    call: Call, kind: ObjectType, item: Item, attributes: tuple[Attribute, ...], *, is_generated: bool
-) -> None:
-    """Stores a new object under a new identifier, and sets the ID Placeholder for the rest of the batch."""
+def with_dates(call: Call, attributes: tuple[Attribute, ...]) -> tuple[Attribute, ...]:
+    """Adds the dates that the server sets on a new object, unless the client gave them."""
     if call.client.activates and find(attributes, Name.ACTIVATION_DATE) is None:
         attributes = with_value(attributes, Name.ACTIVATION_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s))
     if find(attributes, Name.ORIGINAL_CREATION_DATE) is None:
         attributes = with_value(attributes, Name.ORIGINAL_CREATION_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s))
-    attributes = with_inherent(kind, item, attributes)
+    return attributes
+
+
+async def _keep(
+    call: Call, kind: ObjectType, item: Item, attributes: tuple[Attribute, ...], *, is_generated: bool
+) -> None:
+    """Stores a new object under a new identifier, and sets the ID Placeholder for the rest of the batch."""
+    attributes = with_inherent(kind, item, with_dates(call, attributes))
     keeper, owner = call.keeper, call.client.owner
-    call.uid = str(uuid.UUID(bytes=keeper.new_identifier(), version=4))
+    call.uid = keeper.new_uid()
     sealed = await keeper.seal(call.uid, item)
     async with keeper.changes(owner):
-        earlier = await _failed_attempt(call, kind, attributes)
-        if earlier is not None and (is_generated or await keeper.open(earlier) == item):
+        earlier = await failed_attempt(call, kind, attributes)
+        if earlier is not None and not earlier.token_key and (is_generated or await keeper.open(earlier) == item):
             call.uid = earlier.uid
-            await keeper.finish_creation(earlier)
+            await keeper.create([earlier])
         else:
             await keeper.make_room(owner)
             await check_names(call, attributes, ResultReason.INVALID_FIELD)
-            await keeper.store(ManagedObject(call.uid, owner, kind, call.now, call.now_s, sealed, attributes))
+            await keeper.create([ManagedObject(call.uid, owner, kind, call.now, call.now_s, sealed, attributes)])
     call.placeholder = call.uid
 
 
-async def _failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attribute, ...]) -> ManagedObject | None:
+async def failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attribute, ...]) -> ManagedObject | None:
     """Finds the object left by an earlier failed request with the same name and attributes.
 
     The retry adopts it. Deleting it would be unsafe, because another member may have received it and served it.
     """
 
-    def given(of: tuple[Attribute, ...]) -> set[Attribute]:
-        return {each for each in of if each.name not in SET_BY_SERVER}
+    # A key pair's public key is compared before the server has added these.
+    ignored = SET_BY_SERVER | {each for each in INHERENT if find(attributes, each) is None}
 
-    for other in await _namesakes(call, attributes):
+    def given(of: tuple[Attribute, ...]) -> set[Attribute]:
+        return {each for each in of if each.name not in ignored}
+
+    for other in await namesakes(call, attributes):
         if call.keeper.is_unacknowledged(other) and other.kind is kind and given(other.attributes) == given(attributes):
             return other
     return None
@@ -115,11 +137,11 @@ async def _failed_attempt(call: Call, kind: ObjectType, attributes: tuple[Attrib
 
 async def check_names(call: Call, attributes: tuple[Attribute, ...], if_taken: ResultReason) -> None:
     """Raises `KmipRefusal` if another of the owner's objects has one of these names and isn't destroyed."""
-    if await _namesakes(call, attributes):
+    if await namesakes(call, attributes):
         raise KmipRefusal(if_taken, "another object has this name")
 
 
-async def _namesakes(call: Call, attributes: tuple[Attribute, ...]) -> list[ManagedObject]:
+async def namesakes(call: Call, attributes: tuple[Attribute, ...]) -> list[ManagedObject]:
     return [
         other
         for named in attributes
@@ -176,6 +198,9 @@ async def destroy(call: Call, fields: Fields) -> Payload:
         state = kept.state(call.now_s)
         if state is State.ACTIVE or not kept.sealed:
             raise KmipRefusal(ResultReason.PERMISSION_DENIED, f"the object is {_words(state)}")
+        if kept.token_key:  # First, so that a crash can't leave a key in the tokens whose object says "destroyed".
+            await call.keeper.require_second_az()
+            await call.keeper.token_keys.delete(kept.owner, kept.token_key)
         destroyed = Name.DESTROY_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s)
         await _change(call, replace(kept, sealed=b""), destroyed, weight=VersionStep.DESTRUCTION)
     return (call.identifier(),)

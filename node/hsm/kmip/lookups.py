@@ -5,6 +5,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
 from keycluster.node.hsm.kmip.attributes import (
     Attribute,
     Name,
@@ -21,8 +22,10 @@ from keycluster.node.hsm.kmip.call import Call, Payload
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed, value_of
 from keycluster.node.hsm.kmip.life import check_names
 from keycluster.node.hsm.kmip.objects import ManagedObject, in_format
+from keycluster.node.hsm.kmip.public_keys import converted_public_key
 from keycluster.node.hsm.kmip.required import completed
-from keycluster.node.hsm.kmip.spec import ResultReason, StorageStatus, Tag
+from keycluster.node.hsm.kmip.spec import ObjectType, ResultReason, StorageStatus, Tag
+from keycluster.node.hsm.kmip.token_keys import SHARED_GROUP
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, enumeration, integer, text
 
 LOCATED_MAX: Final = 10_000
@@ -48,11 +51,25 @@ async def locate(call: Call, fields: Fields) -> Payload:
         if (StorageStatus.ONLINE if kept.sealed else StorageStatus.DESTROYED) in storage
         and _fits(call, await completed(call.keeper, kept, names), wanted)
     ]
-    newest_first = sorted(found)[offset or 0 :][: min(count_max or LOCATED_MAX, LOCATED_MAX)]
+    found.sort()
+    if StorageStatus.ONLINE in storage and any(map(_selects_shared, wanted)):
+        shared = call.keeper.token_keys.shared(call.client.owner)
+        found += sorted((-kept.initial_at, kept.uid) for kept in shared if _fits(call, kept, wanted))
+    newest_first = found[offset or 0 :][: min(count_max or LOCATED_MAX, LOCATED_MAX)]
     uids = [uid for _, uid in newest_first]
     call.placeholder = uids[0] if len(uids) == 1 else ""
     located = () if offset is None else (integer(Tag.LOCATED_ITEMS, len(found)),)
     return *located, *(text(Tag.UNIQUE_IDENTIFIER, uid) for uid in uids)
+
+
+def _selects_shared(wanted: Attribute) -> bool:
+    """Whether a Locate asks for shared keys.
+
+    Other searches omit them: otherwise any crypto user could get a client to encrypt under that user's key.
+    """
+    if wanted.name == Name.NAME:
+        return (Fields(wanted.value).text(Tag.NAME_VALUE) or "").startswith(CRYPTO_USER)
+    return wanted.name == Name.OBJECT_GROUP and wanted.value.value == SHARED_GROUP
 
 
 def _wanted(given: RequestAttribute) -> Attribute:
@@ -97,7 +114,13 @@ async def get(call: Call, fields: Fields) -> Payload:
         raise KmipRefusal(ResultReason.SENSITIVE, "the object is sensitive, so it can't be exported")
     item = await call.keeper.open(kept)
     if wanted is not None:
-        item = in_format(kept.kind, item, value_of(wanted, Kind.ENUMERATION, int))
+        key_format = value_of(wanted, Kind.ENUMERATION, int)
+        try:
+            item = in_format(kept.kind, item, key_format)
+        except KmipRefusal:
+            if kept.kind is not ObjectType.PUBLIC_KEY or (converted := converted_public_key(item, key_format)) is None:
+                raise
+            item = converted
     return enumeration(Tag.OBJECT_TYPE, kept.kind), call.identifier(), item
 
 

@@ -4,22 +4,24 @@ Objects use envelope encryption: each has its own data key, which the token encr
 32 bytes, which every module accepts, regardless of the object's size. Each data key encrypts only once.
 """
 
-from collections.abc import AsyncIterator, Iterable
+import uuid
+from collections.abc import AsyncIterator, Iterable, Sequence
 from typing import Final
 
 import msgspec
 import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from msgspec import Struct
 
 from keycluster.cluster.environment import Entropy
 from keycluster.node.hsm.kmip.attributes import Attribute
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.host import KmipHost
-from keycluster.node.hsm.kmip.objects import ManagedObject, marks
+from keycluster.node.hsm.kmip.objects import SEALED, ManagedObject, Sealed, marks
+from keycluster.node.hsm.kmip.public_keys import public_key_item
 from keycluster.node.hsm.kmip.shared_objects import SharedObjects, VersionStep, all_marks
-from keycluster.node.hsm.kmip.spec import ResultReason
+from keycluster.node.hsm.kmip.spec import ObjectType, ResultReason
+from keycluster.node.hsm.kmip.token_keys import TokenKeys
 from keycluster.node.hsm.kmip.ttlv import Item, decode, encode
 
 OBJECTS_MAX: Final = 50_000
@@ -33,21 +35,12 @@ READ_AT_ONCE: Final = 64
 _NONCE: Final = bytes(12)
 
 
-class _Sealed(Struct, frozen=True, array_like=True):
-    data_key: bytes
-    """The data key, encrypted by the token."""
-    content: bytes
-    """The object, encrypted under the data key."""
-
-
-_sealed: msgspec.msgpack.Decoder[_Sealed] = msgspec.msgpack.Decoder(_Sealed)
-
-
 class ManagedObjectStore:
     """The store of managed objects. All methods may raise `HsmRefusal`."""
 
-    def __init__(self, host: KmipHost, shared: SharedObjects, entropy: Entropy) -> None:
+    def __init__(self, host: KmipHost, shared: SharedObjects, token_keys: TokenKeys, entropy: Entropy) -> None:
         self.host = host
+        self.token_keys = token_keys
         self._shared = shared
         self._entropy = entropy
         self._changing: dict[str, trio.Lock] = {}
@@ -57,22 +50,32 @@ class ManagedObjectStore:
         return self._changing.setdefault(owner, trio.Lock())
 
     def load(self, owner: str, uid: str) -> ManagedObject:
-        """Returns an object. Raises the same `KmipRefusal` whether it belongs to another owner or doesn't exist."""
+        """Returns a stored object. Raises the same `KmipRefusal` whether it is another owner's or doesn't exist."""
         found = self._shared.get(uid)
         if found is None or found.owner != owner:
+            if self.token_keys.find_shared(owner, uid) is not None:
+                raise KmipRefusal(ResultReason.PERMISSION_DENIED, "a crypto user has shared this key for use only")
             raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "there is no such object")
         return found
 
+    def find(self, owner: str, uid: str) -> ManagedObject | None:
+        """Returns a stored object, even if its creation hasn't finished."""
+        found = self._shared.get(uid, even_withheld=True)
+        return found if found is not None and found.owner == owner else None
+
+    async def create(self, objects: Sequence[ManagedObject]) -> None:
+        """Stores new objects, or completes their failed creation. Returns once they are on disk in two AZs."""
+        await self._shared.create(objects)
+
+    async def require_second_az(self) -> None:
+        await self._shared.probe()
+
     async def store(self, kept: ManagedObject, weight: VersionStep = VersionStep.CHANGE) -> None:
-        """Stores the object, and returns once it is on disk in two AZs."""
+        """Updates the object, and returns once it is on disk in two AZs."""
         await self._shared.put(kept, weight)
 
     def is_unacknowledged(self, kept: ManagedObject) -> bool:
         return self._shared.is_unacknowledged(kept)
-
-    async def finish_creation(self, kept: ManagedObject) -> None:
-        """Completes a failed creation, and returns once the object is on disk in two AZs."""
-        await self._shared.finish_creation(kept.uid)
 
     async def search(
         self, owner: str, wanted: Iterable[Attribute] = (), *, even_withheld: bool = False
@@ -86,33 +89,40 @@ class ManagedObjectStore:
             if count % READ_AT_ONCE == 0:
                 await trio.lowlevel.checkpoint()
 
-    async def make_room(self, owner: str) -> None:
-        """If the owner is at the object limit, drops a destroyed object's metadata, or raises `KmipRefusal`."""
-        if len(await self._shared.find(owner)) < OBJECTS_MAX:
+    async def make_room(self, owner: str, count: int = 1) -> None:
+        """If `count` more objects would exceed the owner's limit, purges destroyed ones, or raises `KmipRefusal`."""
+        excess = len(await self._shared.find(owner)) + count - OBJECTS_MAX
+        if excess <= 0:
             return
         async for kept in self.search(owner):
             if not kept.sealed:
                 await self._shared.forget(kept)
-                return
+                count, excess = count - 1, excess - 1
+                if not count or not excess:
+                    return
         raise KmipRefusal(ResultReason.GENERAL_FAILURE, f"the client has reached its limit of {OBJECTS_MAX:,} objects")
 
     # Object contents.
 
-    def new_identifier(self) -> bytes:
-        return self._entropy.random_bytes(16)
+    def new_uid(self) -> str:
+        return str(uuid.UUID(bytes=self._entropy.random_bytes(16), version=4))
 
     async def seal(self, uid: str, item: Item) -> bytes:
         content = encode(item)
         if len(content) > OBJECT_BYTES_MAX:
             raise KmipRefusal(ResultReason.INVALID_FIELD, f"an object can have at most {OBJECT_BYTES_MAX} bytes")
         key, aad = self._entropy.random_bytes(DATA_KEY_BYTES), _aad(uid)
-        sealed = _Sealed(await self.host.encrypt(key, aad), AESGCM(key).encrypt(_NONCE, content, aad))
+        sealed = Sealed(await self.host.encrypt(key, aad), AESGCM(key).encrypt(_NONCE, content, aad))
         return msgspec.msgpack.encode(sealed)
 
     async def open(self, kept: ManagedObject) -> Item:
         if not kept.sealed:
             raise KmipRefusal(ResultReason.ITEM_NOT_FOUND, "the object has been destroyed")
-        sealed, aad = _sealed.decode(kept.sealed), _aad(kept.uid)
+        if kept.token_key:
+            if kept.kind is not ObjectType.PUBLIC_KEY:
+                raise KmipRefusal(ResultReason.NOT_EXTRACTABLE, "the key can't leave the HSM")
+            return public_key_item(self.token_keys.describe(kept.owner, kept.token_key).public)
+        sealed, aad = SEALED.decode(kept.sealed), _aad(kept.uid)
         key = await self.host.decrypt(sealed.data_key, aad)
         try:
             return decode(AESGCM(key).decrypt(_NONCE, sealed.content, aad))

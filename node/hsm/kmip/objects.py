@@ -8,12 +8,13 @@ from collections.abc import Callable, Iterable, Mapping
 from hashlib import sha256
 from typing import Final
 
+import msgspec
 from msgspec import Struct
 
 from keycluster.cluster.types import SECOND
 from keycluster.node.hsm.kmip.attributes import RULES, Attribute, AttributeInstance, Name, attribute, find, with_value
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, needed, value_of
-from keycluster.node.hsm.kmip.spec import SHA_256, KeyFormat, ObjectType, ResultReason, State, Tag
+from keycluster.node.hsm.kmip.spec import HashingAlgorithm, KeyFormat, ObjectType, ResultReason, State, Tag
 from keycluster.node.hsm.kmip.ttlv import (
     Item,
     Kind,
@@ -38,6 +39,21 @@ TAGS: Final = {
 """The tag of the structure that holds each object type in requests and responses."""
 
 
+class Sealed(Struct, frozen=True, array_like=True):
+    data_key: bytes
+    """The data key, encrypted by the token. Empty for a key that stays in the tokens."""
+    content: bytes
+    """The object, encrypted under the data key, or the name of the key in the tokens."""
+
+
+SEALED: Final[msgspec.msgpack.Decoder[Sealed]] = msgspec.msgpack.Decoder(Sealed)
+
+
+def token_reference(name: bytes) -> bytes:
+    """Returns the `sealed` field of an object whose key stays in the tokens."""
+    return msgspec.msgpack.encode(Sealed(b"", name))
+
+
 class ManagedObject(Struct, frozen=True, array_like=True):
     """A KMIP object, as replicated between the cluster's members."""
 
@@ -49,7 +65,7 @@ class ManagedObject(Struct, frozen=True, array_like=True):
     """Creation time, in nanoseconds since the epoch so that the objects of one batch are ordered."""
     changed_s: int
     sealed: bytes
-    """The encrypted object. Empty once it is destroyed."""
+    """An encoded `Sealed`. Empty once it is destroyed."""
     attributes: tuple[Attribute, ...]
     version: int = 0
     """Version of the signed record that this was read from, or 0 for a new object."""
@@ -60,6 +76,12 @@ class ManagedObject(Struct, frozen=True, array_like=True):
     @property
     def initial_s(self) -> int:
         return self.initial_at // SECOND
+
+    @property
+    def token_key(self) -> bytes:
+        """The name of the application key that this object refers to, or b"" if it has its own content."""
+        sealed = SEALED.decode(self.sealed) if self.sealed else None
+        return b"" if sealed is None or sealed.data_key else sealed.content
 
     def value(self, name: str) -> Item | None:
         """Returns the value of an attribute's first instance, or None."""
@@ -131,16 +153,16 @@ def _text(given: Attribute) -> str | None:
 # Object contents.
 
 
-def new_key(algorithm: int, material: bytes) -> Item:
-    """Builds a symmetric key structure, as `Get` returns it."""
+def key_item(tag: Tag, key_format: int, material: bytes, *, algorithm: int, bits: int) -> Item:
+    """Builds a key's structure, as `Get` returns it."""
     return structure(
-        Tag.SYMMETRIC_KEY,
+        tag,
         structure(
             Tag.KEY_BLOCK,
-            enumeration(Tag.KEY_FORMAT_TYPE, KeyFormat.RAW),
+            enumeration(Tag.KEY_FORMAT_TYPE, key_format),
             structure(Tag.KEY_VALUE, octets(Tag.KEY_MATERIAL, material)),
             enumeration(Tag.CRYPTOGRAPHIC_ALGORITHM, algorithm),
-            integer(Tag.CRYPTOGRAPHIC_LENGTH, len(material) * 8),
+            integer(Tag.CRYPTOGRAPHIC_LENGTH, bits),
         ),
     )
 
@@ -199,8 +221,8 @@ def digest(kind: ObjectType, item: Item) -> Item:
         value, format_type = needed(block.one(Tag.KEY_VALUE), Tag.KEY_VALUE), block.one(Tag.KEY_FORMAT_TYPE)
         material = value if value.kind is Kind.BYTES else needed(Fields(value).one(Tag.KEY_MATERIAL), Tag.KEY_MATERIAL)
         content = material.value if isinstance(material.value, bytes) else encode(material)
-    hashed = octets(Tag.DIGEST_VALUE, sha256(content).digest())
-    return structure(Tag.ATTRIBUTE_VALUE, enumeration(Tag.HASHING_ALGORITHM, SHA_256), hashed, format_type)
+    hashing = enumeration(Tag.HASHING_ALGORITHM, HashingAlgorithm.SHA256)
+    return structure(Tag.ATTRIBUTE_VALUE, hashing, octets(Tag.DIGEST_VALUE, sha256(content).digest()), format_type)
 
 
 def key_material(item: Item) -> bytes:
@@ -233,7 +255,7 @@ def in_format(kind: ObjectType, item: Item, wanted: int) -> Item:
 
 
 _FORMATS: Final = {
-    ObjectType.SYMMETRIC_KEY: frozenset(KeyFormat),
+    ObjectType.SYMMETRIC_KEY: frozenset({KeyFormat.RAW, KeyFormat.OPAQUE, KeyFormat.TRANSPARENT_SYMMETRIC_KEY}),
     ObjectType.SECRET_DATA: frozenset({KeyFormat.RAW, KeyFormat.OPAQUE}),
 }
 

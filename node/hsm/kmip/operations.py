@@ -1,6 +1,7 @@
 """Executes KMIP requests: runs the operations of a batch in order, and records each in the node's log."""
 
 from collections.abc import Mapping
+from contextlib import suppress
 from typing import Final
 
 import structlog
@@ -10,7 +11,8 @@ from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
-from keycluster.node.hsm.kmip import ciphers, life, lookups
+from keycluster.node.hsm.applications.keys import ApplicationKeys
+from keycluster.node.hsm.kmip import asymmetric, ciphers, key_pairs, life, lookups, rekey
 from keycluster.node.hsm.kmip.call import Call, Handler, Payload
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal, value_of, words_of
@@ -20,6 +22,7 @@ from keycluster.node.hsm.kmip.object_store import ManagedObjectStore
 from keycluster.node.hsm.kmip.objects import TAGS
 from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.kmip.spec import VERSIONS, Operation, QueryFunction, ResultReason, Tag
+from keycluster.node.hsm.kmip.token_keys import TokenKeys
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, enumeration, text
 
 VENDOR: Final = "Keycluster"
@@ -30,13 +33,13 @@ NODE_STOPS_ON: Final = (StoreError, InvariantBroken)
 log = structlog.get_logger(__name__)
 
 
-async def query(_call: Call, fields: Fields) -> Payload:
+async def query(call: Call, fields: Fields) -> Payload:
     """Lists the server's capabilities. Unsupported query functions are ignored."""
     asked = {value_of(item, Kind.ENUMERATION, int) for item in fields.all(Tag.QUERY_FUNCTION)}
     fields.end()
     answer: list[Item] = []
     if QueryFunction.OPERATIONS in asked:
-        answer += (enumeration(Tag.OPERATION, operation) for operation in HANDLERS)
+        answer += (enumeration(Tag.OPERATION, operation) for operation in HANDLERS if call.client.may(operation))
     if QueryFunction.OBJECTS in asked:
         answer += (enumeration(Tag.OBJECT_TYPE, kind) for kind in TAGS)
     if QueryFunction.SERVER_INFORMATION in asked:
@@ -55,7 +58,9 @@ HANDLERS: Final[Mapping[Operation, Handler]] = {
     Operation.DISCOVER_VERSIONS: discover_versions,
     Operation.QUERY: query,
     Operation.CREATE: life.create,
+    Operation.CREATE_KEY_PAIR: key_pairs.create_key_pair,
     Operation.REGISTER: life.register,
+    Operation.REKEY: rekey.rekey,
     Operation.LOCATE: lookups.locate,
     Operation.GET: lookups.get,
     Operation.GET_ATTRIBUTES: lookups.get_attributes,
@@ -68,6 +73,8 @@ HANDLERS: Final[Mapping[Operation, Handler]] = {
     Operation.DESTROY: life.destroy,
     Operation.ENCRYPT: ciphers.encrypt,
     Operation.DECRYPT: ciphers.decrypt,
+    Operation.SIGN: asymmetric.sign,
+    Operation.SIGNATURE_VERIFY: asymmetric.signature_verify,
 }
 
 UNRECORDED: Final = frozenset({Operation.DISCOVER_VERSIONS, Operation.QUERY})
@@ -77,8 +84,10 @@ UNRECORDED: Final = frozenset({Operation.DISCOVER_VERSIONS, Operation.QUERY})
 class KmipOperations:
     """Executes KMIP operations on an HSM node."""
 
-    def __init__(self, host: KmipHost, shared: SharedObjects, *, clock: Clock, entropy: Entropy) -> None:
-        self._keeper = ManagedObjectStore(host, shared, entropy)
+    def __init__(
+        self, host: KmipHost, shared: SharedObjects, keys: ApplicationKeys, *, clock: Clock, entropy: Entropy
+    ) -> None:
+        self._keeper = ManagedObjectStore(host, shared, TokenKeys(keys, host, entropy=entropy), entropy)
         self._clock = clock
 
     def now_s(self) -> int:
@@ -97,7 +106,7 @@ class KmipOperations:
 
     async def _carry_out(self, call: Call, item: RequestItem) -> Response:
         """Runs one operation, and logs it before returning the result, even if that is an error."""
-        call.uid, call.now = "", self._clock.wall()
+        call.uid, call.detail, call.now = "", "", self._clock.wall()
         payload, refusal = await _attempt(call, item)
         if item.operation not in UNRECORDED:
             name = "Unsupported"  # The operation is a metric's label, so a client must not be able to choose it.
@@ -107,7 +116,9 @@ class KmipOperations:
                 call.uid = f"operation {item.operation}"
             outcome = "" if refusal is None else refusal.outcome
             try:
-                await self._keeper.host.record(call.client, f"KMIP {name}", call.uid, outcome)
+                await self._keeper.host.record(
+                    call.client, f"KMIP {name}", f"{call.uid} {call.detail}".strip(), outcome
+                )
             except HsmRefusal as failure:
                 return Response(refusal=_translated(failure), item=item)
         return Response(payload, refusal, item)
@@ -119,7 +130,10 @@ async def _attempt(call: Call, item: RequestItem) -> tuple[Payload, KmipRefusal 
         return (), refusal
     try:
         await call.keeper.host.check(call.client)
-        return await HANDLERS[Operation(item.operation)](call, Fields(item.payload)), None
+        operation, fields = Operation(item.operation), Fields(item.payload)
+        if not call.client.may(operation):
+            return (), _not_permitted(call, operation, fields)
+        return await HANDLERS[operation](call, fields), None
     except KmipRefusal as refusal:
         return (), refusal
     except HsmRefusal as failure:
@@ -130,6 +144,13 @@ async def _attempt(call: Call, item: RequestItem) -> tuple[Payload, KmipRefusal 
         fault = _place_of(error)
         log.error("internal error in a KMIP operation", operation=item.operation, fault=fault)  # noqa: TRY400
         return (), KmipRefusal(ResultReason.GENERAL_FAILURE, "internal error in the HSM node", outcome=FAULT)
+
+
+def _not_permitted(call: Call, operation: Operation, fields: Fields) -> KmipRefusal:
+    with suppress(KmipRefusal):
+        call.uid = call.about(fields)  # So that the log shows which object the client tried.
+    message = f"the client's certificate doesn't permit {words_of(operation)}"
+    return KmipRefusal(ResultReason.PERMISSION_DENIED, message, outcome="OperationNotPermitted")
 
 
 def _place_of(error: Exception) -> str:

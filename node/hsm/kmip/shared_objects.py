@@ -8,7 +8,7 @@ or out of space fails the request before anything has changed. If the second fai
 from clients), and appears only if another AZ receives it later.
 """
 
-from collections.abc import Iterable
+from collections.abc import Iterable, Sequence
 from enum import IntEnum
 from typing import Final
 
@@ -68,32 +68,32 @@ class SharedObjects:
         )
 
     async def put(self, kept: ManagedObject, weight: VersionStep = VersionStep.CHANGE) -> None:
-        """Writes the object, and returns once it is on disk in two AZs and on all reachable members.
+        """Updates the object, and returns once it is on disk in two AZs and on all reachable members.
 
         Raises `KmipRefusal` if the object was modified since it was read, or is too large. Raises `HsmRefusal` if no
         second AZ is available. If that AZ was lost during the write, the write may still take effect.
         """
-        content = msgspec.msgpack.encode(msgspec.structs.replace(kept, version=0))
-        if len(content) > FACT_BYTES_MAX:
-            raise KmipRefusal(ResultReason.INVALID_FIELD, f"an object can have at most {FACT_BYTES_MAX} bytes")
-        if kept.version:
-            await self._say(kept.uid, kept.version, content, weight)
-            return
-        await self._probe()
-        await self._sharing.say_withheld(_name(kept.uid), content)
-        await self.finish_creation(kept.uid)
+        await self._say(kept.uid, kept.version, _encode(kept), weight)
 
-    async def finish_creation(self, uid: str) -> None:
-        """Copies a new object to another AZ, and then makes it visible in this one. Raises `HsmRefusal`."""
-        fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
-        assert fact is not None
-        self._unacknowledged.add(uid)
+    async def create(self, objects: Sequence[ManagedObject]) -> None:
+        """Stores the objects that are new, copies all to another AZ in one message, and then makes them visible.
+
+        Raises `KmipRefusal` if one is too large, and `HsmRefusal` if no second AZ is available.
+        """
+        new = {_name(each.uid): _encode(each) for each in objects if not each.version}
+        if new:
+            await self.probe()
+        for name, content in new.items():
+            await self._sharing.say_withheld(name, content)
+        uids = [each.uid for each in objects]
+        facts = [fact for uid in uids if (fact := self._sharing.store.get(FactKind.OBJECT, _name(uid))) is not None]
+        self._unacknowledged.update(uids)
         elsewhere = self._in_other_azs()
-        if not await self._tell(fact, elsewhere):
+        if not await self._tell(facts, elsewhere):
             raise _too_few_copies()
-        await self._sharing.release([fact])
-        await self._tell(fact, self._sharing.others().keys() - elsewhere)
-        self._unacknowledged.discard(uid)
+        await self._sharing.release(facts)
+        await self._tell(facts, self._sharing.others().keys() - elsewhere)
+        self._unacknowledged.difference_update(uids)
 
     async def forget(self, kept: ManagedObject) -> None:
         """Replaces the object with a tombstone that has only its identifier."""
@@ -102,7 +102,7 @@ class SharedObjects:
     async def _say(self, uid: str, version: int, content: bytes, weight: VersionStep) -> None:
         name, sharing = _name(uid), self._sharing
         if weight is not VersionStep.REVOCATION:  # Revoking a compromised key on one member is better than on none.
-            await self._probe()
+            await self.probe()
         known = sharing.store.get(FactKind.OBJECT, name)
         if (0 if known is None else known.version) != version:
             raise KmipRefusal(ResultReason.GENERAL_FAILURE, OVERTAKEN_TEXT)
@@ -110,23 +110,23 @@ class SharedObjects:
             fact = await sharing.say(FactKind.OBJECT, name, content, leap=weight)
         except TokenError as error:
             raise refusal_of(error) from None
-        if not await self._tell(fact) & self._in_other_azs():
+        if not await self._tell([fact]) & self._in_other_azs():
             raise _too_few_copies()
         if sharing.store.get(FactKind.OBJECT, name) != fact:
             raise KmipRefusal(ResultReason.GENERAL_FAILURE, OVERTAKEN_TEXT)
 
-    async def _probe(self) -> None:
+    async def probe(self) -> None:
         """Raises `HsmRefusal` unless a member in another AZ can write to its disk."""
         reached = self._in_other_azs() & self._others.reached
-        if not reached or not await self._tell(await write_report(self._sharing), reached):
+        if not reached or not await self._tell([await write_report(self._sharing)], reached):
             raise _too_few_copies()
 
-    async def _tell(self, fact: Fact, only: set[NodeId] | None = None) -> set[NodeId]:
-        """Sends a record to other members, and returns those that stored it.
+    async def _tell(self, facts: Sequence[Fact], only: set[NodeId] | None = None) -> set[NodeId]:
+        """Sends records to other members, and returns those that stored them.
 
         Includes the key that encrypts objects: a lagging member may lack it, which would make its copy useless.
         """
-        return await self._others.tell([*self._sharing.keys.get(KMIP_KEY, {}).values(), fact], only=only)
+        return await self._others.tell([*self._sharing.keys.get(KMIP_KEY, {}).values(), *facts], only=only)
 
     def _in_other_azs(self) -> set[NodeId]:
         return {node for node, member in self._sharing.others().items() if member.az != self._sharing.me.az}
@@ -169,6 +169,13 @@ def all_marks(owner: str, texts: Iterable[str] = ()) -> list[str]:
 
 def _name(uid: str) -> bytes:
     return KMIP_OBJECT + uid.encode()
+
+
+def _encode(kept: ManagedObject) -> bytes:
+    content = msgspec.msgpack.encode(msgspec.structs.replace(kept, version=0))
+    if len(content) > FACT_BYTES_MAX:
+        raise KmipRefusal(ResultReason.INVALID_FIELD, f"an object can have at most {FACT_BYTES_MAX} bytes")
+    return content
 
 
 def _too_few_copies() -> HsmRefusal:

@@ -25,6 +25,7 @@ class Tag(IntEnum):
     CERTIFICATE_SUBJECT_DISTINGUISHED_NAME = 0x42001C
     CERTIFICATE_TYPE = 0x42001D
     CERTIFICATE_VALUE = 0x42001E
+    COMMON_TEMPLATE_ATTRIBUTE = 0x42001F
     COMPROMISE_OCCURRENCE_DATE = 0x420021
     CRITICALITY_INDICATOR = 0x420026
     CRYPTOGRAPHIC_ALGORITHM = 0x420028
@@ -42,23 +43,31 @@ class Tag(IntEnum):
     KEY_VALUE = 0x420045
     KEY_WRAPPING_DATA = 0x420046
     KEY_WRAPPING_SPECIFICATION = 0x420047
+    LINK_TYPE = 0x42004B
+    LINKED_OBJECT_IDENTIFIER = 0x42004C
     MAXIMUM_ITEMS = 0x42004F
     MAXIMUM_RESPONSE_SIZE = 0x420050
     MESSAGE_EXTENSION = 0x420051
     NAME_TYPE = 0x420054
     NAME_VALUE = 0x420055
     OBJECT_TYPE = 0x420057
+    OFFSET = 0x420058
     OPAQUE_DATA_TYPE = 0x420059
     OPAQUE_DATA_VALUE = 0x42005A
     OPAQUE_OBJECT = 0x42005B
     OPERATION = 0x42005C
     PADDING_METHOD = 0x42005F
     PRIVATE_KEY = 0x420064
+    PRIVATE_KEY_TEMPLATE_ATTRIBUTE = 0x420065
+    PRIVATE_KEY_UNIQUE_IDENTIFIER = 0x420066
     PROTOCOL_VERSION = 0x420069
     PROTOCOL_VERSION_MAJOR = 0x42006A
     PROTOCOL_VERSION_MINOR = 0x42006B
     PUBLIC_KEY = 0x42006D
+    PUBLIC_KEY_TEMPLATE_ATTRIBUTE = 0x42006E
+    PUBLIC_KEY_UNIQUE_IDENTIFIER = 0x42006F
     QUERY_FUNCTION = 0x420074
+    RECOMMENDED_CURVE = 0x420075
     REQUEST_HEADER = 0x420077
     REQUEST_MESSAGE = 0x420078
     REQUEST_PAYLOAD = 0x420079
@@ -80,11 +89,14 @@ class Tag(IntEnum):
     TIME_STAMP = 0x420092
     UNIQUE_BATCH_ITEM_ID = 0x420093
     UNIQUE_IDENTIFIER = 0x420094
+    VALIDITY_INDICATOR = 0x42009B
     VENDOR_IDENTIFICATION = 0x42009D
+    DIGITAL_SIGNATURE_ALGORITHM = 0x4200AE
     CERTIFICATE_SERIAL_NUMBER = 0x4200AF
     ISSUER_DISTINGUISHED_NAME = 0x4200B2
     SUBJECT_DISTINGUISHED_NAME = 0x4200B4
     DATA = 0x4200C2
+    SIGNATURE_DATA = 0x4200C3
     RANDOM_IV = 0x4200C5
     IV_LENGTH = 0x4200CD
     TAG_LENGTH = 0x4200CE
@@ -95,12 +107,19 @@ class Tag(IntEnum):
     FINAL_INDICATOR = 0x4200D8
     AUTHENTICATED_ENCRYPTION_ADDITIONAL_DATA = 0x4200FE
     AUTHENTICATED_ENCRYPTION_TAG = 0x4200FF
+    SALT_LENGTH = 0x420100
+    MASK_GENERATOR = 0x420101
+    MASK_GENERATOR_HASHING_ALGORITHM = 0x420102
+    P_SOURCE = 0x420103
     CLIENT_CORRELATION_VALUE = 0x420105
+    DIGESTED_DATA = 0x420107
 
 
 class Operation(IntEnum):
     CREATE = 1
+    CREATE_KEY_PAIR = 2
     REGISTER = 3
+    REKEY = 4
     LOCATE = 8
     GET = 10
     GET_ATTRIBUTES = 11
@@ -115,6 +134,8 @@ class Operation(IntEnum):
     DISCOVER_VERSIONS = 30
     ENCRYPT = 31
     DECRYPT = 32
+    SIGN = 33
+    SIGNATURE_VERIFY = 34
 
 
 class ObjectType(IntEnum):
@@ -170,11 +191,13 @@ class ErrorContinuation(IntEnum):
 class KeyFormat(IntEnum):
     RAW = 1
     OPAQUE = 2
+    PKCS_1 = 3
+    X_509 = 5
     TRANSPARENT_SYMMETRIC_KEY = 7
 
 
 class Algorithm(IntEnum):
-    """Algorithms for which the server can generate keys."""
+    """Algorithms for which the server can generate symmetric keys."""
 
     AES = 3
     HMAC_SHA256 = 9
@@ -182,15 +205,68 @@ class Algorithm(IntEnum):
     HMAC_SHA512 = 11
 
 
+class KeyPairAlgorithm(IntEnum):
+    """The values of Cryptographic Algorithm for which the server can generate key pairs."""
+
+    RSA = 4
+    ECDSA = 6
+    EC = 26
+
+
+class SignatureAlgorithm(IntEnum):
+    """Digital Signature Algorithm. Except for PSS, a name ends with that of its `HashingAlgorithm`."""
+
+    RSA_SHA1 = 3
+    RSA_SHA224 = 4
+    RSA_SHA256 = 5
+    RSA_SHA384 = 6
+    RSA_SHA512 = 7
+    RSA_PSS = 8
+    ECDSA_SHA1 = 12
+    ECDSA_SHA224 = 13
+    ECDSA_SHA256 = 14
+    ECDSA_SHA384 = 15
+    ECDSA_SHA512 = 16
+
+
+class HashingAlgorithm(IntEnum):
+    SHA1 = 4
+    SHA224 = 5
+    SHA256 = 6
+    SHA384 = 7
+    SHA512 = 8
+
+
+class RsaPadding(IntEnum):
+    """The values of Padding Method for key pairs."""
+
+    NONE = 1
+    OAEP = 2
+    PKCS1 = 8
+    PSS = 10
+
+
+class MaskGenerator(IntEnum):
+    MGF1 = 1
+
+
+class Validity(IntEnum):
+    VALID = 1
+    INVALID = 2
+
+
+class LinkType(IntEnum):
+    PUBLIC_KEY = 0x102
+    PRIVATE_KEY = 0x103
+    REPLACEMENT = 0x106
+    REPLACED = 0x107
+
+
 class CipherMode(IntEnum):
     CBC = 1
     ECB = 2
     CTR = 6
     GCM = 9
-
-
-SHA_256: Final = 6
-"""The Hashing Algorithm value for SHA-256."""
 
 
 class Padding(IntEnum):
@@ -201,6 +277,8 @@ class Padding(IntEnum):
 class UsageMask(IntFlag):
     """The operations that a key permits (Cryptographic Usage Mask)."""
 
+    SIGN = 1
+    VERIFY = 2
     ENCRYPT = 4
     DECRYPT = 8
 

@@ -23,7 +23,8 @@ from keycluster.node.hsm.kmip.spec import (
 )
 from keycluster.node.hsm.kmip.ttlv import Item, Kind, decode, enumeration, integer, octets, structure, text
 from tests.support.full import FULL
-from tests.support.node.hsm.kmip.kmip_cluster import AES_256, KmipCluster, attribute, create, kmip_cluster, request
+from tests.support.node.hsm.kmip.kmip_cluster import AES_256, KmipCluster, attribute, create, request
+from tests.support.node.hsm.kmip.token_keys import create_key_pair, signature_algorithm, signing_cluster
 
 CHANGED = 2_000 if FULL else 100
 CLIENT = KmipClient("kmip/fuzz", "fuzz")
@@ -51,6 +52,10 @@ OPERATIONS: tuple[tuple[int, tuple[Item, ...]], ...] = (
         Operation.REGISTER,
         (enumeration(Tag.OBJECT_TYPE, ObjectType.SYMMETRIC_KEY), structure(Tag.TEMPLATE_ATTRIBUTE, MASK, ACTIVE), KEY),
     ),
+    create_key_pair(private=[attribute("Cryptographic Usage Mask", integer(0, 15))]),
+    (Operation.REKEY, (Item(Tag.OFFSET, Kind.INTERVAL, 0), structure(Tag.TEMPLATE_ATTRIBUTE, MASK))),
+    (Operation.SIGN, (signature_algorithm(14, integer(Tag.SALT_LENGTH, 1)), octets(Tag.DIGESTED_DATA, bytes(32)))),
+    (Operation.SIGNATURE_VERIFY, (signature_algorithm(14), octets(Tag.DATA, b""), octets(Tag.SIGNATURE_DATA, b"s"))),
     (Operation.LOCATE, (integer(Tag.MAXIMUM_ITEMS, 1), integer(Tag.STORAGE_STATUS_MASK, 1), *AES_256)),
     (Operation.GET, (enumeration(Tag.KEY_FORMAT_TYPE, KeyFormat.TRANSPARENT_SYMMETRIC_KEY),)),
     (Operation.GET_ATTRIBUTES, (text(Tag.ATTRIBUTE_NAME, "State"),)),
@@ -113,7 +118,7 @@ async def answer(cluster: KmipCluster, message: Item) -> bytes:
 def some_request(random: Random) -> Item:
     """Creates an object and runs five other operations on it. Some fields are mutated."""
     batch = []
-    for operation, fields in (OPERATIONS[random.randrange(2)], *random.sample(OPERATIONS[2:], 5)):
+    for operation, fields in (OPERATIONS[random.randrange(3)], *random.sample(OPERATIONS[3:], 5)):
         payload = structure(Tag.REQUEST_PAYLOAD, *fields)
         if random.random() < 0.4:
             payload = changed(random, payload)
@@ -126,7 +131,7 @@ def some_request(random: Random) -> Item:
 @pytest.mark.timeout(600)
 async def test_any_request_is_answered(tmp_path: Path) -> None:
     random = Random(1)
-    async with kmip_cluster(tmp_path) as cluster:
+    async with signing_cluster(tmp_path) as (cluster, _):
         for _ in range(CHANGED):
             with trio.fail_after(20):
                 assert decode(await answer(cluster, some_request(random))).tag == Tag.RESPONSE_MESSAGE

@@ -1,0 +1,134 @@
+"""Create Key Pair (KMIP 1.4, 4.2). The private key is generated in a token, and never leaves the tokens unwrapped."""
+
+from contextlib import suppress
+from typing import Final
+
+import trio
+
+from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
+from keycluster.node.hsm.kmip.attributes import (
+    STRICTER,
+    Attribute,
+    Name,
+    find,
+    linked,
+    overridden,
+    with_link,
+    with_value,
+)
+from keycluster.node.hsm.kmip.call import Call, Payload
+from keycluster.node.hsm.kmip.fields import Fields, KmipRefusal
+from keycluster.node.hsm.kmip.life import check_names, failed_attempt, read_template, required_number, with_dates
+from keycluster.node.hsm.kmip.objects import ManagedObject, marks, token_reference, with_inherent
+from keycluster.node.hsm.kmip.public_keys import public_key_item
+from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, LinkType, ObjectType, ResultReason, Tag, UsageMask
+from keycluster.node.hsm.kmip.token_keys import NEVER_EXPORTED
+from keycluster.node.hsm.kmip.ttlv import integer, text
+
+CURVES: Final = {7: KeyType.P256, 10: KeyType.P384, 13: KeyType.P521}
+"""The supported values of Recommended Curve (9.1.3.2.5)."""
+ROLLBACK_S_MAX: Final = 2.0
+
+Attributes = tuple[Attribute, ...]
+
+
+async def create_key_pair(call: Call, fields: Fields) -> Payload:
+    common = read_template(fields, Tag.COMMON_TEMPLATE_ATTRIBUTE)
+    private = overridden(common, read_template(fields, Tag.PRIVATE_KEY_TEMPLATE_ATTRIBUTE))
+    # In the common template, Sensitive and Extractable are meant for the private key.
+    for_public = tuple(each for each in common if each.name not in STRICTER)
+    public = overridden(for_public, read_template(fields, Tag.PUBLIC_KEY_TEMPLATE_ATTRIBUTE))
+    fields.end()
+    key_type = _key_type(private)
+    if _key_type(public) is not key_type:
+        raise KmipRefusal(ResultReason.INVALID_FIELD, "the two keys must have the same algorithm and length")
+    private = _protected(_completed(call, private, key_type, UsageMask.SIGN))
+    public = _completed(call, public, key_type, UsageMask.VERIFY)
+    async with call.keeper.changes(call.client.owner):
+        private_key = await _failed_attempt(call, private, public) or await _generate(call, key_type, private, public)
+        public_uid = await _store(call, private_key, public)
+    call.uid = call.placeholder = private_key.uid
+    call.detail = public_uid
+    return text(Tag.PRIVATE_KEY_UNIQUE_IDENTIFIER, private_key.uid), text(Tag.PUBLIC_KEY_UNIQUE_IDENTIFIER, public_uid)
+
+
+def _key_type(attributes: Attributes) -> KeyType:
+    algorithm = required_number(attributes, Name.ALGORITHM)
+    if algorithm not in tuple(KeyPairAlgorithm):
+        raise KmipRefusal(ResultReason.INVALID_FIELD, f"a key pair must be RSA, EC or ECDSA, not algorithm {algorithm}")
+    types = [each for each in KeyType if (each.is_rsa if algorithm == KeyPairAlgorithm.RSA else each.is_ec)]
+    domain = find(attributes, Name.DOMAIN_PARAMETERS)
+    curve = None if domain is None else Fields(domain.value).one(Tag.RECOMMENDED_CURVE)
+    if curve is not None:
+        types = [each for each in types if isinstance(curve.value, int) and each is CURVES.get(curve.value)]
+    if curve is None or find(attributes, Name.LENGTH) is not None:
+        types = [each for each in types if each.bits == required_number(attributes, Name.LENGTH)]
+    if not types:
+        message = "a key pair must be RSA with 2048, 3072 or 4096 bits, or on the curve P-256, P-384 or P-521"
+        raise KmipRefusal(ResultReason.INVALID_FIELD, message)
+    return types[0]
+
+
+def _completed(call: Call, attributes: Attributes, key_type: KeyType, default_mask: UsageMask) -> Attributes:
+    if find(attributes, Name.USAGE_MASK) is None:
+        attributes = with_value(attributes, Name.USAGE_MASK, integer(Tag.ATTRIBUTE_VALUE, default_mask))
+    return with_dates(call, with_value(attributes, Name.LENGTH, integer(Tag.ATTRIBUTE_VALUE, key_type.bits)))
+
+
+def _protected(private: Attributes) -> Attributes:
+    extractable = find(private, Name.EXTRACTABLE)
+    if extractable is not None and extractable.value.value:
+        message = "the private key stays in the HSM; for an extractable one, generate it in the client and register it"
+        raise KmipRefusal(ResultReason.FEATURE_NOT_SUPPORTED, message)
+    return overridden(private, NEVER_EXPORTED)
+
+
+async def _failed_attempt(call: Call, private: Attributes, public: Attributes) -> ManagedObject | None:
+    """Finds the private key that an earlier, failed request with the same names has left."""
+    if find(private, Name.NAME) is not None:
+        return await failed_attempt(call, ObjectType.PRIVATE_KEY, private)
+    earlier = await failed_attempt(call, ObjectType.PUBLIC_KEY, public)
+    uid = None if earlier is None else linked(earlier.attributes, LinkType.PRIVATE_KEY)
+    found = None if uid is None else call.keeper.find(call.client.owner, uid)
+    return found if found is not None and found.token_key and call.keeper.is_unacknowledged(found) else None
+
+
+async def _generate(call: Call, key_type: KeyType, private: Attributes, public: Attributes) -> ManagedObject:
+    """Generates the key in the token, and returns the private key's object, which isn't stored yet."""
+    keeper, owner, mask = call.keeper, call.client.owner, required_number(private, Name.USAGE_MASK)
+    usage = Usage.SIGN if mask & UsageMask.SIGN else Usage(0)
+    if key_type.is_rsa and mask & UsageMask.DECRYPT:
+        usage |= Usage.DECRYPT
+    if not usage:
+        raise KmipRefusal(ResultReason.INVALID_FIELD, "a private key's usage mask must allow Sign, or for RSA Decrypt")
+    names = [set(marks(each for each in half if each.name == Name.NAME)) for half in (private, public)]
+    if names[0] & names[1]:
+        raise KmipRefusal(ResultReason.INVALID_FIELD, "the private and the public key need different names")
+    await check_names(call, (*private, *public), ResultReason.INVALID_FIELD)
+    await keeper.make_room(owner, count=2)
+    uid, private = keeper.new_uid(), with_link(private, LinkType.PUBLIC_KEY, keeper.new_uid())
+    name = await keeper.token_keys.generate(owner, key_type, usage, uid=uid)
+    return ManagedObject(uid, owner, ObjectType.PRIVATE_KEY, call.now, call.now_s, token_reference(name), private)
+
+
+async def _store(call: Call, private_key: ManagedObject, attributes: Attributes) -> str:
+    """Stores both objects in two AZs, and returns the public key's identifier."""
+    keeper, owner = call.keeper, call.client.owner
+    uid = linked(private_key.attributes, LinkType.PUBLIC_KEY)
+    assert uid is not None
+    try:
+        public_key = keeper.find(owner, uid)
+        if public_key is None:
+            item = public_key_item(keeper.token_keys.describe(owner, private_key.token_key).public)
+            attributes = with_link(attributes, LinkType.PRIVATE_KEY, private_key.uid)
+            attributes = with_inherent(ObjectType.PUBLIC_KEY, item, attributes)
+            sealed = await keeper.seal(uid, item)
+            public_key = ManagedObject(uid, owner, ObjectType.PUBLIC_KEY, call.now, call.now_s, sealed, attributes)
+        await keeper.create([private_key, public_key])
+    except (HsmRefusal, KmipRefusal, trio.Cancelled):
+        if keeper.find(owner, private_key.uid) is None:  # Otherwise another member may already serve the key.
+            with trio.move_on_after(ROLLBACK_S_MAX, shield=True), suppress(HsmRefusal, KmipRefusal):
+                await keeper.token_keys.delete(owner, private_key.token_key)
+        raise
+    return uid
