@@ -8,10 +8,11 @@ from contextlib import ExitStack
 from pathlib import Path
 
 import pytest
+from kmip.pie.exceptions import KmipOperationFailure
 
 from tests.support.full import FULL
 from tests.support.node.hsm.kmip.kmip_cluster import Files
-from tests.support.node.hsm.kmip.pykmip_client import client, create, get
+from tests.support.node.hsm.kmip.pykmip_client import Algorithm, client, create, get
 from tests.support.node.hsm.node_processes import CONFIG, until
 from tests.support.ports import free_address
 from tests.support.released import released_python
@@ -39,8 +40,8 @@ class Cluster:
         done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
         return json.loads(done.stdout or done.stderr)
 
-    def certify(self, python: Path, name: str, out: str) -> Files:
-        made = self.officer(python, "kmip-client", name, "--out", str(self.folder / out))
+    def certify(self, python: Path, name: str, out: str, *options: str) -> Files:
+        made = self.officer(python, "kmip-client", name, "--out", str(self.folder / out), *options)
         return Files(made["Certificate"], made["Key"], made["Ca"])
 
     def stop(self, name: str) -> None:
@@ -112,6 +113,14 @@ def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
         assert cluster.refusals(stolen, uids[0]) == {DENIED}
         assert cluster.refusals(cluster.certify(NEW, "g/new", "new"), uids[0]) == {""}
         assert len(cluster.officer(old, "keys", "list")["Keys"]) == 1
+
+        # The old member serves a replacement key, blocks key pairs, and rejects a client that it couldn't limit.
+        with client(db, cluster.ports["b"]) as kmip:
+            uids.append(kmip.rekey(uids[0]))
+            with pytest.raises(KmipOperationFailure, match=r"a must first run release 0\.3\.0"):
+                kmip.create_key_pair(Algorithm.EC, 256)
+        reader = cluster.certify(NEW, "g/reader", "reader", "--operations", "get")
+        assert [get(reader, cluster.ports[name], uids[0]) for name in "ab"] == ["AUTHENTICATION_NOT_SUCCESSFUL", ""]
         cluster.officer(NEW, "join", "--config", "c.toml")
         cluster.start(NEW, "c")
         check_objects()
