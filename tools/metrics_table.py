@@ -13,8 +13,8 @@ def with_metrics(page: str) -> str:
     result, *sections = page.split(_HEAD)
     if len(sections) != 2:
         raise ValueError("docs/monitoring.md must have a table of metrics for nodes, and one for HSM nodes")
-    for section, metrics in zip(sections, (METRICS, HSM_METRICS), strict=True):
-        result += _HEAD + "\n".join(map(_row, metrics)) + section[section.index("\n\n") :]
+    for section, rows in zip(sections, (map(_row, METRICS), map(_row, HSM_METRICS)), strict=True):
+        result += _HEAD + "\n".join(rows) + section[section.index("\n\n") :]
     return result
 
 

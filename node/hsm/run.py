@@ -36,7 +36,6 @@ from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.log import HsmLog
 from keycluster.node.hsm.member_reports import reported_version, write_report
 from keycluster.node.hsm.membership import MembershipCommands
-from keycluster.node.hsm.monitoring import HsmMonitoring
 from keycluster.node.hsm.peer_connections import PeerConnections
 from keycluster.node.hsm.rate_limit import KeyUseLimiter
 from keycluster.node.hsm.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
@@ -139,17 +138,9 @@ class HsmNode:
         )
         kmip_objects = SharedObjects(self.sharing, self.others)
         self.kmip = KmipOperations(kmip_host, kmip_objects, self.application_keys, clock=clock, entropy=entropy)
-        self._monitoring = config.metrics and HsmMonitoring(
-            config,
-            config.metrics,
-            environment=environment,
-            secrets=secrets,
-            sharing=self.sharing,
-            others=self.others,
-            members=members,
-            token=self.token,
-            log=self.log,
-        )
+        self.members = members
+        self.extra_actors: list[ActorSpec] = []
+        """Components from higher layers, such as the monitoring port. Add them before `run`; they start last."""
         self.address = config.link.listen
         """The address that the link is bound to, once `run` has started."""
 
@@ -164,7 +155,7 @@ class HsmNode:
             actor("other members", self.others.run),
             actor("link", self._serve),
             *(() if self.config.kmip is None else (actor("KMIP", partial(self._serve_kmip, self.config.kmip)),)),
-            *(() if self._monitoring is None else (ActorSpec("monitoring", self._monitoring.run, OnFailure.RESTART),)),
+            *self.extra_actors,
         )
 
     async def run(self, stop: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:

@@ -5,4 +5,5 @@ hsm_catalogue  the same for an HSM node
 snapshot       the view of the node from which values are read
 families       conversion to the types of the Prometheus client library
 listener       the HTTP server
+hsm_listener   the server and the snapshot for an HSM node
 """

@@ -22,6 +22,7 @@ from keycluster.node.hsm.secrets import LOCK_NAME, open_hsm_secrets
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.identity.seal_source import seal_warning
 from keycluster.node.identity.sealing import Seal, SealError
+from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.monitoring.sealed import SealedListener
 from keycluster.node.system.environment import real_environment
 
@@ -68,7 +69,9 @@ def _run(config: HsmConfig, environment: Environment) -> None:
     except (SealError, StoreError) as error:
         raise CommandFailed(str(error)) from None
     try:
-        trio.run(_serve, HsmNode(config, environment=environment, secrets=secrets, store=store))
+        node = HsmNode(config, environment=environment, secrets=secrets, store=store)
+        add_monitoring(node, environment=environment, secrets=secrets)
+        trio.run(_serve, node)
     except TokenError as error:
         raise CommandFailed(str(error)) from None
     finally:

@@ -53,7 +53,7 @@ GOES_ON = {
     "Unique Identifier occurs twice": GET,
     "can't have field 540001 here": request((Operation.QUERY, (octets(0x540001, b""),))),
     "Unique Identifier is not of type text": request((Operation.GET, (integer(Tag.UNIQUE_IDENTIFIER, 1),))),
-    "operation 2 isn't supported": request((2, ())),
+    "operation 5 isn't supported": request((5, ())),
     "the response has": request((Operation.QUERY, ()), header=(integer(Tag.MAXIMUM_RESPONSE_SIZE, 1),)),
 }
 

@@ -31,6 +31,7 @@ from keycluster.node.hsm.tenant import Tenant, new_client, new_tenant
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm_link import HsmLink, HsmMember, connected
 from keycluster.node.identity.seal_source import open_seal
+from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.token.tokens import settings
 from tests.support.ports import free_address
@@ -208,6 +209,7 @@ class HsmCluster:
         node = HsmNode(
             config, environment=environment, secrets=secrets, store=store, encryptions_max=self.encryptions_max
         )
+        add_monitoring(node, environment=environment, secrets=secrets)
         return Running(node, store.close)
 
 

@@ -11,15 +11,11 @@ from prometheus_client.core import Metric as Family
 
 from keycluster.cluster.environment import Environment, ProcessUsage
 from keycluster.cluster.types import SECOND
+from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.config import MetricsConfig
-from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.keys import AZS_MIN
-from keycluster.node.hsm.log import HsmLog
-from keycluster.node.hsm.membership import MembershipCommands
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.secrets import HsmSecrets
-from keycluster.node.hsm.token.interface import Token
 from keycluster.node.monitoring.families import NO_CHILDREN, family
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS, HsmSnapshot
 from keycluster.node.monitoring.listener import MetricsListener
@@ -27,32 +23,27 @@ from keycluster.node.monitoring.listener import MetricsListener
 DISK_S_MAX: Final = 1.0
 
 
-class HsmMonitoring(MetricsListener):
+def add_monitoring(node: HsmNode, *, environment: Environment, secrets: HsmSecrets) -> None:
+    """Gives the node its monitoring port, if its configuration has one."""
+    if node.config.metrics is not None:
+        listener = HsmListener(node.config.metrics, node, environment=environment, secrets=secrets)
+        node.extra_actors.append(ActorSpec("monitoring", listener.run, OnFailure.RESTART))
+
+
+class HsmListener(MetricsListener):
     """Serves `/health`, `/ready` and `/metrics`. A request causes no call to a PKCS #11 module or another member."""
 
-    def __init__(
-        self,
-        config: HsmConfig,
-        listener: MetricsConfig,
-        *,
-        environment: Environment,
-        secrets: HsmSecrets,
-        sharing: ReplicatedState,
-        others: PeerConnections,
-        members: MembershipCommands,
-        token: Token,
-        log: HsmLog,
-    ) -> None:
-        super().__init__(listener, network=environment.network, identity=secrets.identity)
-        self._node = config
+    def __init__(self, config: MetricsConfig, node: HsmNode, *, environment: Environment, secrets: HsmSecrets) -> None:
+        super().__init__(config, network=environment.network, identity=secrets.identity)
+        self._data = node.config.data
         self._clock = environment.clock
         self._disk = environment.disk
         self._disk_threads = trio.CapacityLimiter(1)
-        self._sharing = sharing
-        self._others = others
-        self._members = members
-        self._token = token
-        self._log = log
+        self._sharing = node.sharing
+        self._others = node.others
+        self._members = node.members
+        self._token = node.token
+        self._log = node.log
         self._release = version("keycluster")
         self._expiries_s = {"member": _expiry_s(secrets.certificate), "ca": _expiry_s(secrets.tenant_ca)}
         self._started_s = self._clock.wall() / SECOND
@@ -109,7 +100,7 @@ class HsmMonitoring(MetricsListener):
         """Returns None if the disk fails or hangs, because the other metrics matter most at that time."""
         with trio.move_on_after(DISK_S_MAX), suppress(OSError):
             return await trio.to_thread.run_sync(
-                self._disk.free, self._node.data, abandon_on_cancel=True, limiter=self._disk_threads
+                self._disk.free, self._data, abandon_on_cancel=True, limiter=self._disk_threads
             )
         return None
 
