@@ -82,7 +82,7 @@ class KmipHost:
         return await self._use(Decrypt(KMIP_KEY, content, aad))
 
     def charge(self) -> None:
-        """Counts one use of a key in the token towards the node's rate limit."""
+        """Counts one use of a key towards the node's rate limit."""
         if not self._rate.take(1):
             raise HsmRefusal(HsmCode.THROTTLED, "this HSM node's rate limit (uses_per_second) is exceeded")
 

@@ -121,6 +121,7 @@ class ManagedObjectStore:
         if kept.token_key:
             if kept.kind is not ObjectType.PUBLIC_KEY:
                 raise KmipRefusal(ResultReason.NOT_EXTRACTABLE, "the key can't leave the HSM")
+            self.host.charge()
             return public_key_item(self.token_keys.describe(kept.owner, kept.token_key).public)
         sealed, aad = SEALED.decode(kept.sealed), _aad(kept.uid)
         key = await self.host.decrypt(sealed.data_key, aad)

@@ -139,6 +139,6 @@ def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
         cluster.officer(old, "join", "--config", "d.toml")
         cluster.start(old, "d")
         until(lambda: all(b"upgrade it" in (tmp_path / f"{name}.out").read_bytes() for name in "bcd"))
-        assert "no other member has responded" in cluster.officer(NEW, "status")["Members"][2]["Trouble"]
+        assert "no other member has answered" in cluster.officer(NEW, "status")["Members"][2]["Trouble"]
         cluster.start(NEW, "d")
         cluster.until_all_serve()
