@@ -5,7 +5,7 @@ requests. There is no pooling or retry here: failover to other members is up to 
 """
 
 import itertools
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
 from typing import Final, TypeVar
@@ -186,7 +186,12 @@ def _answer(reply: Reply[Raw], asked: type[HsmRequest]) -> HsmMessage | HsmRefus
 
 @asynccontextmanager
 async def connected(
-    member: HsmMember, *, network: Network, identity: TlsIdentity, tenant_ca: bytes
+    member: HsmMember,
+    *,
+    network: Network,
+    identity: TlsIdentity,
+    tenant_ca: bytes,
+    new_link: Callable[[ByteStream], HsmLink] = HsmLink,
 ) -> AsyncIterator[HsmLink]:
     """Connects to a member for the duration of the block. Raises `LinkLost`."""
     try:
@@ -195,7 +200,7 @@ async def connected(
         )
     except DialError as error:
         raise LinkLost(str(error)) from None
-    link, error_of_body = HsmLink(stream), None
+    link, error_of_body = new_link(stream), None
     try:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(link.read)

@@ -176,7 +176,7 @@ def update_custom_key_store(
         _check_name(transition, body.name)
         changed = replace(changed, name=body.name)
     if body.cluster_id is not None and _cluster(transition, body.cluster_id).cluster_id != known.cluster_id:
-        # Clusters are related if one was created from the other's backup, and no cluster is created that way here.
+        # Clusters are related if they share a backup history. A restored cluster keeps its id, so no other is.
         raise CloudHsmClusterNotRelatedException(
             "The CloudHSM cluster does not share a backup history with the cluster of the custom key store."
         )

@@ -79,6 +79,8 @@ class HsmCode(StrEnum):
     """The key's usage flags don't allow the mechanism."""
     MECHANISM_INVALID = "MechanismInvalid"
     """The mechanism doesn't fit the key's type, or the token doesn't support its parameters."""
+    APPROVAL_REQUIRED = "ApprovalRequired"
+    """The cluster has a quorum, whose officers haven't approved this request."""
     SESSION_REVOKED = "SessionRevoked"
     """The officer has reset the crypto user's password, so the client must log in again."""
 

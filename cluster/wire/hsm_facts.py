@@ -51,6 +51,10 @@ class FactKind(IntEnum):
     """Shares a key or revokes that, named by the object's name ‖ the user name."""
     OBJECT_DELETED = 11
     """A tombstone, named like the object. It permanently deletes the object, its attributes and its shares."""
+    RECOVERY_KEY = 12
+    """The key to which backups are encrypted (`hsm_custody.py`). Only the officer may sign it."""
+    QUORUM = 13
+    """The officers who must approve commands (`hsm_custody.py`). Only a member may sign it."""
 
 
 class Fact(HsmMessage, frozen=True, gc=False):
@@ -78,6 +82,8 @@ class MemberFact(Struct, frozen=True, array_like=True):
     """The public key to which the masking key may be wrapped, once, for this member."""
     is_removed: bool = False
     """Whether the member was removed. It must destroy its keys when it learns of this."""
+    is_lost: bool = False
+    """Whether the member predates a restore from a backup. The key materials that it created only decrypt."""
 
 
 class PasswordHash(Struct, frozen=True, array_like=True):

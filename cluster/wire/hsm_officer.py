@@ -18,6 +18,7 @@ from keycluster.cluster.wire.hsm import (
     UserName,
 )
 from keycluster.cluster.wire.hsm_applications import APPLICATION_ANSWERS
+from keycluster.cluster.wire.hsm_custody import CUSTODY_ANSWERS
 from keycluster.cluster.wire.hsm_facts import Fact
 
 FACTS_MAX: Final = 256
@@ -280,6 +281,7 @@ class Members(HsmMessage, frozen=True, gc=False):
 ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     **ANSWERS,
     **APPLICATION_ANSWERS,
+    **CUSTODY_ANSWERS,
     ReadStatus: HsmStatus,
     SetPassword: Spread,
     DeleteUser: Spread,

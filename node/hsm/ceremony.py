@@ -27,7 +27,7 @@ from keycluster.node.addresses import split_address
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.fact_store import StoreUpdate
 from keycluster.node.hsm.facts import FactSigner, content_of, supersedes
-from keycluster.node.hsm.officer import Officer, OfficerFailed
+from keycluster.node.hsm.officer import Officer, OfficerFailed, custody_records
 from keycluster.node.hsm.passwords import Passwords
 from keycluster.node.hsm.replicated_state import ReplicatedState
 from keycluster.node.hsm.run import open_facts
@@ -59,16 +59,16 @@ async def found_cluster(
     Can be repeated until the officer has recorded the member. Pass `pins` for a token that the tenant has initialised.
     Raises `OfficerFailed`, `SealError` or `TokenError`.
     """
-    with _locked(config, environment):
-        seal, secrets = await environment.disk.run(partial(_begin, config, tenant, environment))
-        secrets = await _prepare_token(config, seal, secrets, pins, environment)
-        async with _parts(config, secrets, environment) as (token, sharing):
+    with locked(config, environment):
+        seal, secrets = await environment.disk.run(partial(begin_member, config, tenant, environment))
+        secrets = await prepare_member_token(config, seal, secrets, pins, environment)
+        async with member_parts(config, secrets, environment) as (token, sharing):
             await token.make_masking_key()
-            await sharing.learn([_member_fact(config, secrets, tenant, b"", version=1)])
+            await sharing.learn([member_fact(config, secrets, tenant, b"", version=1)])
             hashed = await Passwords(environment.entropy, environment.helpers).hash(password)
             await sharing.say(FactKind.USER, KMS_USER.encode(), msgspec.msgpack.encode(UserFact(hashed, epoch=1)))
-        await environment.disk.run(partial(_finish, config, seal, secrets, environment))
-    return _as_member(config, secrets)
+        await environment.disk.run(partial(finish_member, config, seal, secrets, environment))
+    return as_member(config, secrets)
 
 
 async def join_cluster(
@@ -78,30 +78,31 @@ async def join_cluster(
 
     Raises `OfficerFailed`, `SealError`, `TokenError` or `LinkLost`.
     """
-    with _locked(config, environment):
-        seal, secrets = await environment.disk.run(partial(_begin, config, officer.tenant, environment))
+    with locked(config, environment):
+        seal, secrets = await environment.disk.run(partial(begin_member, config, officer.tenant, environment))
         async with officer.any_link(besides=config.node) as link:
             known = (await link.ask(ReadFacts(2**63 - 1), Facts)).members
             version = _next_version(config, secrets, known)
             try:
                 if secrets.is_joined:
-                    fact = _member_fact(config, secrets, officer.tenant, b"", version=version)
+                    fact = member_fact(config, secrets, officer.tenant, b"", version=version)
                     await link.ask(ChangeMember(fact), Spread)
                 else:
-                    secrets = await _prepare_token(config, seal, secrets, pins, environment)
-                    async with _parts(config, secrets, environment) as (token, sharing):
+                    secrets = await prepare_member_token(config, seal, secrets, pins, environment)
+                    async with member_parts(config, secrets, environment) as (token, sharing):
                         transport_key = await token.make_transport_key()
-                        fact = _member_fact(config, secrets, officer.tenant, transport_key, version=version)
+                        fact = member_fact(config, secrets, officer.tenant, transport_key, version=version)
                         await link.ask(ChangeMember(fact), Spread)
                         deadline = trio.current_time() + WRAP_S_MAX
                         wrapped = await link.ask(WrapMaskingKey(config.node), Content, deadline=deadline)
                         await token.take_masking_key(wrapped.content)
-                        await sharing.learn([*known, fact])
+                        # With the quorum, or the member would accept unapproved commands until it has caught up.
+                        await sharing.learn([*known, fact, *await custody_records(link)])
             except HsmRefusal as refusal:
                 raise OfficerFailed(f"the cluster rejected the new member: {refusal}") from None
             officer.note_members([*known, fact])
-        await environment.disk.run(partial(_finish, config, seal, secrets, environment))
-    return _as_member(config, secrets)
+        await environment.disk.run(partial(finish_member, config, seal, secrets, environment))
+    return as_member(config, secrets)
 
 
 @dataclass(frozen=True, slots=True)
@@ -123,8 +124,8 @@ async def renew_member(
     disk = environment.disk
     if not disk.size(config.data / SEALED_NAME):
         raise OfficerFailed(f"{config.data} holds no HSM node: `keycluster hsm join` creates one")
-    with _locked(config, environment):
-        seal, secrets = await disk.run(partial(_begin, config, officer.tenant, environment))
+    with locked(config, environment):
+        seal, secrets = await disk.run(partial(begin_member, config, officer.tenant, environment))
         if not secrets.is_joined:
             raise OfficerFailed(f"{config.data} isn't a member yet: run `keycluster hsm init` or `join` again")
         if pins is not None:
@@ -132,9 +133,12 @@ async def renew_member(
         store = await disk.run(partial(open_facts, config, secrets, disk=disk, entropy=environment.entropy))
         try:
             officer.note_members(list(store.of(FactKind.MEMBER)))
+            responding: list[HsmMember] = []
             with suppress(OfficerFailed):  # No other member responds.
-                await officer.learn_members()
+                silent = await officer.learn_members()
+                responding = [member for member in officer.members if member.node not in silent]
             fact = _current_record(config, secrets, officer)
+            await officer.have_approved(dict.fromkeys(responding, ChangeMember(fact)))
             officer.note_members([fact])
             # The others may have moved too. Removals are left to the running node, which acts on them.
             living = [officer.member_records.get(member.node) for member in officer.members]
@@ -142,7 +146,7 @@ async def renew_member(
             await disk.run(partial(store.write, StoreUpdate(news)))
         finally:
             store.close()
-        await disk.run(partial(_finish, config, seal, secrets, environment))
+        await disk.run(partial(finish_member, config, seal, secrets, environment))
     others = [member for member in officer.members if member.node != config.node]
     told = await officer.ask_each(lambda link: link.ask(ChangeMember(fact), Spread), others)
     return Renewal(secrets.certificate, tuple(told.missing) if fact.version > 1 else ())
@@ -156,10 +160,10 @@ def _current_record(config: HsmConfig, secrets: HsmSecrets, officer: Officer) ->
         raise OfficerFailed(f"{config.node} has been removed from the cluster")
     if member.address == config.link.advertised:
         return known
-    return _member_fact(config, secrets, officer.tenant, b"", version=known.version + 1)
+    return member_fact(config, secrets, officer.tenant, b"", version=known.version + 1)
 
 
-async def _prepare_token(
+async def prepare_member_token(
     config: HsmConfig, seal: Seal, secrets: HsmSecrets, pins: TokenPins | None, environment: Environment
 ) -> HsmSecrets:
     disk = environment.disk
@@ -197,7 +201,7 @@ def _taken(config: HsmConfig) -> OfficerFailed:
 
 
 @contextmanager
-def _locked(config: HsmConfig, environment: Environment) -> Iterator[None]:
+def locked(config: HsmConfig, environment: Environment) -> Iterator[None]:
     environment.disk.make_folder(config.data)
     try:
         unlock = environment.disk.lock(config.data / LOCK_NAME)
@@ -209,7 +213,7 @@ def _locked(config: HsmConfig, environment: Environment) -> Iterator[None]:
         unlock()
 
 
-def _begin(config: HsmConfig, tenant: Tenant, environment: Environment) -> tuple[Seal, HsmSecrets]:
+def begin_member(config: HsmConfig, tenant: Tenant, environment: Environment) -> tuple[Seal, HsmSecrets]:
     """Creates the node's seal and secrets, or loads existing ones and renews their certificate.
 
     Raises `OfficerFailed` or `SealError`.
@@ -246,13 +250,13 @@ def _certificate(config: HsmConfig, tenant: Tenant, private_key: bytes, environm
     return certify(tenant, config.node, public_key, hosts=hosts, entropy=environment.entropy, now=now)
 
 
-def _finish(config: HsmConfig, seal: Seal, secrets: HsmSecrets, environment: Environment) -> None:
+def finish_member(config: HsmConfig, seal: Seal, secrets: HsmSecrets, environment: Environment) -> None:
     joined = msgspec.structs.replace(secrets, is_joined=True)
     write_hsm_secrets(joined, seal, data=config.data, disk=environment.disk, entropy=environment.entropy)
 
 
 @asynccontextmanager
-async def _parts(
+async def member_parts(
     config: HsmConfig, secrets: HsmSecrets, environment: Environment
 ) -> AsyncIterator[tuple[Token, ReplicatedState]]:
     """Opens the new node's token and replicated state, without any networking."""
@@ -276,7 +280,7 @@ async def _parts(
         raise failure
 
 
-def _member_fact(config: HsmConfig, secrets: HsmSecrets, tenant: Tenant, transport_key: bytes, *, version: int) -> Fact:
+def member_fact(config: HsmConfig, secrets: HsmSecrets, tenant: Tenant, transport_key: bytes, *, version: int) -> Fact:
     member = MemberFact(
         az=config.az,
         address=config.link.advertised,
@@ -287,6 +291,6 @@ def _member_fact(config: HsmConfig, secrets: HsmSecrets, tenant: Tenant, transpo
     return tenant.signer.say(FactKind.MEMBER, config.node.encode(), member, version=version)
 
 
-def _as_member(config: HsmConfig, secrets: HsmSecrets) -> HsmMember:
+def as_member(config: HsmConfig, secrets: HsmSecrets) -> HsmMember:
     key = public_key_of_private(secrets.private_key)
     return HsmMember(NodeId(config.node), config.az, config.link.advertised, key)

@@ -31,6 +31,7 @@ from keycluster.cluster.wire.hsm import (
     Session,
 )
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER, ReadMaskingState, UseKey
+from keycluster.cluster.wire.hsm_custody import ReadBackup, ReadCustody, RequestChallenge, SubmitApprovals
 from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,
@@ -53,6 +54,7 @@ from keycluster.cluster.wire.hsm_officer import (
 )
 from keycluster.node.hsm.applications.commands import ApplicationCommands, subject_of
 from keycluster.node.hsm.client_session import ClientSession, Handler
+from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
 from keycluster.node.hsm.facts import FactRefused
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
@@ -68,7 +70,8 @@ from keycluster.node.hsm.users import Users
 
 BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
-    RevokeCertificate, Introduce, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions,
+    RevokeCertificate, Introduce, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions, ReadCustody, RequestChallenge,
+    SubmitApprovals,
 )  # fmt: skip
 """Requests that a member serves after startup, before it has fetched the records that it missed from its peers.
 
@@ -77,6 +80,7 @@ checking the new password against the old hash could lock the user out.
 """
 UNLOGGED: Final = (
     Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers, ReadMaskingState,
+    ReadCustody, RequestChallenge, ReadBackup,
 )  # fmt: skip
 """Requests that aren't logged. They also work while the log can't be written, so that the officer can see why."""
 CANCELLED: Final = "Cancelled"
@@ -97,6 +101,7 @@ class CommandHandler:
         keys: TenantKeys,
         encryptions: EncryptionBudget,
         applications: ApplicationCommands,
+        custody: CustodyCommands,
         token: Token,
         log: HsmLog,
         rate: KeyUseLimiter,
@@ -106,12 +111,14 @@ class CommandHandler:
         self._users = users
         self._keys = keys
         self._applications = applications
+        self._custody = custody
         self._token = token
         self._log = log
         self._rate = rate
         self._clock = clock
         self._handlers: dict[type[HsmRequest], Handler] = {
             **applications.handlers,
+            **custody.handlers,
             LogIn: self._log_in,
             ChangePassword: self._change_password,
             MakeKey: lambda _client, asked, request_id: keys.make(asked, request_id),
@@ -190,6 +197,7 @@ class CommandHandler:
             return HsmRefusal(HsmCode.NOT_READY, self._log.trouble)  # Don't execute anything that can't be logged.
         try:
             self.check(client, type(request))
+            self._custody.gate.admit(client, request)
             answer = await self._handlers[type(request)](client, request, request_id)
         except HsmRefusal as refusal:
             answer = refusal
@@ -243,6 +251,7 @@ class CommandHandler:
     ) -> None:
         outcome = answer.code.value if isinstance(answer, HsmRefusal) else CANCELLED if answer is None else ""
         operation, subject = type(request).__name__, _subject(request) or subject_of(request, answer)
+        subject = subject or self._custody.subject_of(request, answer)
         self._log.put(
             LogEntry(
                 self._clock.wall(),

@@ -18,6 +18,7 @@ from msgspec import Struct
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.hsm_custody import Quorum, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import (
     OFFICER,
     CryptoUserFact,
@@ -49,6 +50,8 @@ _CONTENTS: Final[dict[FactKind, type[Struct]]] = {
     FactKind.APPLICATION_OBJECT: ObjectFact,
     FactKind.OBJECT_ATTRIBUTES: Attributes,
     FactKind.KEY_SHARE: ShareFact,
+    FactKind.RECOVERY_KEY: RecoveryKeyFact,
+    FactKind.QUORUM: Quorum,
 }
 _TOMBSTONES: Final = {
     FactKind.KEY: FactKind.KEY_DELETED,
@@ -91,6 +94,10 @@ def check_fact(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes | N
     """
     if fact.kind is FactKind.MEMBER and fact.origin != OFFICER:
         raise FactRefused("only the officer may sign member records")
+    if fact.kind is FactKind.RECOVERY_KEY and fact.origin != OFFICER:
+        raise FactRefused("only the officer may sign the recovery key")
+    if fact.kind is FactKind.QUORUM and fact.origin == OFFICER:
+        raise FactRefused("only a member may sign the quorum")
     if fact.kind is FactKind.KEY and fact.name[KEY_NAME_BYTES:] != fact.origin.encode():
         raise FactRefused("a key record's name must end with the member that signed it")
     if fact.kind is FactKind.KEY_DELETED and len(fact.name) != KEY_NAME_BYTES:

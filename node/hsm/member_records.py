@@ -26,6 +26,8 @@ _NOUNS: Final = {
     FactKind.OBJECT_ATTRIBUTES: "labels",
     FactKind.KEY_SHARE: "key shares",
     FactKind.OBJECT_DELETED: "application key deletions",
+    FactKind.RECOVERY_KEY: "recovery keys",
+    FactKind.QUORUM: "quorum settings",
 }
 
 

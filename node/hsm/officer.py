@@ -1,15 +1,17 @@
 """The officer's operations on a running cluster, from any machine that has the tenant directory."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import asynccontextmanager, suppress
+from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, Generic, TypeVar
 
 import trio
 
-from keycluster.cluster.environment import Environment
+from keycluster.cluster.environment import ByteStream, Environment
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm import HsmRefusal, Spread
+from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, Spread
+from keycluster.cluster.wire.hsm_custody import ApprovalRequest, Challenge, Custody, ReadCustody, SubmitApprovals
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import (
     FACTS_MAX,
@@ -22,6 +24,8 @@ from keycluster.cluster.wire.hsm_officer import (
     ReadFacts,
     ReadStatus,
 )
+from keycluster.node.hsm.custody.approvals import ApprovalFailed
+from keycluster.node.hsm.custody.officer_link import OfficerHooks, OfficerLink, request_challenge
 from keycluster.node.hsm.facts import FactRefused, check_fact, content_of, supersedes
 from keycluster.node.hsm.member_records import MemberRecords, summary
 from keycluster.node.hsm.tenant import Tenant, new_client
@@ -56,7 +60,15 @@ class Responses(Generic[T]):
 class Officer:
     """The officer's client for an HSM cluster."""
 
-    def __init__(self, tenant: Tenant, members: Sequence[HsmMember], *, environment: Environment) -> None:
+    def __init__(
+        self,
+        tenant: Tenant,
+        members: Sequence[HsmMember],
+        *,
+        environment: Environment,
+        hooks: OfficerHooks | None = None,
+    ) -> None:
+        self.hooks = hooks or OfficerHooks()
         self.tenant = tenant
         self.members = tuple(members)
         self.member_records: dict[NodeId, Fact] = {}
@@ -65,15 +77,21 @@ class Officer:
         self._identity = new_client(tenant, OFFICER, entropy=environment.entropy, now=environment.clock.wall())
 
     @asynccontextmanager
-    async def link(self, member: HsmMember) -> AsyncIterator[HsmLink]:
-        """Connects to a member as the officer. Raises `LinkLost`."""
-        async with connected(
-            member, network=self._environment.network, identity=self._identity, tenant_ca=self.tenant.ca
-        ) as link:
+    async def link(self, member: HsmMember) -> AsyncIterator[OfficerLink]:
+        """Connects to a member as the officer. The link collects approvals when it needs them. Raises `LinkLost`."""
+        new_link = partial(OfficerLink, cluster_id=self.tenant.cluster_id, hooks=self.hooks)
+        async with self._connected(member, new_link) as link:
+            assert isinstance(link, OfficerLink)
             yield link
 
+    def _connected(
+        self, member: HsmMember, new_link: Callable[[ByteStream], HsmLink] = HsmLink
+    ) -> AbstractAsyncContextManager[HsmLink]:
+        network, ca = self._environment.network, self.tenant.ca
+        return connected(member, network=network, identity=self._identity, tenant_ca=ca, new_link=new_link)
+
     @asynccontextmanager
-    async def any_link(self, *, besides: str = "") -> AsyncIterator[HsmLink]:
+    async def any_link(self, *, besides: str = "") -> AsyncIterator[OfficerLink]:
         """Connects to a responding member, preferring one that is serving and has the newest release.
 
         Raises `OfficerFailed`.
@@ -94,13 +112,13 @@ class Officer:
     async def ask_each(
         self, ask: Callable[[HsmLink], Awaitable[T]], members: Sequence[HsmMember] | None = None
     ) -> Responses[T]:
-        """Runs `ask` concurrently against `members`, by default all."""
+        """Runs `ask` concurrently against `members`, by default all. Get approvals first, with `have_approved`."""
         answers: dict[NodeId, T] = {}
         missing: dict[NodeId, str] = {}
 
         async def ask_one(member: HsmMember) -> None:
             try:
-                async with self.link(member) as link:
+                async with self._connected(member) as link:
                     answers[member.node] = await ask(link)
             except (LinkLost, HsmRefusal) as error:
                 missing[member.node] = str(error)
@@ -118,6 +136,35 @@ class Officer:
         if not responses.answers:
             raise _nobody_answers(missing)
         return Responses(responses.answers, missing)
+
+    async def have_approved(self, requests: Mapping[HsmMember, HsmRequest]) -> None:
+        """Has one command approved that consists of a request to each of several members, if they have a quorum.
+
+        The officers sign once for all members. Members that don't respond are skipped. Raises `ApprovalFailed`.
+        """
+        challenges: dict[HsmMember, Challenge] = {}
+
+        async def fetch(member: HsmMember) -> None:
+            with suppress(LinkLost, HsmRefusal):
+                async with self._connected(member) as link:
+                    if (challenge := await request_challenge(link, requests[member])) is not None:
+                        challenges[member] = challenge
+
+        async with trio.open_nursery() as nursery:
+            for member in requests:
+                nursery.start_soon(fetch, member)
+        if not challenges:
+            return
+        signed = ApprovalRequest(self.tenant.cluster_id, tuple(challenges[m] for m in requests if m in challenges))
+        approvals = tuple(await self.hooks.collect_approvals(signed))
+        for member, challenge in challenges.items():
+            try:
+                async with self._connected(member) as link:
+                    await link.ask(SubmitApprovals(challenge.nonce, signed, approvals), Done)
+            except HsmRefusal as refusal:
+                raise ApprovalFailed(f"{refusal}; nothing was changed") from None
+            except LinkLost:
+                continue  # The command itself reports the member as missing.
 
     async def statuses(self) -> dict[NodeId, HsmStatus | str]:
         """Returns each member's status, or the reason why it didn't respond."""
@@ -206,6 +253,7 @@ class Officer:
         if not force and (node not in silent or await self._comes_back(removed, survivors, patience_s)):
             await self._until_copied(removed, survivors, patience_s, progress)
         fact = self._removal(removed)
+        await self.have_approved({member: ChangeMember(fact) for member in self.members if member.node not in silent})
         told = await self.ask_each(lambda link: link.ask(ChangeMember(fact), Spread), survivors)
         if not told.answers:
             raise _nobody_answers(told.missing)
@@ -217,8 +265,10 @@ class Officer:
 
     async def zeroise(self) -> dict[NodeId, bool]:
         """Destroys all keys in the cluster. Returns for each member whether it confirmed that."""
-        await self.learn_members()
-        return {member.node: await self._tell_removed(member, self._removal(member)) for member in self.members}
+        silent = await self.learn_members()
+        removals = {member: self._removal(member) for member in self.members}
+        await self.have_approved({m: ChangeMember(fact) for m, fact in removals.items() if m.node not in silent})
+        return {member.node: await self._tell_removed(member, fact) for member, fact in removals.items()}
 
     async def _comes_back(self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float) -> bool:
         """Waits until `removed` responds to the officer (returns True), or no survivor reaches it either (False).
@@ -263,7 +313,7 @@ class Officer:
             for reading in survivors:
                 progress(f"checking that {reading.node} has all {len(source.facts):,} of them")
                 async with self.link(reading) as link:
-                    lacking = await _lacking(link, list(source.facts.values()), patience_s)
+                    lacking = await lacking_after_wait(link, list(source.facts.values()), patience_s)
                     if not lacking:
                         await _until_budgeted(link, patience_s)
                 if lacking:
@@ -285,7 +335,7 @@ class Officer:
     async def _tell_removed(self, member: HsmMember, fact: Fact) -> bool:
         """Sends a member its removal record. Returns whether it has destroyed its keys."""
         try:
-            async with self.link(member) as link:
+            async with self._connected(member) as link:
                 await link.ask(ChangeMember(fact), Spread)
         except (LinkLost, HsmRefusal):
             return False
@@ -296,11 +346,21 @@ async def read_status(link: HsmLink) -> HsmStatus:
     return await link.ask(ReadStatus(), HsmStatus, deadline=trio.current_time() + STATUS_S_MAX)
 
 
+async def custody_records(link: HsmLink) -> tuple[Fact, ...]:
+    """Returns the member's records of the recovery key, the quorum and the last backup."""
+    try:
+        return (await link.ask(ReadCustody(), Custody)).records
+    except HsmRefusal as refusal:
+        if refusal.code is HsmCode.INVALID:  # Link version 1 has none of them.
+            return ()
+        raise
+
+
 async def _member_records(link: HsmLink) -> tuple[Fact, ...]:
     return (await link.ask(ReadFacts(2**63 - 1), Facts)).members
 
 
-async def _lacking(link: HsmLink, facts: Sequence[Fact], patience_s: float) -> Sequence[Fact]:
+async def lacking_after_wait(link: HsmLink, facts: Sequence[Fact], patience_s: float) -> Sequence[Fact]:
     """Waits while the member catches up on these records. Returns those that it still lacks."""
     replica, until = MemberRecords(), None
     while True:

@@ -94,6 +94,8 @@ class ReplicatedState:
         self._writing = trio.Lock()
         self._changing_keys = trio.Lock()
         self._members = self._read_members()
+        self._decrypt_only: set[bytes] = set()
+        """The names of the materials from a backup. No member has an encryption budget for them."""
         for fact in store.of(FactKind.KEY):
             self._note_key(fact)
         kept = {material for materials in self.keys.values() for material in materials}
@@ -312,10 +314,17 @@ class ReplicatedState:
 
     def without_encryptions(self) -> list[bytes]:
         """Lists the materials created before this node joined, for which it needs encryption budget from others."""
-        return [material for material, state in self.store.keys.items() if not state.left and not state.used]
+        spent = [material for material, state in self.store.keys.items() if not state.left and not state.used]
+        return [material for material in spent if material not in self._decrypt_only]
 
     def _note_key(self, fact: Fact) -> None:
-        self.keys.setdefault(fact.name[:KEY_NAME_BYTES], {})[material_name(fact)] = fact
+        materials = self.keys.setdefault(fact.name[:KEY_NAME_BYTES], {})
+        materials[material_name(fact)] = fact
+        maker = self._members.get(NodeId(fact.origin))
+        if maker is not None and maker[1].is_lost:
+            self._decrypt_only.add(material_name(fact))
+        for material in [each for each in materials if each in self._decrypt_only]:
+            materials[material] = materials.pop(material)  # Last, because materials are tried in order.
 
     def _first_state(self, fact: Fact) -> LocalKeyState:
         content = content_of(fact, KeyFact)

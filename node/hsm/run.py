@@ -24,6 +24,7 @@ from keycluster.node.hsm.applications.keys import ApplicationKeys
 from keycluster.node.hsm.applications.masking_keys import MaskingKeys
 from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget
 from keycluster.node.hsm.fact_store import FactStore
 from keycluster.node.hsm.facts import FactSigner
@@ -114,6 +115,9 @@ class HsmNode:
             clock=clock,
             uses_per_second=config.uses_per_second,
         )
+        custody = CustodyCommands(
+            self.sharing, self.others, token=self.token, secrets=secrets, clock=clock, entropy=entropy
+        )
         self.commands = CommandHandler(
             members=members,
             users=self.users,
@@ -121,6 +125,7 @@ class HsmNode:
             keys=self.keys,
             encryptions=encryptions,
             applications=applications,
+            custody=custody,
             token=self.token,
             log=self.log,
             rate=rate,

@@ -84,6 +84,11 @@ OTHERS = {
         "hsm key import --in", "hsm key import --key-passphrase-file", "hsm key sign --in", "hsm key sign --out",
         "hsm key csr --out", "hsm key certificate --in",
     },
+    "files of HSM backups and approvals (tests/node/hsm/custody/test_custody_commands.py)": {
+        "--approvals", "hsm backup new-key --shares-to", "hsm backup create FILE", "hsm backup verify FILE",
+        "hsm restore FILE", "hsm quorum new-key FILE", "hsm quorum set --officer", "hsm quorum approve REQUEST",
+        "hsm quorum approve --key", "hsm quorum approve --out",
+    },
     "a directory in which Keycluster names the files": {
         "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",
     },
@@ -97,7 +102,7 @@ OTHERS = {
     },
 }  # fmt: skip
 SHARED = {"--config", "--dir", "--endpoints", "--passphrase-file", "--password-file", "--public-key", "--shares-file"}
-SHARED |= {"--credentials", "--so-pin-file", "--tenant", "--user-pin-file"}
+SHARED |= {"--approvals", "--credentials", "--so-pin-file", "--tenant", "--user-pin-file"}
 """Options that many commands read with the same code."""
 
 VICTIMS = {

@@ -55,6 +55,7 @@ WITH_ALIAS = {
 """A command that succeeds for each argument that names a key, in an order that works."""
 NOT_LOOKED_UP = {
     "kubernetes-kms --key": "it passes the alias to every Encrypt; tests/region/test_kubernetes_kms.py moves one",
+    "hsm quorum approve --key": "it names the file of an officer's key",
     "hsm keys delete KEY": "a key in an HSM has no alias",
     **{
         f"hsm key {command} KEY": "an application key has a label, not an alias"

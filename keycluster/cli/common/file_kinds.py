@@ -13,10 +13,11 @@ TEXT_BYTES_MAX: Final = 1 << 20
 KEY_FILE_BYTES: Final = 32
 CONFIG_DIRECTORY: Final = Path("/etc/keycluster")
 BACKUP_MAGIC: Final = b"KCBACK\x00"
+HSM_BACKUP_MAGIC: Final = b"KCHSMB\x00"
 SEALED_MAGIC: Final = b"KCSEAL\x00"
 DATA_ENTRIES: Final = {
     "node.sealed": {"audit", "facts", "lock", "log", "objects", "servers.lock", "state", "token"},
-    "officer.sealed": {"ca.pem", "members.json"},
+    "officer.sealed": {"ca.pem", "journal.jsonl", "members.json"},
 }
 """The file that marks a node's or an HSM officer's directory, and the entries beside it that belong to it."""
 _SHARE_HEADING: Final = re.compile(r"share \d+ of \d+ of recovery key ")
@@ -34,6 +35,7 @@ class FileKind(Enum):
 
     EMPTY = "an empty file"
     BACKUP = "a backup"
+    HSM_BACKUP = "a backup of an HSM cluster"
     ENCRYPTED = "an encrypted file"
     ENDPOINTS = "an endpoints file with an access key"
     VARIABLES = "an environment file with an access key"
@@ -73,8 +75,8 @@ def kind_of_content(file: BinaryIO) -> FileKind:
     start = file.read(TEXT_BYTES_MAX + 1)
     if not start:
         return FileKind.EMPTY
-    if start.startswith(BACKUP_MAGIC):
-        return FileKind.BACKUP
+    if start.startswith((BACKUP_MAGIC, HSM_BACKUP_MAGIC)):
+        return FileKind.BACKUP if start.startswith(BACKUP_MAGIC) else FileKind.HSM_BACKUP
     if start.startswith(SEALED_MAGIC):
         return FileKind.NODE_DATA
     file.seek(0)

@@ -7,19 +7,24 @@ import sys
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import suppress
 from dataclasses import replace
+from functools import partial
 from pathlib import Path
 from typing import Any, BinaryIO, Final, TypeVar
 
 import trio
 
 from keycluster.cli.common.files import open_source
+from keycluster.cli.common.hsm_approvals import collect_approvals
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
 from keycluster.cluster.environment import Disk, Environment
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.text import read_text
-from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire.hsm import HsmRefusal, HsmRequest
 from keycluster.node.config import ConfigError
+from keycluster.node.hsm.custody.approvals import ApprovalFailed
+from keycluster.node.hsm.custody.journal import JournalEntry, append_entry, entry_for
+from keycluster.node.hsm.custody.officer_link import OfficerHooks
 from keycluster.node.hsm.officer import Officer, OfficerFailed
 from keycluster.node.hsm.tenant import KnownCluster, Tenant, TenantMissing, open_tenant, read_known, write_known
 from keycluster.node.hsm.token.interface import TokenError
@@ -27,7 +32,16 @@ from keycluster.node.hsm_link import LinkLost
 from keycluster.node.identity.sealing import PASSPHRASE_BYTES_MAX, SealError
 from keycluster.node.system.environment import real_environment
 
-EXPECTED: Final = (OfficerFailed, TenantMissing, SealError, StoreError, TokenError, LinkLost, ConfigError)
+EXPECTED: Final = (
+    OfficerFailed,
+    ApprovalFailed,
+    TenantMissing,
+    SealError,
+    StoreError,
+    TokenError,
+    LinkLost,
+    ConfigError,
+)
 PASSPHRASE_QUESTION: Final = "Passphrase of the tenant's directory"  # noqa: S105
 NOT_REACHED: Final = 1
 """The exit status if an HSM node hasn't acknowledged an update, or isn't serving."""
@@ -107,6 +121,14 @@ def report_change(output: Output, value: Mapping[str, Any], lines: Sequence[str]
     return NOT_REACHED if missing else 0
 
 
+def note_in_journal(tenant: Path, entry: JournalEntry, environment: Environment) -> None:
+    """Only warns if it fails, because the command has taken effect."""
+    try:
+        append_entry(tenant, entry, disk=environment.disk)
+    except OSError as error:
+        warn(f"the journal in {tenant} can't be updated, so a restore won't know of this command: {reason(error)}")
+
+
 def run_officer(act: Callable[[], Awaitable[T]]) -> T:
     """Runs a command. Raises CommandFailed for all expected errors."""
     try:
@@ -124,6 +146,7 @@ class OfficerSession:
         """Reads the passphrase and unlocks the tenant directory. Raises CommandFailed."""
         self._folder: Path = options.tenant
         self._environment = real_environment()
+        self._hooks = OfficerHooks(partial(collect_approvals, getattr(options, "approvals", None)), self._note)
         passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION)
         try:
             self._tenant = unlock_tenant(self._folder, passphrases, disk=self._environment.disk)
@@ -137,7 +160,7 @@ class OfficerSession:
         async def run() -> T:
             known = read_known(self._folder, disk=disk)
             before = replace(known, logs=dict(known.logs))
-            officer = Officer(self._tenant, known.members, environment=self._environment)
+            officer = Officer(self._tenant, known.members, environment=self._environment, hooks=self._hooks)
             try:
                 return await act(officer, known, self._environment)
             finally:
@@ -149,6 +172,10 @@ class OfficerSession:
                     warn(f"the list of members in {self._folder} can't be updated: {reason(error)}")
 
         return run_officer(run)
+
+    def _note(self, request: HsmRequest) -> None:
+        if (entry := entry_for(request, self._environment.clock.wall() // SECOND)) is not None:
+            note_in_journal(self._folder, entry, self._environment)
 
 
 def with_officer(options: argparse.Namespace, act: Callable[[Officer, KnownCluster, Environment], Awaitable[T]]) -> T:

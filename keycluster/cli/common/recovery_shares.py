@@ -56,7 +56,9 @@ def add_asking_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
-def new_recovery_key(options: argparse.Namespace, region: str, entropy: "Entropy") -> "NewRecoveryKey":
+def new_recovery_key(
+    options: argparse.Namespace, region: str, entropy: "Entropy", *, kind: str = "region"
+) -> "NewRecoveryKey":
     """Generates a recovery key whose shares are output as the options specify. Raises CommandFailed."""
     from keycluster.node.identity.recovery_key import (
         SECRET_BYTES,
@@ -73,7 +75,7 @@ def new_recovery_key(options: argparse.Namespace, region: str, entropy: "Entropy
     except ValueError as error:
         raise CommandFailed(f"--shares: {error}", status=2) from None
     key = derive_recovery_key(secret).for_nodes
-    name = f"recovery key {recovery_key_id(key.public_key)} of region {region}"
+    name = f"recovery key {recovery_key_id(key.public_key)} of {kind} {region}"
 
     def hand_out() -> None:
         texts = [

@@ -37,14 +37,14 @@ from keycluster.node.identity.pki import expiry_of
 from keycluster.node.system.environment import real_environment
 
 
-def _config(options: argparse.Namespace) -> HsmConfig:
+def member_config(options: argparse.Namespace) -> HsmConfig:
     try:
         return load_hsm_config(options.config)
     except ConfigError as error:
         raise CommandFailed(str(error)) from None
 
 
-def _pins(options: argparse.Namespace) -> TokenPins | None:
+def token_pins(options: argparse.Namespace) -> TokenPins | None:
     files = getattr(options, "so_pin_file", None), getattr(options, "user_pin_file", None)
     if files == (None, None):
         return None
@@ -55,7 +55,7 @@ def _pins(options: argparse.Namespace) -> TokenPins | None:
 
 def init(options: argparse.Namespace, output: Output) -> None:
     """Creates an HSM cluster's first member, and the tenant directory if it is missing. Raises CommandFailed."""
-    config, pins, environment = _config(options), _pins(options), real_environment()
+    config, pins, environment = member_config(options), token_pins(options), real_environment()
     folder, disk = options.tenant, environment.disk
     check_stdout()
     is_new = not has_tenant(folder, disk=disk)
@@ -95,7 +95,7 @@ def init(options: argparse.Namespace, output: Output) -> None:
 
 def join(options: argparse.Namespace, output: Output) -> None:
     """Adds the HSM node that --config describes to the cluster. Raises CommandFailed."""
-    config, pins = _config(options), _pins(options)
+    config, pins = member_config(options), token_pins(options)
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> HsmMember:
         await officer.learn_members()
@@ -117,7 +117,7 @@ def renew(options: argparse.Namespace, output: Output) -> int:
 
     Returns exit status 1 if another member hasn't acknowledged the node's new address.
     """
-    config, pins = _config(options), _pins(options)
+    config, pins = member_config(options), token_pins(options)
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> Renewal:
         return await renew_member(config, officer, environment=environment, pins=pins)

@@ -15,7 +15,7 @@ from typing import Final
 from keycluster.cli.common.connection import add_connection_options
 from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.output import Output
-from keycluster.cli.hsm import application_commands
+from keycluster.cli.hsm import application_commands, custody_commands
 
 DESCRIPTION: Final = (
     "Dedicated HSM nodes hold one tenant's keys in two or more AZs, out of reach of the region's operator. See "
@@ -53,6 +53,8 @@ KMIP_CLIENT_DESCRIPTION: Final = (
     "Issues a certificate for a KMIP client, with a new key or for the key in a CSR, as PEM files. To renew one, issue "
     "another under the same name, and revoke the old one with `hsm kmip-certs revoke`."
 )
+NEVER_APPROVED: Final = ("init", "restore", "register", "status", "list", "keys", "show", "log")
+"""The commands that need no approval by a quorum."""
 
 Run = Callable[[argparse.Namespace, Output], int | None]
 
@@ -72,14 +74,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         ),
     ):
         command = _officers(group, name, help_text, run, description=description)
-        _add_config(command)
-        for flag, whose in (("--so-pin-file", "security officer's"), ("--user-pin-file", "user's")):
-            command.add_argument(
-                flag,
-                type=Path,
-                metavar="FILE",
-                help=f"read the {whose} PIN from this file, for a PKCS #11 token that you initialised",
-            )
+        _add_member_options(command)
     remove = _officers(
         group, "remove", "remove a member permanently", _later("officer", "remove"), description=REMOVE_DESCRIPTION
     )
@@ -93,6 +88,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     _add_users(group)
     _add_keys(group)
     application_commands.add_to(group, _officers, _later)
+    _add_member_options(custody_commands.add_to(group, _officers, _later))
     register = _officers(
         group,
         "register",
@@ -199,6 +195,17 @@ def _add_keys(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     delete.add_argument("key", metavar="KEY", help="the key's name: 32 hexadecimal digits")
 
 
+def _add_member_options(command: argparse.ArgumentParser) -> None:
+    _add_config(command)
+    for flag, whose in (("--so-pin-file", "security officer's"), ("--user-pin-file", "user's")):
+        command.add_argument(
+            flag,
+            type=Path,
+            metavar="FILE",
+            help=f"read the {whose} PIN from this file, for a PKCS #11 token that you initialised",
+        )
+
+
 def _add_config(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--config", type=Path, required=True, metavar="FILE", help="the node's configuration (TOML)")
 
@@ -222,6 +229,13 @@ def _officers(
         help="read the tenant directory's passphrase from this file (default: prompt, or the first line of standard "
         "input)",
     )
+    if name not in NEVER_APPROVED:
+        parser.add_argument(
+            "--approvals",
+            type=Path,
+            metavar="DIR",
+            help="if the cluster has a quorum, write the request to this directory and wait for approvals there",
+        )
     parser.set_defaults(run=run)
     return parser
 

@@ -18,6 +18,7 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RecordCertificate, RevokeCertificate
+from keycluster.node.hsm.custody.quorum import stored_quorum
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.kmip.certificates import (
     LIMITED,
@@ -64,8 +65,11 @@ def certify_client(options: argparse.Namespace, output: Output) -> None:
         certificate = issue(
             officer.tenant, name, public_key, issued_s=issued_s, entropy=environment.entropy, operations=operations
         )
+        if has_quorum := stored_quorum(records.get).threshold > 0:  # Members then accept only recorded certificates.
+            async with officer.any_link() as link:
+                await link.ask(RecordCertificate(certificate.der), Spread)
         _deliver(certificate, private_key, officer.tenant.ca, tenant=options.tenant, out=options.out)
-        if records.facts:
+        if records.facts and not has_quorum:
             with suppress(OfficerFailed, LinkLost, HsmRefusal):  # Members also record it at its first use.
                 async with officer.any_link() as link:
                     await link.ask(RecordCertificate(certificate.der), Spread)

@@ -14,6 +14,7 @@ from keycluster.cluster.environment import Clock
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, Fact, FactKind, RevocationFact
+from keycluster.node.hsm.custody.quorum import check_certificate
 from keycluster.node.hsm.kmip.certificates import (
     SERIAL_PREFIX,
     ClientCertificate,
@@ -47,6 +48,7 @@ class ClientAccess:
         """
         certificate = client.certificate
         if certificate is not None and not self._sharing.is_removed:
+            check_certificate(certificate, self._store.get)
             with suppress(HsmRefusal):  # A full disk must not lock clients out of their keys.
                 await self._record(certificate)
         if self._users.is_shut_out(client.name):

@@ -1,0 +1,145 @@
+"""The files through which an HSM command asks officers for approval, and the wait for their signatures."""
+
+import sys
+from base64 import b64decode, b64encode
+from collections.abc import Sequence
+from contextlib import suppress
+from pathlib import Path
+from typing import Final, TypeVar
+
+import msgspec
+import trio
+
+from keycluster.cli.common.file_kinds import FileKind
+from keycluster.cli.common.files import write_file
+from keycluster.cli.common.output import CommandFailed, printable, when
+from keycluster.cli.common.text_files import read_text_file
+from keycluster.cluster.wire.hsm_custody import Approval, ApprovalRequest
+from keycluster.node.hsm.custody.approvals import (
+    ApprovalFailed,
+    check_approval,
+    quorums_of,
+    request_digest,
+    shortfall,
+)
+
+POLL_S: Final = 0.2
+FILE_BYTES_MAX: Final = 1 << 20
+REQUEST_SUFFIX: Final = ".request"
+APPROVAL_SUFFIX: Final = ".approval"
+_NOUNS: Final = {ApprovalRequest: "approval request", Approval: "approval"}
+
+F = TypeVar("F", ApprovalRequest, Approval)
+
+
+def request_id(request: ApprovalRequest) -> str:
+    return request_digest(request)[:6].hex()
+
+
+def expiry_of(request: ApprovalRequest) -> int:
+    return min(challenge.expires_s for challenge in request.challenges)
+
+
+def request_lines(request: ApprovalRequest) -> list[str]:
+    """Describes a request as the members did in their challenges."""
+    commands = dict.fromkeys(challenge.command for challenge in request.challenges)
+    return [
+        printable(f"request {request_id(request)} of {request.cluster_id}, valid until {when(expiry_of(request))}:"),
+        *(f"  {printable(command)}" for command in commands),
+    ]
+
+
+def write_signed_file(path: Path, content: F) -> None:
+    """Writes a request or an approval as text that survives e-mail and chat. Raises CommandFailed or OSError."""
+    text = f"keycluster {_NOUNS[type(content)]} 1\n{b64encode(msgspec.msgpack.encode(content)).decode()}\n"
+    write_file(path, text.encode(), replaces=FileKind.EMPTY, is_public=True)
+
+
+def read_signed_file(path: Path, kind: type[F]) -> F:
+    """Raises CommandFailed."""
+    noun = _NOUNS[kind]
+    heading, _, body = read_text_file(path, f"an {noun}", bytes_max=FILE_BYTES_MAX).strip().partition("\n")
+    if heading.strip() != f"keycluster {noun} 1":
+        raise CommandFailed(f"{path} is not an {noun}")
+    try:
+        return msgspec.msgpack.decode(b64decode("".join(body.split()), validate=True), type=kind)
+    except (ValueError, RecursionError, msgspec.MsgspecError):
+        raise CommandFailed(f"{path} is truncated or damaged") from None
+
+
+async def collect_approvals(directory: Path | None, request: ApprovalRequest) -> Sequence[Approval]:
+    """Writes the request to `directory`, and waits for enough approvals there.
+
+    Raises `ApprovalFailed`, CommandFailed or OSError.
+    """
+    quorums = quorums_of(request)
+    if directory is None:
+        raise ApprovalFailed(f"this command needs approval by {shortfall(quorums, ())}: run it with --approvals DIR")
+    path = directory / f"{request_id(request)}{REQUEST_SUFFIX}"
+    inbox = _Inbox(directory, request)
+    try:
+        await trio.to_thread.run_sync(inbox.post, path)
+        _tell(
+            *request_lines(request),
+            f"waiting for approval by {shortfall(quorums, ())}. Each runs:",
+            f"  keycluster hsm quorum approve {printable(str(path))} --key KEY",
+        )
+        with trio.move_on_after(min(challenge.quorums[0].valid_s for challenge in request.challenges)):
+            while shortfall(quorums, await trio.to_thread.run_sync(inbox.read)):
+                await trio.sleep(POLL_S)
+            return inbox.approvals
+        raise ApprovalFailed(f"the request has expired without approval by {shortfall(quorums, inbox.approvals)}")
+    finally:
+        inbox.clear()
+
+
+class _Inbox:
+    """The files of one request in the approvals directory."""
+
+    def __init__(self, directory: Path, request: ApprovalRequest) -> None:
+        self._directory = directory
+        self._request = request
+        self._by_key: dict[bytes, Approval] = {}
+        self._used: list[Path] = []
+        self._reported: set[str] = set()
+
+    @property
+    def approvals(self) -> list[Approval]:
+        return list(self._by_key.values())
+
+    def post(self, path: Path) -> None:
+        self._directory.mkdir(parents=True, exist_ok=True)
+        write_signed_file(path, self._request)
+        self._used.append(path)
+
+    def read(self) -> list[Approval]:
+        """Verifies the new files, and reports each invalid one once. Returns all valid approvals so far."""
+        for path in sorted(set(self._directory.glob(f"*{APPROVAL_SUFFIX}")) - set(self._used)):
+            try:
+                approval = read_signed_file(path, Approval)
+                name = check_approval(approval, self._request)
+            except CommandFailed as failure:  # It may be incomplete while it is being copied, so it is read again.
+                self._report(f"ignored: {failure.message}")
+            except ApprovalFailed as error:
+                self._report(f"ignored: {path}: {error}")
+            else:
+                is_repeated = approval.public_key in self._by_key
+                self._report(f"ignored: {path}: {name} has approved already" if is_repeated else f"approved by {name}")
+                self._by_key[approval.public_key] = approval
+                self._used.append(path)
+        return self.approvals
+
+    def clear(self) -> None:
+        """Deletes the request and its approvals, which can't be used again."""
+        for path in self._used:
+            with suppress(OSError):
+                path.unlink()
+
+    def _report(self, line: str) -> None:
+        if line not in self._reported:
+            self._reported.add(line)
+            _tell(printable(line))
+
+
+def _tell(*lines: str) -> None:
+    print(*lines, sep="\n", file=sys.stderr, flush=True)

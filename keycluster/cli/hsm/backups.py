@@ -1,0 +1,273 @@
+"""`keycluster hsm backup …` and `keycluster hsm restore`."""
+
+import argparse
+import os
+import sys
+from collections.abc import Sequence
+from pathlib import Path
+from typing import Any
+
+from keycluster.cli.common.file_kinds import FileKind
+from keycluster.cli.common.files import open_source, written
+from keycluster.cli.common.hsm_tenant import (
+    NOT_REACHED,
+    PASSPHRASE_QUESTION,
+    OfficerSession,
+    note_in_journal,
+    read_secret,
+    read_secret_variants,
+    report_change,
+    run_officer,
+    unlock_tenant,
+    warn,
+    warn_of_missing,
+    with_officer,
+)
+from keycluster.cli.common.output import CommandFailed, Output, printable, when
+from keycluster.cli.common.recovery_shares import ask_for_recovery_key, can_hand_out, new_recovery_key
+from keycluster.cli.hsm.ceremony import member_config, token_pins
+from keycluster.cli.hsm.quorum import quorum_json, quorum_text
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.schema.backups import recovery_key_id
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetRecoveryKey
+from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.hsm.custody.approvals import fingerprint
+from keycluster.node.hsm.custody.backup_client import FetchedBackup, fetch_backup, read_custody, upgraded_link
+from keycluster.node.hsm.custody.backup_format import (
+    MAGIC,
+    BackupFile,
+    BackupInvalid,
+    OpenBackup,
+    open_backup,
+    read_backup,
+)
+from keycluster.node.hsm.custody.journal import JOURNAL_NAME, Event, JournalEntry, entries_after, read_journal
+from keycluster.node.hsm.custody.recovery_key import generate_recovery_key, last_backup_s, stored_recovery_key
+from keycluster.node.hsm.custody.restore import (
+    RestorePlan,
+    RestoreReport,
+    check_cluster_is_lost,
+    check_token_kind,
+    restore_cluster,
+)
+from keycluster.node.hsm.officer import Officer
+from keycluster.node.hsm.tenant import KnownCluster, has_tenant, read_known, write_ca, write_known, write_tenant
+from keycluster.node.hsm_link import LinkLost
+from keycluster.node.system.environment import real_environment
+
+
+def new_key(options: argparse.Namespace, output: Output) -> int:
+    """Returns exit status 1 if a member hasn't acknowledged the new recovery key."""
+    if not can_hand_out(options, json=output.json):
+        raise CommandFailed(
+            "the shares can't be shown, because standard output is not a terminal or --json is given",
+            hint="run it at a terminal, or give --shares-to DIR",
+        )
+    if options.shares_to is not None and os.path.lexists(options.shares_to):
+        raise CommandFailed(f"{options.shares_to} exists", hint="shares are only written to a new directory")
+    threshold, count = options.shares
+
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Spread]:
+        tenant, entropy = officer.tenant, environment.entropy
+        shared = new_recovery_key(options, tenant.cluster_id, entropy, kind="HSM cluster")
+        records, _ = await read_custody(officer)
+        current = records.get(FactKind.RECOVERY_KEY, RECORD_NAME)
+        if current is not None and not options.replace:
+            hint = "--replace creates another. Earlier backups still need the earlier shares"
+            raise CommandFailed("the cluster has a recovery key already", hint=hint)
+        key = generate_recovery_key(tenant, shared.key, threshold=threshold, shares=count, entropy=entropy)
+        version = max(environment.clock.wall() // SECOND, 1 if current is None else current.version + 1)
+        request = SetRecoveryKey(tenant.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, key, version=version))
+        async with upgraded_link(officer) as link:
+            await link.have_approved(request)
+            shared.hand_out()  # Shares first: a cluster must never have a recovery key that nobody can reconstruct.
+            try:
+                return recovery_key_id(key.file_public_key), await link.ask(request, Spread)
+            except HsmRefusal as refusal:
+                raise CommandFailed(str(refusal), hint="the new shares are useless: destroy them") from None
+            except LinkLost as error:
+                hint = "keep the new shares if `keycluster hsm backup status` shows their recovery key"
+                raise CommandFailed(str(error), hint=hint) from None
+
+    name, spread = with_officer(options, act)
+    lines = [
+        f"backups are encrypted to recovery key {name}",
+        f"any {threshold} of its {count} shares, with a backup, give every key of the cluster",
+    ]
+    return report_change(output, {"RecoveryKey": name}, lines, spread.missing)
+
+
+def create(options: argparse.Namespace, output: Output) -> int:
+    """Returns exit status 1 if the backup was written while a member didn't respond."""
+
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> FetchedBackup:
+        def note(backup_id: bytes) -> None:
+            entry = JournalEntry(environment.clock.wall() // SECOND, Event.BACKUP, backup_id.hex())
+            note_in_journal(options.tenant, entry, environment)
+
+        return await fetch_backup(officer, on_snapshot=note)
+
+    with written(options.out, replaces=FileKind.EMPTY) as file:
+        if file.is_standard_output:
+            raise CommandFailed("a backup can't be written to standard output: name a file")
+        fetched = OfficerSession(options).run(act)
+        backup = _parse(fetched.content, options.out)
+        file.write(fetched.content)
+    value = {"File": str(options.out), **_backup_json(backup, fetched.content), "Missing": list(fetched.missing)}
+    output.result(value, lines=[f"{options.out} is written", *_backup_lines(backup, fetched.content)])
+    for node, why in fetched.missing.items():
+        warn(f"updates that only {node} has aren't in the backup: {why}")
+    return NOT_REACHED if fetched.missing else 0
+
+
+def status(options: argparse.Namespace, output: Output) -> None:
+    records, missing = with_officer(options, lambda officer, _known, _environment: read_custody(officer))
+    key, last = stored_recovery_key(records.get), last_backup_s(records.get)
+    name = None if key is None else recovery_key_id(key.file_public_key)
+    lines = [
+        "there is no recovery key: `keycluster hsm backup new-key` creates one"
+        if key is None
+        else f"recovery key {name}: {key.threshold} of {key.shares} shares",
+        f"last backup: {'never' if last is None else when(last)}",
+    ]
+    shares = {} if key is None else {"Threshold": key.threshold, "Shares": key.shares}
+    output.result({"RecoveryKey": name, **shares, "LastBackup": last, "Missing": list(missing)}, lines=lines)
+    warn_of_missing(missing)
+
+
+def verify(options: argparse.Namespace, output: Output) -> None:
+    content = _read(options.backup)
+    backup = _parse(content, options.backup)
+    is_decrypted = bool(options.decrypt or options.shares_file)
+    if is_decrypted:
+        _open(backup, options)
+    result = "the shares decrypt it, and all its records are authentic" if is_decrypted else "its signature matches"
+    value = {**_backup_json(backup, content), "Decrypted": is_decrypted}
+    output.result(value, lines=[*_backup_lines(backup, content), result])
+
+
+def restore(options: argparse.Namespace, output: Output) -> None:
+    config, pins, environment = member_config(options), token_pins(options), real_environment()
+    directory, disk = options.tenant, environment.disk
+    content = _read(options.backup)
+    file = _parse(content, options.backup)
+    header = file.header
+
+    async def check_tenant() -> str:
+        """Returns the passphrase for a new tenant directory, or "" if there is a directory."""
+        check_token_kind(config, file)
+        if not has_tenant(directory, disk=disk):
+            if not options.new_tenant:
+                raise CommandFailed(f"{directory} has no tenant", hint="--new-tenant recreates it from the backup")
+            return read_secret(options.passphrase_file, f"New {PASSPHRASE_QUESTION.lower()}", confirm=True)
+        tenant = unlock_tenant(directory, read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION), disk=disk)
+        if tenant.cluster_id != header.cluster_id:
+            raise CommandFailed(f"this is a backup of {header.cluster_id}, but {directory} is for {tenant.cluster_id}")
+        if tenant.ca != header.ca:
+            raise CommandFailed(f"{options.backup} wasn't signed under the CA in {directory}")
+        return ""
+
+    def progress(text: str) -> None:
+        if not output.json:
+            print(printable(text), file=sys.stderr, flush=True)
+
+    new_passphrase, journal = run_officer(check_tenant), _journal(directory)
+    for line in _backup_lines(file, content):
+        progress(line)
+    backup = _open(file, options)
+    later = entries_after(journal, backup_id=header.backup_id, created_s=header.created_at // SECOND)
+    plan = RestorePlan(backup, later, keeps_quorum=not options.without_quorum)
+
+    async def act() -> RestoreReport:
+        known = read_known(directory, disk=disk)
+        await check_cluster_is_lost(config, backup, known.members, environment=environment)
+        if new_passphrase:
+            write_tenant(
+                directory, backup.secrets.tenant, new_passphrase.encode(), disk=disk, entropy=environment.entropy
+            )
+        write_ca(directory, backup.secrets.tenant, disk=disk)
+        report = await restore_cluster(config, plan, environment=environment, pins=pins, progress=progress)
+        write_known(directory, KnownCluster(header.cluster_id, (report.member,), known.logs), disk=disk)
+        return report
+
+    report = run_officer(act)
+    value = {
+        **_backup_json(file, content),
+        "Node": report.member.node,
+        "Revoked": report.revoked,
+        "Undeleted": report.undeleted,
+        "DecryptOnlyKeys": report.decrypt_only,
+        "Quorum": quorum_json(report.quorum),
+    }
+    output.result(value, lines=[printable(line) for line in _restore_lines(report, file, options)])
+
+
+def _restore_lines(report: RestoreReport, file: BackupFile, options: argparse.Namespace) -> Sequence[str]:
+    full = f"the token is full: {report.decrypt_only:,} key store keys can only decrypt"
+    return [
+        f"{file.header.cluster_id} is restored; its only member is {report.member.node}",
+        quorum_text(report.quorum),
+        *(f"revoked again: {text}" for text in report.revoked),
+        *(f"deleted after the backup, and restored: {name}" for name in report.undeleted),
+        *([full] if report.decrypt_only else []),
+        f"everything else that changed after {when(file.header.created_at / SECOND)} is undone, including revocations "
+        f"that {options.tenant / JOURNAL_NAME} doesn't list. Next:",
+        f"  1. start the node: keycluster hsm node --config {options.config}",
+        "  2. add a member in another AZ: keycluster hsm join",
+        "  3. take a new backup: this one can't decrypt what key stores encrypt from now on",
+        f"  4. for each region: keycluster hsm register; if {KMS_USER}'s password has changed, set and update it",
+        "  5. issue new credentials to applications, which don't know the new members",
+    ]
+
+
+def _read(path: Path) -> bytes:
+    with open_source(path) as file:
+        start = file.read(len(MAGIC))
+        return start + file.read() if start == MAGIC else start
+
+
+def _parse(content: bytes, path: Path) -> BackupFile:
+    try:
+        return read_backup(content)
+    except BackupInvalid as error:
+        raise CommandFailed(f"{path}: {error}") from None
+
+
+def _open(backup: BackupFile, options: argparse.Namespace) -> OpenBackup:
+    key = ask_for_recovery_key(options.shares_file, backup.recovery_key_id)
+    try:
+        return open_backup(backup, key, entropy=real_environment().entropy)
+    except BackupInvalid as error:
+        raise CommandFailed(f"{options.backup}: {error}") from None
+
+
+def _journal(tenant: Path) -> list[JournalEntry]:
+    try:
+        return read_journal(tenant, disk=real_environment().disk)
+    except ValueError as error:
+        raise CommandFailed(str(error)) from None
+
+
+def _backup_lines(backup: BackupFile, content: bytes) -> list[str]:
+    header, key = backup.header, backup.recovery_key
+    lines = [
+        f"backup of {header.cluster_id}, {when(header.created_at / SECOND)}, fingerprint {fingerprint(content)}",
+        f"it needs {key.threshold} shares of recovery key {backup.recovery_key_id}, and a {backup.member.token} token",
+        "; ".join(f"{noun}: {count:,}" for noun, count in header.counts.items()),
+    ]
+    return [printable(line) for line in lines]
+
+
+def _backup_json(backup: BackupFile, content: bytes) -> dict[str, Any]:
+    header = backup.header
+    return {
+        "ClusterId": header.cluster_id,
+        "BackupId": header.backup_id.hex(),
+        "Created": header.created_at / SECOND,
+        "Fingerprint": fingerprint(content),
+        "RecoveryKey": backup.recovery_key_id,
+        "Token": backup.member.token,
+        "Records": header.counts,
+    }

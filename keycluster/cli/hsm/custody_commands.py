@@ -1,0 +1,128 @@
+"""The arguments of `keycluster hsm backup …`, `hsm restore` and `hsm quorum …`."""
+
+import argparse
+from pathlib import Path
+from typing import Final
+
+from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
+from keycluster.cli.hsm.application_commands import AddOfficerCommand, Later
+
+BACKUP_DESCRIPTION: Final = (
+    "A backup holds all of the cluster's keys, encrypted to its recovery key. M custodians with a backup have every "
+    "key. Without both the shares and a backup, the keys of a lost cluster are irretrievable. See docs/hsm-backups.md."
+)
+NEW_KEY_DESCRIPTION: Final = (
+    "Creates the recovery key to which backups are encrypted, and splits it into shares for the custodians. After "
+    "this, no member can go back to release 0.2.0."
+)
+VERIFY_DESCRIPTION: Final = (
+    "Checks a backup's signature and describes it, without a cluster or the tenant directory. With shares, it also "
+    "decrypts the backup and verifies every record, which proves that the shares work."
+)
+RESTORE_DESCRIPTION: Final = (
+    "Creates the first member of a lost cluster from a backup and the custodians' shares. The cluster keeps its id and "
+    "its CA, and all earlier members count as removed. If it is interrupted, run it again to resume."
+)
+QUORUM_DESCRIPTION: Final = (
+    "With a quorum, every command that changes the cluster needs the signatures of M of N officers, in addition to "
+    "the tenant directory. See docs/hsm-quorum.md."
+)
+SET_DESCRIPTION: Final = (
+    "Turns quorum approval on, or replaces the officers. Both the current quorum and the new one must approve, and all "
+    "members must be running."
+)
+APPROVE_DESCRIPTION: Final = (
+    "Shows a request that another command has written, and signs it with your key. It needs neither the tenant "
+    "directory nor a network."
+)
+
+
+def add_to(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
+) -> argparse.ArgumentParser:
+    """Returns the parser of `restore`, which still needs the options of a new member."""
+    backup = group.add_parser("backup", help="back up the cluster's keys", description=BACKUP_DESCRIPTION)
+    _add_backup(backup.add_subparsers(title="commands", metavar="COMMAND", required=True), officers, later)
+    run = later("backups", "restore")
+    restore = officers(group, "restore", "restore a lost cluster from a backup", run, description=RESTORE_DESCRIPTION)
+    restore.add_argument("backup", type=Path, metavar="FILE", help="the backup")
+    add_asking_options(restore)
+    restore.add_argument(
+        "--new-tenant", action="store_true", help="recreate a lost tenant directory, with a new passphrase"
+    )
+    restore.add_argument(
+        "--without-quorum", action="store_true", help="turn quorum approval off, if too many officers' keys are lost"
+    )
+    quorum = group.add_parser("quorum", help="require approval by M of N officers", description=QUORUM_DESCRIPTION)
+    _add_quorum(quorum.add_subparsers(title="commands", metavar="COMMAND", required=True), officers, later)
+    return restore
+
+
+def _add_backup(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
+) -> None:
+    run = later("backups", "new_key")
+    new_key = officers(group, "new-key", "create the recovery key and its shares", run, description=NEW_KEY_DESCRIPTION)
+    add_share_options(new_key)
+    new_key.add_argument(
+        "--replace", action="store_true", help="replace the current recovery key; earlier backups still need its shares"
+    )
+    create = officers(group, "create", "write a backup to a new file", later("backups", "create"))
+    create.add_argument("out", type=Path, metavar="FILE", help="the file to write, which must not exist")
+    officers(group, "status", "show the recovery key and the last backup", later("backups", "status"))
+    verify = _offline(group, "verify", "check and describe a backup", VERIFY_DESCRIPTION)
+    verify.add_argument("backup", type=Path, metavar="FILE", help="the backup")
+    verify.add_argument("--decrypt", action="store_true", help="ask for shares (implied by --shares-file)")
+    add_asking_options(verify)
+    verify.set_defaults(run=later("backups", "verify"))
+
+
+def _add_quorum(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
+) -> None:
+    new_key = _offline(group, "new-key", "generate an officer's key", "")
+    new_key.add_argument(
+        "out", type=Path, metavar="FILE", help="write the private key here, and the public to FILE.pub"
+    )
+    _add_key_passphrase(new_key)
+    new_key.set_defaults(run=later("quorum", "new_key"))
+    run = later("quorum", "set_quorum")
+    change = officers(group, "set", "set the officers and the threshold", run, description=SET_DESCRIPTION)
+    change.add_argument("--threshold", type=int, required=True, metavar="M", help="how many officers must approve")
+    change.add_argument(
+        "--officer",
+        action="append",
+        required=True,
+        metavar="NAME=FILE",
+        help="an officer's name and public key (repeatable)",
+    )
+    change.add_argument(
+        "--valid-for", type=int, metavar="SECONDS", help="the time that officers have to approve (default: 1800)"
+    )
+    change.add_argument("--unattended-backups", action="store_true", help="let `backup create` run without approval")
+    officers(group, "off", "stop requiring approval", later("quorum", "turn_off"))
+    officers(group, "show", "show the officers and the threshold", later("quorum", "show"))
+    approve = _offline(group, "approve", "sign a request as an officer", APPROVE_DESCRIPTION)
+    approve.add_argument("request", type=Path, metavar="REQUEST", help="the request's file")
+    approve.add_argument("--key", type=Path, required=True, metavar="FILE", help="your private key")
+    _add_key_passphrase(approve)
+    approve.add_argument("--out", type=Path, metavar="FILE", help="the approval's file (default: beside the request)")
+    approve.add_argument("--yes", action="store_true", help="don't ask for confirmation")
+    approve.set_defaults(run=later("quorum", "approve"))
+
+
+def _offline(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]", name: str, help_text: str, description: str
+) -> argparse.ArgumentParser:
+    parser = group.add_parser(name, help=help_text, description=description or help_text)
+    parser.add_argument("--json", action="store_true", help="print JSON")
+    return parser
+
+
+def _add_key_passphrase(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--passphrase-file",
+        type=Path,
+        metavar="FILE",
+        help="read the key's passphrase from this file (default: prompt, or the first line of standard input)",
+    )

@@ -1,0 +1,83 @@
+"""The officer's side of backups: reads and sets the recovery key, and fetches a backup from a member."""
+
+from collections.abc import AsyncIterator, Callable, Iterable, Mapping
+from contextlib import asynccontextmanager
+from dataclasses import dataclass
+from typing import Final
+
+import trio
+
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_custody import BackupBegun, BackupPart, BeginBackup, ReadBackup
+from keycluster.cluster.wire.hsm_facts import Fact
+from keycluster.node.hsm.custody.commands import NO_RECOVERY_KEY
+from keycluster.node.hsm.custody.officer_link import OfficerLink
+from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
+from keycluster.node.hsm.member_records import MemberRecords, summary
+from keycluster.node.hsm.officer import (
+    PATIENCE_S,
+    Officer,
+    OfficerFailed,
+    custody_records,
+    lacking_after_wait,
+    read_status,
+)
+from keycluster.node.hsm_link import HsmLink
+
+WRAP_S_MAX: Final = 120.0
+PART_S_MAX: Final = 60.0
+
+
+@dataclass(frozen=True, slots=True)
+class FetchedBackup:
+    content: bytes
+    missing: Mapping[NodeId, str]
+    """The members that didn't respond, each with the reason. Updates that only they have aren't in the backup."""
+
+
+async def read_custody(officer: Officer) -> tuple[MemberRecords, dict[NodeId, str]]:
+    """Returns the newest recovery key and quorum records, and the members that didn't respond."""
+    responses = await officer.ask_living(custody_records)
+    return _merged(responses.answers.values()), responses.missing
+
+
+@asynccontextmanager
+async def upgraded_link(officer: Officer) -> AsyncIterator[OfficerLink]:
+    """Connects to a member. Raises `OfficerFailed` if a member's release has no backups and no quorum."""
+    statuses = (await officer.ask_living(read_status)).answers
+    if outdated := [node for node, status in statuses.items() if status.link_version < HSM_LINK_VERSION]:
+        raise OfficerFailed(f"{', '.join(outdated)} must first run release 0.3.0 or later, or be removed")
+    async with officer.any_link() as link:
+        yield link
+
+
+async def fetch_backup(officer: Officer, *, on_snapshot: Callable[[bytes], None] = lambda _id: None) -> FetchedBackup:
+    """Fetches a backup from one member, once it has the records of all members that respond.
+
+    `on_snapshot` gets the backup's id. Raises `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
+    """
+    responses = await officer.ask_living(_all_records)
+    wanted = _merged(responses.answers.values())
+    if stored_recovery_key(wanted.get) is None:
+        raise HsmRefusal(HsmCode.NOT_ENABLED, NO_RECOVERY_KEY)
+    async with officer.any_link() as link:
+        if lacking := await lacking_after_wait(link, list(wanted.facts.values()), PATIENCE_S):
+            node = (await read_status(link)).node
+            raise OfficerFailed(f"{node} lacks records of other members ({summary(lacking)}): no backup was written")
+        begun = await link.ask(BeginBackup(), BackupBegun, deadline=trio.current_time() + WRAP_S_MAX)
+        on_snapshot(begun.backup_id)
+        parts, request = [], ReadBackup(begun.backup_id)
+        while part := (await link.ask(request, BackupPart, deadline=trio.current_time() + PART_S_MAX)).content:
+            parts.append(part)
+    return FetchedBackup(b"".join(parts), responses.missing)
+
+
+async def _all_records(link: HsmLink) -> Iterable[Fact]:
+    replica = MemberRecords()
+    await replica.read(link)
+    return replica.facts.values()
+
+
+def _merged(replicas: Iterable[Iterable[Fact]]) -> MemberRecords:
+    return MemberRecords(fact for replica in replicas for fact in replica)

@@ -1,0 +1,220 @@
+"""The backup file of an HSM cluster (docs/formats.md, "Backup of an HSM cluster").
+
+    magic ‖ version u8 ‖ frame(header) ‖ frame(chunk)… ‖ frame("") ‖ frame(signature)      frame(x) = length u32 ‖ x
+
+The first chunk holds the masking keys as the token wrapped them, and the others hold signed records. A member encrypts
+the chunks, so the officer who fetches a backup can't remove records from it, not even with the CA's key. The member's
+signature lets anybody check the file without the shares.
+"""
+
+import hashlib
+from collections import Counter
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+from cryptography.exceptions import InvalidSignature, InvalidTag, UnsupportedAlgorithm
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.ciphers.aead import AESGCM
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import load_der_private_key, load_der_public_key
+from cryptography.x509 import InvalidVersion
+from msgspec import Struct
+
+from keycluster.cluster.environment import Entropy, WrapError
+from keycluster.cluster.schema.backups import recovery_key_id
+from keycluster.cluster.wire.hsm_custody import NONCE_BYTES, RecoveryKeyFact
+from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
+from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key
+from keycluster.node.hsm.facts import FactRefused, check_fact, content_of, is_kmip_object
+from keycluster.node.hsm.secrets import HsmSecrets
+from keycluster.node.identity.pki import CertificateRefused, public_key_of
+from keycluster.node.identity.recovery_key import OpenRecoveryKey
+
+MAGIC: Final = b"KCHSMB\x00"
+VERSION: Final = 1
+LABEL: Final = b"keycluster/hsm/backup/1"
+FILE_KEY_BYTES: Final = 32
+LENGTH_BYTES: Final = 4
+CHUNK_BYTES: Final = 128 << 10
+"""A chunk ends with the record that reaches this size, so each fits into one response of the link."""
+RECORD_OVERHEAD_BYTES: Final = 256
+_MALFORMED: Final = (
+    msgspec.MsgspecError, ValueError, RecursionError, FactRefused, CertificateRefused, InvalidSignature,
+    UnsupportedAlgorithm, InvalidVersion,
+)  # fmt: skip
+_COUNTED: Final = {
+    FactKind.KEY: "key store keys",
+    FactKind.APPLICATION_OBJECT: "application keys and certificates",
+    FactKind.USER: "user records",
+    FactKind.CRYPTO_USER: "user records",
+}
+
+
+class BackupInvalid(Exception):
+    """A file isn't an intact backup. The message is one line that can follow the file's name."""
+
+
+class BackupHeader(Struct, frozen=True, array_like=True):
+    """The part of a backup that isn't encrypted."""
+
+    cluster_id: str
+    ca: bytes
+    backup_id: bytes
+    created_at: int
+    """Nanoseconds since 1970, by the member's clock."""
+    member: Fact
+    """The record of the member that wrote and signed the file."""
+    recovery_key: Fact
+    file_key: bytes
+    """The chunks' AES-256-GCM key, encrypted to the recovery key's `file_public_key`."""
+    counts: dict[str, int]
+
+
+@dataclass(frozen=True, slots=True)
+class BackupFile:
+    """A backup whose signatures are consistent with the CA in its header. The caller must check that CA."""
+
+    header: BackupHeader
+    header_digest: bytes
+    chunks: Sequence[memoryview] = field(repr=False)
+
+    @property
+    def member(self) -> MemberFact:
+        return content_of(self.header.member, MemberFact)
+
+    @property
+    def recovery_key(self) -> RecoveryKeyFact:
+        return content_of(self.header.recovery_key, RecoveryKeyFact)
+
+    @property
+    def recovery_key_id(self) -> str:
+        return recovery_key_id(self.recovery_key.file_public_key)
+
+
+@dataclass(frozen=True, slots=True)
+class OpenBackup:
+    """A backup that the shares have decrypted. All keys in it are still wrapped."""
+
+    file: BackupFile
+    secrets: RecoveredSecrets
+    masking_keys: bytes = field(repr=False)
+    records: Sequence[Fact] = field(repr=False)
+
+
+def new_header(
+    records: Sequence[Fact], *, member: Fact, recovery_key: Fact, secrets: HsmSecrets, now: int, entropy: Entropy
+) -> tuple[BackupHeader, bytes]:
+    """Returns the header of a new backup, and its file key. Raises `WrapError`."""
+    file_key = entropy.random_bytes(FILE_KEY_BYTES)
+    wrapped = entropy.wrap(file_key, to=content_of(recovery_key, RecoveryKeyFact).file_public_key, info=LABEL)
+    nouns = ("KMIP objects" if is_kmip_object(fact) else _COUNTED.get(fact.kind, "other records") for fact in records)
+    backup_id, counts = entropy.random_bytes(NONCE_BYTES), dict(sorted(Counter(nouns).items()))
+    header = BackupHeader(secrets.cluster_id, secrets.tenant_ca, backup_id, now, member, recovery_key, wrapped, counts)
+    return header, file_key
+
+
+def write_backup(
+    header: BackupHeader, records: Sequence[Fact], *, masking_keys: bytes, file_key: bytes, private_key: bytes
+) -> Iterator[bytes]:
+    """Yields the file in parts. `private_key` is the member's identity key."""
+    encoded = msgspec.msgpack.encode(header)
+    cipher, aad, digest = AESGCM(file_key), hashlib.sha256(encoded).digest(), hashlib.sha256()
+
+    def signed_parts() -> Iterator[bytes]:
+        yield MAGIC + bytes([VERSION]) + _frame(encoded)
+        yield _frame(cipher.encrypt(_nonce(0, is_last=not records), masking_keys, aad))
+        start = size = number = 0
+        for end, record in enumerate(records, start=1):
+            size += len(record.content) + RECORD_OVERHEAD_BYTES
+            if size >= CHUNK_BYTES or end == len(records):
+                number += 1
+                nonce = _nonce(number, is_last=end == len(records))
+                yield _frame(cipher.encrypt(nonce, msgspec.msgpack.encode(records[start:end]), aad))
+                start, size = end, 0
+        yield _frame(b"")
+
+    for part in signed_parts():
+        digest.update(part)
+        yield part
+    key = load_der_private_key(private_key, None)
+    assert isinstance(key, ec.EllipticCurvePrivateKey)
+    yield _frame(key.sign(LABEL + digest.digest(), ec.ECDSA(SHA256(), deterministic_signing=True)))
+
+
+def read_backup(content: bytes) -> BackupFile:
+    """Parses a backup, and verifies its signatures. Raises `BackupInvalid`."""
+    if not content.startswith(MAGIC) or content == MAGIC:
+        raise BackupInvalid("it is not a backup of an HSM cluster")
+    if content[len(MAGIC)] != VERSION:
+        raise BackupInvalid(f"it has format version {content[len(MAGIC)]}: upgrade keycluster to read it")
+    frames = _frames(memoryview(content)[len(MAGIC) + 1 :])
+    if len(frames) < 4 or frames[-2]:
+        raise BackupInvalid("the backup is truncated or damaged")
+    try:
+        header = msgspec.msgpack.decode(frames[0], type=BackupHeader)
+        backup = BackupFile(header, hashlib.sha256(frames[0]).digest(), frames[1:-2])
+        _verify(backup, memoryview(content)[: -LENGTH_BYTES - len(frames[-1])], bytes(frames[-1]))
+    except _MALFORMED:
+        raise BackupInvalid("the backup is damaged or was modified: its signature doesn't match") from None
+    return backup
+
+
+def open_backup(backup: BackupFile, key: OpenRecoveryKey, *, entropy: Entropy) -> OpenBackup:
+    """Decrypts a backup with the key from its shares, and verifies every record. Raises `BackupInvalid`."""
+    header, last = backup.header, len(backup.chunks) - 1
+    try:
+        secrets = open_recovery_key(
+            backup.recovery_key, key, cluster_id=header.cluster_id, ca=header.ca, entropy=entropy
+        )
+        cipher = AESGCM(entropy.unwrap(header.file_key, key_pair=key.key_pair, info=LABEL))
+        chunks = (
+            cipher.decrypt(_nonce(number, is_last=number == last), chunk, backup.header_digest)
+            for number, chunk in enumerate(backup.chunks)
+        )
+        masking_keys = next(chunks)
+        records = [fact for chunk in chunks for fact in msgspec.msgpack.decode(chunk, type=list[Fact])]
+        members = (fact for fact in records if fact.kind is FactKind.MEMBER)
+        keys = {fact.name.decode(): content_of(fact, MemberFact).identity_key for fact in members}
+        keys[OFFICER] = public_key_of(header.ca)
+        for fact in records:
+            check_fact(fact, cluster_id=header.cluster_id, key_of=keys.get)
+    except FactRefused as error:
+        raise BackupInvalid(f"the backup is forged: {error}") from None
+    except (WrapError, InvalidTag, ValueError, msgspec.MsgspecError):
+        raise BackupInvalid("the backup was modified: its content doesn't decrypt") from None
+    return OpenBackup(backup, secrets, masking_keys, records)
+
+
+def _verify(backup: BackupFile, signed: memoryview, signature: bytes) -> None:
+    header = backup.header
+    officer = {OFFICER: public_key_of(header.ca)}
+    for fact, kind in ((header.member, FactKind.MEMBER), (header.recovery_key, FactKind.RECOVERY_KEY)):
+        if fact.kind is not kind:
+            raise FactRefused("a record of the wrong kind")
+        check_fact(fact, cluster_id=header.cluster_id, key_of=officer.get)
+    key = load_der_public_key(backup.member.identity_key)
+    if not isinstance(key, ec.EllipticCurvePublicKey):
+        raise InvalidSignature
+    key.verify(signature, LABEL + hashlib.sha256(signed).digest(), ec.ECDSA(SHA256()))
+
+
+def _frame(content: bytes) -> bytes:
+    return len(content).to_bytes(LENGTH_BYTES, "big") + content
+
+
+def _frames(content: memoryview) -> list[memoryview]:
+    """Splits the frames up to the signature, which follows the empty one."""
+    frames: list[memoryview] = []
+    while content:
+        end = LENGTH_BYTES + int.from_bytes(content[:LENGTH_BYTES], "big")
+        if end > len(content) or (len(frames) > 1 and not frames[-2]):
+            raise BackupInvalid("the backup is truncated or damaged")
+        frames.append(content[LENGTH_BYTES:end])
+        content = content[end:]
+    return frames
+
+
+def _nonce(number: int, *, is_last: bool) -> bytes:
+    return number.to_bytes(11, "big") + bytes([is_last])

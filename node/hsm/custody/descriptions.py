@@ -1,0 +1,99 @@
+"""Describes a request to the officers who approve it. They sign the description, so it states every effect."""
+
+from contextlib import suppress
+
+from msgspec.structs import asdict
+
+from keycluster.cluster.schema.backups import recovery_key_id
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm import DeleteKey, HsmRequest
+from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject, SetCryptoUser
+from keycluster.cluster.wire.hsm_custody import BeginBackup, Quorum, RecoveryKeyFact, SetQuorum, SetRecoveryKey
+from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
+from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, RecordCertificate, SetPassword
+from keycluster.node.hsm.custody.approvals import fingerprint
+from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.kmip.certificates import ClientCertificate
+from keycluster.node.hsm.replicated_state import ReplicatedState
+
+
+def describe(request: HsmRequest, state: ReplicatedState) -> str:
+    """Returns one line without secrets. Raises `FactRefused` if the request contains a malformed record."""
+    match request:
+        case ChangeMember(fact):
+            text = _member_change(fact, state)
+        case SetPassword(user):
+            text = f"create the user or KMIP client {user!r}, or reset its password and unlock it"
+        case DeleteUser(user):
+            text = f"delete the user or KMIP client {user!r}"
+        case SetCryptoUser(user, _, is_new):
+            text = f"create the crypto user {user!r}" if is_new else f"reset the password of the crypto user {user!r}"
+        case DeleteCryptoUser(user, with_objects):
+            text = f"delete the crypto user {user!r}" + (" and DESTROY all its keys" if with_objects else "")
+        case DeleteKey(key):
+            text = f"DESTROY the key {key.hex()}"
+        case DeleteObject(name):
+            text = f"DESTROY the application key or certificate {_object(name, state)}"
+        case RecordCertificate(certificate):
+            text = _certificate(certificate)
+        case SetRecoveryKey(fact):
+            text = f"encrypt backups to {_recovery_key(content_of(fact, RecoveryKeyFact))}, whose holders get every key"
+        case BeginBackup():
+            text = f"back up all keys to {_recovery_key(stored_recovery_key(state.store.get))}"
+        case SetQuorum(quorum):
+            text = _quorum(quorum, stored_recovery_key(state.store.get))
+        case _:
+            text = _by_fields(request)
+    return text
+
+
+def _member_change(fact: Fact, state: ReplicatedState) -> str:
+    node, member = fact.name.decode(errors="replace"), content_of(fact, MemberFact)
+    if member.is_removed:
+        return f"remove the member {node!r}, and DESTROY its copy of all keys"
+    place = f"{node!r} in AZ {member.az!r} at {member.address!r}"
+    _, known = state.members().get(NodeId(node), (None, None))
+    if (
+        known is not None
+        and not known.is_removed
+        and known.identity_key == member.identity_key
+        and not member.transport_key
+    ):
+        return f"record the new address of the member {place}"
+    keys = fingerprint(member.identity_key + member.transport_key)
+    return f"admit the member {place}, with the key fingerprint {keys}: it gets EVERY KEY"
+
+
+def _object(name: bytes, state: ReplicatedState) -> str:
+    stored = state.objects.by_name.get(name)
+    if stored is None or stored.content is None or stored.attributes is None:
+        return name.hex()
+    return f"{name.hex()}, {stored.attributes.label!r} of {stored.content.owner!r}"
+
+
+def _certificate(der: bytes) -> str:
+    with suppress(ValueError):
+        certificate = ClientCertificate.read(der)
+        return f"accept the client certificate {certificate.serial} of {certificate.name!r}"
+    return "accept a client certificate that can't be parsed"
+
+
+def _recovery_key(key: RecoveryKeyFact | None) -> str:
+    if key is None:
+        return "a recovery key that isn't set yet"
+    return f"the recovery key {recovery_key_id(key.file_public_key)} ({key.threshold} of {key.shares} shares)"
+
+
+def _quorum(quorum: Quorum, recovery_key: RecoveryKeyFact | None) -> str:
+    if not quorum.threshold:
+        return "turn quorum approval OFF"
+    officers = ", ".join(f"{each.name} (key {fingerprint(each.public_key)})" for each in quorum.officers)
+    backups = f", except for backups to {_recovery_key(recovery_key)}" if quorum.has_unattended_backups else ""
+    return f"require approval within {quorum.valid_s} s by {quorum.threshold} of {officers}{backups}"
+
+
+def _by_fields(request: HsmRequest) -> str:
+    fields = {name: value for name, value in asdict(request).items() if name != "password"}
+    shown = (f"{name}={value.hex() if isinstance(value, bytes) else repr(value)}" for name, value in fields.items())
+    return f"{type(request).__name__} {' '.join(shown)}".strip()

@@ -1,0 +1,71 @@
+"""The officer's side of quorum approval: a connection that has a request approved when the member demands it."""
+
+from collections.abc import Awaitable, Callable, Sequence
+from dataclasses import dataclass
+
+import msgspec
+import trio
+
+from keycluster.cluster.environment import ByteStream
+from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest
+from keycluster.cluster.wire.hsm_custody import (
+    Approval,
+    ApprovalRequest,
+    Challenge,
+    Challenges,
+    RequestChallenge,
+    SubmitApprovals,
+)
+from keycluster.node.hsm.custody.approvals import ApprovalFailed, quorums_of, shortfall
+from keycluster.node.hsm_link import HsmLink, M
+
+
+async def no_approvals(request: ApprovalRequest) -> Sequence[Approval]:
+    raise ApprovalFailed(f"this command needs approval by {shortfall(quorums_of(request), ())}")
+
+
+@dataclass(frozen=True, slots=True)
+class OfficerHooks:
+    """The callbacks through which the officer's client reaches people and the tenant directory."""
+
+    collect_approvals: Callable[[ApprovalRequest], Awaitable[Sequence[Approval]]] = no_approvals
+    """Waits until enough officers have signed. Raises `ApprovalFailed`."""
+    note_success: Callable[[HsmRequest], None] = lambda _request: None
+    """Is called after a member has executed a request."""
+
+
+class OfficerLink(HsmLink):
+    """The officer's connection to one member."""
+
+    def __init__(self, stream: ByteStream, *, cluster_id: str, hooks: OfficerHooks) -> None:
+        super().__init__(stream)
+        self._cluster_id = cluster_id
+        self._hooks = hooks
+
+    async def ask(self, request: HsmRequest, answer: type[M], *, deadline: float | None = None) -> M:
+        """Also raises `ApprovalFailed`. The wait for approvals doesn't count against the deadline."""
+        started = trio.current_time()
+        try:
+            response = await super().ask(request, answer, deadline=deadline)
+        except HsmRefusal as refusal:
+            if refusal.code is not HsmCode.APPROVAL_REQUIRED:
+                raise
+            await self.have_approved(request)
+            later = None if deadline is None else deadline + trio.current_time() - started
+            response = await super().ask(request, answer, deadline=later)
+        self._hooks.note_success(request)
+        return response
+
+    async def have_approved(self, request: HsmRequest) -> None:
+        """Collects and submits the approvals for a request, if it needs any. Raises `ApprovalFailed`."""
+        challenge = await request_challenge(self, request)
+        if challenge is not None:
+            signed = ApprovalRequest(self._cluster_id, (challenge,))
+            approvals = await self._hooks.collect_approvals(signed)
+            await self.ask(SubmitApprovals(challenge.nonce, signed, tuple(approvals)), Done)
+
+
+async def request_challenge(link: HsmLink, request: HsmRequest) -> Challenge | None:
+    """Returns the member's challenge for a request, or None if it needs no approval."""
+    announced = RequestChallenge(type(request).__name__, msgspec.msgpack.encode(request))
+    return (await link.ask(announced, Challenges)).challenge

@@ -1,0 +1,210 @@
+"""A member's gate for the officer's requests, in a cluster that requires approval by M of N officers.
+
+The client announces a request and gets a challenge. The officers sign it, the client submits their signatures, and the
+member then lets that client send that request once. Challenges exist only in this member's memory, so an approval is
+worthless at another member and after a restart.
+
+Every request with the officer's role needs approval unless it is listed in `EXEMPT`. The tenant's CA also signs member
+records and KMIP certificates, which don't arrive with that role: `check_introduction` and `check_certificate` guard
+them.
+"""
+
+import hashlib
+from dataclasses import dataclass
+from typing import Final
+
+import msgspec
+import trio
+
+from keycluster.cluster.environment import Clock, Entropy
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, HsmRole, ListKeys
+from keycluster.cluster.wire.hsm_applications import ListCryptoUsers, ListObjects
+from keycluster.cluster.wire.hsm_custody import (
+    NONCE_BYTES,
+    RECORD_NAME,
+    BeginBackup,
+    Challenge,
+    Challenges,
+    Quorum,
+    ReadBackup,
+    ReadCustody,
+    RequestChallenge,
+    SetQuorum,
+    SubmitApprovals,
+)
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
+from keycluster.cluster.wire.hsm_officer import (
+    ALL_ANSWERS,
+    ChangeMember,
+    DescribeKeys,
+    Introduce,
+    ReadFacts,
+    ReadLog,
+    ReadStatus,
+    WrapMaskingKey,
+)
+from keycluster.node.hsm.client_session import ClientSession
+from keycluster.node.hsm.custody.approvals import ApprovalFailed, check_approval, check_quorum, shortfall
+from keycluster.node.hsm.custody.descriptions import describe
+from keycluster.node.hsm.facts import content_of, supersedes
+from keycluster.node.hsm.kmip.certificates import ClientCertificate, Lookup
+from keycluster.node.hsm.replicated_state import ReplicatedState
+
+EXEMPT: Final = (
+    ReadStatus, ReadLog, ReadFacts, DescribeKeys, ListKeys, ListObjects, ListCryptoUsers, ReadCustody, RequestChallenge,
+    SubmitApprovals, Introduce, ReadBackup, WrapMaskingKey,
+)  # fmt: skip
+"""The requests that need no approval. `ReadBackup` continues an approved backup, and `WrapMaskingKey` wraps only to the
+transport key in an approved member record."""
+PENDING_MAX: Final = 64
+"""The number of challenges that a member remembers. A further one replaces the oldest."""
+DESCRIPTION_CHARS_MAX: Final = 8_192
+
+_OFFICER_REQUESTS: Final = {kind.__name__: kind for kind in ALL_ANSWERS if HsmRole.OFFICER in kind.roles}
+
+
+@dataclass(slots=True)
+class _PendingCommand:
+    challenge: Challenge
+    client_key: bytes
+    request_digest: bytes
+    deadline: float
+    is_approved: bool = False
+
+
+def stored_quorum(lookup: Lookup) -> Quorum:
+    fact = lookup(FactKind.QUORUM, RECORD_NAME)
+    return Quorum() if fact is None else content_of(fact, Quorum)
+
+
+class QuorumGate:
+    """Issues challenges, verifies approvals, and admits approved requests. All methods may raise `HsmRefusal`."""
+
+    def __init__(self, state: ReplicatedState, *, clock: Clock, entropy: Entropy) -> None:
+        self._state = state
+        self._clock = clock
+        self._entropy = entropy
+        self._pending: dict[bytes, _PendingCommand] = {}
+
+    def admit(self, client: ClientSession, request: HsmRequest) -> None:
+        """Consumes the approval of a request that needs one."""
+        if isinstance(request, Introduce):
+            check_introduction(request.record, self._state.store.get)
+        if client.role is not HsmRole.OFFICER or not (quorums := self._quorums_for(request)):
+            return
+        wanted = client.public_key, _digest(request), quorums
+        for nonce, pending in self._pending.items():
+            if (
+                pending.is_approved
+                and (pending.client_key, pending.request_digest, pending.challenge.quorums) == wanted
+            ):
+                del self._pending[nonce]
+                _check_deadline(pending)
+                return
+        raise HsmRefusal(HsmCode.APPROVAL_REQUIRED, f"this command needs approval by {shortfall(quorums, ())}")
+
+    async def challenge(self, client: ClientSession, announced: RequestChallenge) -> Challenges:
+        request = _decode(announced)
+        quorums = self._quorums_for(request)
+        if not quorums:
+            return Challenges(None)
+        command = describe(request, self._state)
+        if len(command) > DESCRIPTION_CHARS_MAX:
+            raise HsmRefusal(HsmCode.INVALID, "the request is too large to be shown to the officers")
+        valid_s, nonce = quorums[0].valid_s, self._entropy.random_bytes(NONCE_BYTES)
+        challenge = Challenge(self._state.me.node, nonce, command, self._clock.wall() // SECOND + valid_s, quorums)
+        if len(self._pending) >= PENDING_MAX:
+            del self._pending[next(iter(self._pending))]
+        deadline = trio.current_time() + valid_s
+        self._pending[nonce] = _PendingCommand(challenge, client.public_key, _digest(request), deadline)
+        return Challenges(challenge)
+
+    async def submit(self, client: ClientSession, submitted: SubmitApprovals) -> Done:
+        pending = self._pending.get(submitted.nonce)
+        if pending is None or pending.client_key != client.public_key:
+            node = self._state.me.node
+            text = f"{node} doesn't know this approval: it was used, is for another member, or predates a restart"
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, text)
+        _check_deadline(pending)
+        request = submitted.request
+        if request.cluster_id != self._state.me.cluster_id or pending.challenge not in request.challenges:
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the approvals are for another command")
+        try:
+            for approval in submitted.approvals:
+                check_approval(approval, request)
+        except ApprovalFailed as error:
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, str(error)) from None
+        # The quorums of this member's own challenge count, whatever the other challenges claim.
+        if missing := shortfall(pending.challenge.quorums, submitted.approvals):
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, f"too few approvals: the command still needs {missing}")
+        pending.is_approved = True
+        return Done()
+
+    def subject_of(self, submitted: SubmitApprovals) -> str:
+        """Returns the officers who signed and the command, for the log."""
+        pending = self._pending.get(submitted.nonce)
+        if pending is None:
+            return ""
+        signed = {approval.public_key for approval in submitted.approvals}
+        names = {
+            each.name for quorum in pending.challenge.quorums for each in quorum.officers if each.public_key in signed
+        }
+        return f"{', '.join(sorted(names))}: {pending.challenge.command}"
+
+    def _quorums_for(self, request: HsmRequest) -> tuple[Quorum, ...]:
+        if isinstance(request, EXEMPT):
+            return ()
+        quorums = [stored_quorum(self._state.store.get)]
+        if isinstance(request, SetQuorum):
+            try:
+                check_quorum(request.quorum)
+            except ApprovalFailed as error:
+                raise HsmRefusal(HsmCode.INVALID, str(error)) from None
+            quorums.append(request.quorum)  # So that a wrong key can't lock the officers out.
+        if isinstance(request, BeginBackup) and quorums[0].has_unattended_backups:
+            return ()
+        if isinstance(request, ChangeMember) and quorums[0].threshold and self._has_no_effect(request.fact):
+            return ()
+        return tuple(quorum for quorum in quorums if quorum.threshold)
+
+    def _has_no_effect(self, record: Fact) -> bool:
+        if not supersedes(record, self._state.store.get(record.kind, record.name)):
+            return True
+        return self._state.is_removed and content_of(record, MemberFact).is_removed
+
+
+def check_introduction(record: Fact, lookup: Lookup) -> None:
+    """Under a quorum, lets a member announce only its new address. Other records must come from a known member."""
+    known = lookup(FactKind.MEMBER, record.name)
+    if not stored_quorum(lookup).threshold or not supersedes(record, known):
+        return
+    old, new = None if known is None else content_of(known, MemberFact), content_of(record, MemberFact)
+    if old is None or old.is_removed or new.is_removed or new.identity_key != old.identity_key or new.transport_key:
+        raise HsmRefusal(HsmCode.NOT_ALLOWED, "this member record hasn't been approved here")
+
+
+def check_certificate(certificate: ClientCertificate, lookup: Lookup) -> None:
+    """Under a quorum, rejects a KMIP client certificate that isn't recorded. Recording one needs approval."""
+    known = lookup(FactKind.OBJECT, certificate.record_name)
+    if (known is None or known.content != certificate.der) and stored_quorum(lookup).threshold:
+        raise HsmRefusal(HsmCode.NOT_ALLOWED, f"the officers haven't approved certificate {certificate.serial}")
+
+
+def _check_deadline(pending: _PendingCommand) -> None:
+    if trio.current_time() >= pending.deadline:
+        raise HsmRefusal(HsmCode.NOT_ALLOWED, "the approval has expired: run the command again")
+
+
+def _decode(announced: RequestChallenge) -> HsmRequest:
+    kind = _OFFICER_REQUESTS.get(announced.operation)
+    if kind is None:
+        raise HsmRefusal(HsmCode.INVALID, f"the officer has no operation {announced.operation!r}")
+    try:
+        return msgspec.msgpack.decode(announced.request, type=kind)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise HsmRefusal(HsmCode.INVALID, f"{announced.operation}: {error}") from None
+
+
+def _digest(request: HsmRequest) -> bytes:
+    return hashlib.sha256(msgspec.msgpack.encode((type(request).__name__, request))).digest()

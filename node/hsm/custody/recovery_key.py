@@ -1,0 +1,86 @@
+"""An HSM cluster's recovery key: an RSA key pair to which tokens wrap the masking keys.
+
+The RSA private key is kept only encrypted, to a key that is derived from the secret in the custodians' shares
+(`identity/recovery_key.py`). The CA's private key is encrypted with it, so that a backup and the shares suffice for a
+restore.
+"""
+
+import hmac
+from dataclasses import dataclass, field
+from typing import Final
+
+import msgspec
+from cryptography.hazmat.primitives.asymmetric import rsa
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    NoEncryption,
+    PrivateFormat,
+    PublicFormat,
+    load_der_private_key,
+)
+
+from keycluster.cluster.environment import Entropy, WrapError
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
+from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.hsm.facts import FactRefused, content_of
+from keycluster.node.hsm.kmip.certificates import Lookup
+from keycluster.node.hsm.tenant import Tenant
+from keycluster.node.hsm.token.recovery import RECOVERY_KEY_EXPONENT, RECOVERY_KEY_TYPE
+from keycluster.node.identity.pki import Authority, AuthorityName
+from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
+
+LABEL: Final = b"keycluster/hsm/recovery-key/1"
+LAST_BACKUP: Final = b"backup/last"
+"""The name of the `OBJECT` record that holds the last backup's id. Its version is the time in seconds."""
+
+
+@dataclass(frozen=True, slots=True)
+class RecoveredSecrets:
+    """The secrets that the shares decrypt."""
+
+    rsa_private_key: rsa.RSAPrivateKey = field(repr=False)
+    tenant: Tenant
+
+
+def stored_recovery_key(lookup: Lookup) -> RecoveryKeyFact | None:
+    fact = lookup(FactKind.RECOVERY_KEY, RECORD_NAME)
+    return None if fact is None else content_of(fact, RecoveryKeyFact)
+
+
+def last_backup_s(lookup: Lookup) -> int | None:
+    """Returns the time at which a member last sent a whole backup, in seconds since 1970."""
+    fact = lookup(FactKind.OBJECT, LAST_BACKUP)
+    return None if fact is None else fact.version
+
+
+def generate_recovery_key(
+    tenant: Tenant, shared: RecoveryKey, *, threshold: int, shares: int, entropy: Entropy
+) -> RecoveryKeyFact:
+    """Generates the RSA key pair, which can take a second. `shared` is derived from the shares' secret."""
+    key = rsa.generate_private_key(RECOVERY_KEY_EXPONENT, RECOVERY_KEY_TYPE.bits)
+    public_key = key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+    secrets = key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()), tenant.authority.private_key
+    sealed = entropy.wrap(msgspec.msgpack.encode(secrets), to=shared.public_key, info=LABEL)
+    record = RecoveryKeyFact(public_key, shared.public_key, sealed, b"", threshold, shares)
+    return msgspec.structs.replace(record, tag=_tag(record, shared.authentication_key, tenant.cluster_id, tenant.ca))
+
+
+def open_recovery_key(
+    record: RecoveryKeyFact, shared: OpenRecoveryKey, *, cluster_id: str, ca: bytes, entropy: Entropy
+) -> RecoveredSecrets:
+    """Decrypts the private keys. Raises `FactRefused` unless these shares were created for this cluster and CA."""
+    try:
+        if hmac.compare_digest(record.tag, _tag(record, shared.authentication_key, cluster_id, ca)):
+            content = entropy.unwrap(record.sealed, key_pair=shared.key_pair, info=LABEL)
+            rsa_key, ca_key = msgspec.msgpack.decode(content, type=tuple[bytes, bytes])
+            loaded = load_der_private_key(rsa_key, None)
+            assert isinstance(loaded, rsa.RSAPrivateKey)
+            return RecoveredSecrets(loaded, Tenant(cluster_id, Authority(AuthorityName.PEER, ca, ca_key)))
+    except (WrapError, msgspec.MsgspecError):
+        pass
+    raise FactRefused("its recovery key wasn't created with these shares")
+
+
+def _tag(record: RecoveryKeyFact, key: bytes, cluster_id: str, ca: bytes) -> bytes:
+    untagged = msgspec.structs.replace(record, tag=b"")
+    return hmac.digest(key, msgspec.msgpack.encode((LABEL, cluster_id, ca, untagged)), "sha256")

@@ -1,0 +1,217 @@
+"""The ceremony that creates the first member of a restored cluster from a backup.
+
+The cluster keeps its id and its CA, so certificates and custom key stores stay valid. All earlier members are recorded
+as removed. Nobody knows how often they encrypted after the backup, so their key materials only decrypt from here on,
+and every key gets a new material with a full encryption budget.
+
+An interrupted restore resumes when it is run again with the same backup.
+"""
+
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from functools import partial
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Quorum
+from keycluster.cluster.wire.hsm_facts import (
+    CryptoUserFact,
+    Fact,
+    FactKind,
+    MemberFact,
+    PasswordHash,
+    RevocationFact,
+    UserFact,
+)
+from keycluster.cluster.wire.hsm_officer import FACTS_MAX
+from keycluster.node.hsm import ceremony
+from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.custody.backup_format import BackupFile, OpenBackup
+from keycluster.node.hsm.custody.journal import Event, JournalEntry
+from keycluster.node.hsm.custody.quorum import stored_quorum
+from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.kmip.certificates import SERIAL_PREFIX, revocation_of
+from keycluster.node.hsm.officer import REMOVAL_LEAP, Officer, OfficerFailed, living_members, read_status
+from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.secrets import TokenPins
+from keycluster.node.hsm.tenant import KMIP_CLIENT, Tenant
+from keycluster.node.hsm.token.interface import TokenFull
+from keycluster.node.hsm.token.recovery import rewrap_masking_keys
+from keycluster.node.hsm_link import HsmMember
+
+RESTORED_FROM: Final = b"restored-from/"
+"""The prefix of the member's name in the name of the `OBJECT` record that holds the backup's id."""
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    backup: OpenBackup
+    later: Sequence[JournalEntry] = ()
+    """The officer's revocations and deletions that followed the backup."""
+    keeps_quorum: bool = True
+
+
+@dataclass(slots=True)
+class RestoreReport:
+    member: HsmMember
+    quorum: Quorum = field(default_factory=Quorum)
+    revoked: list[str] = field(default_factory=list)
+    """A description of each revocation that was repeated."""
+    undeleted: list[str] = field(default_factory=list)
+    """The names of the keys and certificates that the officer had deleted after the backup."""
+    decrypt_only: int = 0
+    """The number of keys whose new material didn't fit into the token."""
+
+
+def check_token_kind(config: HsmConfig, backup: BackupFile) -> None:
+    """Raises `OfficerFailed` unless the node's token can import the backup's keys."""
+    if backup.member.token != config.token.kind.value:
+        raise OfficerFailed(f"the backup needs a {backup.member.token} token, not a {config.token.kind.value} token")
+
+
+async def check_cluster_is_lost(
+    config: HsmConfig, backup: OpenBackup, known: Sequence[HsmMember], *, environment: Environment
+) -> None:
+    """Raises `OfficerFailed` if the node's name is taken, or a member in the backup or in `known` has its keys."""
+    records = [fact for fact in backup.records if fact.kind is FactKind.MEMBER]
+    if config.node in {*(fact.name.decode() for fact in records), *(member.node for member in known)}:
+        raise OfficerFailed(f"the member name {config.node} has been used before: choose another name")
+    members = {member.node: member for member in (*living_members(records), *known)}
+    officer = Officer(backup.secrets.tenant, list(members.values()), environment=environment)
+    statuses = (await officer.ask_each(read_status)).answers
+    running = [
+        node for node, status in statuses.items() if not any(m.node == node and m.is_removed for m in status.members)
+    ]
+    if running:
+        raise OfficerFailed(
+            f"the cluster is still running on {', '.join(running)}: nothing was restored. Add members with "
+            "`keycluster hsm join`, or stop the old ones permanently first"
+        )
+
+
+async def restore_cluster(
+    config: HsmConfig,
+    plan: RestorePlan,
+    *,
+    environment: Environment,
+    pins: TokenPins | None = None,
+    progress: Callable[[str], None] = lambda _: None,
+) -> RestoreReport:
+    """Creates a member that has everything in the backup. Raises `OfficerFailed`, `SealError` or `TokenError`."""
+    backup, disk, now = plan.backup, environment.disk, environment.clock.wall()
+    tenant = backup.secrets.tenant
+    check_token_kind(config, backup.file)
+    with ceremony.locked(config, environment):
+        seal, secrets = await disk.run(partial(ceremony.begin_member, config, tenant, environment))
+        secrets = await ceremony.prepare_member_token(config, seal, secrets, pins, environment)
+        report = RestoreReport(ceremony.as_member(config, secrets))
+        async with ceremony.member_parts(config, secrets, environment) as (token, state):
+            await _claim(state, config, backup, ceremony.member_fact(config, secrets, tenant, b"", version=1))
+            wrapped = rewrap_masking_keys(
+                backup.masking_keys,
+                backup.secrets.rsa_private_key,
+                kind=config.token.kind,
+                transport_key=await token.make_transport_key(),
+                entropy=environment.entropy,
+            )
+            await token.take_masking_key(wrapped)
+            await state.begin()
+            await _import_records(state, backup.records, tenant, progress)
+            await _repeat_revocations(state, plan.later, report)
+            if not plan.keeps_quorum and stored_quorum(state.store.get).threshold:
+                await state.say(FactKind.QUORUM, RECORD_NAME, msgspec.msgpack.encode(Quorum()))
+            report.quorum = stored_quorum(state.store.get)
+            progress(f"generating new material for {len(state.keys):,} keys")
+            report.decrypt_only = await _add_materials(state, now)
+        await disk.run(partial(ceremony.finish_member, config, seal, secrets, environment))
+    return report
+
+
+async def _claim(state: ReplicatedState, config: HsmConfig, backup: OpenBackup, own_record: Fact) -> None:
+    """Marks an empty data directory with the backup's id, so that no other state is ever merged into it."""
+    name, backup_id = RESTORED_FROM + config.node.encode(), backup.file.header.backup_id
+    mark = state.store.get(FactKind.OBJECT, name)
+    if mark is None and state.store.last_place <= 1:
+        await state.learn([own_record])
+        await state.say(FactKind.OBJECT, name, backup_id)
+    elif mark is None or mark.content != backup_id or state.others():
+        raise OfficerFailed(f"{config.data} holds an HSM node already: choose another directory")
+
+
+async def _import_records(
+    state: ReplicatedState, records: Sequence[Fact], tenant: Tenant, progress: Callable[[str], None]
+) -> None:
+    lost = [_as_lost(fact, tenant) for fact in records if fact.kind is FactKind.MEMBER]
+    # Without the time of the last backup: that backup lacks the new materials.
+    ordered = [*lost, *(fact for fact in records if fact.kind is not FactKind.MEMBER and fact.name != LAST_BACKUP)]
+    for start in range(0, len(ordered), FACTS_MAX):
+        progress(f"restoring records: {start:,} of {len(ordered):,}")
+        result = await state.learn(ordered[start : start + FACTS_MAX])
+        if failures := result.refused + result.postponed:
+            raise OfficerFailed(f"the restore is incomplete ({failures[0]}): run it again to resume")
+
+
+def _as_lost(record: Fact, tenant: Tenant) -> Fact:
+    member = replace(content_of(record, MemberFact), transport_key=b"", is_removed=True, is_lost=True)
+    return tenant.signer.say(FactKind.MEMBER, record.name, member, version=record.version + REMOVAL_LEAP)
+
+
+async def _add_materials(state: ReplicatedState, now: int) -> int:
+    """Gives each key a new material. Returns the number of keys for which the token had no capacity."""
+    names = sorted(state.keys)
+    for done, name in enumerate(names):
+        try:
+            await state.new_key(name, request_id=b"", made_at=now, is_additional=True)
+        except TokenFull:
+            return len(names) - done
+    return 0
+
+
+async def _repeat_revocations(state: ReplicatedState, entries: Sequence[JournalEntry], report: RestoreReport) -> None:
+    """Revokes access again. Deleted keys are only reported, because their deletion may be the reason to restore."""
+    objects = {name.hex() for name in (*state.keys, *state.objects.by_name)}
+    for entry in entries:
+        name, text = entry.subject.encode(), ""
+        if entry.event in (Event.KEY_DELETED, Event.OBJECT_DELETED):
+            if entry.subject in objects and entry.subject not in report.undeleted:
+                report.undeleted.append(entry.subject)
+        elif entry.event is Event.CERTIFICATE_REVOKED:
+            await _say(state, FactKind.REVOCATION, SERIAL_PREFIX + name, RevocationFact(entry.time))
+            text = f"certificate {entry.subject} is revoked"
+        elif entry.subject.startswith(KMIP_CLIENT):
+            if entry.event is Event.USER_DELETED:
+                await _block_kmip_client(state, entry)
+                text = f"{entry.subject} is blocked, and its certificates are revoked"
+        elif entry.event is not Event.BACKUP:
+            text = await _disable_user(state, entry)
+        if text and text not in report.revoked:
+            report.revoked.append(text)
+
+
+async def _disable_user(state: ReplicatedState, entry: JournalEntry) -> str:
+    """Locks a user whose password was reset, or who was deleted. Deleting a crypto user would orphan its keys."""
+    is_crypto_user = entry.event in (Event.CRYPTO_USER_RESET, Event.CRYPTO_USER_DELETED)
+    fact = state.store.get(FactKind.CRYPTO_USER if is_crypto_user else FactKind.USER, entry.subject.encode())
+    if fact is None:
+        return ""
+    user = content_of(fact, CryptoUserFact) if is_crypto_user else content_of(fact, UserFact)
+    if user.is_deleted:
+        return ""
+    await _say(state, fact.kind, fact.name, replace(user, is_locked=True))
+    cause = "it was deleted" if entry.event in (Event.USER_DELETED, Event.CRYPTO_USER_DELETED) else "it was reset"
+    return f"the {'crypto user' if is_crypto_user else 'user'} {entry.subject} is locked, because {cause}"
+
+
+async def _block_kmip_client(state: ReplicatedState, entry: JournalEntry) -> None:
+    name = entry.subject.encode()
+    user = await _say(state, FactKind.USER, name, UserFact(PasswordHash(b"", b""), 0, is_deleted=True))
+    until_s = max(entry.time, revocation_of(entry.subject, state.store.get).until_s)
+    await _say(state, FactKind.REVOCATION, name, RevocationFact(until_s, user.version))
+
+
+async def _say(state: ReplicatedState, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
+    return await state.say(kind, name, msgspec.msgpack.encode(content))

@@ -1,0 +1,141 @@
+"""`hsm backup`, `hsm restore` and `hsm quorum`, with the mistakes that people make."""
+
+import json
+import shutil
+from pathlib import Path
+
+import pytest
+import trio
+
+from keycluster.cli.main import main
+from keycluster.node.hsm.tenant import KnownCluster, new_tenant, write_known, write_tenant
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.node_processes import CONFIG
+from tests.support.ports import free_address
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
+
+TENANT = "--tenant tenant --passphrase-file passphrase"
+
+
+@pytest.fixture
+def hsm(tmp_path, monkeypatch, capsys):
+    """Runs `keycluster hsm …` in a thread, and returns all that was printed meanwhile."""
+    monkeypatch.setattr("keycluster.cli.hsm.hsm_commands.hardened", lambda: None)
+    monkeypatch.setattr("keycluster.cli.common.hsm_approvals.POLL_S", 0.02)
+    monkeypatch.setattr("keycluster.node.identity.sealing.ARGON2_MEMORY_KIB", 64)  # Each command derives a seal.
+    monkeypatch.chdir(tmp_path)
+    write("passphrase", "a long passphrase\n")
+
+    async def run(line, status=0):
+        found = await trio.to_thread.run_sync(main, ["hsm", *line.split()])
+        printed = "".join(capsys.readouterr())
+        run.transcript += printed
+        assert found == status, run.transcript
+        return printed
+
+    run.transcript = ""
+    return run
+
+
+def write(name, content):
+    Path(name).write_bytes(content if isinstance(content, bytes) else content.encode())
+
+
+def read(name):
+    return Path(name).read_bytes()
+
+
+def files(pattern):
+    return sorted(Path().glob(pattern))
+
+
+def create_tenant_directory(cluster, name="tenant", tenant=None):
+    disk, path, tenant = cluster.environment.disk, Path(name).absolute(), tenant or cluster.tenant
+    write_tenant(path, tenant, b"a long passphrase", disk=disk, entropy=cluster.environment.entropy)
+    write_known(path, KnownCluster(tenant.cluster_id, tuple(cluster.members)), disk=disk)
+
+
+async def test_backup_and_restore(tmp_path, hsm):
+    async with hsm_cluster(tmp_path / "members", azs=("a",)) as cluster:
+        create_tenant_directory(cluster)
+        assert "backup new-key` creates one" in await hsm(f"backup create one {TENANT}", 1)
+        await hsm(f"backup new-key --shares 2/2 --shares-to old {TENANT}")
+        assert "recovery key already" in await hsm(f"backup new-key --shares-to shares {TENANT}", 1)
+        await hsm(f"backup new-key --replace --shares 2/3 --shares-to shares {TENANT}")
+        await hsm(f"backup create one {TENANT}")
+        assert "last backup: 2" in await hsm(f"backup status {TENANT}")
+        for name in ("one", "passphrase", "shares/share-1.txt", "tenant/journal.jsonl"):
+            before = read(name)
+            assert "exists" in await hsm(f"backup create {name} {TENANT}", 1)
+            assert read(name) == before
+        await hsm(f"users set kmsuser --password-file passphrase {TENANT}")
+        write("new.toml", CONFIG.format(name="new", address=free_address()))
+        one, two = "--shares-file shares/share-1.txt", "--shares-file shares/share-3.txt"
+        assert "still running on hsm-a" in await hsm(f"restore one --config new.toml {one} {two} {TENANT}", 1)
+    environment = cluster.environment
+    create_tenant_directory(cluster, "other", new_tenant(entropy=environment.entropy, now=environment.clock.wall()))
+    write("cut", read("one")[:-100])
+    assert "its signature matches" in await hsm("backup verify one")
+    assert "the shares decrypt it" in await hsm(f"backup verify one {one} {two}")
+    for words, text in (
+        (f"one {one} {TENANT}", "2 shares are needed, and there are 1"),
+        (f"one {one} {one} {TENANT}", "already entered"),
+        (f"one {one} --shares-file old/share-2.txt {TENANT}", "another recovery key"),
+        (f"one --shares-file old/share-1.txt --shares-file old/share-2.txt {TENANT}", "the backup needs those of"),
+        (f"cut {one} {two} {TENANT}", "truncated or damaged"),
+        (f"passphrase {one} {two} {TENANT}", "not a backup of an HSM cluster"),
+        (f"one {one} {two} --tenant other --passphrase-file passphrase", "but other is for cluster-"),
+        (f"one {one} {two} --tenant lost --passphrase-file passphrase", "--new-tenant"),
+    ):
+        assert text in await hsm(f"restore --config new.toml {words}", 1)
+        assert files("new") == files("new.key") == []
+    assert "kmsuser is locked" in await hsm(f"restore one --config new.toml {one} {two} {TENANT}")
+    write("again.toml", CONFIG.format(name="again", address=free_address()))
+    await hsm(f"restore one --config again.toml {one} {two} --tenant lost --new-tenant --passphrase-file passphrase")
+    assert read("lost/ca.pem") == read("tenant/ca.pem")
+    assert [member["node"] for member in json.loads(read("lost/members.json"))["members"]] == ["again"]
+
+
+async def test_officers_approve_through_files(tmp_path, hsm):
+    async def approved(line, *names, before=None):
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(hsm, f"{line} --approvals inbox {TENANT}")
+            await cluster.until(lambda: files("inbox/*.request"))
+            [request] = files("inbox/*.request")
+            if before is not None:
+                await before(request)
+            for name in names:
+                await hsm(f"quorum approve {request} --key {name}.key --passphrase-file passphrase --yes")
+
+    async def make_mistakes(request):
+        approve = f"quorum approve {request} --passphrase-file passphrase"
+        assert "give --yes" in await hsm(f"{approve} --key alice.key", 2)
+        assert "belongs to no officer" in await hsm(f"{approve} --key dave.key --yes", 1)
+        assert "not a private key" in await hsm(f"{approve} --key alice.key.pub --yes", 1)
+        assert "exists" in await hsm(f"{approve} --key alice.key --yes --out alice.key", 1)
+        assert "is not an approval request" in await hsm("quorum approve passphrase --key alice.key", 1)
+        await hsm(f"{approve} --key alice.key --yes --out kept")
+
+    async with hsm_cluster(tmp_path / "members", azs=("a",)) as cluster:
+        create_tenant_directory(cluster)
+        for name in ("alice", "bob", "dave"):
+            await hsm(f"quorum new-key {name}.key --passphrase-file passphrase")
+        assert "exists" in await hsm("quorum new-key alice.key --passphrase-file passphrase", 1)
+        change = "quorum set --officer alice=alice.key.pub --officer bob=bob.key.pub --threshold"
+        assert "between 1 and" in await hsm(f"{change} 3 {TENANT}", 2)
+        assert "not a P-256 public key" in await hsm(f"{change} 2 --officer dave=dave.key {TENANT}", 1)
+        await approved(f"{change} 2", "alice", "bob", before=make_mistakes)
+        assert files("inbox/*") == []
+        assert "2 of alice, bob: run it with --approvals DIR" in await hsm(f"users delete kmsuser {TENANT}", 1)
+        assert "--approvals DIR" in await hsm(f"kmip-client db --out db {TENANT}", 1)
+        assert "--approvals DIR" in await hsm(f"backup new-key --shares-to shares {TENANT}", 1)
+        assert files("db") == files("shares") == []
+        shutil.copy("kept", "inbox/replayed.approval")
+        await approved("users delete kmsuser", "bob", "alice")
+        assert "replayed.approval: the approval by alice is for another command" in hsm.transcript
+        assert cluster.running[0].users.find("kmsuser") is None
+        assert "alice, bob: delete the user" in await hsm(f"log {TENANT}")
+        await approved(f"{change} 1 --valid-for 1", "alice", "bob")
+        assert "expired without approval by 1 of alice, bob" in await hsm(f"quorum off --approvals inbox {TENANT}", 1)
+        assert "within 1 s" in await hsm(f"quorum show {TENANT}")

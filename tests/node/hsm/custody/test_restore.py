@@ -1,0 +1,169 @@
+"""A restored cluster has every record of the backup, and a modified backup restores nothing."""
+
+import hashlib
+
+import pytest
+from cryptography.hazmat.primitives.asymmetric import ec
+from cryptography.hazmat.primitives.hashes import SHA256
+from cryptography.hazmat.primitives.serialization import load_der_private_key
+
+from keycluster.cluster.wire.hsm import (
+    Content,
+    Decrypt,
+    DeleteKey,
+    Encrypt,
+    HsmCode,
+    HsmRefusal,
+    KeyMade,
+    MakeKey,
+    Spread,
+)
+from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.cluster.wire.hsm_officer import DeleteUser, RevokeCertificate, SetPassword
+from keycluster.node.hsm.custody import backup_format
+from keycluster.node.hsm.custody.approvals import ApprovalFailed
+from keycluster.node.hsm.custody.backup_client import fetch_backup
+from keycluster.node.hsm.custody.backup_format import BackupInvalid, open_backup, read_backup
+from keycluster.node.hsm.custody.journal import Event, JournalEntry, entries_after, entry_for
+from keycluster.node.hsm.custody.recovery_key import last_backup_s
+from keycluster.node.hsm.custody.restore import RestorePlan, check_cluster_is_lost, restore_cluster
+from keycluster.node.hsm.officer import OfficerFailed, read_status
+from keycluster.node.hsm.token.interface import TokenFailed
+from keycluster.node.hsm.token.software import SoftwareToken
+from keycluster.node.identity.recovery_key import derive_recovery_key
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.custody import (
+    SHARED_KEY,
+    lose_and_restore,
+    officer_with,
+    require_two_of_three,
+    send,
+    set_recovery_key,
+)
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
+
+KEY, GONE, LATER_GONE = b"k" * 16, b"g" * 16, b"l" * 16
+
+
+async def test_old_materials_only_decrypt_and_later_revocations_are_repeated(tmp_path):
+    async with hsm_cluster(tmp_path) as cluster:
+        await set_recovery_key(cluster.officer, cluster)
+        async with cluster.link(0) as link:
+            for name in (KEY, GONE, LATER_GONE):
+                await link.ask(MakeKey(name), KeyMade)
+            await link.ask(DeleteKey(GONE), Spread)
+            old = (await link.ask(Encrypt(KEY, b"old", b""), Content)).content
+        await send(cluster.officer, SetPassword("app", "password"))
+        [old_material] = cluster.running[0].sharing.keys[KEY]
+        content = (await fetch_backup(cluster.officer)).content
+        assert all(last_backup_s(node.sharing.store.get) for node in cluster.running.values())
+        later = [DeleteUser("app"), DeleteUser("kmip/db"), RevokeCertificate("ab"), DeleteKey(LATER_GONE)]
+        report = await lose_and_restore(cluster, content, later=[entry_for(request, 1_000) for request in later])
+        assert (report.undeleted, len(report.revoked)) == ([LATER_GONE.hex()], 3)
+        async with cluster.link(0) as link:
+            assert (await link.ask(Decrypt(KEY, old, b""), Content)).content == b"old"
+            [alone] = await link.ask_all([Encrypt(KEY, b"new", b"")])
+            assert alone.code is HsmCode.TOO_FEW_COPIES
+        await cluster.add("b", name="second")
+        await cluster.until_all_serve()
+        for place, node in cluster.running.items():
+            async with cluster.link(place) as link:
+                new = (await link.ask(Encrypt(KEY, b"new", b""), Content)).content
+                for sealed, plain in ((old, b"old"), (new, b"new")):
+                    assert (await link.ask(Decrypt(KEY, sealed, b""), Content)).content == plain
+                with pytest.raises(HsmRefusal, match="was deleted"):
+                    await link.ask(MakeKey(GONE), KeyMade)
+            store = node.sharing.store
+            assert (store.keys[old_material].left, store.keys[old_material].used) == (0, 0)
+            assert node.users.find("app").is_locked
+            assert node.users.is_shut_out("kmip/db")
+            assert {fact.name for fact in store.of(FactKind.REVOCATION)} == {b"kmip/db", b"serial/ab"}
+            assert set(node.sharing.others()) <= {"restored", "second"}
+        assert [status.unbudgeted for status in (await cluster.officer.ask_each(read_status)).answers.values()] == [
+            0,
+            0,
+        ]
+
+
+async def test_an_old_member_that_returns_stays_apart_and_keeps_its_keys(tmp_path):
+    async with hsm_cluster(tmp_path, azs=("a",)) as cluster:
+        await set_recovery_key(cluster.officer, cluster)
+        await require_two_of_three(cluster, has_unattended_backups=True)
+        content = (await fetch_backup(cluster.officer)).content
+        backup = open_backup(read_backup(content), SHARED_KEY, entropy=cluster.environment.entropy)
+        for name, text in (("new", "still running on hsm-a"), ("hsm-a", "used before")):
+            with pytest.raises(OfficerFailed, match=text):
+                await check_cluster_is_lost(cluster.config("a", name), backup, (), environment=cluster.environment)
+        old = cluster.members[0], cluster.configs[0]
+        assert (await lose_and_restore(cluster, content)).quorum.threshold == 2
+        with pytest.raises(ApprovalFailed):
+            await send(cluster.officer, DeleteKey(KEY))
+        cluster.members.append(old[0])
+        cluster.configs.append(old[1])
+        await cluster.start(1)
+        officer = officer_with(cluster, "alice", "bob")
+        await officer.learn_members()
+        assert [member.node for member in officer.members] == ["restored"]
+        assert await cluster.running[1].token.has_masking_key()
+        assert (await lose_and_restore(cluster, content, "again", keeps_quorum=False)).quorum.threshold == 0
+        assert await send(cluster.officer, DeleteKey(KEY)) == Spread()
+
+
+async def test_an_interrupted_restore_resumes_only_with_its_backup(tmp_path, monkeypatch):
+    async with hsm_cluster(tmp_path) as cluster:
+        await set_recovery_key(cluster.officer, cluster)
+        async with cluster.link(0) as link:
+            await link.ask(MakeKey(KEY), KeyMade)
+        environment, config = cluster.environment, cluster.config("a", "restored")
+        contents = [(await fetch_backup(cluster.officer)).content for _ in range(2)]
+        first, second = (open_backup(read_backup(each), SHARED_KEY, entropy=environment.entropy) for each in contents)
+
+        async def fail(*_):
+            raise TokenFailed("the token is unplugged")
+
+        with monkeypatch.context() as patch:
+            patch.setattr(SoftwareToken, "take_key", fail)
+            with pytest.raises(OfficerFailed, match=r"incomplete \(the token is unplugged"):
+                await restore_cluster(config, RestorePlan(first), environment=environment)
+        with pytest.raises(OfficerFailed, match="holds an HSM node already"):
+            await restore_cluster(config, RestorePlan(second), environment=environment)
+        await lose_and_restore(cluster, contents[0])
+        assert len(cluster.running[0].sharing.keys[KEY]) == 2
+
+
+async def test_a_damaged_or_edited_backup_is_rejected(tmp_path, monkeypatch):
+    monkeypatch.setattr(backup_format, "CHUNK_BYTES", 1)
+    async with hsm_cluster(tmp_path, azs=("a",)) as cluster:
+        with pytest.raises(HsmRefusal, match="no recovery key"):
+            await fetch_backup(cluster.officer)
+        await set_recovery_key(cluster.officer, cluster)
+        content, entropy = (await fetch_backup(cluster.officer)).content, cluster.environment.entropy
+        node = cluster.running[0]
+        secret = (
+            node.users.find("kmsuser").password.hash,
+            node._secrets.private_key,
+            cluster.tenant.authority.private_key,
+        )
+    assert not any(each in content for each in secret)
+    flipped = (content[:at] + bytes([content[at] ^ 1]) + content[at + 1 :] for at in range(0, len(content), 29))
+    for damaged in (*flipped, *(content[:at] for at in range(0, len(content), 29)), content[:-1], content + b"\0"):
+        with pytest.raises(BackupInvalid):
+            read_backup(damaged)
+    with pytest.raises(BackupInvalid, match="wasn't created with these shares"):
+        open_backup(read_backup(content), derive_recovery_key(bytes(32)), entropy=entropy)
+    # The CA's holder can vouch for any signing key, so the encryption alone must protect the list of records.
+    header, *chunks, end, _ = map(bytes, backup_format._frames(memoryview(content)[8:]))
+    for kept in (chunks[:-1], [chunks[0], *chunks[2:]], [chunks[0], chunks[2], chunks[1], *chunks[3:]]):
+        signed = content[:8] + b"".join(map(backup_format._frame, (header, *kept, end)))
+        message = backup_format.LABEL + hashlib.sha256(signed).digest()
+        signature = load_der_private_key(secret[1], None).sign(message, ec.ECDSA(SHA256()))
+        with pytest.raises(BackupInvalid, match="was modified"):
+            open_backup(read_backup(signed + backup_format._frame(signature)), SHARED_KEY, entropy=entropy)
+
+
+def test_the_journal_orders_by_position_and_otherwise_by_time():
+    before, after = JournalEntry(9, Event.USER_DELETED, "a"), JournalEntry(1, Event.USER_DELETED, "b")
+    entries = [before, JournalEntry(2, Event.BACKUP, "01"), after]
+    assert entries_after(entries, backup_id=b"\1", created_s=5) == [after]
+    assert entries_after(entries, backup_id=b"\2", created_s=5) == [before]

@@ -1,0 +1,73 @@
+"""Officers with their own keys, and backups, for an in-process HSM cluster."""
+
+from functools import cache
+
+from cryptography.hazmat.primitives.asymmetric import ec
+
+from keycluster.cluster.wire.hsm import Spread
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Approver, Quorum, SetQuorum, SetRecoveryKey
+from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
+from keycluster.node.hsm.custody.approvals import public_der, sign_approval
+from keycluster.node.hsm.custody.backup_format import open_backup, read_backup
+from keycluster.node.hsm.custody.officer_link import OfficerHooks
+from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
+from keycluster.node.hsm.custody.restore import RestorePlan, restore_cluster
+from keycluster.node.hsm.officer import Officer
+from keycluster.node.identity.recovery_key import derive_recovery_key
+
+SHARED_KEY = derive_recovery_key(bytes(range(32)))
+"""The key that the custodians' shares reconstruct."""
+
+
+@cache
+def key_of(name):
+    return ec.generate_private_key(ec.SECP256R1())
+
+
+def quorum_of(threshold, *names, **settings):
+    return Quorum(threshold, tuple(Approver(name, public_der(key_of(name).public_key())) for name in names), **settings)
+
+
+def approvals_by(request, *names):
+    return tuple(sign_approval(request, key_of(name)) for name in names)
+
+
+def officer_with(cluster, *names, asked=None):
+    """Returns an officer's client whose requests these officers approve. They are appended to `asked`."""
+
+    async def collect(request):
+        if asked is not None:
+            asked.append(request)
+        return approvals_by(request, *names)
+
+    return Officer(cluster.tenant, cluster.members, environment=cluster.environment, hooks=OfficerHooks(collect))
+
+
+async def send(officer, request):
+    async with officer.any_link() as link:
+        return await link.ask(request, ALL_ANSWERS[type(request)])
+
+
+async def require_two_of_three(cluster, **settings):
+    request = SetQuorum(quorum_of(2, "alice", "bob", "carol", **settings))
+    assert await send(officer_with(cluster, "alice", "bob"), request) == Spread()
+
+
+async def set_recovery_key(officer, cluster):
+    entropy = cluster.environment.entropy
+    key = generate_recovery_key(cluster.tenant, SHARED_KEY.for_nodes, threshold=2, shares=3, entropy=entropy)
+    await send(officer, SetRecoveryKey(cluster.tenant.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, key)))
+
+
+async def lose_and_restore(cluster, content, name="restored", **plan):
+    """Stops all members, and starts a restored one as member 0."""
+    for place in list(cluster.running):
+        await cluster.stop(place)
+    backup = open_backup(read_backup(content), SHARED_KEY, entropy=cluster.environment.entropy)
+    config = cluster.config("a", name)
+    report = await restore_cluster(config, RestorePlan(backup, **plan), environment=cluster.environment)
+    cluster.members[:], cluster.configs[:] = [report.member], [config]
+    await cluster.start(0)
+    await cluster.until_all_serve()
+    return report
