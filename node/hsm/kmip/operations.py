@@ -87,7 +87,7 @@ class KmipOperations:
     def __init__(
         self, host: KmipHost, shared: SharedObjects, keys: ApplicationKeys, *, clock: Clock, entropy: Entropy
     ) -> None:
-        self._keeper = ManagedObjectStore(host, shared, TokenKeys(keys, host, entropy=entropy), entropy)
+        self._keeper = ManagedObjectStore(host, shared, TokenKeys(keys, host, shared, entropy=entropy), entropy)
         self._clock = clock
 
     def now_s(self) -> int:

@@ -61,6 +61,11 @@ class SharedObjects:
         fact = store.get(FactKind.OBJECT, _name(uid))
         return None if fact is None or (store.is_withheld(fact) and not even_withheld) else _read(fact)
 
+    @property
+    def lacks_keys(self) -> bool:
+        """Whether other members have keys that this member's token couldn't import."""
+        return bool(self._others.lacking)
+
     def is_unacknowledged(self, kept: ManagedObject) -> bool:
         """Whether the request that created the object failed on this member, and the object is unmodified since."""
         return kept.version == 1 and (

@@ -20,6 +20,7 @@ from keycluster.node.hsm.kmip.attributes import Attribute, Name, attribute, link
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.host import KmipHost
 from keycluster.node.hsm.kmip.objects import ManagedObject, token_reference
+from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.kmip.spec import (
     Algorithm,
     KeyPairAlgorithm,
@@ -61,31 +62,32 @@ _PERMANENT: Final = {
 class TokenKeys:
     """Creates, finds, uses and deletes an owner's application keys. May raise `HsmRefusal` or `KmipRefusal`."""
 
-    def __init__(self, keys: ApplicationKeys, host: KmipHost, *, entropy: Entropy) -> None:
+    def __init__(self, keys: ApplicationKeys, host: KmipHost, shared: SharedObjects, *, entropy: Entropy) -> None:
         self._keys = keys
         self._host = host
+        self._shared = shared
         self._entropy = entropy
 
     async def generate(self, owner: str, key_type: KeyType, usage: Usage, *, uid: str) -> bytes:
         """Returns the new key's name. Its label is the KMIP identifier, so that the officer can match the two."""
         request = GenerateKey(Creation(self._entropy.random_bytes(KEY_NAME_BYTES)), key_type, usage, Attributes(uid))
-        with _translated():
+        with self._translated():
             return (await self._keys.generate(_account(owner), request)).name
 
     def describe(self, owner: str, name: bytes) -> ObjectInfo:
-        with _translated():
+        with self._translated():
             return self._keys.visible(_account(owner), name)
 
     async def use(self, owner: str, name: bytes, operation: Operation) -> bytes:
         self._host.charge()
-        with _translated():
+        with self._translated():
             [result] = await self._keys.use(_account(owner), [UseKey(name, operation)])
             if isinstance(result, HsmRefusal):
                 raise result
             return result.content
 
     async def delete(self, owner: str, name: bytes) -> None:
-        with _translated():
+        with self._translated():
             await self._keys.delete(_account(owner), name)
 
     def shared(self, owner: str) -> list[ManagedObject]:
@@ -97,24 +99,25 @@ class TokenKeys:
             return next((each for each in _as_objects(owner, info) if each.uid == uid), None)
         return None
 
+    @contextmanager
+    def _translated(self) -> Iterator[None]:
+        try:
+            try:
+                yield
+            except TokenError as error:
+                raise refusal_of(error) from None
+        except HsmRefusal as refusal:
+            if refusal.code is HsmCode.CIPHERTEXT_INVALID:  # The same message for every cause, to avoid an oracle.
+                raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, "the data can't be decrypted") from None
+            if refusal.code is HsmCode.KEY_NOT_FOUND and self._shared.lacks_keys:  # Another member may have it.
+                raise HsmRefusal(HsmCode.NOT_READY, "this member is missing keys") from None
+            if refusal.code in _PERMANENT:
+                raise KmipRefusal(_PERMANENT[refusal.code], refusal.message, outcome=refusal.code) from None
+            raise
+
 
 def _account(owner: str) -> Account:
     return Account(KMIP_CLIENT + owner)
-
-
-@contextmanager
-def _translated() -> Iterator[None]:
-    try:
-        try:
-            yield
-        except TokenError as error:
-            raise refusal_of(error) from None
-    except HsmRefusal as refusal:
-        if refusal.code is HsmCode.CIPHERTEXT_INVALID:  # The same message for every cause, to avoid an oracle.
-            raise KmipRefusal(ResultReason.CRYPTOGRAPHIC_FAILURE, "the data can't be decrypted") from None
-        if refusal.code in _PERMANENT:
-            raise KmipRefusal(_PERMANENT[refusal.code], refusal.message, outcome=refusal.code) from None
-        raise
 
 
 def _as_objects(owner: str, info: ObjectInfo) -> list[ManagedObject]:

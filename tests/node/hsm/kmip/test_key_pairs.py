@@ -19,7 +19,7 @@ from keycluster.node.hsm.kmip.objects import key_item, key_material
 from keycluster.node.hsm.kmip.public_keys import load_private_key
 from keycluster.node.hsm.kmip.spec import KeyFormat, KeyPairAlgorithm, Operation, ResultReason, SignatureAlgorithm, Tag
 from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, integer, octets, structure
-from keycluster.node.hsm.token.interface import TokenKind
+from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
 from tests.support.node.hsm.applications import code_of
 from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, in_thread, kmip_cluster, name, named
 from tests.support.node.hsm.kmip.pykmip_client import Algorithm, Mask, State, client, get, values
@@ -247,6 +247,18 @@ async def test_a_refused_request_leaves_no_key(tmp_path):
         assert (await call(node, *create_key_pair())).refusal.outcome == "TooFewCopies"
         assert not await node.token.application_keys()
         assert (await call(node, Operation.LOCATE)).payload == ()
+
+
+async def test_a_member_whose_token_lacks_the_key_reports_a_temporary_failure(tmp_path, monkeypatch):
+    async def fail(*_):
+        raise TokenFailed("the device is full")
+
+    async with signing_cluster(tmp_path, azs=("a", "b", "c")) as (cluster, _):
+        node, _, lagging = cluster.hsm.running.values()
+        monkeypatch.setattr(lagging.token, "take_application_key", fail)
+        private, _ = (await call(node, *create_key_pair())).payload
+        response = await call(lagging, Operation.SIGN, [named(private.value), ES256, octets(Tag.DATA, b"")])
+        assert (response.refusal.reason, response.refusal.outcome) == (ResultReason.GENERAL_FAILURE, "NotReady")
 
 
 @pytest.mark.parametrize("half", ["private", "public"])
