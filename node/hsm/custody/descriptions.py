@@ -75,7 +75,8 @@ def _object(name: bytes, state: ReplicatedState) -> str:
 def _certificate(der: bytes) -> str:
     with suppress(ValueError):
         certificate = ClientCertificate.read(der)
-        return f"accept the client certificate {certificate.serial} of {certificate.name!r}"
+        limit = "" if certificate.operations is None else f", only for {list(certificate.operations)}"
+        return f"accept the client certificate {certificate.serial} of {certificate.name!r}{limit}"
     return "accept a client certificate that can't be parsed"
 
 
