@@ -192,3 +192,15 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} has used over half of its encryption budget for {{ $value }} keys"}
+
+      # The cluster couldn't be restored, or only to an old state. A cluster without a recovery key has opted out.
+      - alert: KeyclusterHsmNoBackup
+        expr: max by (job) (keycluster_hsm_recovery_key) == 1 unless max by (job) (keycluster_hsm_backup_age_seconds)
+        for: 1h
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }} has a recovery key but no backup"}
+      - alert: KeyclusterHsmBackupOld
+        expr: min by (job) (keycluster_hsm_backup_age_seconds) > 36 * 3600
+        for: 10m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }}: the last backup is {{ $value | humanizeDuration }} old"}

@@ -28,10 +28,13 @@ class HsmSnapshot:
     azs: int
     reachable_azs: int
     key_store_keys: int
+    application_objects: int
     keys_in_one_az: int
     scarce_keys: int
     certificates_remaining_s: Mapping[str, float]
     disk_free_bytes: int | None
+    has_recovery_key: bool
+    backup_age_s: float | None
 
 
 def _gauge(name: str, text: str, read: Callable[[HsmSnapshot], float | None]) -> Metric[HsmSnapshot]:
@@ -91,6 +94,7 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
         lambda now: now.key_store_keys,
     ),
     _gauge("keys_in_one_az", "Those of the keys that aren't known to be in two AZs", lambda now: now.keys_in_one_az),
+    _gauge("application_objects", "Application keys and certificates", lambda now: now.application_objects),
     _gauge(
         "keys_scarce",
         "Keys for which this member has used more than half of its encryption budget",
@@ -103,4 +107,14 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
         lambda now: now.certificates_remaining_s,
     ),
     _gauge("disk_free_bytes", "Free space on the data directory's disk", lambda now: now.disk_free_bytes),
+    _gauge(
+        "recovery_key",
+        "1 if the cluster has a recovery key. Without one it can't be backed up",
+        lambda now: now.has_recovery_key,
+    ),
+    _gauge(
+        "backup_age_seconds",
+        "Time since any member last sent a whole backup. Absent before the first, and after a restore",
+        lambda now: now.backup_age_s,
+    ),
 )

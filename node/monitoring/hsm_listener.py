@@ -13,6 +13,7 @@ from keycluster.cluster.environment import Environment, ProcessUsage
 from keycluster.cluster.types import SECOND
 from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.config import MetricsConfig
+from keycluster.node.hsm.custody.recovery_key import last_backup_s, stored_recovery_key
 from keycluster.node.hsm.keys import AZS_MIN
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.secrets import HsmSecrets
@@ -70,6 +71,7 @@ class HsmListener(MetricsListener):
         peers = {} if sharing.is_removed else sharing.others()
         azs = {sharing.me.az, *(member.az for member in peers.values())}
         synced, uptime_s = self._others.synced_at, now_s - self._started_s
+        backup_s = last_backup_s(sharing.store.get)
         return HsmSnapshot(
             identity=(sharing.me.node, sharing.me.az, token.kind.value, self._release),
             is_ready=is_ready,
@@ -82,10 +84,13 @@ class HsmListener(MetricsListener):
             azs=len(azs),
             reachable_azs=len({sharing.me.az, *(member.az for node, member in peers.items() if node in reached)}),
             key_store_keys=len(sharing.keys),
+            application_objects=len(sharing.objects.by_name),
             keys_in_one_az=self._keys_in_one_az(azs),
             scarce_keys=sum(state.used > state.left for state in sharing.store.keys.values()),
             certificates_remaining_s={name: expiry - now_s for name, expiry in self._expiries_s.items()},
             disk_free_bytes=free,
+            has_recovery_key=stored_recovery_key(sharing.store.get) is not None,
+            backup_age_s=None if backup_s is None else max(0, now_s - backup_s),
         )
 
     def _keys_in_one_az(self, azs: set[str]) -> int:

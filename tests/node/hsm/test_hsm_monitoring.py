@@ -14,9 +14,11 @@ from keycluster.cli.region.config_check import check_config
 from keycluster.cluster.wire.hsm import HsmRefusal, KeyMade, MakeKey
 from keycluster.node.config import ConfigError, MetricsConfig
 from keycluster.node.hsm.config import parse_hsm_config, write_hsm_config
+from keycluster.node.hsm.custody.backup_client import fetch_backup
 from keycluster.node.hsm.token.interface import TokenFailed
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.custody import set_recovery_key
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.ports import free_address
 
@@ -137,6 +139,19 @@ async def test_ready_names_each_reason_while_health_succeeds(tmp_path, monkeypat
         with pytest.raises(CommandFailed, match="no other member has responded"):
             await ready()
         assert await get(cluster, 1, "/health") == (200, "alive\n")
+
+
+@pytest.mark.slow
+async def test_every_member_reports_the_last_backup(tmp_path):
+    async with hsm_cluster(tmp_path, azs=()) as cluster:
+        await add_members(cluster)
+        assert (await scrape(cluster, 1))["recovery_key"] == 0
+        await set_recovery_key(cluster.officer, cluster)
+        values = await scrape(cluster, 1)
+        assert (values["recovery_key"], values.get("backup_age_seconds")) == (1, None)
+        await fetch_backup(cluster.officer)
+        for place in cluster.running:
+            assert 0 <= (await scrape(cluster, place))["backup_age_seconds"] < 3_600
 
 
 def test_the_port_is_opt_in_and_needs_tls_beyond_loopback(tmp_path):

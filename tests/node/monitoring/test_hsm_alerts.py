@@ -21,6 +21,8 @@ HEALTHY = {
     "keys_scarce": 0,
     'certificate_remaining_seconds{certificate="member"}': 31 * DAY_S,
     "disk_free_bytes": 3 << 30,
+    "recovery_key": 1,
+    "backup_age_seconds": DAY_S,
 }
 UNREACHABLE = {'member_reachable{member="peer"}': 0, 'member_unsynced_seconds{member="peer"}': 900}
 CASES = [
@@ -38,6 +40,9 @@ CASES = [
     ({'certificate_remaining_seconds{certificate="member"}': 29 * DAY_S}, {"CertificateExpires"}),
     ({"disk_free_bytes": 1 << 30}, {"DiskFull"}),
     ({"keys_scarce": 1}, {"KeysScarce"}),
+    ({"backup_age_seconds": 2 * DAY_S}, {"BackupOld"}),
+    ({"backup_age_seconds": None}, {"NoBackup"}),
+    ({"backup_age_seconds": None, "recovery_key": 0}, set()),
 ]
 
 

@@ -14,6 +14,7 @@ from keycluster.cluster.wire.hsm import HsmCode
 from keycluster.cluster.wire.hsm_applications import Attributes, DeleteObject
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
+from keycluster.node.hsm.custody.backup_client import fetch_backup
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import key_item, key_material
 from keycluster.node.hsm.kmip.public_keys import load_private_key
@@ -21,6 +22,7 @@ from keycluster.node.hsm.kmip.spec import KeyFormat, KeyPairAlgorithm, Operation
 from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, integer, octets, structure
 from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
 from tests.support.node.hsm.applications import code_of
+from tests.support.node.hsm.custody import lose_and_restore, set_recovery_key
 from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, in_thread, kmip_cluster, name, named
 from tests.support.node.hsm.kmip.pykmip_client import Algorithm, Mask, State, client, get, values
 from tests.support.node.hsm.kmip.token_keys import create_key_pair, signature_algorithm, signing_cluster
@@ -227,6 +229,17 @@ async def test_the_tokens_key_is_reachable_only_through_its_object(tmp_path):
         await applications.as_officer(DeleteObject(info.name))
         deleted = await call(node, Operation.SIGN, [named(private.value), ES256, digest])
         assert deleted.refusal.reason is ResultReason.ITEM_NOT_FOUND
+
+
+async def test_a_key_pair_signs_after_a_restore(tmp_path):
+    async with signing_cluster(tmp_path) as (cluster, _):
+        hsm, data = cluster.hsm, octets(Tag.DATA, b"message")
+        private, public = (await call(hsm.running[0], *create_key_pair())).payload
+        await set_recovery_key(hsm.officer, hsm)
+        await lose_and_restore(hsm, (await fetch_backup(hsm.officer)).content)
+        _, signature = (await call(hsm.running[0], Operation.SIGN, [named(private.value), ES256, data])).payload
+        verified = await call(hsm.running[0], Operation.SIGNATURE_VERIFY, [named(public.value), ES256, data, signature])
+        assert verified.payload[1].value == VALID.value
 
 
 async def test_a_refused_request_leaves_no_key(tmp_path):
