@@ -169,9 +169,11 @@ class QuorumGate:
         return tuple(quorum for quorum in quorums if quorum.threshold)
 
     def _has_no_effect(self, record: Fact) -> bool:
-        if not supersedes(record, self._state.store.get(record.kind, record.name)):
+        """A record that is merely outdated here doesn't qualify: it is forwarded, and a lagging member may store it."""
+        if record == self._state.store.get(record.kind, record.name):
             return True
-        return self._state.is_removed and content_of(record, MemberFact).is_removed
+        is_own = record.name == self._state.me.node.encode()
+        return is_own and self._state.is_removed and content_of(record, MemberFact).is_removed
 
 
 def check_introduction(record: Fact, lookup: Lookup) -> None:

@@ -29,6 +29,7 @@ from keycluster.node.hsm.ceremony import join_cluster, renew_member
 from keycluster.node.hsm.custody import quorum as gate
 from keycluster.node.hsm.custody.approvals import ApprovalFailed, check_quorum
 from keycluster.node.hsm.custody.officer_link import request_challenge
+from keycluster.node.hsm.facts import supersedes
 from keycluster.node.hsm.kmip.certificates import ClientCertificate
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.clients import client_of
@@ -66,6 +67,8 @@ async def test_the_tenant_directory_alone_changes_nothing(tmp_path):
         newcomer = cluster.new_client("hsm-x")
         member = MemberFact("x", free_address(), public_key_of(newcomer.certificate), "software", bytes(32))
         record = cluster.tenant.signer.say(FactKind.MEMBER, b"hsm-x", member)
+        outdated = cluster.tenant.signer.say(FactKind.MEMBER, b"hsm-b", replace(member, az=""))
+        assert not supersedes(outdated, cluster.running[0].sharing.store.get(FactKind.MEMBER, b"hsm-b"))
         kmip = ClientCertificate.read(cluster.new_client("kmip/db").certificate)
         for place, node in cluster.running.items():
             before = node.sharing.store.last_place
@@ -74,7 +77,7 @@ async def test_the_tenant_directory_alone_changes_nothing(tmp_path):
                     DELETE, DeleteObject(bytes(16)), SetPassword("kmsuser", "password"), DeleteUser("kmsuser"),
                     SetCryptoUser("app", "password", True), DeleteCryptoUser("app"), EnableApplications(),
                     RecordCertificate(kmip.der), RevokeCertificate("1"), ChangeMember(record), BeginBackup(),
-                    SetQuorum(Quorum()), SetQuorum(quorum_of(1, "mallory")),
+                    SetQuorum(Quorum()), SetQuorum(quorum_of(1, "mallory")), ChangeMember(outdated),
                 ):  # fmt: skip
                     assert (await refusal(link, request)).code is HsmCode.APPROVAL_REQUIRED
                 assert "not a new member" in str(await refusal(link, WrapMaskingKey("hsm-x")))

@@ -18,7 +18,9 @@ from keycluster.cluster.wire.hsm import (
     MakeKey,
     Spread,
 )
+from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RevokeCertificate, SetPassword
 from keycluster.node.hsm.custody import backup_format
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
@@ -27,10 +29,12 @@ from keycluster.node.hsm.custody.backup_format import BackupInvalid, open_backup
 from keycluster.node.hsm.custody.journal import Event, JournalEntry, entries_after, entry_for
 from keycluster.node.hsm.custody.recovery_key import last_backup_s
 from keycluster.node.hsm.custody.restore import RestorePlan, check_cluster_is_lost, restore_cluster
+from keycluster.node.hsm.kmip.spec import Operation
 from keycluster.node.hsm.officer import OfficerFailed, read_status
 from keycluster.node.hsm.token.interface import TokenFailed
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.recovery_key import derive_recovery_key
+from tests.support.node.hsm.applications import PASSWORD, application_cluster, sign_and_verify
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import (
     SHARED_KEY,
@@ -40,6 +44,7 @@ from tests.support.node.hsm.custody import (
     send,
     set_recovery_key,
 )
+from tests.support.node.hsm.kmip.kmip_cluster import call, create, named
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 
@@ -84,6 +89,28 @@ async def test_old_materials_only_decrypt_and_later_revocations_are_repeated(tmp
             0,
             0,
         ]
+
+
+async def test_kmip_objects_certificates_and_key_shares_are_restored(tmp_path):
+    async with application_cluster(tmp_path) as applications:
+        cluster = applications.hsm
+        await set_recovery_key(cluster.officer, cluster)
+        uid = named((await call(cluster.running[0], *create())).payload[-1].value)
+        kmip_key = await call(cluster.running[0], Operation.GET, [uid])
+        alice, _ = await applications.user("alice"), await applications.user("bob")
+        key = await alice.generate_key(KeyType.P256, Usage.SIGN, Attributes("root", b"id"))
+        await alice.store_certificate(cluster.tenant_ca, Attributes("root", b"id"))
+        await alice.share(key.name, "bob")
+        await lose_and_restore(cluster, (await fetch_backup(cluster.officer)).content)
+        await cluster.add("b", name="second")
+        await cluster.until_all_serve()
+        for place, node in cluster.running.items():
+            assert (await call(node, Operation.GET, [uid])).payload == kmip_key.payload != ()
+            assert (await call(node, *create())).payload
+            bob = applications.client("bob", places=[place])
+            await bob.log_in("bob", PASSWORD)
+            assert {each.public for each in await bob.objects()} == {key.public, cluster.tenant_ca}
+            await sign_and_verify(bob, key)
 
 
 async def test_an_old_member_that_returns_stays_apart_and_keeps_its_keys(tmp_path):
