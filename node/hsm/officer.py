@@ -1,14 +1,14 @@
 """The officer's operations on a running cluster, from any machine that has the tenant directory."""
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
-from contextlib import AbstractAsyncContextManager, asynccontextmanager, suppress
+from contextlib import asynccontextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
 from typing import Final, Generic, TypeVar
 
 import trio
 
-from keycluster.cluster.environment import ByteStream, Environment
+from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_custody import ApprovalRequest, Challenge, Custody, ReadCustody, SubmitApprovals
@@ -80,15 +80,10 @@ class Officer:
     async def link(self, member: HsmMember) -> AsyncIterator[OfficerLink]:
         """Connects to a member as the officer. The link collects approvals when it needs them. Raises `LinkLost`."""
         new_link = partial(OfficerLink, cluster_id=self.tenant.cluster_id, hooks=self.hooks)
-        async with self._connected(member, new_link) as link:
+        network, ca = self._environment.network, self.tenant.ca
+        async with connected(member, network=network, identity=self._identity, tenant_ca=ca, new_link=new_link) as link:
             assert isinstance(link, OfficerLink)
             yield link
-
-    def _connected(
-        self, member: HsmMember, new_link: Callable[[ByteStream], HsmLink] = HsmLink
-    ) -> AbstractAsyncContextManager[HsmLink]:
-        network, ca = self._environment.network, self.tenant.ca
-        return connected(member, network=network, identity=self._identity, tenant_ca=ca, new_link=new_link)
 
     @asynccontextmanager
     async def any_link(self, *, besides: str = "") -> AsyncIterator[OfficerLink]:
@@ -118,7 +113,8 @@ class Officer:
 
         async def ask_one(member: HsmMember) -> None:
             try:
-                async with self._connected(member) as link:
+                async with self.link(member) as link:
+                    link.collects_approvals = False
                     answers[member.node] = await ask(link)
             except (LinkLost, HsmRefusal) as error:
                 missing[member.node] = str(error)
@@ -146,7 +142,7 @@ class Officer:
 
         async def fetch(member: HsmMember) -> None:
             with suppress(LinkLost, HsmRefusal):
-                async with self._connected(member) as link:
+                async with self.link(member) as link:
                     if (challenge := await request_challenge(link, requests[member])) is not None:
                         challenges[member] = challenge
 
@@ -159,7 +155,7 @@ class Officer:
         approvals = tuple(await self.hooks.collect_approvals(signed))
         for member, challenge in challenges.items():
             try:
-                async with self._connected(member) as link:
+                async with self.link(member) as link:
                     await link.ask(SubmitApprovals(challenge.nonce, signed, approvals), Done)
             except HsmRefusal as refusal:
                 raise ApprovalFailed(f"{refusal}; nothing was changed") from None
@@ -335,7 +331,8 @@ class Officer:
     async def _tell_removed(self, member: HsmMember, fact: Fact) -> bool:
         """Sends a member its removal record. Returns whether it has destroyed its keys."""
         try:
-            async with self._connected(member) as link:
+            async with self.link(member) as link:
+                link.collects_approvals = False
                 await link.ask(ChangeMember(fact), Spread)
         except (LinkLost, HsmRefusal):
             return False

@@ -41,6 +41,8 @@ class OfficerLink(HsmLink):
         super().__init__(stream)
         self._cluster_id = cluster_id
         self._hooks = hooks
+        self.collects_approvals = True
+        """If false, a request that needs approval raises `HsmRefusal`."""
 
     async def ask(self, request: HsmRequest, answer: type[M], *, deadline: float | None = None) -> M:
         """Also raises `ApprovalFailed`. The wait for approvals doesn't count against the deadline."""
@@ -48,7 +50,7 @@ class OfficerLink(HsmLink):
         try:
             response = await super().ask(request, answer, deadline=deadline)
         except HsmRefusal as refusal:
-            if refusal.code is not HsmCode.APPROVAL_REQUIRED:
+            if refusal.code is not HsmCode.APPROVAL_REQUIRED or not self.collects_approvals:
                 raise
             await self.have_approved(request)
             later = None if deadline is None else deadline + trio.current_time() - started
