@@ -1,0 +1,199 @@
+"""The numbers from PKCS #11 2.40 that the library uses, and its error."""
+
+from enum import IntEnum, IntFlag
+from typing import Final
+
+UNAVAILABLE: Final = 2**64 - 1
+"""CK_UNAVAILABLE_INFORMATION."""
+
+Value = bool | int | bytes | tuple[int, ...]
+"""The value of an attribute."""
+Template = dict[int, Value]
+
+
+class CKR(IntEnum):
+    """Return values."""
+
+    OK = 0x0
+    SLOT_ID_INVALID = 0x3
+    GENERAL_ERROR = 0x5
+    FUNCTION_FAILED = 0x6
+    ARGUMENTS_BAD = 0x7
+    NO_EVENT = 0x8
+    ATTRIBUTE_READ_ONLY = 0x10
+    ATTRIBUTE_SENSITIVE = 0x11
+    ATTRIBUTE_TYPE_INVALID = 0x12
+    ATTRIBUTE_VALUE_INVALID = 0x13
+    ACTION_PROHIBITED = 0x1B
+    DATA_LEN_RANGE = 0x21
+    DEVICE_ERROR = 0x30
+    DEVICE_MEMORY = 0x31
+    ENCRYPTED_DATA_INVALID = 0x40
+    ENCRYPTED_DATA_LEN_RANGE = 0x41
+    FUNCTION_NOT_SUPPORTED = 0x54
+    KEY_HANDLE_INVALID = 0x60
+    KEY_SIZE_RANGE = 0x62
+    KEY_TYPE_INCONSISTENT = 0x63
+    KEY_FUNCTION_NOT_PERMITTED = 0x68
+    MECHANISM_INVALID = 0x70
+    MECHANISM_PARAM_INVALID = 0x71
+    OBJECT_HANDLE_INVALID = 0x82
+    OPERATION_ACTIVE = 0x90
+    OPERATION_NOT_INITIALIZED = 0x91
+    PIN_INCORRECT = 0xA0
+    PIN_INVALID = 0xA1
+    PIN_LEN_RANGE = 0xA2
+    PIN_LOCKED = 0xA4
+    SESSION_COUNT = 0xB1
+    SESSION_HANDLE_INVALID = 0xB3
+    SESSION_PARALLEL_NOT_SUPPORTED = 0xB4
+    SESSION_READ_ONLY = 0xB5
+    SIGNATURE_INVALID = 0xC0
+    SIGNATURE_LEN_RANGE = 0xC1
+    TEMPLATE_INCOMPLETE = 0xD0
+    TEMPLATE_INCONSISTENT = 0xD1
+    USER_ALREADY_LOGGED_IN = 0x100
+    USER_NOT_LOGGED_IN = 0x101
+    USER_TYPE_INVALID = 0x103
+    RANDOM_SEED_NOT_SUPPORTED = 0x120
+    CURVE_NOT_SUPPORTED = 0x140
+    BUFFER_TOO_SMALL = 0x150
+    CRYPTOKI_NOT_INITIALIZED = 0x190
+
+
+class CKO(IntEnum):
+    """Object classes."""
+
+    DATA = 0x0
+    CERTIFICATE = 0x1
+    PUBLIC_KEY = 0x2
+    PRIVATE_KEY = 0x3
+    SECRET_KEY = 0x4
+
+
+class CKK(IntEnum):
+    """Key types."""
+
+    RSA = 0x0
+    EC = 0x3
+    GENERIC_SECRET = 0x10
+    AES = 0x1F
+
+
+class CKA(IntEnum):
+    """Attribute types."""
+
+    CLASS = 0x0
+    TOKEN = 0x1
+    PRIVATE = 0x2
+    LABEL = 0x3
+    APPLICATION = 0x10
+    VALUE = 0x11
+    OBJECT_ID = 0x12
+    CERTIFICATE_TYPE = 0x80
+    ISSUER = 0x81
+    SERIAL_NUMBER = 0x82
+    TRUSTED = 0x86
+    CERTIFICATE_CATEGORY = 0x87
+    KEY_TYPE = 0x100
+    SUBJECT = 0x101
+    ID = 0x102
+    SENSITIVE = 0x103
+    ENCRYPT = 0x104
+    DECRYPT = 0x105
+    WRAP = 0x106
+    UNWRAP = 0x107
+    SIGN = 0x108
+    SIGN_RECOVER = 0x109
+    VERIFY = 0x10A
+    VERIFY_RECOVER = 0x10B
+    DERIVE = 0x10C
+    START_DATE = 0x110
+    END_DATE = 0x111
+    MODULUS = 0x120
+    MODULUS_BITS = 0x121
+    PUBLIC_EXPONENT = 0x122
+    PRIVATE_EXPONENT = 0x123
+    PRIME_1 = 0x124
+    PRIME_2 = 0x125
+    EXPONENT_1 = 0x126
+    EXPONENT_2 = 0x127
+    COEFFICIENT = 0x128
+    PUBLIC_KEY_INFO = 0x129
+    VALUE_LEN = 0x161
+    EXTRACTABLE = 0x162
+    LOCAL = 0x163
+    NEVER_EXTRACTABLE = 0x164
+    ALWAYS_SENSITIVE = 0x165
+    KEY_GEN_MECHANISM = 0x166
+    MODIFIABLE = 0x170
+    COPYABLE = 0x171
+    DESTROYABLE = 0x172
+    EC_PARAMS = 0x180
+    EC_POINT = 0x181
+    ALWAYS_AUTHENTICATE = 0x202
+    WRAP_WITH_TRUSTED = 0x210
+    WRAP_TEMPLATE = 0x40000211
+    UNWRAP_TEMPLATE = 0x40000212
+    DERIVE_TEMPLATE = 0x40000213
+    ALLOWED_MECHANISMS = 0x40000600
+
+
+class CKM(IntEnum):
+    """Mechanism types."""
+
+    RSA_PKCS_KEY_PAIR_GEN = 0x0
+    RSA_PKCS = 0x1
+    SHA1_RSA_PKCS = 0x6
+    RSA_PKCS_OAEP = 0x9
+    RSA_PKCS_PSS = 0xD
+    SHA1_RSA_PKCS_PSS = 0xE
+    SHA256_RSA_PKCS = 0x40
+    SHA384_RSA_PKCS = 0x41
+    SHA512_RSA_PKCS = 0x42
+    SHA256_RSA_PKCS_PSS = 0x43
+    SHA384_RSA_PKCS_PSS = 0x44
+    SHA512_RSA_PKCS_PSS = 0x45
+    SHA224_RSA_PKCS = 0x46
+    SHA224_RSA_PKCS_PSS = 0x47
+    SHA_1 = 0x220
+    SHA256 = 0x250
+    SHA224 = 0x255
+    SHA384 = 0x260
+    SHA512 = 0x270
+    EC_KEY_PAIR_GEN = 0x1040
+    ECDSA = 0x1041
+    ECDSA_SHA1 = 0x1042
+    ECDSA_SHA224 = 0x1043
+    ECDSA_SHA256 = 0x1044
+    ECDSA_SHA384 = 0x1045
+    ECDSA_SHA512 = 0x1046
+    ECDH1_DERIVE = 0x1050
+    AES_KEY_GEN = 0x1080
+    AES_GCM = 0x1087
+
+
+class CKF(IntFlag):
+    """The flags of a mechanism."""
+
+    HW = 0x1
+    ENCRYPT = 0x100
+    DECRYPT = 0x200
+    DIGEST = 0x400
+    SIGN = 0x800
+    VERIFY = 0x2000
+    GENERATE = 0x8000
+    GENERATE_KEY_PAIR = 0x10000
+    DERIVE = 0x80000
+    EC_F_P = 0x100000
+    EC_NAMEDCURVE = 0x800000
+    EC_UNCOMPRESS = 0x1000000
+
+
+class Pkcs11Error(Exception):
+    """A failed call. The application gets `code`. A `detail` is also printed, so it must contain no secrets."""
+
+    def __init__(self, code: CKR, detail: str = "") -> None:
+        super().__init__(f"CKR_{code.name}: {detail}" if detail else f"CKR_{code.name}")
+        self.code = code
+        self.detail = detail

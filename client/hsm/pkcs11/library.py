@@ -1,0 +1,527 @@
+"""The PKCS #11 functions: one slot, whose token is a crypto user's view of an HSM cluster.
+
+Each public method has the name of its function, takes the arguments that `rpc.CALLS` lists, and returns the values of
+the response. A method raises `Pkcs11Error`, or an error of `HsmClient`, which `error_for` translates.
+"""
+
+import hmac
+import threading
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass, field
+from itertools import count
+from typing import Any, Final, NamedTuple
+
+from keycluster.client.hsm.client import HsmClient, HsmUnavailable
+from keycluster.client.hsm.pkcs11 import operations
+from keycluster.client.hsm.pkcs11.attributes import Pkcs11Object, number
+from keycluster.client.hsm.pkcs11.constants import CKA, CKF, CKK, CKO, CKR, UNAVAILABLE, Pkcs11Error, Template, Value
+from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS, RequestedMechanism, mechanism_info, spec_for
+from keycluster.client.hsm.pkcs11.objects import ObjectTable
+from keycluster.client.hsm.pkcs11.operations import ActiveOperation
+from keycluster.client.hsm.pkcs11.rpc import HANDSHAKE, Length, value_bytes
+from keycluster.cluster.wire.hsm import PASSWORD_CHARS_MIN, HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_applications import UseKey
+
+SLOT: Final = 0
+SESSIONS_MAX: Final = 4_096
+RANDOM_BYTES_MAX: Final = 1 << 20
+LABEL_BYTES_MAX: Final = 32
+PASSWORD_CHARS_MAX: Final = 128
+PIN_BYTES_MAX: Final = 255
+
+BLOCKING: Final = frozenset(
+    {
+        *("finalize", "close_session", "close_all_sessions", "set_pin", "login", "logout", "find_objects_init"),
+        *("create_object", "copy_object", "destroy_object", "set_attribute_value"),
+        *("generate_key", "generate_key_pair", "derive_key", "generate_random"),
+    }
+)
+"""The methods that may wait for an HSM. The others return immediately, some with a `PendingUse`."""
+
+_MANUFACTURER: Final = "Keycluster"
+_VERSION: Final = (1, 0)
+_SLOT_FLAGS: Final = 0x1 | 0x4  # CKF_TOKEN_PRESENT, CKF_HW_SLOT
+_TOKEN_FLAGS: Final = 0x1 | 0x4 | 0x8 | 0x400  # CKF_RNG, _LOGIN_REQUIRED, _USER_PIN_INITIALIZED, _TOKEN_INITIALIZED
+_USER_PIN_LOCKED: Final = 0x40000
+_RW_SESSION, _SERIAL_SESSION = 0x2, 0x4
+_USER, _CONTEXT_SPECIFIC = 1, 2
+
+_LOGIN_ERRORS: Final = (HsmCode.WRONG_PASSWORD, HsmCode.USER_NOT_FOUND, HsmCode.USER_LOCKED, HsmCode.SESSION_REVOKED)
+_CODES: Final = {
+    **dict.fromkeys(_LOGIN_ERRORS, CKR.USER_NOT_LOGGED_IN),
+    HsmCode.NOT_ALLOWED: CKR.ACTION_PROHIBITED,
+    HsmCode.INVALID: CKR.ARGUMENTS_BAD,
+    HsmCode.KEY_NOT_FOUND: CKR.OBJECT_HANDLE_INVALID,
+    HsmCode.CIPHERTEXT_INVALID: CKR.ENCRYPTED_DATA_INVALID,
+    HsmCode.TOKEN_FULL: CKR.DEVICE_MEMORY,
+    HsmCode.LIMIT_EXCEEDED: CKR.DEVICE_MEMORY,
+    HsmCode.USAGE_NOT_ALLOWED: CKR.KEY_FUNCTION_NOT_PERMITTED,
+    HsmCode.MECHANISM_INVALID: CKR.MECHANISM_PARAM_INVALID,
+}
+"""All other errors of an HSM are CKR_DEVICE_ERROR."""
+
+Values = Sequence[Any]
+
+
+class PendingUse(NamedTuple):
+    """A call that needs one operation from an HSM. The server batches these."""
+
+    request: UseKey
+    finish: Callable[[bytes | Exception], Values]
+
+
+class UnlistedHandle(Exception):
+    """The handle may be from another process. The server calls `list_objects`, and repeats the call once."""
+
+    def __init__(self, code: CKR) -> None:
+        super().__init__(code)
+        self.code = code
+        """The result if the handle is still unknown then."""
+
+
+@dataclass(slots=True)
+class Session:
+    is_writable: bool
+    operations: dict[CKF, ActiveOperation] = field(default_factory=dict)
+    found: list[int] | None = None
+    """The remaining results of the active search."""
+
+
+class Library:
+    """The state of one application. Calls for different sessions may run concurrently."""
+
+    def __init__(self, client: HsmClient, label: str) -> None:
+        self._client = client
+        self._label = label
+        self._objects = ObjectTable(client)
+        self._sessions: dict[int, Session] = {}
+        self._session_handles = count(1)
+        self._password: str | None = None
+        """None unless the user is logged in."""
+        self._is_locked = False
+        self._login_lock = threading.RLock()
+
+    def list_objects(self) -> None:
+        self._objects.refresh()
+
+    def error_for(self, error: HsmRefusal | HsmUnavailable) -> Pkcs11Error:
+        if isinstance(error, HsmUnavailable):
+            return Pkcs11Error(CKR.DEVICE_ERROR, str(error))
+        if error.code in _LOGIN_ERRORS:
+            self._forget_login()  # Repeating an outdated password would lock the user.
+        code = _CODES.get(error.code, CKR.DEVICE_ERROR)
+        return Pkcs11Error(code, "" if code is CKR.ENCRYPTED_DATA_INVALID else str(error))
+
+    # The library, the slot and the token. None of these needs an HSM.
+
+    def initialize(self, handshake: bytes, _has_reserved: int, _reserved: bytes) -> Values:
+        if handshake != HANDSHAKE:
+            raise Pkcs11Error(CKR.GENERAL_ERROR, "this version of p11-kit uses an unknown protocol")
+        return ()
+
+    def finalize(self) -> Values:
+        return self.close_all_sessions(SLOT)
+
+    def get_info(self) -> Values:
+        return (2, 40), _padded(_MANUFACTURER, 32), 0, _padded("Keycluster HSM library", 32), _VERSION
+
+    def get_slot_list(self, _with_token: int, capacity: int | None) -> Values:
+        return ([SLOT] if capacity else Length(1),)
+
+    def get_slot_info(self, slot: int) -> Values:
+        _check_slot(slot)
+        description = _padded(f"Keycluster HSM {self._client.credentials.cluster_id}", 64)
+        return description, _padded(_MANUFACTURER, 32), _SLOT_FLAGS, _VERSION, _VERSION
+
+    def get_token_info(self, slot: int) -> Values:
+        _check_slot(slot)
+        serial, sessions = self._client.credentials.cluster_id.rpartition("-")[2], list(self._sessions.values())
+        return (
+            *(_padded(self._label, LABEL_BYTES_MAX), _padded(_MANUFACTURER, 32), _padded("HSM cluster", 16)),
+            _padded(serial, 16),
+            _TOKEN_FLAGS | (_USER_PIN_LOCKED if self._is_locked else 0),
+            *(SESSIONS_MAX, len(sessions), SESSIONS_MAX, sum(session.is_writable for session in sessions)),
+            *(PIN_BYTES_MAX, len("u:") + PASSWORD_CHARS_MIN),
+            *[UNAVAILABLE] * 4,  # Total and free memory.
+            *(_VERSION, _VERSION, _padded("", 16)),
+        )
+
+    def get_mechanism_list(self, slot: int, capacity: int | None) -> Values:
+        _check_slot(slot)
+        return (list(MECHANISMS) if (capacity or 0) >= len(MECHANISMS) else Length(len(MECHANISMS)),)
+
+    def get_mechanism_info(self, slot: int, mechanism: int) -> Values:
+        _check_slot(slot)
+        return mechanism_info(mechanism)
+
+    # Sessions and login.
+
+    def open_session(self, slot: int, flags: int) -> Values:
+        _check_slot(slot)
+        if not flags & _SERIAL_SESSION:
+            raise Pkcs11Error(CKR.SESSION_PARALLEL_NOT_SUPPORTED)
+        if len(self._sessions) >= SESSIONS_MAX:
+            raise Pkcs11Error(CKR.SESSION_COUNT, f"a process has at most {SESSIONS_MAX} sessions")
+        handle = next(self._session_handles)
+        self._sessions[handle] = Session(is_writable=bool(flags & _RW_SESSION))
+        return (handle,)
+
+    def close_session(self, handle: int) -> Values:
+        self._session(handle)
+        self._sessions.pop(handle, None)
+        try:
+            self._objects.destroy_session_objects(handle)
+        finally:
+            with self._login_lock:
+                if not self._sessions:
+                    self._forget_login()
+        return ()
+
+    def close_all_sessions(self, slot: int) -> Values:
+        _check_slot(slot)
+        self._sessions.clear()
+        try:
+            self._objects.destroy_session_objects(None)
+        finally:
+            self._forget_login()
+        return ()
+
+    def get_session_info(self, handle: int) -> Values:
+        is_writable = self._session(handle).is_writable
+        state = 2 * is_writable + (self._password is not None)  # CKS_RO_PUBLIC_SESSION to CKS_RW_USER_FUNCTIONS.
+        return SLOT, state, _SERIAL_SESSION | (_RW_SESSION if is_writable else 0), 0
+
+    def login(self, handle: int, user_type: int, pin: bytes) -> Values:
+        self._session(handle)
+        if user_type == _CONTEXT_SPECIFIC:  # No key has CKA_ALWAYS_AUTHENTICATE.
+            raise Pkcs11Error(CKR.OPERATION_NOT_INITIALIZED)
+        if user_type != _USER:
+            raise Pkcs11Error(CKR.USER_TYPE_INVALID, "only CKU_USER can log in: the officer uses `keycluster hsm`")
+        with self._login_lock:
+            if self._password is not None:
+                raise Pkcs11Error(CKR.USER_ALREADY_LOGGED_IN)
+            self._log_in(self._password_in(pin, CKR.PIN_INCORRECT))
+        return ()
+
+    def logout(self, handle: int) -> Values:
+        self._session(handle)
+        self._require_login()
+        try:
+            self._objects.destroy_session_objects(None, only_private=True)
+        finally:
+            self._forget_login()
+        return ()
+
+    def set_pin(self, handle: int, old_pin: bytes, new_pin: bytes) -> Values:
+        if not self._session(handle).is_writable:
+            raise Pkcs11Error(CKR.SESSION_READ_ONLY)
+        old, new = self._password_in(old_pin, CKR.PIN_INCORRECT), self._password_in(new_pin, CKR.PIN_INVALID)
+        with self._login_lock:
+            current = self._password
+            if current is None:
+                self._log_in(old)
+            elif not hmac.compare_digest(old.encode(), current.encode()):
+                raise Pkcs11Error(CKR.PIN_INCORRECT)
+            try:
+                self._client.change_password(new)
+                self._password = new
+            except HsmRefusal as refusal:
+                if refusal.code is HsmCode.INVALID:
+                    raise Pkcs11Error(CKR.PIN_LEN_RANGE, str(refusal)) from None
+                raise
+            finally:
+                if current is None:
+                    self._forget_login()
+        return ()
+
+    def _password_in(self, pin: bytes, code: CKR) -> str:
+        expected = self._client.credentials.user
+        try:
+            user, _, password = pin.decode().partition(":")
+        except UnicodeDecodeError:
+            user = password = ""
+        if user != expected or not 0 < len(password) <= PASSWORD_CHARS_MAX:
+            raise Pkcs11Error(code, f"the PIN must have the form {expected}:PASSWORD")
+        return password
+
+    def _log_in(self, password: str) -> None:
+        try:
+            self._client.log_in(self._client.credentials.user, password)
+        except HsmRefusal as refusal:
+            if refusal.code not in _LOGIN_ERRORS:
+                raise
+            self._is_locked = refusal.code is HsmCode.USER_LOCKED
+            raise Pkcs11Error(CKR.PIN_LOCKED if self._is_locked else CKR.PIN_INCORRECT, str(refusal)) from None
+        self._password, self._is_locked = password, False
+
+    def _forget_login(self) -> None:
+        with self._login_lock:
+            self._password = None
+            self._client.log_out()
+
+    def _require_login(self) -> None:
+        if self._password is None:
+            raise Pkcs11Error(CKR.USER_NOT_LOGGED_IN)
+
+    def _session(self, handle: int) -> Session:
+        session = self._sessions.get(handle)
+        if session is None:
+            raise Pkcs11Error(CKR.SESSION_HANDLE_INVALID)
+        return session
+
+    # Objects.
+
+    def _object(self, handle: int, code: CKR = CKR.OBJECT_HANDLE_INVALID) -> Pkcs11Object:
+        found = self._objects.get(handle)
+        if found is None:
+            raise UnlistedHandle(code) if self._objects.may_be_unlisted(handle) else Pkcs11Error(code)
+        if self._password is None and found.attributes[CKA.PRIVATE]:
+            raise Pkcs11Error(CKR.USER_NOT_LOGGED_IN if code is CKR.KEY_HANDLE_INVALID else code)
+        return found
+
+    def _check_write(self, session: Session, attributes: Template) -> None:
+        """Checks that the session may create, change or destroy an object with these attributes."""
+        if attributes.get(CKA.TOKEN) and not session.is_writable:
+            raise Pkcs11Error(CKR.SESSION_READ_ONLY)
+        is_secret = attributes.get(CKA.CLASS) in (CKO.PRIVATE_KEY, CKO.SECRET_KEY)
+        if is_secret or attributes.get(CKA.TOKEN) or attributes.get(CKA.PRIVATE):
+            self._require_login()
+
+    def create_object(self, handle: int, template: Template) -> Values:
+        self._check_write(self._session(handle), template)
+        return (self._objects.create(handle, template),)
+
+    def copy_object(self, handle: int, object_handle: int, template: Template) -> Values:
+        session, source = self._session(handle), self._object(object_handle)
+        self._check_write(session, source.attributes | template)
+        return (self._objects.copy(handle, source, template),)
+
+    def destroy_object(self, handle: int, object_handle: int) -> Values:
+        session, target = self._session(handle), self._object(object_handle)
+        self._check_write(session, target.attributes)
+        self._objects.destroy(handle, object_handle, target)
+        return ()
+
+    def get_object_size(self, handle: int, object_handle: int) -> Values:
+        self._session(handle)
+        return (sum(map(value_bytes, self._object(object_handle).attributes.values())),)
+
+    def get_attribute_value(self, handle: int, object_handle: int, buffers: list[tuple[int, int]]) -> Values:
+        self._session(handle)
+        target, code = self._object(object_handle), CKR.OK
+        values: list[tuple[int, Value | None]] = []
+        for attribute, capacity in buffers:
+            value = target.attributes.get(attribute)
+            if target.is_sensitive(attribute):
+                value, code = None, CKR.ATTRIBUTE_SENSITIVE
+            elif value is None:
+                code = CKR.ATTRIBUTE_TYPE_INVALID
+            elif 0 < capacity < value_bytes(value):
+                value, code = None, CKR.BUFFER_TOO_SMALL
+            values.append((attribute, value))
+        return values, code
+
+    def set_attribute_value(self, handle: int, object_handle: int, template: Template) -> Values:
+        session, target = self._session(handle), self._object(object_handle)
+        self._check_write(session, target.attributes)
+        self._objects.update(target, template)
+        return ()
+
+    def find_objects_init(self, handle: int, template: Template) -> Values:
+        session = self._session(handle)
+        if session.found is not None:
+            raise Pkcs11Error(CKR.OPERATION_ACTIVE)
+        session.found = self._objects.find(template, with_private=self._password is not None)
+        return ()
+
+    def find_objects(self, handle: int, capacity: int | None) -> Values:
+        session = self._session(handle)
+        if session.found is None:
+            raise Pkcs11Error(CKR.OPERATION_NOT_INITIALIZED)
+        page, session.found = session.found[: capacity or 0], session.found[capacity or 0 :]
+        return (page,)
+
+    def find_objects_final(self, handle: int) -> Values:
+        self.find_objects(handle, 0)
+        self._session(handle).found = None
+        return ()
+
+    # New keys and random bytes.
+
+    def generate_key(self, handle: int, mechanism: RequestedMechanism | None, template: Template) -> Values:
+        session = self._session(handle)
+        spec_for(mechanism, CKF.GENERATE)
+        self._check_write(session, template | {CKA.PRIVATE: True})
+        return (self._objects.generate_key(handle, template),)
+
+    def generate_key_pair(
+        self, handle: int, mechanism: RequestedMechanism | None, public: Template, private: Template
+    ) -> Values:
+        session, spec = self._session(handle), spec_for(mechanism, CKF.GENERATE_KEY_PAIR)
+        self._check_write(session, private | {CKA.PRIVATE: True})
+        return self._objects.generate_pair(handle, spec.key_type, public, private)
+
+    def derive_key(self, handle: int, mechanism: RequestedMechanism, key: int, template: Template) -> Values:
+        session, spec = self._session(handle), spec_for(mechanism, CKF.DERIVE)
+        request = operations.derivation(spec, mechanism, self._object(key, CKR.KEY_HANDLE_INVALID))
+        if template.get(CKA.CLASS, CKO.SECRET_KEY) != CKO.SECRET_KEY or CKA.VALUE in template:
+            raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT)
+        self._check_write(session, template)
+        secret = self._client.use(request.name, request.operation)
+        size = number(template, CKA.VALUE_LEN) if template.get(CKA.VALUE_LEN) else len(secret)
+        if size > len(secret):
+            raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, f"the shared secret has only {len(secret)} bytes")
+        # PKCS #11 truncates a shared secret at its leading end.
+        derived: Template = {CKA.CLASS: CKO.SECRET_KEY, CKA.KEY_TYPE: CKK.GENERIC_SECRET, CKA.VALUE: secret[-size:]}
+        return (self._objects.create(handle, derived | template),)
+
+    def seed_random(self, handle: int, _seed: bytes) -> Values:
+        self._session(handle)
+        raise Pkcs11Error(CKR.RANDOM_SEED_NOT_SUPPORTED)
+
+    def generate_random(self, handle: int, size: int | None) -> Values:
+        self._session(handle)
+        if size is None or size > RANDOM_BYTES_MAX:
+            raise Pkcs11Error(CKR.ARGUMENTS_BAD)
+        return (self._client.random_bytes(size),)
+
+    # Operations.
+
+    def _start(self, function: CKF, handle: int, mechanism: RequestedMechanism | None, key: int = 0) -> Values:
+        active = self._session(handle).operations
+        if mechanism is None:  # Cancels the operation, as in PKCS #11 3.0.
+            if active.pop(function, None) is None:
+                raise Pkcs11Error(CKR.ARGUMENTS_BAD)
+            return ()
+        if function in active:
+            raise Pkcs11Error(CKR.OPERATION_ACTIVE)
+        spec = spec_for(mechanism, function)
+        if function is CKF.DIGEST:
+            active[function] = operations.start_digest(spec)
+        else:
+            active[function] = operations.start(function, spec, mechanism, self._object(key, CKR.KEY_HANDLE_INVALID))
+        return ()
+
+    def _take(self, function: CKF, handle: int) -> tuple[Session, ActiveOperation]:
+        """Removes the operation from its session, because any error ends it. The caller puts it back to continue."""
+        session = self._session(handle)
+        operation = session.operations.pop(function, None)
+        if operation is None:
+            raise Pkcs11Error(CKR.OPERATION_NOT_INITIALIZED)
+        return session, operation
+
+    def _update(self, function: CKF, handle: int, data: bytes) -> Values:
+        session, operation = self._take(function, handle)
+        operation.update(data)
+        session.operations[function] = operation
+        return ()
+
+    def _update_cipher(self, function: CKF, handle: int, data: bytes, capacity: int | None) -> Values:
+        """Collects the input. All output comes from the final call, so none is released before it is authenticated."""
+        if capacity is None:
+            session, operation = self._take(function, handle)
+            session.operations[function] = operation
+            return (Length(0),)
+        self._update(function, handle, data)
+        return (b"",)
+
+    def _finish(self, function: CKF, handle: int, data: bytes | None, capacity: int | None) -> Values | PendingUse:
+        """Ends an operation, unless the caller's buffer is missing or too small. `data` is None in a Final call."""
+        session, operation = self._take(function, handle)
+        if data is not None and operation.is_multi_part:
+            raise Pkcs11Error(CKR.OPERATION_ACTIVE)
+        whole = operation.input_with(data or b"")
+        size = operation.output_bytes(len(whole))
+        if capacity is None or (capacity < size and operation.is_output_size_exact):
+            session.operations[function] = operation
+            return (Length(size),)
+
+        def finish(output: bytes | Exception) -> Values:
+            if isinstance(output, HsmRefusal) and output.code is HsmCode.KEY_NOT_FOUND:
+                raise Pkcs11Error(CKR.KEY_HANDLE_INVALID, "the key was deleted, or is no longer shared with this user")
+            if isinstance(output, Exception):
+                raise output
+            if len(output) <= capacity:
+                return (output,)
+            session.operations[function] = operation
+            return (Length(len(output)),)
+
+        result = operation.compute(whole)
+        if isinstance(result, bytes):
+            return finish(result)
+        self._require_login()
+        return PendingUse(result, finish)
+
+    def digest_init(self, handle: int, mechanism: RequestedMechanism | None) -> Values:
+        return self._start(CKF.DIGEST, handle, mechanism)
+
+    def digest(self, handle: int, data: bytes, capacity: int | None) -> Values | PendingUse:
+        return self._finish(CKF.DIGEST, handle, data, capacity)
+
+    def digest_update(self, handle: int, data: bytes) -> Values:
+        return self._update(CKF.DIGEST, handle, data)
+
+    def digest_final(self, handle: int, capacity: int | None) -> Values | PendingUse:
+        return self._finish(CKF.DIGEST, handle, None, capacity)
+
+    def sign_init(self, handle: int, mechanism: RequestedMechanism | None, key: int) -> Values:
+        return self._start(CKF.SIGN, handle, mechanism, key)
+
+    def sign(self, handle: int, data: bytes, capacity: int | None) -> Values | PendingUse:
+        return self._finish(CKF.SIGN, handle, data, capacity)
+
+    def sign_update(self, handle: int, data: bytes) -> Values:
+        return self._update(CKF.SIGN, handle, data)
+
+    def sign_final(self, handle: int, capacity: int | None) -> Values | PendingUse:
+        return self._finish(CKF.SIGN, handle, None, capacity)
+
+    def verify_init(self, handle: int, mechanism: RequestedMechanism | None, key: int) -> Values:
+        return self._start(CKF.VERIFY, handle, mechanism, key)
+
+    def verify(self, handle: int, data: bytes, signature: bytes) -> Values:
+        _, operation = self._take(CKF.VERIFY, handle)
+        whole = operation.input_with(data)
+        if len(signature) != operation.output_bytes(len(whole)):
+            raise Pkcs11Error(CKR.SIGNATURE_LEN_RANGE)
+        operation.compute(whole + signature)
+        return ()
+
+    def verify_update(self, handle: int, data: bytes) -> Values:
+        return self._update(CKF.VERIFY, handle, data)
+
+    def verify_final(self, handle: int, signature: bytes) -> Values:
+        return self.verify(handle, b"", signature)
+
+    def encrypt_init(self, handle: int, mechanism: RequestedMechanism | None, key: int) -> Values:
+        return self._start(CKF.ENCRYPT, handle, mechanism, key)
+
+    def encrypt(self, handle: int, data: bytes, capacity: int | None) -> Values | PendingUse:
+        return self._finish(CKF.ENCRYPT, handle, data, capacity)
+
+    def encrypt_update(self, handle: int, data: bytes, capacity: int | None) -> Values:
+        return self._update_cipher(CKF.ENCRYPT, handle, data, capacity)
+
+    def encrypt_final(self, handle: int, capacity: int | None) -> Values | PendingUse:
+        return self._finish(CKF.ENCRYPT, handle, None, capacity)
+
+    def decrypt_init(self, handle: int, mechanism: RequestedMechanism | None, key: int) -> Values:
+        return self._start(CKF.DECRYPT, handle, mechanism, key)
+
+    def decrypt(self, handle: int, data: bytes, capacity: int | None) -> Values | PendingUse:
+        return self._finish(CKF.DECRYPT, handle, data, capacity)
+
+    def decrypt_update(self, handle: int, data: bytes, capacity: int | None) -> Values:
+        return self._update_cipher(CKF.DECRYPT, handle, data, capacity)
+
+    def decrypt_final(self, handle: int, capacity: int | None) -> Values | PendingUse:
+        return self._finish(CKF.DECRYPT, handle, None, capacity)
+
+
+def _check_slot(slot: int) -> None:
+    if slot != SLOT:
+        raise Pkcs11Error(CKR.SLOT_ID_INVALID)
+
+
+def _padded(text: str, size: int) -> bytes:
+    return text.encode()[:size].ljust(size)

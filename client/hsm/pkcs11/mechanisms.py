@@ -1,0 +1,144 @@
+"""The PKCS #11 mechanisms that the library supports, and the validation of their parameters."""
+
+from dataclasses import dataclass
+from typing import Any, Final, NamedTuple
+
+from keycluster.client.hsm.pkcs11.constants import CKF, CKK, CKM, CKR, Pkcs11Error
+from keycluster.cluster.wire.hsm_mechanisms import (
+    DATA_BYTES_MAX,
+    GCM_NONCE_BYTES,
+    GCM_TAG_BYTES,
+    HASH_BYTES,
+    Hash,
+    Mechanism,
+)
+
+_CKD_NULL: Final = 1
+
+
+class RequestedMechanism(NamedTuple):
+    """A CK_MECHANISM from the application."""
+
+    number: int
+    parameters: tuple[Any, ...]
+    """The fields of `MechanismSpec.parameter_layout`. Empty if the application passed none."""
+
+
+@dataclass(frozen=True, slots=True)
+class MechanismSpec:
+    functions: CKF
+    key_type: CKK | None = None
+    primitive: Mechanism | None = None
+    """The HSM's operation. AES-GCM has a second one for decryption."""
+    hash: Hash | None = None
+    """The hash that the library applies to the input."""
+    parameter_layout: str = ""
+    """The fields of the parameters in a request: u is a number, and b a byte string."""
+
+
+_SIGNS: Final = CKF.SIGN | CKF.VERIFY
+_ENCRYPTS: Final = CKF.ENCRYPT | CKF.DECRYPT
+_DIGESTS: Final[dict[int, Hash]] = {
+    CKM.SHA_1: Hash.SHA1,
+    CKM.SHA224: Hash.SHA224,
+    CKM.SHA256: Hash.SHA256,
+    CKM.SHA384: Hash.SHA384,
+    CKM.SHA512: Hash.SHA512,
+}
+_MGF1: Final = {Hash.SHA1: 1, Hash.SHA256: 2, Hash.SHA384: 3, Hash.SHA512: 4, Hash.SHA224: 5}
+
+MECHANISMS: Final[dict[int, MechanismSpec]] = {
+    CKM.RSA_PKCS_KEY_PAIR_GEN: MechanismSpec(CKF.GENERATE_KEY_PAIR, CKK.RSA),
+    CKM.RSA_PKCS: MechanismSpec(_SIGNS, CKK.RSA, Mechanism.RSA_PKCS1),
+    **{CKM[f"{each.name}_RSA_PKCS"]: MechanismSpec(_SIGNS, CKK.RSA, Mechanism.RSA_PKCS1, each) for each in Hash},
+    CKM.RSA_PKCS_PSS: MechanismSpec(_SIGNS, CKK.RSA, Mechanism.RSA_PSS, None, "uuu"),
+    **{
+        CKM[f"{each.name}_RSA_PKCS_PSS"]: MechanismSpec(_SIGNS, CKK.RSA, Mechanism.RSA_PSS, each, "uuu")
+        for each in Hash
+    },
+    CKM.RSA_PKCS_OAEP: MechanismSpec(_ENCRYPTS, CKK.RSA, Mechanism.RSA_OAEP, None, "uuub"),
+    CKM.EC_KEY_PAIR_GEN: MechanismSpec(CKF.GENERATE_KEY_PAIR, CKK.EC),
+    CKM.ECDSA: MechanismSpec(_SIGNS, CKK.EC, Mechanism.ECDSA),
+    **{CKM[f"ECDSA_{each.name}"]: MechanismSpec(_SIGNS, CKK.EC, Mechanism.ECDSA, each) for each in Hash},
+    CKM.ECDH1_DERIVE: MechanismSpec(CKF.DERIVE, CKK.EC, Mechanism.ECDH, None, "ubb"),
+    CKM.AES_KEY_GEN: MechanismSpec(CKF.GENERATE, CKK.AES),
+    CKM.AES_GCM: MechanismSpec(_ENCRYPTS, CKK.AES, Mechanism.AES_GCM_ENCRYPT, None, "bubu"),
+    **{number: MechanismSpec(CKF.DIGEST, hash=each) for number, each in _DIGESTS.items()},
+}
+
+
+def mechanism_info(number: int) -> tuple[int, int, int]:
+    """Returns the fields of CK_MECHANISM_INFO: the smallest and largest key size, and the flags."""
+    if number not in MECHANISMS:
+        raise Pkcs11Error(CKR.MECHANISM_INVALID)
+    spec = MECHANISMS[number]
+    if spec.key_type is CKK.RSA:
+        return 2048, 4096, spec.functions | CKF.HW
+    if spec.key_type is CKK.EC:
+        return 256, 521, spec.functions | CKF.HW | CKF.EC_F_P | CKF.EC_NAMEDCURVE | CKF.EC_UNCOMPRESS
+    return (16, 32, spec.functions | CKF.HW) if spec.key_type is CKK.AES else (0, 0, spec.functions)
+
+
+def spec_for(requested: RequestedMechanism | None, function: CKF) -> MechanismSpec:
+    """Returns the mechanism's description, if it supports this function and has its parameters."""
+    if requested is None:
+        raise Pkcs11Error(CKR.ARGUMENTS_BAD)
+    spec = MECHANISMS.get(requested.number)
+    if spec is None or function not in spec.functions:
+        raise Pkcs11Error(CKR.MECHANISM_INVALID)
+    if len(requested.parameters) != len(spec.parameter_layout):
+        raise Pkcs11Error(CKR.MECHANISM_PARAM_INVALID)
+    return spec
+
+
+def pss_parameters(requested: RequestedMechanism, modulus_bytes: int) -> tuple[Hash, int]:
+    """Returns the hash and the length of the salt."""
+    digest, mgf, salt_bytes = requested.parameters
+    chosen = _hash_with_mgf1(digest, mgf)
+    if MECHANISMS[requested.number].hash not in (None, chosen):
+        raise _invalid("the hash in the PSS parameters differs from the mechanism's")
+    if salt_bytes > modulus_bytes - HASH_BYTES[chosen] - 2:
+        raise _invalid("the PSS salt is too long for this key")
+    return chosen, salt_bytes
+
+
+def oaep_parameters(requested: RequestedMechanism) -> tuple[Hash, bytes]:
+    """Returns the hash and the label."""
+    digest, mgf, _source, label = requested.parameters
+    if len(label) > DATA_BYTES_MAX:
+        raise _invalid(f"an OAEP label has at most {DATA_BYTES_MAX} bytes")
+    return _hash_with_mgf1(digest, mgf), label
+
+
+def gcm_parameters(requested: RequestedMechanism, function: CKF) -> tuple[bytes, bytes]:
+    """Returns the nonce and the additional data."""
+    nonce, _nonce_bits, aad, tag_bits = requested.parameters
+    if len(nonce) != GCM_NONCE_BYTES or tag_bits != 8 * GCM_TAG_BYTES or len(aad) > DATA_BYTES_MAX:
+        raise _invalid(f"AES-GCM needs a 12-byte IV, a 128-bit tag, and at most {DATA_BYTES_MAX} bytes of AAD")
+    # Programs written for CloudHSM pass zeros and expect the token to choose the nonce. p11-kit can't return one, so
+    # they would use the same nonce for every message.
+    if function is CKF.ENCRYPT and not any(nonce):
+        raise _invalid("the AES-GCM IV is all zeros: the application must choose a unique IV")
+    return nonce, aad
+
+
+def ecdh_point(requested: RequestedMechanism, field_bytes: int) -> bytes:
+    """Returns the peer's uncompressed point. Applications pass it either raw or as a DER OCTET STRING."""
+    point: bytes
+    kdf, shared_data, point = requested.parameters
+    if kdf != _CKD_NULL or shared_data:
+        raise _invalid("ECDH supports only CKD_NULL, without shared data")
+    size = 2 * field_bytes + 1
+    if not size <= len(point) <= size + 3 or point[0] != 4 or point[-size] != 4:
+        raise _invalid("the peer's public key is not an uncompressed point of this curve")
+    return point[-size:]
+
+
+def _hash_with_mgf1(digest: int, mgf: int) -> Hash:
+    if digest not in _DIGESTS or _MGF1[_DIGESTS[digest]] != mgf:
+        raise _invalid("the hash must be SHA-1 or SHA-2, and MGF1 must use the same hash")
+    return _DIGESTS[digest]
+
+
+def _invalid(detail: str) -> Pkcs11Error:
+    return Pkcs11Error(CKR.MECHANISM_PARAM_INVALID, detail)

@@ -1,0 +1,234 @@
+"""The objects that one process sees: a cache of the HSM's objects, and session objects.
+
+A token object's handle is derived from its name in the HSM, so it is the same in every process. Libraries such as
+libp11 rely on that: they initialise again after a fork, and keep their handles.
+
+A private or AES key with CKA_TOKEN false also lives in the HSMs. It is hidden from other processes, and deleted when
+its session closes.
+"""
+
+import threading
+import time
+from dataclasses import replace
+from functools import partial
+from itertools import count
+from typing import Final
+
+from msgspec import structs
+
+from keycluster.client.hsm.client import HsmClient
+from keycluster.client.hsm.pkcs11 import templates
+from keycluster.client.hsm.pkcs11.attributes import Chosen, Pkcs11Object, present, read_extra
+from keycluster.client.hsm.pkcs11.constants import CKA, CKK, CKO, CKR, Pkcs11Error, Template
+from keycluster.client.hsm.wrapping import wrap_key
+from keycluster.cluster.wire.hsm_applications import ObjectInfo
+
+CACHE_S: Final = 1.0
+"""A search uses a list of objects up to this old, unless it finds nothing. Java searches several times for each key."""
+LOCAL_OBJECTS_MAX: Final = 16_384
+
+_TOKEN_HANDLE: Final = 1 << 60
+"""Set in the handles of token objects. Session objects count up from 1."""
+
+
+class ObjectTable:
+    """Thread-safe. Only `get` never waits for an HSM."""
+
+    def __init__(self, client: HsmClient) -> None:
+        self._client = client
+        self._token: dict[int, Pkcs11Object] = {}
+        self._local: dict[int, Pkcs11Object] = {}
+        self._handles = count(1)
+        self._listed_at = -CACHE_S
+        self._lock = threading.RLock()
+        """Guards `_token` against a listing that is older than a write. Not held while a key is generated."""
+
+    def get(self, handle: int) -> Pkcs11Object | None:
+        return self._token.get(handle) or self._local.get(handle)
+
+    def may_be_unlisted(self, handle: int) -> bool:
+        """Returns whether `refresh` could make this handle valid."""
+        return handle >> 60 == 1 and self.get(handle) is None
+
+    def refresh(self) -> None:
+        with self._lock:
+            listed_at, objects = time.monotonic(), {}
+            for info in self._client.objects():
+                if not read_extra(info).is_session_key:
+                    objects.update(self._present(info))
+            self._token, self._listed_at = objects, listed_at
+
+    def find(self, template: Template, *, with_private: bool) -> list[int]:
+        def search() -> list[int]:
+            objects = {**self._local, **self._token}
+            visible = (item for item in objects.items() if with_private or not item[1].attributes[CKA.PRIVATE])
+            return [handle for handle, each in visible if each.matches(template)]
+
+        if time.monotonic() - self._listed_at < CACHE_S and (found := search()):
+            return found
+        self.refresh()
+        return search()
+
+    # Creation.
+
+    def generate_key(self, session: int, template: Template) -> int:
+        templates.check_new(template, CKO.SECRET_KEY, CKK.AES)
+        key_type = templates.generated_type(template, CKK.AES)
+        own = templates.chosen(template, CKO.SECRET_KEY)
+        attributes = templates.stored_attributes(own, {}, is_session_key=not template.get(CKA.TOKEN))
+        return self._add(
+            session, self._client.generate_key(key_type, templates.usage_of(template, key_type), attributes)
+        )
+
+    def generate_pair(self, session: int, family: CKK | None, public: Template, private: Template) -> tuple[int, int]:
+        """Returns the handles of the public and the private key."""
+        templates.check_new(public, CKO.PUBLIC_KEY, family)
+        templates.check_new(private, CKO.PRIVATE_KEY, family)
+        if public.get(CKA.TOKEN) and not private.get(CKA.TOKEN):
+            raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "a public key is a token object only if its private key is")
+        key_type = templates.generated_type(private | public, family)
+        names: Template = {key: public[key] for key in (CKA.LABEL, CKA.ID) if key in public}
+        attributes = templates.stored_attributes(
+            templates.chosen(names | private, CKO.PRIVATE_KEY),
+            templates.chosen(public, CKO.PUBLIC_KEY),
+            is_session_key=not private.get(CKA.TOKEN),
+        )
+        info = self._client.generate_key(key_type, templates.usage_of(private, key_type), attributes)
+        handle, public_key = self._add(session, info), present(info)[1]
+        if public_key is None or public.get(CKA.TOKEN):
+            return handle + 1, handle
+        return self._add_local(session, replace(public_key, stored=None)), handle
+
+    def create(self, session: int, template: Template) -> int:
+        """Creates an object. A private or AES key is wrapped here, so that only a token can read it."""
+        object_class, is_token = templates.class_of(template), template.get(CKA.TOKEN)
+        templates.check_new(template, object_class)
+        own = templates.chosen(template, object_class)
+        is_aes = object_class is CKO.SECRET_KEY and template.get(CKA.KEY_TYPE) == CKK.AES
+        if object_class is CKO.PRIVATE_KEY or (is_aes and (is_token or not template.get(CKA.EXTRACTABLE))):
+            key_type, material, public_key = templates.key_material(template, object_class)
+            attributes = templates.stored_attributes(own, {}, is_session_key=not is_token)
+            usage, wrap = templates.usage_of(template, key_type), partial(wrap_key, material)
+            info = self._client.import_key(key_type, usage, attributes, public_key=public_key, wrap=wrap)
+            return self._add(session, info)
+        created = templates.local_object(template, object_class)
+        return self._persist(session, created, own) if is_token else self._add_local(session, created)
+
+    def copy(self, session: int, source: Pkcs11Object, template: Template) -> int:
+        """Copies an object. A key in the HSMs can only be copied from the session to the token, as Java does."""
+        changes = templates.changes_to(source, template, is_copy=True)
+        copied = Pkcs11Object(source.attributes | changes, None, source.public_key)
+        own = templates.chosen(copied.attributes, source.object_class)
+        if source.stored is None or source.object_class in (CKO.CERTIFICATE, CKO.PUBLIC_KEY):
+            is_token = copied.attributes[CKA.TOKEN]
+            return self._persist(session, copied, own) if is_token else self._add_local(session, copied)
+        if not read_extra(source.stored).is_session_key or not changes.get(CKA.TOKEN):
+            raise Pkcs11Error(CKR.ACTION_PROHIBITED, "a key can only be copied once, from a session to the token")
+        source.stored = self._write(source.stored, own, read_extra(source.stored).public_key)
+        return _handle(source.stored)
+
+    def _persist(self, session: int, created: Pkcs11Object, own: Chosen) -> int:
+        """Stores a certificate, or attaches a public key to its private key."""
+        if created.object_class is CKO.CERTIFICATE:
+            attributes = templates.stored_attributes(own, {}, is_session_key=False)
+            der = templates.certificate_of(created.attributes)
+            return self._add(session, self._client.store_certificate(der, attributes))
+        if created.object_class is CKO.PUBLIC_KEY:
+            wanted: Template = {CKA.CLASS: CKO.PRIVATE_KEY, CKA.TOKEN: True}
+            wanted[CKA.PUBLIC_KEY_INFO] = created.attributes[CKA.PUBLIC_KEY_INFO]
+            for handle in self.find(wanted, with_private=True):
+                if (private := self.get(handle)) and private.stored:
+                    self._write(private.stored, _own(private.stored), own)
+                    return handle + 1
+        raise Pkcs11Error(
+            CKR.TEMPLATE_INCONSISTENT, "the token stores only key pairs, AES keys and certificates: unset CKA_TOKEN"
+        )
+
+    def _add(self, session: int, info: ObjectInfo) -> int:
+        if read_extra(info).is_session_key:
+            return self._add_local(session, present(info)[0])
+        self._cache(info)
+        return _handle(info)
+
+    def _add_local(self, session: int, added: Pkcs11Object) -> int:
+        # A key in the HSMs is always tracked, so that it is deleted. The HSMs limit the number of those.
+        if added.stored is None and len(self._local) >= LOCAL_OBJECTS_MAX:
+            raise Pkcs11Error(CKR.DEVICE_MEMORY, f"a process has at most {LOCAL_OBJECTS_MAX} session objects")
+        handle = next(self._handles)
+        self._local[handle] = replace(added, attributes=added.attributes | {CKA.TOKEN: False}, session=session)
+        return handle
+
+    # Changes.
+
+    def update(self, target: Pkcs11Object, template: Template) -> None:
+        if not target.attributes[CKA.MODIFIABLE]:
+            raise Pkcs11Error(CKR.ACTION_PROHIBITED)
+        changes = templates.changes_to(target, template)
+        if target.stored is None or target.session is not None:
+            target.attributes = target.attributes | changes
+        elif changes:
+            own, public_key = _own(target.stored), read_extra(target.stored).public_key
+            if target.object_class is CKO.PUBLIC_KEY:
+                public_key = (public_key or {}) | templates.chosen(changes, CKO.PUBLIC_KEY)
+            else:
+                own |= templates.chosen(changes, target.object_class)
+            self._write(target.stored, own, public_key)
+
+    def destroy(self, session: int, handle: int, target: Pkcs11Object) -> None:
+        if not target.attributes[CKA.DESTROYABLE]:
+            raise Pkcs11Error(CKR.ACTION_PROHIBITED)
+        if target.stored is None or target.session is not None:
+            self._destroy_local(handle)
+        elif target.object_class is CKO.PUBLIC_KEY:
+            self._write(target.stored, _own(target.stored), None)
+        else:
+            self._client.delete(target.stored.name)
+            with self._lock:
+                self._token.pop(handle, None)
+                # The public key went with the private key, but the application may be about to destroy it too.
+                if public_key := self._token.pop(handle + 1, None):
+                    self._local[handle + 1] = replace(public_key, stored=None, session=session)
+
+    def destroy_session_objects(self, session: int | None, *, only_private: bool = False) -> None:
+        """Destroys the objects of one session, or of all."""
+        for handle, each in self._local.copy().items():
+            if session in (None, each.session) and (each.attributes[CKA.PRIVATE] or not only_private):
+                self._destroy_local(handle)
+
+    def _destroy_local(self, handle: int) -> None:
+        target = self._local.get(handle)
+        if target and target.stored and read_extra(target.stored).is_session_key:
+            self._client.delete(target.stored.name)
+        self._local.pop(handle, None)
+
+    def _write(self, info: ObjectInfo, own: Chosen, public_key: Chosen | None) -> ObjectInfo:
+        """Replaces the attributes in the HSMs. A session key becomes a token object."""
+        attributes = templates.stored_attributes(own, public_key, is_session_key=False)
+        self._client.set_attributes(info.name, attributes)
+        info = structs.replace(info, attributes=attributes)
+        self._cache(info)
+        return info
+
+    def _cache(self, info: ObjectInfo) -> None:
+        with self._lock:
+            objects = self._present(info)
+            self._token.update(objects)
+            if len(objects) == 1:
+                self._token.pop(_handle(info) + 1, None)
+
+    def _present(self, info: ObjectInfo) -> dict[int, Pkcs11Object]:
+        handle = _handle(info)
+        main, public_key = self._token.get(handle), self._token.get(handle + 1)
+        if main is None or main.stored != info:
+            main, public_key = present(info)
+        return {handle: main, handle + 1: public_key} if public_key else {handle: main}
+
+
+def _handle(info: ObjectInfo) -> int:
+    """Returns an even number with 56 bits of the name. The handle of a pair's public key is the next number."""
+    return _TOKEN_HANDLE | int.from_bytes(info.name[-7:]) << 1
+
+
+def _own(info: ObjectInfo) -> Chosen:
+    names: Chosen = {CKA.LABEL: info.attributes.label.encode(), CKA.ID: info.attributes.id}
+    return read_extra(info).attributes | names

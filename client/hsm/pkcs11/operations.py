@@ -1,0 +1,216 @@
+"""A session's cryptographic operations, from their Init call to their result.
+
+Hashing and operations with a public key run in this process. For the others, the result is a request to an HSM.
+"""
+
+import hashlib
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Any, Final
+
+from cryptography.exceptions import InvalidSignature
+from cryptography.hazmat.primitives import hashes
+from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa, utils
+
+from keycluster.client.hsm.pkcs11.attributes import Pkcs11Object
+from keycluster.client.hsm.pkcs11.constants import CKA, CKF, CKO, CKR, Pkcs11Error
+from keycluster.client.hsm.pkcs11.mechanisms import (
+    MechanismSpec,
+    RequestedMechanism,
+    ecdh_point,
+    gcm_parameters,
+    oaep_parameters,
+    pss_parameters,
+)
+from keycluster.cluster.wire.hsm_applications import UseKey
+from keycluster.cluster.wire.hsm_mechanisms import (
+    DATA_BYTES_MAX,
+    DIGEST_INFO_PREFIXES,
+    GCM_TAG_BYTES,
+    HASH_BYTES,
+    Hash,
+    Mechanism,
+    Operation,
+)
+
+ECDSA_INPUT_BYTES_MAX: Final = 1_024
+_PKCS1_PADDING_BYTES_MIN: Final = 11
+_PERMISSIONS: Final = {
+    CKF.SIGN: CKA.SIGN,
+    CKF.VERIFY: CKA.VERIFY,
+    CKF.ENCRYPT: CKA.ENCRYPT,
+    CKF.DECRYPT: CKA.DECRYPT,
+    CKF.DERIVE: CKA.DERIVE,
+}
+
+
+@dataclass(slots=True)
+class ActiveOperation:
+    """Collects or hashes the input of an operation."""
+
+    compute: Callable[[bytes], bytes | UseKey]
+    """Gets the whole input, or its digest. For verification, the signature is appended."""
+    output_bytes: Callable[[int], int]
+    """Maps the size of the input to the size of the output."""
+    input_sizes: range = range(0)
+    """The valid sizes of an input that isn't hashed."""
+    size_error: CKR = CKR.DATA_LEN_RANGE
+    hasher: Any = None
+    is_output_size_exact: bool = True
+    is_multi_part: bool = False
+    _collected: bytes = field(default=b"", repr=False)
+
+    def update(self, data: bytes) -> None:
+        self.is_multi_part = True
+        if self.hasher is not None:
+            self.hasher.update(data)
+        elif len(self._collected) + len(data) >= self.input_sizes.stop:
+            raise Pkcs11Error(self.size_error)
+        else:
+            self._collected += data
+
+    def input_with(self, last: bytes) -> bytes:
+        """Returns the input or its digest. It changes nothing, because the caller may retry with a larger buffer."""
+        if self.hasher is not None:
+            hasher = self.hasher.copy()
+            hasher.update(last)
+            return bytes(hasher.digest())
+        if len(self._collected) + len(last) not in self.input_sizes:
+            raise Pkcs11Error(self.size_error)
+        return self._collected + last
+
+
+def start_digest(spec: MechanismSpec) -> ActiveOperation:
+    return ActiveOperation(lambda digest: digest, lambda size: size, hasher=hashlib.new(str(spec.hash)))
+
+
+def start(function: CKF, spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Object) -> ActiveOperation:
+    """Starts signing, verifying, encrypting or decrypting."""
+    _check_key(function, spec, key)
+    if spec.primitive is Mechanism.AES_GCM_ENCRYPT:
+        return _start_gcm(function, requested, key)
+    if spec.primitive is Mechanism.RSA_OAEP:
+        return _start_oaep(function, requested, key)
+    return _start_signature(function, spec, requested, key)
+
+
+def derivation(spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Object) -> UseKey:
+    """Returns the request for an ECDH shared secret."""
+    _check_key(CKF.DERIVE, spec, key)
+    point = ecdh_point(requested, _key_bytes(key))
+    if isinstance(key.public_key, ec.EllipticCurvePublicKey):
+        try:
+            ec.EllipticCurvePublicKey.from_encoded_point(key.public_key.curve, point)
+        except ValueError:
+            raise Pkcs11Error(CKR.MECHANISM_PARAM_INVALID, "the peer's point is not on the curve") from None
+    return UseKey(_name(key), Operation(Mechanism.ECDH, point))
+
+
+def _check_key(function: CKF, spec: MechanismSpec, key: Pkcs11Object) -> None:
+    if CKA.KEY_TYPE not in key.attributes:
+        raise Pkcs11Error(CKR.KEY_HANDLE_INVALID)
+    if key.attributes[CKA.KEY_TYPE] != spec.key_type:
+        raise Pkcs11Error(CKR.KEY_TYPE_INCONSISTENT)
+    if not key.attributes.get(_PERMISSIONS[function]):
+        raise Pkcs11Error(CKR.KEY_FUNCTION_NOT_PERMITTED)
+
+
+def _name(key: Pkcs11Object) -> bytes:
+    if key.stored is None or key.attributes[CKA.CLASS] == CKO.PUBLIC_KEY:
+        raise Pkcs11Error(CKR.KEY_FUNCTION_NOT_PERMITTED)
+    return key.stored.name
+
+
+def _key_bytes(key: Pkcs11Object) -> int:
+    return (key.public_key.key_size + 7) // 8 if key.public_key else 0
+
+
+def _start_signature(
+    function: CKF, spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Object
+) -> ActiveOperation:
+    size, digest, salt_bytes, prefix = _key_bytes(key), Hash.SHA256, 0, b""
+    primitive = spec.primitive or Mechanism.ECDSA
+    if primitive is Mechanism.RSA_PSS:
+        digest, salt_bytes = pss_parameters(requested, size)
+        sizes = range(HASH_BYTES[digest], HASH_BYTES[digest] + 1)
+    elif primitive is Mechanism.RSA_PKCS1:
+        sizes = range(1, size - _PKCS1_PADDING_BYTES_MIN + 1)
+        prefix = DIGEST_INFO_PREFIXES[spec.hash] if spec.hash else b""
+    else:
+        sizes, size = range(1, ECDSA_INPUT_BYTES_MAX + 1), 2 * size
+
+    def sign(data: bytes) -> UseKey:
+        return UseKey(_name(key), Operation(primitive, prefix + data, digest, salt_bytes))
+
+    def verify(data: bytes) -> bytes:
+        try:
+            _verify(key, Operation(primitive, prefix + data[:-size], digest, salt_bytes), data[-size:])
+        except (InvalidSignature, ValueError):
+            raise Pkcs11Error(CKR.SIGNATURE_INVALID) from None
+        return b""
+
+    hasher = hashlib.new(spec.hash) if spec.hash else None
+    return ActiveOperation(sign if function is CKF.SIGN else verify, lambda _: size, sizes, hasher=hasher)
+
+
+def _verify(key: Pkcs11Object, operation: Operation, signature: bytes) -> None:
+    public_key, data = key.public_key, operation.data
+    if isinstance(public_key, ec.EllipticCurvePublicKey):
+        # ECDSA reads the leftmost bits of its input as a number, so truncating and padding don't change the result.
+        algorithm = _algorithm(Hash(f"sha{min(public_key.key_size, 512)}"))
+        if len(data) > algorithm.digest_size and public_key.key_size > 512:
+            raise Pkcs11Error(CKR.DATA_LEN_RANGE)
+        digest, half = data[: algorithm.digest_size].rjust(algorithm.digest_size, b"\0"), len(signature) // 2
+        der = utils.encode_dss_signature(int.from_bytes(signature[:half]), int.from_bytes(signature[half:]))
+        public_key.verify(der, digest, ec.ECDSA(utils.Prehashed(algorithm)))
+    elif public_key is not None and operation.mechanism is Mechanism.RSA_PSS:
+        algorithm = _algorithm(operation.hash)
+        scheme = padding.PSS(padding.MGF1(algorithm), operation.salt_bytes)
+        public_key.verify(signature, data, scheme, utils.Prehashed(algorithm))
+    elif public_key is None or public_key.recover_data_from_signature(signature, padding.PKCS1v15(), None) != data:
+        raise InvalidSignature
+
+
+def _start_oaep(function: CKF, requested: RequestedMechanism, key: Pkcs11Object) -> ActiveOperation:
+    digest, label = oaep_parameters(requested)
+    size, public_key = _key_bytes(key), key.public_key
+    plaintext_bytes_max = size - 2 * HASH_BYTES[digest] - 2
+    if function is CKF.ENCRYPT and isinstance(public_key, rsa.RSAPublicKey):
+        scheme = padding.OAEP(padding.MGF1(_algorithm(digest)), _algorithm(digest), label or None)
+
+        def encrypt(data: bytes) -> bytes:
+            try:
+                return public_key.encrypt(data, scheme)
+            except ValueError:
+                raise Pkcs11Error(CKR.FUNCTION_FAILED, "the public key is invalid") from None
+
+        return ActiveOperation(encrypt, lambda _: size, range(plaintext_bytes_max + 1))
+    return ActiveOperation(
+        lambda data: UseKey(_name(key), Operation(Mechanism.RSA_OAEP, data, digest, aad=label)),
+        lambda _: plaintext_bytes_max,
+        range(size, size + 1),
+        CKR.ENCRYPTED_DATA_LEN_RANGE,
+        is_output_size_exact=False,
+    )
+
+
+def _start_gcm(function: CKF, requested: RequestedMechanism, key: Pkcs11Object) -> ActiveOperation:
+    nonce, aad = gcm_parameters(requested, function)
+    name = _name(key)
+    if function is CKF.ENCRYPT:
+        return ActiveOperation(
+            lambda data: UseKey(name, Operation(Mechanism.AES_GCM_ENCRYPT, data, nonce=nonce, aad=aad)),
+            lambda size: size + GCM_TAG_BYTES,
+            range(DATA_BYTES_MAX + 1),
+        )
+    return ActiveOperation(
+        lambda data: UseKey(name, Operation(Mechanism.AES_GCM_DECRYPT, data, nonce=nonce, aad=aad)),
+        lambda size: size - GCM_TAG_BYTES,
+        range(GCM_TAG_BYTES, DATA_BYTES_MAX + GCM_TAG_BYTES + 1),
+        CKR.ENCRYPTED_DATA_LEN_RANGE,
+    )
+
+
+def _algorithm(digest: Hash) -> hashes.HashAlgorithm:
+    algorithm: hashes.HashAlgorithm = getattr(hashes, digest.name)()
+    return algorithm

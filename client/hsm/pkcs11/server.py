@@ -1,0 +1,188 @@
+"""Serves one application's PKCS #11 calls over a pair of streams.
+
+The application's threads share the streams, and responses may be sent in any order. The reading thread responds to
+calls that need no HSM. Key operations go to a queue, from which threads send them to the HSM in batches. Other calls
+that wait, such as key generation, run in a thread pool.
+"""
+
+import threading
+import traceback
+from collections import deque
+from collections.abc import Callable
+from concurrent.futures import ThreadPoolExecutor
+from contextlib import suppress
+from functools import partial
+from typing import Any, BinaryIO, Final, NamedTuple
+
+from keycluster.client.hsm.client import BATCH_MAX, HsmClient, HsmUnavailable
+from keycluster.client.hsm.pkcs11 import rpc
+from keycluster.client.hsm.pkcs11.constants import CKR, Pkcs11Error
+from keycluster.client.hsm.pkcs11.library import BLOCKING, Library, PendingUse, UnlistedHandle, Values
+from keycluster.cluster.wire.hsm import HsmRefusal
+
+BATCH_THREADS: Final = 2
+"""One batch is at the HSM while the next is collected. More threads make the batches smaller, which costs CPU time."""
+BLOCKING_THREADS: Final = 6
+"""With `BATCH_THREADS` no more than the client's connections, so that key generation can't delay a signature."""
+CALLS_WAITING_MAX: Final = 1_024
+"""Each waiting call is a thread of the application. Above the limit, calls fail with CKR_DEVICE_MEMORY."""
+_DISCARD_BYTES: Final = 1 << 20
+
+
+class TruncatedFrame(Exception):
+    """The input ended within a frame."""
+
+
+class _QueuedUse(NamedTuple):
+    tag: int
+    call: rpc.Call
+    use: PendingUse
+
+
+class Server:
+    def __init__(
+        self, client: HsmClient, label: str, *, send: Callable[[bytes], object], warn: Callable[[str], None]
+    ) -> None:
+        """`send` writes all of its bytes to the application. `warn` prints a line that explains an error."""
+        self._client = client
+        self._library = Library(client, label)
+        self._send_unlocked, self._send_lock = send, threading.Lock()
+        self._warn = warn
+        self._pool = ThreadPoolExecutor(BLOCKING_THREADS)
+        self._pool_capacity = threading.Semaphore(CALLS_WAITING_MAX)
+        self._uses: deque[_QueuedUse] = deque()
+        self._has_uses = threading.Condition(threading.Lock())
+        self._is_closed = False
+
+    def run(self, requests: BinaryIO) -> None:
+        """Serves until the input ends, and then deletes the session keys. Raises `TruncatedFrame`."""
+        offered = requests.read(1)
+        if not offered:
+            return
+        self._send(bytes([rpc.VERSION]))
+        threads = [threading.Thread(target=self._send_batches) for _ in range(BATCH_THREADS)]
+        for thread in threads:
+            thread.start()
+        try:
+            with suppress(ConnectionResetError):  # The application exited with responses unread.
+                while header := requests.read(rpc.HEADER.size):
+                    self._read_frame(requests, header, offered[0])
+        finally:
+            with self._has_uses:
+                self._is_closed = True
+                self._has_uses.notify_all()
+            for thread in threads:
+                thread.join()
+            self._pool.shutdown()
+            try:
+                self._library.finalize()
+            except (HsmRefusal, HsmUnavailable) as error:
+                self._warn(f"session keys remain in the HSMs: {error}")
+
+    def _read_frame(self, requests: BinaryIO, header: bytes, offered_version: int) -> None:
+        if len(header) < rpc.HEADER.size:
+            raise TruncatedFrame
+        tag, options_bytes, body_bytes = rpc.HEADER.unpack(header)
+        size = options_bytes + body_bytes
+        if size > rpc.FRAME_BYTES_MAX:
+            for start in range(0, size, _DISCARD_BYTES):  # p11-kit reads no response until it has written all.
+                _read_exactly(requests, min(_DISCARD_BYTES, size - start))
+            detail = f"a call has {size} bytes, and the limit is {rpc.FRAME_BYTES_MAX}"
+            self._send(self._failure(tag, Pkcs11Error(CKR.DEVICE_MEMORY, detail)))
+            return
+        try:
+            call, arguments = rpc.decode_request(_read_exactly(requests, size)[options_bytes:], offered_version)
+        except Pkcs11Error as error:
+            self._send(self._failure(tag, error))
+            return
+        self._dispatch(tag, call, arguments)
+
+    def _dispatch(self, tag: int, call: rpc.Call, arguments: list[Any]) -> None:
+        method = getattr(self._library, call.name)
+        try:
+            if call.name not in BLOCKING:
+                with suppress(UnlistedHandle):
+                    result = method(*arguments)
+                    if isinstance(result, PendingUse):
+                        self._enqueue(_QueuedUse(tag, call, result))
+                    else:
+                        self._send(rpc.encode_response(tag, call, result))
+                    return
+            self._submit(tag, call, partial(method, *arguments))
+        except Exception as error:  # noqa: BLE001  # The application would wait forever without a response.
+            self._send(self._failure(tag, error))
+
+    def _submit(self, tag: int, call: rpc.Call, method: Callable[[], Values]) -> None:
+        if not self._pool_capacity.acquire(blocking=False):
+            raise _overloaded()
+        self._pool.submit(self._run_blocking, tag, call, method)
+
+    def _run_blocking(self, tag: int, call: rpc.Call, method: Callable[[], Values]) -> None:
+        def run() -> Values:
+            with suppress(UnlistedHandle):
+                return method()
+            self._library.list_objects()
+            return method()
+
+        response = self._response(tag, call, run)
+        self._pool_capacity.release()
+        self._send(response)
+
+    def _enqueue(self, queued: _QueuedUse) -> None:
+        with self._has_uses:
+            if len(self._uses) >= CALLS_WAITING_MAX:
+                raise _overloaded()
+            self._uses.append(queued)
+            self._has_uses.notify()
+
+    def _send_batches(self) -> None:
+        while True:
+            with self._has_uses:
+                while not self._uses and not self._is_closed:
+                    self._has_uses.wait()
+                if self._is_closed:
+                    return
+                batch = [self._uses.popleft() for _ in range(min(len(self._uses), BATCH_MAX))]
+            results: list[bytes | Exception]
+            try:
+                results = [*self._client.use_all([queued.use.request for queued in batch])]
+            except Exception as error:  # noqa: BLE001  # Each call of the batch gets it as its response.
+                results = [error] * len(batch)
+            responses = [
+                self._response(tag, call, partial(use.finish, result))
+                for (tag, call, use), result in zip(batch, results, strict=True)
+            ]
+            self._send(b"".join(responses))
+
+    def _response(self, tag: int, call: rpc.Call, run: Callable[[], Values]) -> bytes:
+        try:
+            return rpc.encode_response(tag, call, run())
+        except Exception as error:  # noqa: BLE001  # The application would wait forever without a response.
+            return self._failure(tag, error)
+
+    def _failure(self, tag: int, error: Exception) -> bytes:
+        if isinstance(error, HsmRefusal | HsmUnavailable):
+            error = self._library.error_for(error)
+        elif isinstance(error, UnlistedHandle):
+            error = Pkcs11Error(error.code)
+        elif not isinstance(error, Pkcs11Error):  # Its message could contain a secret.
+            where = traceback.extract_tb(error.__traceback__)[-1]
+            error = Pkcs11Error(CKR.GENERAL_ERROR, f"{type(error).__name__} at {where.filename}:{where.lineno}")
+        if error.detail:
+            self._warn(str(error))
+        return rpc.encode_error(tag, error.code)
+
+    def _send(self, content: bytes) -> None:
+        with self._send_lock, suppress(OSError):  # If the application has exited, the input ends next.
+            self._send_unlocked(content)
+
+
+def _read_exactly(requests: BinaryIO, size: int) -> bytes:
+    content = requests.read(size)
+    if len(content) < size:
+        raise TruncatedFrame
+    return content
+
+
+def _overloaded() -> Pkcs11Error:
+    return Pkcs11Error(CKR.DEVICE_MEMORY, f"{CALLS_WAITING_MAX} calls are already waiting for the HSMs")

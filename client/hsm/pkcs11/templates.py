@@ -1,0 +1,248 @@
+"""Validates the templates with which an application creates or changes objects."""
+
+from collections.abc import Collection
+from typing import Final
+
+from cryptography.hazmat.primitives.asymmetric import ec, rsa
+from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
+from msgspec import msgpack
+
+from keycluster.client.hsm.pkcs11.attributes import (
+    CURVES,
+    RSA_SECRETS,
+    SETTABLE,
+    USAGE_ATTRIBUTES,
+    Chosen,
+    Extra,
+    Pkcs11Object,
+    PublicKey,
+    certificate_attributes,
+    defaults,
+    number,
+    public_key_attributes,
+)
+from keycluster.client.hsm.pkcs11.constants import CKA, CKK, CKO, CKR, Pkcs11Error, Template
+from keycluster.cluster.wire.hsm_applications import (
+    CERTIFICATE_BYTES_MAX,
+    EXTRA_BYTES_MAX,
+    ID_BYTES_MAX,
+    LABEL_CHARS_MAX,
+    Attributes,
+)
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage, possible_usage
+
+PUBLIC_EXPONENT: Final = 65_537
+PUBLIC_MODULUS_BITS_MAX: Final = 16_384
+LOCAL_OBJECT_BYTES_MAX: Final = 1 << 20
+
+_FUNCTIONS: Final = (*USAGE_ATTRIBUTES, CKA.VERIFY, CKA.WRAP, CKA.UNWRAP, CKA.SIGN_RECOVER, CKA.VERIFY_RECOVER)
+_KEY: Final = (CKA.KEY_TYPE, *_FUNCTIONS)
+_PAIR: Final = (*_KEY, CKA.MODULUS, CKA.MODULUS_BITS, CKA.PUBLIC_EXPONENT, CKA.EC_PARAMS, CKA.PUBLIC_KEY_INFO)
+_PROTECTION: Final = (CKA.SENSITIVE, CKA.EXTRACTABLE, CKA.WRAP_WITH_TRUSTED)
+_ON_CREATION: Final[dict[int, Collection[int]]] = {
+    CKO.DATA: (),
+    CKO.CERTIFICATE: (CKA.CERTIFICATE_TYPE, CKA.VALUE, CKA.SUBJECT, CKA.ISSUER, CKA.SERIAL_NUMBER),
+    CKO.PUBLIC_KEY: (*_PAIR, CKA.EC_POINT),
+    CKO.PRIVATE_KEY: (*_PAIR, *_PROTECTION, *RSA_SECRETS, CKA.VALUE, CKA.EC_POINT),
+    CKO.SECRET_KEY: (*_KEY, *_PROTECTION, CKA.VALUE, CKA.VALUE_LEN),
+}
+"""The attributes that a new object's template may have besides `SETTABLE`. Generic tools request functions that a key
+can't have, such as CKA_WRAP, so those are accepted, and read as false."""
+_ONLY_WHEN_COPYING: Final = (CKA.PRIVATE, CKA.MODIFIABLE, CKA.DESTROYABLE)
+
+
+def class_of(template: Template) -> CKO:
+    if CKA.CLASS not in template:
+        raise Pkcs11Error(CKR.TEMPLATE_INCOMPLETE, "the template has no CKA_CLASS")
+    if template[CKA.CLASS] not in SETTABLE:
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "this CKA_CLASS isn't supported")
+    return CKO(number(template, CKA.CLASS))
+
+
+def check_new(template: Template, object_class: CKO, key_type: CKK | None = None) -> None:
+    """Rejects a template that the new object couldn't honour."""
+    if template.get(CKA.CLASS, object_class) != object_class:
+        raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "CKA_CLASS doesn't fit the mechanism")
+    if key_type is not None and template.get(CKA.KEY_TYPE, key_type) != key_type:
+        raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "CKA_KEY_TYPE doesn't fit the mechanism")
+    fixed = defaults(object_class)
+    accepted = {CKA.CLASS, CKA.TOKEN, CKA.PRIVATE, CKA.COPYABLE, *SETTABLE[object_class], *_ON_CREATION[object_class]}
+    for attribute, value in template.items():
+        if attribute not in accepted and fixed.get(attribute) != value:
+            code = CKR.ATTRIBUTE_READ_ONLY if attribute in fixed else CKR.ATTRIBUTE_TYPE_INVALID
+            raise Pkcs11Error(code, f"a new object can't have the attribute {_name(attribute)}")
+    _check_values(template)
+
+
+def changes_to(target: Pkcs11Object, template: Template, *, is_copy: bool = False) -> Template:
+    """Returns the attributes that the template changes, if they may be changed."""
+    changes = {key: value for key, value in template.items() if not target.matches({key: value})}
+    for attribute in changes:
+        if attribute not in target.attributes and not target.is_sensitive(attribute):
+            raise Pkcs11Error(CKR.ATTRIBUTE_TYPE_INVALID)
+        is_settable = attribute in SETTABLE[target.object_class] and (is_copy or attribute not in _ONLY_WHEN_COPYING)
+        if not is_settable and not (is_copy and attribute == CKA.TOKEN):
+            raise Pkcs11Error(CKR.ATTRIBUTE_READ_ONLY)
+    _check_values(changes)
+    return changes
+
+
+def _check_values(template: Template) -> None:
+    if sum(len(value) for value in template.values() if isinstance(value, bytes)) > LOCAL_OBJECT_BYTES_MAX:
+        raise Pkcs11Error(CKR.DEVICE_MEMORY, f"an object has at most {LOCAL_OBJECT_BYTES_MAX} bytes")
+    if any(len(_bytes(template, date, b"")) not in (0, 8) for date in (CKA.START_DATE, CKA.END_DATE)):
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "a date must have 8 digits")
+
+
+def chosen(template: Template, object_class: CKO) -> Chosen:
+    """Returns the attributes of the template that an application may choose freely."""
+    settable = SETTABLE[object_class]
+    return {int(key): value for key, value in template.items() if key in settable and not isinstance(value, tuple)}
+
+
+def stored_attributes(own: Chosen, public_key: Chosen | None, *, is_session_key: bool) -> Attributes:
+    """Returns the form in which the HSM stores the chosen attributes of an object, and of its public key."""
+    names: Template = {key: own.get(key, b"") for key in (CKA.LABEL, CKA.ID)}
+    try:
+        label = _bytes(names, CKA.LABEL).decode()
+    except UnicodeDecodeError:
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "CKA_LABEL must be UTF-8") from None
+    if public_key is not None:  # It inherits the label and the id, unless it has different ones.
+        public_key = {key: value for key, value in public_key.items() if names.get(key) != value}
+    extra = Extra({key: value for key, value in own.items() if key not in names}, public_key, is_session_key)
+    stored = Attributes(label, _bytes(names, CKA.ID), msgpack.encode(extra))
+    if len(label) > LABEL_CHARS_MAX or len(stored.id) > ID_BYTES_MAX or len(stored.extra) > EXTRA_BYTES_MAX:
+        raise Pkcs11Error(
+            CKR.ATTRIBUTE_VALUE_INVALID,
+            f"the limits are {LABEL_CHARS_MAX} characters for CKA_LABEL, {ID_BYTES_MAX} bytes for CKA_ID and "
+            f"{EXTRA_BYTES_MAX} bytes for other attributes",
+        )
+    return stored
+
+
+def usage_of(template: Template, key_type: KeyType) -> Usage:
+    """Returns the usages that the template enables. If it enables none, returns all that it doesn't disable."""
+    if template.get(CKA.EXTRACTABLE):
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "keys can't leave the HSMs, so CKA_EXTRACTABLE must be false")
+    possible = {key: usage for key, usage in USAGE_ATTRIBUTES.items() if usage in possible_usage(key_type)}
+    enabled = [usage for key, usage in possible.items() if template.get(key)]
+    enabled = enabled or [usage for key, usage in possible.items() if key not in template]
+    if not enabled:
+        raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "the template disables every use of the key")
+    return Usage(sum(enabled))
+
+
+def generated_type(template: Template, key_type: CKK | None) -> KeyType:
+    """Returns the size or curve that a template for key generation asks for."""
+    if key_type is CKK.EC:
+        return _curve(template)
+    size = CKA.MODULUS_BITS if key_type is CKK.RSA else CKA.VALUE_LEN
+    if size not in template:
+        raise Pkcs11Error(CKR.TEMPLATE_INCOMPLETE, f"the template has no {_name(size)}")
+    if key_type is CKK.AES:
+        return _sized("aes", 8 * number(template, size))
+    if CKA.PUBLIC_EXPONENT in template and _integer(template, CKA.PUBLIC_EXPONENT) != PUBLIC_EXPONENT:
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, f"CKA_PUBLIC_EXPONENT must be {PUBLIC_EXPONENT}")
+    return _sized("rsa", number(template, size))
+
+
+def key_material(template: Template, object_class: CKO) -> tuple[KeyType, bytes, bytes]:
+    """Returns the type, the material and the public key for importing a private key or an AES key."""
+    key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
+    if object_class is CKO.SECRET_KEY:
+        material = _bytes(template, CKA.VALUE)
+        return _sized("aes", 8 * len(material)), material, b""
+    try:
+        if _pair_type(template) is CKK.EC:
+            key_type = _curve(template)
+            key = ec.derive_private_key(_integer(template, CKA.VALUE), CURVES[key_type][1])
+        else:
+            public = rsa.RSAPublicNumbers(_integer(template, CKA.PUBLIC_EXPONENT), _integer(template, CKA.MODULUS))
+            key_type = _sized("rsa", public.n.bit_length())
+            d, p, q, dp, dq, inverse = (_integer(template, attribute) for attribute in RSA_SECRETS)
+            key = rsa.RSAPrivateNumbers(p, q, d, dp, dq, inverse, public).private_key()
+    except ValueError:
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "the private key is invalid") from None
+    material = key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption())
+    return key_type, material, key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
+
+
+def certificate_of(template: Template) -> bytes:
+    der = _bytes(template, CKA.VALUE)
+    if template.get(CKA.CERTIFICATE_TYPE) or len(der) > CERTIFICATE_BYTES_MAX or len(certificate_attributes(der)) == 1:
+        raise Pkcs11Error(
+            CKR.ATTRIBUTE_VALUE_INVALID, f"a certificate must be X.509 in DER, of at most {CERTIFICATE_BYTES_MAX} bytes"
+        )
+    return der
+
+
+def local_object(template: Template, object_class: CKO) -> Pkcs11Object:
+    """Builds an object that exists only in this process: data, a certificate, a public key or a readable secret."""
+    attributes, key = defaults(object_class), None
+    if object_class is CKO.CERTIFICATE:
+        attributes |= certificate_attributes(certificate_of(template))
+    elif object_class is CKO.PUBLIC_KEY:
+        key = _public_key(template)
+        attributes |= {**public_key_attributes(key), CKA.ENCRYPT: isinstance(key, rsa.RSAPublicKey)}
+    elif object_class is CKO.SECRET_KEY:
+        if template.get(CKA.KEY_TYPE) not in (CKK.GENERIC_SECRET, CKK.AES):
+            raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "a secret key must be CKK_AES or CKK_GENERIC_SECRET")
+        value = _bytes(template, CKA.VALUE)
+        attributes |= {CKA.KEY_TYPE: template[CKA.KEY_TYPE], CKA.VALUE: value, CKA.VALUE_LEN: len(value)}
+        attributes[CKA.SENSITIVE] = template.get(CKA.SENSITIVE, False)
+        attributes[CKA.EXTRACTABLE] = template.get(CKA.EXTRACTABLE, True)
+    attributes.update(chosen(template, object_class))
+    return Pkcs11Object(attributes, public_key=key)
+
+
+def _public_key(template: Template) -> PublicKey:
+    try:
+        if _pair_type(template) is CKK.RSA:
+            modulus = _integer(template, CKA.MODULUS)
+            if not 2_048 <= modulus.bit_length() <= PUBLIC_MODULUS_BITS_MAX:
+                raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, f"RSA needs 2048 to {PUBLIC_MODULUS_BITS_MAX} bits")
+            return rsa.RSAPublicNumbers(_integer(template, CKA.PUBLIC_EXPONENT), modulus).public_key()
+        key_type = _curve(template)
+        point = _bytes(template, CKA.EC_POINT)[-2 * ((key_type.bits + 7) // 8) - 1 :]  # With or without a DER header.
+        return ec.EllipticCurvePublicKey.from_encoded_point(CURVES[key_type][1], point)
+    except ValueError:
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "the public key is invalid") from None
+
+
+def _pair_type(template: Template) -> CKK:
+    if CKA.KEY_TYPE not in template:
+        raise Pkcs11Error(CKR.TEMPLATE_INCOMPLETE, "the template has no CKA_KEY_TYPE")
+    if template[CKA.KEY_TYPE] not in (CKK.RSA, CKK.EC):
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "a key pair must be CKK_RSA or CKK_EC")
+    return CKK(number(template, CKA.KEY_TYPE))
+
+
+def _curve(template: Template) -> KeyType:
+    parameters = _bytes(template, CKA.EC_PARAMS)
+    for key_type, (oid, _) in CURVES.items():
+        if oid == parameters:
+            return key_type
+    raise Pkcs11Error(CKR.CURVE_NOT_SUPPORTED, "the curve must be P-256, P-384 or P-521, given by its OID")
+
+
+def _sized(algorithm: str, bits: int) -> KeyType:
+    try:
+        return KeyType(f"{algorithm}-{bits}")
+    except ValueError:
+        sizes = ", ".join(str(each.bits) for each in KeyType if each.startswith(algorithm))
+        raise Pkcs11Error(CKR.KEY_SIZE_RANGE, f"the sizes of {algorithm.upper()} keys are {sizes} bits") from None
+
+
+def _bytes(template: Template, attribute: int, default: bytes | None = None) -> bytes:
+    value = template.get(attribute, default)
+    if not isinstance(value, bytes):
+        raise Pkcs11Error(CKR.TEMPLATE_INCOMPLETE, f"the template has no {_name(attribute)}")
+    return value
+
+
+def _integer(template: Template, attribute: int) -> int:
+    return int.from_bytes(_bytes(template, attribute))
+
+
+def _name(attribute: int) -> str:
+    return next((f"CKA_{each.name}" for each in CKA if each == attribute), hex(attribute))

@@ -1,0 +1,159 @@
+"""`keycluster hsm pkcs11 setup` and `serve`: the PKCS #11 library for an application (docs/pkcs11.md)."""
+
+import argparse
+import os
+import shlex
+import signal
+import sys
+import sysconfig
+from contextlib import suppress
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.output import CommandFailed, Output, printable
+
+if TYPE_CHECKING:
+    from keycluster.client.hsm.credentials import HsmCredentials
+
+DESCRIPTION: Final = (
+    "Lets OpenSSL, ssh, Java, nginx and other programs use a crypto user's keys through PKCS #11. See docs/pkcs11.md."
+)
+SETUP_DESCRIPTION: Final = (
+    "Writes a module file for p11-kit, and prints the token's URI and the settings for applications. It doesn't "
+    "contact the HSMs, and is safe to repeat."
+)
+SERVE_DESCRIPTION: Final = (
+    "Serves one application over standard input and output, in p11-kit's RPC protocol. p11-kit starts this command."
+)
+LABEL_BYTES_MAX: Final = 32
+MODULE_HEADER: Final = "# Written by `keycluster hsm pkcs11 setup`.\n"
+SYSTEM_MODULES: Final = Path("/etc/pkcs11/modules")
+
+
+def add_to(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    parent = group.add_parser("pkcs11", help="use application keys through PKCS #11", description=DESCRIPTION)
+    commands = parent.add_subparsers(title="commands", metavar="COMMAND", required=True)
+    setup = commands.add_parser("setup", help="register the library with p11-kit", description=SETUP_DESCRIPTION)
+    serve = commands.add_parser("serve", help="serve one application (run by p11-kit)", description=SERVE_DESCRIPTION)
+    for parser, run in ((setup, _setup), (serve, _serve)):
+        parser.add_argument(
+            "--credentials", type=Path, required=True, metavar="FILE", help="a file from `hsm user credentials`"
+        )
+        parser.add_argument("--label", type=_label, help="the token's label (default: the crypto user's name)")
+        parser.add_argument("--json", action="store_true", help="print JSON")
+        parser.set_defaults(run=run)
+    setup.add_argument(
+        "--modules",
+        type=Path,
+        metavar="DIR",
+        help=f"the directory for the module file (default: {SYSTEM_MODULES} for root, otherwise "
+        "~/.config/pkcs11/modules)",
+    )
+
+
+def _label(text: str) -> str:
+    if not text.isprintable() or text != text.strip() or not 0 < len(text.encode()) <= LABEL_BYTES_MAX:
+        raise argparse.ArgumentTypeError(f"a label has 1 to {LABEL_BYTES_MAX} bytes, without spaces at its ends")
+    return text
+
+
+def _read(options: argparse.Namespace) -> "tuple[HsmCredentials, str]":
+    """Returns the credentials and the token's label."""
+    from keycluster.client.hsm.credentials import CredentialsError, read_credentials
+
+    try:
+        credentials = read_credentials(options.credentials)
+    except CredentialsError as error:
+        raise CommandFailed(str(error)) from None
+    return credentials, options.label or credentials.user[:LABEL_BYTES_MAX]
+
+
+def _setup(options: argparse.Namespace, output: Output) -> None:
+    from urllib.parse import quote
+
+    from keycluster.cli.common.file_kinds import FileKind
+    from keycluster.cli.common.files import written
+
+    credentials, label = _read(options)
+    # -I: the application's working directory and PYTHONPATH mustn't choose the code that sees the password.
+    command = [sys.executable, "-I", "-m", "keycluster", "hsm", "pkcs11", "serve"]
+    command += ["--credentials", str(options.credentials.absolute()), f"--label={label}"]
+    if not all(word.isprintable() and "\\" not in word for word in command):
+        raise CommandFailed("p11-kit can't pass on a path or label that has a backslash or a control character")
+    address, escaped = f"|{shlex.join(command)}", quote(label, safe="")
+    path = (options.modules or _default_modules()) / f"keycluster-{escaped.replace('%', '_')}.module"
+    path.parent.mkdir(parents=True, exist_ok=True)
+    with written(path, replaces=FileKind.OTHER, check=_check_is_ours, is_public=True) as file:
+        file.write(f"{MODULE_HEADER}remote: {address}\n".encode())
+    uri = f"pkcs11:manufacturer=Keycluster;token={escaped}"
+    proxy, client = _find_library("p11-kit-proxy.so"), _find_library("pkcs11/p11-kit-client.so")
+    missing = "not found: install p11-kit and its modules"
+    output.result(
+        {
+            "ModuleFile": str(path),
+            "Uri": uri,
+            "User": credentials.user,
+            "ProxyLibrary": proxy,
+            "ClientLibrary": client,
+            "ServerAddress": address,
+        },
+        lines=[
+            f"Wrote {path}",
+            f"URI:     {uri}",
+            f"PIN:     {credentials.user}:PASSWORD",
+            f"Library: {proxy or missing}",
+            "For a library that has only this token, and needs no module file:",
+            f"  export P11_KIT_SERVER_ADDRESS={shlex.quote(address)}",
+            f"  Library: {client or missing}",
+        ],
+    )
+
+
+def _default_modules() -> Path:
+    if os.getuid() == 0:  # p11-kit ignores root's own configuration.
+        return SYSTEM_MODULES
+    return Path(os.environ.get("XDG_CONFIG_HOME") or Path.home() / ".config") / "pkcs11" / "modules"
+
+
+def _check_is_ours(path: Path) -> None:
+    with path.open("rb") as file:
+        if file.read(len(MODULE_HEADER)) != MODULE_HEADER.encode():
+            raise CommandFailed(f"{path} exists, and this command didn't write it", hint="choose another --label")
+
+
+def _find_library(name: str) -> str | None:
+    multiarch = sysconfig.get_config_var("MULTIARCH") or ""
+    directories = (f"/usr/lib/{multiarch}", "/usr/lib64", "/usr/lib", "/usr/local/lib")
+    return next((str(Path(each, name)) for each in directories if Path(each, name).exists()), None)
+
+
+def _serve(options: argparse.Namespace, _output: Output) -> None:
+    import resource
+
+    from keycluster.client.hsm.client import HsmClient
+    from keycluster.client.hsm.pkcs11.server import Server, TruncatedFrame
+
+    resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # The password is in memory.
+    credentials, label = _read(options)
+    if os.isatty(0):
+        raise CommandFailed("p11-kit starts this command", hint="run `keycluster hsm pkcs11 setup`")
+    # A terminal sends these to the application's whole process group. p11-kit never restarts this process, so it must
+    # last as long as the application does.
+    for number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
+        signal.signal(number, signal.SIG_IGN)
+    with HsmClient(credentials) as client, open(0, "rb", closefd=False) as requests:
+        try:
+            Server(client, label, send=_send, warn=_warn).run(requests)
+        except TruncatedFrame:
+            raise CommandFailed("the application closed the connection in the middle of a request") from None
+
+
+def _send(content: bytes) -> None:
+    remaining = memoryview(content)
+    while remaining:
+        remaining = remaining[os.write(1, remaining) :]
+
+
+def _warn(message: str) -> None:
+    with suppress(OSError):  # A daemon may have closed its standard error.
+        os.write(2, f"keycluster: {printable(message)}\n".encode(errors="replace"))
