@@ -1,0 +1,113 @@
+"""Runs the recipes of docs/pkcs11.md, and finds p11-kit's versions and SoftHSM2 behind them."""
+
+import os
+import re
+import shlex
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from keycluster.node.hsm.token.pkcs11 import softhsm
+from tests.support.node.hsm.applications import PASSWORD
+from tests.support.paths import TESTS
+from tests.support.programs import INSTALLED, program
+
+PAGE = TESTS.parent / "docs/pkcs11.md"
+PIN = f"alice:{PASSWORD}"
+P11_KITS = {
+    "0.24": Path("/usr/lib", f"{os.uname().machine}-linux-gnu"),
+    "0.25": INSTALLED.parent / "p11-kit-0.25.3/lib",
+    "0.26": INSTALLED.parent / "p11-kit-0.26.5/lib",
+}
+"""The library directory for each wire format: Debian 12's, and two that `make programs` installs."""
+
+
+def section(heading):
+    return PAGE.read_text().split(f"\n## {heading}\n")[1].split("\n## ")[0]
+
+
+def scripts(heading):
+    return re.findall(r"```sh\n(.*?)```", section(heading), re.DOTALL)
+
+
+def client_library(version):
+    path = P11_KITS[version] / "pkcs11/p11-kit-client.so"
+    if not path.exists():
+        pytest.fail(f"{path} isn't installed: see 'Integrations' in tests/README.md", pytrace=False)
+    return str(path)
+
+
+def server_address(credentials):
+    command = [sys.executable, "-m", "keycluster", "hsm", "pkcs11", "serve", "--credentials", str(credentials)]
+    return f"|{shlex.join(command)}"
+
+
+def softhsm_variables(directory, version):
+    """Creates a SoftHSM2 token with the PIN `PIN`. Returns the environment that serves it through p11-kit."""
+    variables = dict(softhsm.variables(directory))
+    command = [
+        program("softhsm2-util"),
+        "--init-token",
+        "--free",
+        "--label",
+        "alice",
+        "--pin",
+        PIN,
+        "--so-pin",
+        "sososo",
+    ]
+    subprocess.run(command, env=variables, check=True, capture_output=True)
+    server = program("p11-kit") if version == "0.24" else P11_KITS[version].parent / "bin/p11-kit"
+    return variables | {"P11_KIT_SERVER_ADDRESS": f"|{server} remote {softhsm.library()}"}
+
+
+def build_signer(directory):
+    """Compiles signer.c, and returns the program."""
+    source = Path(__file__).with_name("signer.c")
+    subprocess.run([program("cc"), "-O2", "-pthread", "-o", directory / "signer", source, "-ldl"], check=True)
+    return directory / "signer"
+
+
+class Shell:
+    """The reader's directory, with alice's files. Each script runs after the commands of the section "Setup"."""
+
+    def __init__(self, directory, members):
+        self.directory = directory
+        (directory / "bin").mkdir()
+        (directory / "bin/keycluster").symlink_to(Path(sys.executable).with_name("keycluster"))
+        (directory / "alice.toml").write_bytes(members.cluster.credentials("alice").read_bytes())
+        (directory / "alice.password").write_text(f"{PASSWORD}\n")
+        self.variables = {"PATH": f"{directory}/bin:/usr/bin:/bin:/usr/sbin", "HOME": str(directory), "LANG": "C.UTF-8"}
+        # As root, the default directory would be the system's.
+        setup = scripts("Setup")[0].replace(" --json", " --modules .config/pkcs11/modules --json")
+        exported = self.run(f"{setup}\nenv -0")
+        self.variables = dict(line.split("=", 1) for line in exported.split("\0") if line)
+
+    def save_files(self, heading, replacements=()):
+        for name, content in re.findall(r"Save\sthis\sas\s`(.+?)`:\n\n```\w+\n(.*?)```", section(heading), re.DOTALL):
+            for old, new in replacements:
+                assert old in content
+                content = content.replace(old, new)  # noqa: PLW2901
+            (self.directory / name).write_text(content)
+
+    def follow(self, heading, **variables):
+        self.save_files(heading)
+        return self.run("\n".join(scripts(heading)), **variables)
+
+    def run(self, script, *, status=0, **variables):
+        """Runs a script, checks its exit status, and returns its output and error messages."""
+        done = subprocess.run(
+            ["bash", "-euo", "pipefail", "-c", script],
+            cwd=self.directory,
+            env=self.variables | variables,
+            stdin=subprocess.DEVNULL,
+            stdout=subprocess.PIPE,
+            stderr=subprocess.STDOUT,
+            errors="replace",
+            timeout=300,
+            check=False,
+        )
+        assert done.returncode == status, done.stdout
+        return done.stdout
