@@ -98,6 +98,8 @@ programs: .programs/.installed
 	@command -v micromamba >/dev/null || { echo "Install micromamba: https://mamba.readthedocs.io"; exit 1; }
 	rm -rf .programs
 	micromamba create --yes --prefix $(CURDIR)/.programs --override-channels --channel conda-forge --file $<
+	for version in 0.25.3 0.26.5; do micromamba create --yes --prefix $(CURDIR)/.programs/p11-kit-$$version \
+		--override-channels --channel conda-forge p11-kit=$$version || exit 1; done
 	@touch $@
 
 # Unpacks SoftHSM2, a PKCS #11 module, and pkcs11-tool from Debian's packages, where apt knows them. Needs no root.

@@ -91,6 +91,7 @@ OTHERS = {
     },
     "a directory in which Keycluster names the files": {
         "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",
+        "hsm pkcs11 setup --modules",
     },
     "text that goes through the same functions as some of `TEXTS`": {
         "kubernetes-init --settings",

@@ -15,7 +15,7 @@ from typing import Final
 from keycluster.cli.common.connection import add_connection_options
 from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.output import Output
-from keycluster.cli.hsm import application_commands, custody_commands
+from keycluster.cli.hsm import application_commands, custody_commands, pkcs11_commands
 
 DESCRIPTION: Final = (
     "Dedicated HSM nodes hold one tenant's keys in two or more AZs, out of reach of the region's operator. See "
@@ -89,6 +89,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     _add_keys(group)
     application_commands.add_to(group, _officers, _later)
     _add_member_options(custody_commands.add_to(group, _officers, _later))
+    pkcs11_commands.add_to(group)
     register = _officers(
         group,
         "register",
