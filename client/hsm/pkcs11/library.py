@@ -42,7 +42,7 @@ _MANUFACTURER: Final = "Keycluster"
 _VERSION: Final = (1, 0)
 _SLOT_FLAGS: Final = 0x1 | 0x4  # CKF_TOKEN_PRESENT, CKF_HW_SLOT
 _TOKEN_FLAGS: Final = 0x1 | 0x4 | 0x8 | 0x400  # CKF_RNG, _LOGIN_REQUIRED, _USER_PIN_INITIALIZED, _TOKEN_INITIALIZED
-_USER_PIN_LOCKED: Final = 0x40000
+_USER_PIN_COUNT_LOW, _USER_PIN_LOCKED = 0x10000, 0x40000
 _RW_SESSION, _SERIAL_SESSION = 0x2, 0x4
 _USER, _CONTEXT_SPECIFIC = 1, 2
 
@@ -98,7 +98,8 @@ class Library:
         self._session_handles = count(1)
         self._password: str | None = None
         """None unless the user is logged in."""
-        self._is_locked = False
+        self._pin_flags = 0
+        """The token flags that show how this process's last login failed."""
         self._login_lock = threading.RLock()
 
     def list_objects(self) -> None:
@@ -139,7 +140,7 @@ class Library:
         return (
             *(_padded(self._label, LABEL_BYTES_MAX), _padded(_MANUFACTURER, 32), _padded("HSM cluster", 16)),
             _padded(serial, 16),
-            _TOKEN_FLAGS | (_USER_PIN_LOCKED if self._is_locked else 0),
+            _TOKEN_FLAGS | self._pin_flags,
             *(SESSIONS_MAX, len(sessions), SESSIONS_MAX, sum(session.is_writable for session in sessions)),
             *(PIN_BYTES_MAX, len("u:") + PASSWORD_CHARS_MIN),
             *[UNAVAILABLE] * 4,  # Total and free memory.
@@ -250,9 +251,10 @@ class Library:
         except HsmRefusal as refusal:
             if refusal.code not in _LOGIN_ERRORS:
                 raise
-            self._is_locked = refusal.code is HsmCode.USER_LOCKED
-            raise Pkcs11Error(CKR.PIN_LOCKED if self._is_locked else CKR.PIN_INCORRECT, str(refusal)) from None
-        self._password, self._is_locked = password, False
+            is_locked = refusal.code is HsmCode.USER_LOCKED
+            self._pin_flags = _USER_PIN_LOCKED if is_locked else _USER_PIN_COUNT_LOW
+            raise Pkcs11Error(CKR.PIN_LOCKED if is_locked else CKR.PIN_INCORRECT, str(refusal)) from None
+        self._password, self._pin_flags = password, 0
 
     def _forget_login(self) -> None:
         with self._login_lock:
@@ -428,8 +430,7 @@ class Library:
     def _finish(self, function: CKF, handle: int, data: bytes | None, capacity: int | None) -> Values | PendingUse:
         """Ends an operation, unless the caller's buffer is missing or too small. `data` is None in a Final call."""
         session, operation = self._take(function, handle)
-        if data is not None and operation.is_multi_part:
-            raise Pkcs11Error(CKR.OPERATION_ACTIVE)
+        operation.continue_as(is_multi_part=data is None)
         whole = operation.input_with(data or b"")
         size = operation.output_bytes(len(whole))
         if capacity is None or (capacity < size and operation.is_output_size_exact):

@@ -57,11 +57,18 @@ class ActiveOperation:
     size_error: CKR = CKR.DATA_LEN_RANGE
     hasher: Any = None
     is_output_size_exact: bool = True
-    is_multi_part: bool = False
+    is_multi_part: bool | None = None
+    """None until the first call after Init decides it."""
     _collected: bytes = field(default=b"", repr=False)
 
+    def continue_as(self, *, is_multi_part: bool) -> None:
+        """Rejects a mix of a single-part call, such as C_Sign, with Update and Final calls."""
+        if self.is_multi_part not in (None, is_multi_part):
+            raise Pkcs11Error(CKR.OPERATION_ACTIVE)
+        self.is_multi_part = is_multi_part
+
     def update(self, data: bytes) -> None:
-        self.is_multi_part = True
+        self.continue_as(is_multi_part=True)
         if self.hasher is not None:
             self.hasher.update(data)
         elif len(self._collected) + len(data) >= self.input_sizes.stop:
