@@ -140,5 +140,8 @@ def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
         cluster.start(old, "d")
         until(lambda: all(b"upgrade it" in (tmp_path / f"{name}.out").read_bytes() for name in "bcd"))
         assert "no other member has answered" in cluster.officer(NEW, "status")["Members"][2]["Trouble"]
+        assert "d must first run release 0.3.0" in cluster.officer(NEW, "enable-applications")["error"]
         cluster.start(NEW, "d")
         cluster.until_all_serve()
+        assert cluster.officer(NEW, "enable-applications") == {"Missing": []}
+        assert cluster.officer(NEW, "user", "create", "web")["Missing"] == []
