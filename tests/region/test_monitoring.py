@@ -97,8 +97,9 @@ def test_prometheus_finds_what_dashboard_and_alerts_ask_for(region: DevRegion, t
                 for name, value in (("$job", "keycluster-test"), ("$instance", ".*"), ("$__rate_interval", "1m")):
                     query = query.replace(name, value)  # noqa: PLW2901
                 running.ask("query", query=query)  # Raises HTTPError if it can't be evaluated.
-        [group] = running.ask("rules")["groups"]
-        assert {rule["health"] for rule in group["rules"]} <= {"ok", "unknown"}
+        rules = [rule for group in running.ask("rules")["groups"] for rule in group["rules"]]
+        assert rules
+        assert {rule["health"] for rule in rules} <= {"ok", "unknown"}
 
 
 def test_no_alert_is_active_once_an_idle_region_is_backed_up(region: DevRegion, tmp_path: Path) -> None:

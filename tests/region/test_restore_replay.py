@@ -77,7 +77,7 @@ def until_signed(machines, node):
         files = {name for name in files if name.encode() not in digests}
 
 
-@pytest.mark.smoke
+@pytest.mark.timeout(300)  # Many commands, each in a process of its own.
 def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> None:
     """The old region comes from a restore itself: only there can ReplayRevocation be one of its writes."""
     configure(machines, "a")

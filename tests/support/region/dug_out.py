@@ -3,6 +3,7 @@
 import os
 import re
 from collections.abc import Iterable, Mapping
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import TypeVar
@@ -152,6 +153,13 @@ def _rows(view: StateView, table: Table, kind: type[R]) -> list[R]:
 
 def memory_of(pid: int) -> bytes:
     """Returns a process's writable memory, which holds everything that it has generated or received."""
+    for _ in range(5):
+        with suppress(OSError):  # The running process may unmap memory between our reading its maps and the memory.
+            return _read_memory(pid)
+    return _read_memory(pid)
+
+
+def _read_memory(pid: int) -> bytes:
     found = bytearray()
     with Path(f"/proc/{pid}/mem").open("rb", buffering=0) as memory:
         for line in Path(f"/proc/{pid}/maps").read_text().splitlines():
