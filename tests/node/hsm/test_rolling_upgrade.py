@@ -113,6 +113,9 @@ def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
         assert cluster.refusals(stolen, uids[0]) == {DENIED}
         assert cluster.refusals(cluster.certify(NEW, "g/new", "new"), uids[0]) == {""}
         assert len(cluster.officer(old, "keys", "list")["Keys"]) == 1
+        assert (
+            "a must first run release 0.3.0" in cluster.officer(NEW, "backup", "new-key", "--shares-to", "s")["error"]
+        )
 
         # The old member serves a replacement key, blocks key pairs, and rejects a client that it couldn't limit.
         with client(db, cluster.ports["b"]) as kmip:

@@ -209,6 +209,20 @@ async def test_members_join_move_and_leave_with_one_approval_each(tmp_path):
         ]
 
 
+async def test_renew_introduces_a_member_to_one_that_missed_its_join(tmp_path):
+    async with hsm_cluster(tmp_path) as cluster:
+        await require_two_of_three(cluster)
+        environment, config = cluster.environment, cluster.config("c", "hsm-c")
+        await cluster.stop(1)
+        cluster.members.append(
+            await join_cluster(config, officer_with(cluster, "alice", "bob"), environment=environment)
+        )
+        await cluster.stop(0)
+        await cluster.start(1)
+        await renew_member(config, officer_with(cluster, "alice", "bob"), environment=environment)
+        assert "hsm-c" in cluster.running[1].sharing.others()
+
+
 @pytest.mark.parametrize(
     ("quorum", "text"),
     [
