@@ -100,7 +100,7 @@ def test_certificate_comes_second() -> None:
 
 
 def test_other_clusters_have_none_of_the_keys() -> None:
-    """There are no backups from which a related one could be made."""
+    """A restored cluster keeps its id, so a cluster with another id is never related."""
     machine = StoreMachine()
     store = machine.connected_store()
     machine.ok(DisconnectCustomKeyStore(store))
