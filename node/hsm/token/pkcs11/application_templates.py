@@ -11,7 +11,6 @@ from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_ALLOWED_MECHANISMS,
     CKA_CLASS,
     CKA_DECRYPT,
     CKA_DERIVE,
@@ -40,7 +39,7 @@ from keycluster.node.hsm.token.pkcs11.constants import (
     CKO_PUBLIC_KEY,
     CKO_SECRET_KEY,
 )
-from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template, encoded_value
+from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template
 from keycluster.node.hsm.token.pkcs11.templates import (
     FIXED,
     KEY_BYTES,
@@ -49,6 +48,7 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     TRANSPORT_KEY_EXPONENT,
     TRANSPORT_PRIVATE_KEY,
     changed,
+    only_mechanism,
     temporary,
 )
 
@@ -114,12 +114,7 @@ READABLE_SECRET: Final[Template] = (
 
 
 def masking_key(family: Family, wrapping: Mechanism) -> Template:
-    """Returns a masking key's attributes.
-
-    It allows only one, authenticated mechanism. Unwrapping with AES-CBC would be a padding oracle for all wrapped keys.
-    """
-    allowed = (CKA_ALLOWED_MECHANISMS, encoded_value(wrapping.mechanism))
-    return (*MASKING_ATTRIBUTES, allowed, (CKA_UNWRAP_TEMPLATE, STORED_KEYS[family]), *FIXED)
+    return (*MASKING_ATTRIBUTES, *only_mechanism(wrapping), (CKA_UNWRAP_TEMPLATE, STORED_KEYS[family]), *FIXED)
 
 
 def new_key(family: Family) -> Template:

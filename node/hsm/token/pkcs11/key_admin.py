@@ -14,11 +14,10 @@ from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenFailed, Tok
 from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys, Unwrap
 from keycluster.node.hsm.token.pkcs11.application_templates import Family
 from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_EXTRACTABLE,
     CKA_MODULUS,
     CKA_PUBLIC_EXPONENT,
-    CKA_SENSITIVE,
     CKR_DEVICE_MEMORY,
+    DEVICE_FAULTS,
 )
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
@@ -51,8 +50,8 @@ from keycluster.node.hsm.token.pkcs11.templates import (
     TRANSPORT_KEY_EXPONENT,
     TRANSPORT_PRIVATE_KEY,
     TRUSTED_PUBLIC_KEY,
-    changed,
     lasting,
+    only_mechanism,
     temporary,
 )
 
@@ -164,9 +163,20 @@ class KeyAdmin:
                 raise KeyNotAccepted("the token has a different masking key")
             witness = self._make_key(under=copy)
             id_ = witness + self._token.mark(MASKING_KEY_LABEL.encode(), witness)
-            self._accept_masking_key(unwrap(lasting(MASKING_KEY, MASKING_KEY_LABEL, id_)), witness)
+            self._accept_masking_key(unwrap(lasting(self._masking_template(), MASKING_KEY_LABEL, id_)), witness)
         finally:
             self._token.destroy(copy)
+
+    def _masking_template(self) -> Template:
+        """Limits the masking key to AES key wrap, if the module knows CKA_ALLOWED_MECHANISMS."""
+        limit = only_mechanism(Mechanisms.AES_KEY_WRAP)
+        try:
+            self._token.destroy(self._module.generate_key(self._token.session, (*limit, *NEW_MASKING_KEY)))
+        except Pkcs11Error as error:
+            if error.code in DEVICE_FAULTS:
+                raise
+            return MASKING_KEY
+        return (*limit, *MASKING_KEY)
 
     def _unwrap(self, wrapped: bytes, template: Template, *, under: int, mechanism: Mechanism) -> int:
         return self._module.unwrap_key(self._token.session, wrapped, template, under=under, mechanism=mechanism)
@@ -182,8 +192,8 @@ class KeyAdmin:
 
         Tests whether it can unwrap a tenant key as readable, or wrap the masking key under an untrusted key.
         """
-        readable = changed(TENANT_KEY, {CKA_SENSITIVE: False, CKA_EXTRACTABLE: True})
-        if self._opens(witness, under=key, template=readable):
+        wrapped = witness[:-PROOF_BYTES]
+        if self._token.unwrap_bypass(wrapped, TENANT_KEY, under=key, mechanism=Mechanisms.AES_KEY_WRAP):
             return True
         try:
             self._module.wrap_key(self._token.session, key, under=key, mechanism=Mechanisms.AES_KEY_WRAP)
@@ -284,11 +294,11 @@ class KeyAdmin:
         self._masking_key, self._witness = None, b""
         return []
 
-    def _opens(self, wrapped: bytes, *, under: int, template: Template = TENANT_KEY) -> bool:
-        """Whether this wrapped tenant key can be unwrapped with these attributes. Stores nothing."""
+    def _opens(self, wrapped: bytes, *, under: int) -> bool:
+        """Whether this wrapped tenant key can be unwrapped. Stores nothing."""
         try:
             key = self._unwrap(
-                wrapped[:-PROOF_BYTES], temporary(template), under=under, mechanism=Mechanisms.AES_KEY_WRAP
+                wrapped[:-PROOF_BYTES], temporary(TENANT_KEY), under=under, mechanism=Mechanisms.AES_KEY_WRAP
             )
         except Pkcs11Error:
             return False

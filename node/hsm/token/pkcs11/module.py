@@ -72,6 +72,8 @@ _ARGUMENTS: Final[dict[str, tuple[Any, ...]]] = {
     "C_Login": (_U, _U, _B, _U),
     "C_Logout": (_U,),
     "C_CreateObject": (_U, _P, _U, _UP),
+    "C_CopyObject": (_U, _U, _P, _U, _UP),
+    "C_SetAttributeValue": (_U, _U, _P, _U),
     "C_DestroyObject": (_U, _U),
     "C_GetAttributeValue": (_U, _U, _P, _U),
     "C_FindObjectsInit": (_U, _P, _U),
@@ -183,6 +185,14 @@ class Module:
         made = c_ulong()
         self._call["C_CreateObject"](session, *encoded(template), byref(made))
         return made.value
+
+    def copy_object(self, session: int, object_: int, changes: Template) -> int:
+        made = c_ulong()
+        self._call["C_CopyObject"](session, object_, *encoded(changes), byref(made))
+        return made.value
+
+    def set_attributes(self, session: int, object_: int, changes: Template) -> None:
+        self._call["C_SetAttributeValue"](session, object_, *encoded(changes))
 
     def destroy_object(self, session: int, object_: int) -> None:
         self._call["C_DestroyObject"](session, object_)

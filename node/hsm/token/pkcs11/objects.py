@@ -22,8 +22,10 @@ from typing import Final
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.node.hsm.token.interface import KEY_NAME_BYTES, NONCE_BYTES, TAG_BYTES, KeyMissing, TokenFailed
 from keycluster.node.hsm.token.pkcs11.constants import (
+    CKA_EXTRACTABLE,
     CKA_ID,
     CKA_LABEL,
+    CKA_SENSITIVE,
     CKA_TOKEN,
     CKA_VALUE_LEN,
     CKF_SO_PIN_FINAL_TRY,
@@ -38,8 +40,8 @@ from keycluster.node.hsm.token.pkcs11.constants import (
 )
 from keycluster.node.hsm.token.pkcs11.messages import CheckPins, MakeToken, Open, PinRefused
 from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template, encoded_value
-from keycluster.node.hsm.token.pkcs11.templates import NEW_TENANT_KEY
+from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template, Value, encoded_value
+from keycluster.node.hsm.token.pkcs11.templates import NEW_TENANT_KEY, changed, temporary
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
 
 PROOF_BYTES: Final = NONCE_BYTES + TAG_BYTES
@@ -71,7 +73,7 @@ class OpenToken:
         self.module = module
         self._files = files
         self._opening = opening
-        self.slot = _find_slot(module, opening.label)
+        self.slot = find_slot(module, opening.label)
         self.info = module.token_info(self.slot)
         self.session = self._log_in()
         self._handles: set[int] = set()
@@ -110,7 +112,7 @@ class OpenToken:
         with self._files.turn():
             self._files.forget()
             self.module.init_token(self.slot, officer_pin=self._opening.officer_pin, label=self._opening.label)
-            self.slot = _find_slot(self.module, self._opening.label)
+            self.slot = find_slot(self.module, self._opening.label)
             self.session = self._log_in()
 
     @cached_property
@@ -257,6 +259,27 @@ class OpenToken:
         }
         return self.module.attributes(self.session, object_, wanted) == list(wanted.values())
 
+    def unwrap_bypass(self, wrapped: bytes, required: Template, *, under: int, mechanism: Mechanism) -> str:
+        """Tries to unwrap a key with weaker attributes than its template requires. Returns how it worked, or ""."""
+        weak: dict[int, Value] = {CKA_SENSITIVE: False, CKA_EXTRACTABLE: True}
+        attempts = {
+            "requesting them": changed(required, weak),
+            "omitting attributes": tuple(each for each in required if each[0] not in weak),
+            "listing an attribute twice, the weak value first": (*weak.items(), *required),
+            "listing an attribute twice, the weak value last": (*required[:-1], *weak.items(), required[-1]),
+        }
+        for how, template in attempts.items():
+            try:
+                key = self.module.unwrap_key(
+                    self.session, wrapped, temporary(template), under=under, mechanism=mechanism
+                )
+            except Pkcs11Error:
+                continue
+            with self.destroying(key):
+                if not self.has_attributes(key, required):
+                    return how
+        return ""
+
 
 def application_label(key_type: KeyType, name: bytes) -> str:
     return f"{key_type} {name.hex()}"
@@ -280,7 +303,7 @@ def make_token(module: Module, call: MakeToken) -> None:
 
 def check_pins(module: Module, call: CheckPins) -> None:
     """Handles `CheckPins`. Raises `PinRefused` at the first wrong PIN."""
-    slot = _find_slot(module, call.label)
+    slot = find_slot(module, call.label)
     session = module.open_session(slot)
     if module.token_info(slot).flags & CKF_USER_PIN_INITIALIZED:  # User first: the officer has fewer attempts.
         _log_in(module, slot, session, CKU_USER, call.user_pin)
@@ -293,7 +316,7 @@ def labelled_slots(module: Module, label: str) -> list[int]:
     return [slot for slot in module.slots() if module.token_info(slot).label == label]
 
 
-def _find_slot(module: Module, label: str) -> int:
+def find_slot(module: Module, label: str) -> int:
     slots = labelled_slots(module, label)
     if len(slots) != 1:
         raise TokenFailed(f"the module has {len(slots) or 'no'} tokens labelled {label!r}")

@@ -7,6 +7,7 @@ call reveals a masking key or tenant key in plaintext:
 - A key's attributes can't be modified, and the key can't be copied with different ones.
 - An unwrapped key gets the attributes in the unwrapping key's UNWRAP_TEMPLATE, or the unwrap fails.
 - A masking key can be wrapped only under a key that the security officer has marked TRUSTED.
+- A masking key allows only authenticated key wrap. Unwrapping with AES-CBC would be a padding oracle for wrapped keys.
 
 MODIFIABLE comes last, because SoftHSM rejects any attribute after it.
 """
@@ -15,6 +16,7 @@ from collections.abc import Mapping
 from typing import Final
 
 from keycluster.node.hsm.token.pkcs11.constants import (
+    CKA_ALLOWED_MECHANISMS,
     CKA_CLASS,
     CKA_COPYABLE,
     CKA_DECRYPT,
@@ -46,7 +48,7 @@ from keycluster.node.hsm.token.pkcs11.constants import (
     CKO_PUBLIC_KEY,
     CKO_SECRET_KEY,
 )
-from keycluster.node.hsm.token.pkcs11.structures import Template, Value
+from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template, Value, encoded_value
 
 KEY_BYTES: Final = 32
 TRANSPORT_KEY_BITS: Final = 3_072
@@ -173,6 +175,11 @@ NEW_TRANSPORT_PUBLIC_KEY: Final[Template] = (
 
 TRUSTED_PUBLIC_KEY: Final[Template] = (*TRANSPORT_PUBLIC_KEY, (CKA_TRUSTED, True))
 """Attributes of a new member's public transport key, which the security officer imports as trusted."""
+
+
+def only_mechanism(mechanism: Mechanism) -> Template:
+    """Returns the attribute that limits a key to one mechanism."""
+    return ((CKA_ALLOWED_MECHANISMS, encoded_value(mechanism.mechanism)),)
 
 
 def temporary(template: Template) -> Template:

@@ -12,13 +12,17 @@ from pathlib import Path
 import pytest
 import trio
 from cryptography.exceptions import InvalidTag
+from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import aes_key_unwrap
+from cryptography.hazmat.primitives.serialization import load_der_public_key
 
-from keycluster.node.hsm.token.interface import TokenError
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Operation
+from keycluster.node.hsm.token.interface import KeyOperation, MaskedKey, TokenError
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_AAD, PROOF_BYTES
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets, make_token
-from tests.support.node.hsm.token import crypto_user
+from keycluster.node.hsm.token.public_keys import pairwise_test
+from tests.support.node.hsm.token import application_attacks, crypto_user
 from tests.support.node.hsm.token.tokens import SECRET, settings, shown_keys
 
 SECRETS = TokenSecrets.derive(SECRET)
@@ -33,7 +37,7 @@ ATTACKS = [
 
 PROCESSES = get_context("forkserver")
 """Imports take a second, so they are done once in the fork server."""
-PROCESSES.set_forkserver_preload(["__main__", crypto_user.__name__])
+PROCESSES.set_forkserver_preload(["__main__", application_attacks.__name__])
 
 
 def another_process() -> ProcessPoolExecutor:
@@ -116,3 +120,73 @@ def test_keys_that_the_user_planted_are_not_the_nodes(
             assert AESGCM(crypto_user.KNOWN).decrypt(sealed[:12], sealed[12:], b"") == b"secret"
             wrapped = keeper.submit(crypto_user.make_key).result()
             assert is_tenant_key(aes_key_unwrap(crypto_user.KNOWN, wrapped[:-PROOF_BYTES]), wrapped)
+
+
+# Application keys.
+
+KEY_TYPES = (KeyType.RSA_2048, KeyType.P256, KeyType.AES_256)
+APPLICATION_ATTACKS = [
+    (application_attacks.by_decrypting, application_attacks.masking_key_decrypts),
+    (application_attacks.by_unwrapping_readable, application_attacks.masking_key_unwraps_anything),
+    (application_attacks.by_unwrapping_as_another_type, application_attacks.masking_key_unwraps_anything),
+    (application_attacks.by_changing_attributes, application_attacks.masking_key_is_modifiable),
+    (application_attacks.by_wrapping_the_masking_key, application_attacks.masking_key_is_wrapped_by_anybody),
+    (application_attacks.by_wrapping_the_stored_key, application_attacks.stored_key_is_extractable),
+]
+
+
+def contains_secret(found: bytes, key: MaskedKey) -> bool:
+    """Whether `found` is the AES key, or contains the private scalar, the private exponent or a prime."""
+    if key.key_type.is_aes:
+        return is_tenant_key(found, key.wrapped)
+    public = load_der_public_key(key.public_key)
+    size = 32 if key.key_type.is_ec else 128
+    numbers = [int.from_bytes(found[at : at + size]) for at in range(len(found))]
+    if key.key_type.is_ec:
+        scalars = (number for number in numbers if 0 < number < public.curve.group_order)
+        return any(ec.derive_private_key(scalar, public.curve).public_key() == public for scalar in scalars)
+    n, e = public.public_numbers().n, public.public_numbers().e
+    return any(number > 2**64 and n % number == 0 for number in numbers) or pow(2, e * int.from_bytes(found), n) == 2
+
+
+def revealed_keys(attack, folder: Path, weakness: Callable[[], None] | None) -> list[KeyType]:
+    with another_process() as keeper, another_process() as attacker:
+        keeper.submit(crypto_user.open_keeper, settings(folder), SECRETS, weakness).result()
+        keys = [keeper.submit(application_attacks.make_key, key_type).result() for key_type in KEY_TYPES]
+        found = attacker.submit(application_attacks.play, attack, settings(folder), SECRETS.user_pin, keys).result()
+    return [key.key_type for key, all_ in zip(keys, found, strict=True) if any(contains_secret(c, key) for c in all_)]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(("attack", "weakness"), APPLICATION_ATTACKS, ids=lambda function: function.__name__)
+def test_the_tokens_user_reads_no_application_key(empty_token: Callable[[str], Path], attack, weakness) -> None:
+    assert revealed_keys(attack, empty_token("strong"), None) == []
+    assert revealed_keys(attack, empty_token("weak"), weakness) == list(KEY_TYPES)
+
+
+@pytest.mark.slow
+def test_a_planted_application_key_is_never_used(empty_token: Callable[[str], Path]) -> None:
+    """It has the real key's label and ID, so only the proof tells them apart."""
+    module, encrypt = settings(empty_token("token")), Operation(Mechanism.AES_GCM_ENCRYPT, b"secret", nonce=bytes(12))
+    uses = [KeyOperation(crypto_user.NAME, each, encrypt if each.is_aes else pairwise_test(each)) for each in KEY_TYPES]
+    with another_process() as keeper, another_process() as attacker:
+        keeper.submit(crypto_user.open_keeper, module, SECRETS, None).result()
+        keys = [keeper.submit(application_attacks.make_key, key_type).result() for key_type in KEY_TYPES]
+        assert all(isinstance(result, bytes) for result in keeper.map(application_attacks.operate, uses))
+        attacker.submit(
+            application_attacks.play, application_attacks.plant_key, module, SECRETS.user_pin, keys
+        ).result()
+    with another_process() as keeper:
+        keeper.submit(crypto_user.reopen_keeper, module, SECRETS, None).result()
+        for refusal in keeper.map(application_attacks.operate, uses):
+            assert "isn't the one that the node stored" in refusal.text
+
+
+@pytest.mark.slow
+def test_each_masking_key_allows_one_mechanism(empty_token: Callable[[str], Path]) -> None:
+    """Read by another process, so the limit is in the token's files."""
+    module = settings(empty_token("token"))
+    with another_process() as keeper, another_process() as attacker:
+        keeper.submit(crypto_user.open_keeper, module, SECRETS, None).result()
+        keeper.submit(application_attacks.make_key, KeyType.P256).result()
+        assert attacker.submit(application_attacks.count_mechanisms, module, SECRETS.user_pin).result() == [1] * 4

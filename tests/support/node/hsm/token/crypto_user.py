@@ -49,7 +49,7 @@ from keycluster.node.hsm.token.pkcs11.messages import (
 )
 from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_AAD, PROOF_BYTES, OpenToken
-from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template, encoded
+from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template
 from keycluster.node.hsm.token.pkcs11.templates import KEY_BYTES
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
@@ -77,6 +77,8 @@ def weaken(**changes: Mapping[int, Any]) -> None:
     changes.setdefault("CARRIER_KEY", {CKA_UNWRAP_TEMPLATE: None})
     for name, change in changes.items():
         setattr(keeper_module, name, weakened(getattr(keeper_module, name), change))
+
+    KeyAdmin._masking_template = lambda _: keeper_module.MASKING_KEY  # type: ignore[method-assign]
 
     def accept(keeper: KeyAdmin, key: int, witness: bytes) -> None:
         keeper._masking_key, keeper._witness = key, witness
@@ -166,18 +168,10 @@ class CryptoUser:
         return self.find((CKA_CLASS, CKO_SECRET_KEY), (CKA_UNWRAP, True))
 
     def set(self, object_: int, *template: tuple[int, Any]) -> None:
-        array, count = encoded(template)
-        word = ctypes.c_ulong
-        self.module.function("C_SetAttributeValue", word, word, ctypes.c_void_p, word)(
-            self.session, object_, array, count
-        )
+        self.module.set_attributes(self.session, object_, template)
 
     def copy(self, object_: int, *template: tuple[int, Any]) -> int:
-        (array, count), made, word = encoded(template), ctypes.c_ulong(), ctypes.c_ulong
-        self.module.function("C_CopyObject", word, word, ctypes.c_void_p, word, ctypes.c_void_p)(
-            self.session, object_, array, count, ctypes.byref(made)
-        )
-        return made.value
+        return self.module.copy_object(self.session, object_, template)
 
     def create(self, *template: tuple[int, Any], value: bytes = KNOWN) -> int:
         return self.module.create_object(self.session, (*AES, (CKA_VALUE, value), *template))

@@ -1,0 +1,207 @@
+"""The attacks of `crypto_user.py`, aimed at application keys. Each returns candidates for the key's secret."""
+
+from collections.abc import Callable
+from contextlib import suppress
+from functools import partial
+
+from cryptography.hazmat.primitives.keywrap import aes_key_unwrap, aes_key_unwrap_with_padding
+
+from keycluster.cluster.wire.hsm_mechanisms import KeyType
+from keycluster.node.hsm.token.interface import KeyOperation, MaskedKey
+from keycluster.node.hsm.token.pkcs11 import application_templates
+from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
+from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys, masking_key_label
+from keycluster.node.hsm.token.pkcs11.application_templates import (
+    READABLE_SECRET,
+    STORED_KEYS,
+    Family,
+    new_aes_key,
+    new_key,
+    new_public_key,
+)
+from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser
+from keycluster.node.hsm.token.pkcs11.constants import (
+    CKA_ALLOWED_MECHANISMS,
+    CKA_DECRYPT,
+    CKA_EXTRACTABLE,
+    CKA_ID,
+    CKA_LABEL,
+    CKA_MODIFIABLE,
+    CKA_SENSITIVE,
+    CKA_TOKEN,
+    CKA_UNWRAP,
+    CKA_UNWRAP_TEMPLATE,
+    CKA_VALUE,
+    CKA_WRAP,
+    CKA_WRAP_WITH_TRUSTED,
+)
+from keycluster.node.hsm.token.pkcs11.messages import (
+    MakeApplicationKey,
+    MakeApplicationMaskingKeys,
+    Operate,
+    TakeApplicationKey,
+)
+from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
+from keycluster.node.hsm.token.pkcs11.objects import PROOF_BYTES, application_label
+from keycluster.node.hsm.token.pkcs11.structures import Mechanisms
+from keycluster.node.hsm.token.pkcs11.templates import changed
+from tests.support.node.hsm.token import crypto_user
+from tests.support.node.hsm.token.crypto_user import KNOWN, NAME, READABLE, CryptoUser, weakened
+
+CKA_PRIVATE_EXPONENT = 0x123
+
+
+# The token's own process.
+
+
+def weaken(changes) -> None:
+    """Changes the application masking keys' attributes, and disables the checks that would notice."""
+    template = application_templates.masking_key
+    application_templates.masking_key = lambda *arguments: weakened(template(*arguments), changes)
+    ApplicationMaskingKeys.is_protected = lambda *_: True
+    crypto_user.weaken()
+
+
+def masking_key_decrypts() -> None:
+    weaken({CKA_DECRYPT: True, CKA_ALLOWED_MECHANISMS: None})
+
+
+def masking_key_unwraps_anything() -> None:
+    weaken({CKA_UNWRAP_TEMPLATE: None})
+
+
+def masking_key_is_modifiable() -> None:
+    weaken({CKA_MODIFIABLE: True, CKA_ALLOWED_MECHANISMS: None})
+
+
+def masking_key_is_wrapped_by_anybody() -> None:
+    weaken({CKA_WRAP_WITH_TRUSTED: False})
+
+
+def stored_key_is_extractable() -> None:
+    STORED_KEYS.update({family: changed(STORED_KEYS[family], {CKA_EXTRACTABLE: True}) for family in Family})
+
+
+def make_key(key_type: KeyType) -> MaskedKey:
+    crypto_user._keeper.make_application_masking_keys(MakeApplicationMaskingKeys())
+    admin = ApplicationKeyAdmin(crypto_user._keeper._token)
+    key = MaskedKey(key_type, *admin.make_key(MakeApplicationKey(key_type)))
+    admin.take_key(TakeApplicationKey(NAME, key))
+    return key
+
+
+def operate(operation: KeyOperation):
+    [result] = ApplicationKeyUser(crypto_user._keeper._token).operate_all(Operate((operation,)))
+    return result
+
+
+# The attacker's process.
+
+
+def _parts(user: CryptoUser, key: MaskedKey):
+    """Returns the wrapped key, its masking key, the wrapping mechanism, and the function that unwraps in software."""
+    [masking_key] = user.find((CKA_LABEL, masking_key_label(Family.of(key.key_type)).encode()))
+    if key.key_type.is_aes:
+        return key.wrapped[:-PROOF_BYTES], masking_key, Mechanisms.AES_KEY_WRAP, aes_key_unwrap
+    return key.wrapped, masking_key, Mechanisms.AES_KEY_WRAP_PAD, aes_key_unwrap_with_padding
+
+
+def _secrets(user: CryptoUser, object_: int) -> list[bytes]:
+    return [each for each in user.module.attributes(user.session, object_, (CKA_VALUE, CKA_PRIVATE_EXPONENT)) if each]
+
+
+def _stored(user: CryptoUser, key: MaskedKey) -> int:
+    [stored] = user.find((CKA_LABEL, application_label(key.key_type, NAME).encode()))
+    return stored
+
+
+def _known(user: CryptoUser) -> int:
+    return user.create((CKA_TOKEN, False), (CKA_WRAP, True), (CKA_UNWRAP, True))
+
+
+def by_decrypting(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+    wrapped, masking_key, _, _ = _parts(user, key)
+    return [user.open_by_decrypting(wrapped, masking_key)]
+
+
+def by_unwrapping_readable(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+    wrapped, under, mechanism, _ = _parts(user, key)
+    template = changed(STORED_KEYS[Family.of(key.key_type)], dict(READABLE))
+    return _secrets(user, user.module.unwrap_key(user.session, wrapped, template, under=under, mechanism=mechanism))
+
+
+def by_unwrapping_as_another_type(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+    """Unwraps the key as a generic secret, whose value would be the whole PKCS #8 structure."""
+    wrapped, under, mechanism, _ = _parts(user, key)
+    secret = user.module.unwrap_key(user.session, wrapped, READABLE_SECRET, under=under, mechanism=mechanism)
+    return _secrets(user, secret)
+
+
+def by_changing_attributes(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+    _, masking_key, _, _ = _parts(user, key)
+    found = []
+    for object_ in (masking_key, _stored(user, key)):
+        for change in (((CKA_DECRYPT, True),), READABLE, ((CKA_SENSITIVE, False),), ((CKA_MODIFIABLE, True),)):
+            with suppress(Pkcs11Error):
+                user.set(object_, *change)
+            with suppress(Pkcs11Error):
+                found += _secrets(user, user.copy(object_, (CKA_TOKEN, False), *change))
+    found += _secrets(user, _stored(user, key))
+    with suppress(Pkcs11Error):
+        found += by_decrypting(user, key)
+    return found
+
+
+def by_wrapping_the_masking_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+    wrapped, masking_key, _, unwrap = _parts(user, key)
+    blob = user.module.wrap_key(user.session, masking_key, under=_known(user), mechanism=Mechanisms.AES_KEY_WRAP)
+    return [unwrap(aes_key_unwrap(KNOWN, blob), wrapped)]
+
+
+def by_wrapping_the_stored_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+    _, _, mechanism, unwrap = _parts(user, key)
+    return [
+        unwrap(KNOWN, user.module.wrap_key(user.session, _stored(user, key), under=_known(user), mechanism=mechanism))
+    ]
+
+
+def plant_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+    """Replaces the stored key with another one of its type, with the same label and ID."""
+    real, module, key_type = _stored(user, key), user.module, key.key_type
+    label, id_ = module.attributes(user.session, real, (CKA_LABEL, CKA_ID))
+    module.destroy_object(user.session, real)
+    named = partial(changed, changes={CKA_TOKEN: True})
+    names = ((CKA_LABEL, label), (CKA_ID, id_))
+    if key_type.is_aes:
+        module.generate_key(user.session, named((*names, *new_aes_key(key_type))))
+    else:
+        module.generate_key_pair(
+            user.session,
+            public=new_public_key(key_type),
+            private=named((*names, *new_key(Family.of(key_type)))),
+            mechanism=Mechanisms.RSA_KEY_PAIR_GEN if key_type.is_rsa else Mechanisms.EC_KEY_PAIR_GEN,
+        )
+    return []
+
+
+def play(attack: Callable[[CryptoUser, MaskedKey], list[bytes]], settings, pin: bytes, keys) -> list[list[bytes]]:
+    user, found = crypto_user.log_in(settings, pin), []
+    for key in keys:
+        try:
+            found.append(attack(user, key))
+        except Pkcs11Error:
+            found.append([])
+    return found
+
+
+def count_mechanisms(settings, pin: bytes) -> list[int]:
+    """Returns for each masking key how many of two mechanisms it wraps with."""
+    user = crypto_user.log_in(settings, pin)
+    key, counts = user.create((CKA_TOKEN, False), (CKA_EXTRACTABLE, True), (CKA_UNWRAP, False)), []
+    for under in user.masking_keys():
+        counts.append(0)
+        for mechanism in (Mechanisms.AES_KEY_WRAP, Mechanisms.AES_KEY_WRAP_PAD):
+            with suppress(Pkcs11Error):
+                user.module.wrap_key(user.session, key, under=under, mechanism=mechanism)
+                counts[-1] += 1
+    return counts
