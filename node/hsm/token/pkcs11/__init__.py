@@ -7,6 +7,7 @@ worker.py      a worker's main loop; the modules below run in the worker
 seal_helper.py the process that uses a token as a node's seal
 key_admin.py   generates and imports keys, and performs the security officer's operations
 key_user.py    encrypts and decrypts
+probe.py       tests which required features a module has; `probe_checks.py` is its part in the worker
 objects.py     keys as token objects, and authentication of the node's own keys
 templates.py   the attributes that keep keys secret
 module.py      ctypes bindings for the module's functions; `constants.py` has the standard's constants

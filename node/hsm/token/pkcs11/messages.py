@@ -109,6 +109,35 @@ class CheckPins(Call, frozen=True):
         return f"CheckPins({self.label!r})"
 
 
+class DescribeToken(Call, frozen=True):
+    """Returns a token's manufacturer and model, then its mechanisms as decimal numbers. Doesn't log in."""
+
+    seconds: ClassVar[float] = 120.0
+
+    module: str
+    label: str
+    """If empty, the module's first token is described."""
+
+
+class Probe(Call, frozen=True):
+    """Logs in if necessary, and runs one check of `probe_checks.py`. Returns the reason for its failure, or ""."""
+
+    seconds: ClassVar[float] = 600.0
+
+    module: str
+    label: str
+    user_pin: bytes
+    officer_pin: bytes
+    check: str
+
+    def __repr__(self) -> str:
+        return f"Probe({self.check!r})"
+
+
+class EndProbe(Call, frozen=True):
+    """Closes the probe's session, which destroys its objects."""
+
+
 class Open(Call, frozen=True):
     """Opens the token; a worker's first call. Returns the token's manufacturer and model, and its serial number.
 
@@ -285,6 +314,9 @@ AnyCall: TypeAlias = (
     | DeleteKey
     | ListKeys
     | Wipe
+    | DescribeToken
+    | Probe
+    | EndProbe
     | Operate
     | HasApplicationMaskingKeys
     | MakeApplicationMaskingKeys

@@ -118,20 +118,21 @@ class TokenSecrets:
 
 async def make_token(module: ModuleSettings, secrets: TokenSecrets) -> None:
     """Initialises the module's first free token. Idempotent for the same secrets. Raises `TokenFailed`."""
-    await _ask_once(module, MakeToken(module.path, module.label, secrets.officer_pin))
+    await ask_once(module, MakeToken(module.path, module.label, secrets.officer_pin))
 
 
 async def has_token(module: ModuleSettings) -> bool:
     """Whether the module has a token with this label. Doesn't log in. Raises `TokenFailed`."""
-    return bool(await _ask_once(module, FindToken(module.path, module.label)))
+    return bool(await ask_once(module, FindToken(module.path, module.label)))
 
 
 async def check_pins(module: ModuleSettings, secrets: TokenSecrets) -> None:
     """Tries each PIN once on the token with this label. Raises `TokenFailed`."""
-    await _ask_once(module, CheckPins(module.path, module.label, secrets.officer_pin, secrets.user_pin))
+    await ask_once(module, CheckPins(module.path, module.label, secrets.officer_pin, secrets.user_pin))
 
 
-async def _ask_once(module: ModuleSettings, call: AnyCall) -> Sequence[bytes]:
+async def ask_once(module: ModuleSettings, call: AnyCall) -> Sequence[bytes]:
+    """Executes the call in a new worker process. Raises `TokenError`."""
     try:
         async with worker_process(module.variables) as process:
             [answer] = await process.ask([call])

@@ -25,6 +25,8 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     CheckPins,
     DeleteKey,
     DeleteOwnKeys,
+    DescribeToken,
+    EndProbe,
     FindToken,
     HasApplicationMaskingKeys,
     HasMaskingKey,
@@ -38,6 +40,7 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     Open,
     Operate,
     PinRefused,
+    Probe,
     RandomBytes,
     Refusal,
     TakeKey,
@@ -53,9 +56,10 @@ from keycluster.node.hsm.token.pkcs11.objects import OpenToken, check_pins, labe
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
 from keycluster.node.system.hardening import harden
 
-if TYPE_CHECKING:  # These import `cryptography`, so a process loads them only when it handles application keys.
+if TYPE_CHECKING:  # These import `cryptography`, so a process loads them only when it needs them.
     from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
     from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser
+    from keycluster.node.hsm.token.pkcs11.probe_checks import Checks
 
 KEEPER_CALLS: Final[Mapping[type[Call], Callable[..., Answer]]] = {
     HasMaskingKey: KeyAdmin.has_masking_key,
@@ -75,7 +79,7 @@ KEEPER_CALLS: Final[Mapping[type[Call], Callable[..., Answer]]] = {
 
 
 class Worker:
-    """Executes calls. All except `MakeToken`, `FindToken` and `CheckPins` require an `Open` first."""
+    """Executes calls. Those that don't name a module require an `Open` first."""
 
     def __init__(self) -> None:
         self.has_failed = False
@@ -85,6 +89,7 @@ class Worker:
         self._key_user: KeyUser | None = None
         self._application_admin: ApplicationKeyAdmin | None = None
         self._application_user: ApplicationKeyUser | None = None
+        self._checks: Checks | None = None
 
     def forget(self, names: list[bytes]) -> None:
         if self._key_user:
@@ -110,6 +115,11 @@ class Worker:
                 return _prepare(Module(call.module), call)
         if isinstance(call, Open):
             return self._open(call)
+        if isinstance(call, DescribeToken | Probe | EndProbe):
+            return self._probe(call)
+        return self._with_open_token(call)
+
+    def _with_open_token(self, call: AnyCall) -> Answer:
         if self._token is None or self._key_user is None:
             raise TokenFailed("the token isn't open")
         if isinstance(call, UseKeys):
@@ -136,6 +146,19 @@ class Worker:
 
             self._application_admin = ApplicationKeyAdmin(token)
         return self._application_admin.answer(call)
+
+    def _probe(self, call: DescribeToken | Probe | EndProbe) -> Answer:
+        from keycluster.node.hsm.token.pkcs11.probe_checks import Checks, describe  # noqa: PLC0415
+
+        if isinstance(call, DescribeToken):
+            return describe(call)
+        if isinstance(call, EndProbe):
+            if self._checks is not None:
+                self._checks.close()
+            return []
+        if self._checks is None:
+            self._checks = Checks(call)
+        return [self._checks.problem(call.check).encode()]
 
     def _open(self, call: Open) -> Answer:
         files = TokenFiles(call.label)
