@@ -89,6 +89,7 @@ OTHERS = {
         "hsm restore FILE", "hsm quorum new-key FILE", "hsm quorum set --officer", "hsm quorum approve REQUEST",
         "hsm quorum approve --key", "hsm quorum approve --out",
     },
+    "a library, which a worker process loads (tests/node/hsm/token/test_probe.py)": {"hsm probe --module"},
     "a directory in which Keycluster names the files": {
         "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",
         "hsm pkcs11 setup --modules",

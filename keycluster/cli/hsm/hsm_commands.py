@@ -25,6 +25,10 @@ NODE_DESCRIPTION: Final = (
     "Runs an HSM node that `hsm init` or `hsm join` created, until SIGINT or SIGTERM. The node serves once it has "
     "caught up with another member."
 )
+PROBE_DESCRIPTION: Final = (
+    "Reports which required features a PKCS #11 module lacks. It stores nothing in the token. Without PINs it only "
+    "reads the list of mechanisms; SoftHSM is tested in a temporary token. Exits with 0 only if every feature works."
+)
 INIT_DESCRIPTION: Final = (
     "Creates an HSM cluster: the tenant directory with its CA, the first member's data directory, and the user "
     "kmsuser, whose password is printed once. If it is interrupted, run it again to resume."
@@ -63,6 +67,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser = commands.add_parser("hsm", help="run and administer dedicated HSM nodes", description=DESCRIPTION)
     group = parser.add_subparsers(title="commands", metavar="COMMAND", required=True)
     _add_node(group)
+    _add_probe(group)
     for name, help_text, description, run in (
         ("init", "create an HSM cluster and its first member", INIT_DESCRIPTION, _later("ceremony", "init")),
         ("join", "add a member to the cluster", JOIN_DESCRIPTION, _later("ceremony", "join")),
@@ -124,6 +129,23 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         group, "zeroise", "destroy all keys permanently", _later("officer", "zeroise"), description=ZEROISE_DESCRIPTION
     )
     zeroise.add_argument("--cluster", required=True, metavar="ID", help="the cluster id, as confirmation")
+
+
+def _add_probe(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    probe = group.add_parser("probe", help="test a PKCS #11 module's features", description=PROBE_DESCRIPTION)
+    probe.add_argument("--module", type=Path, required=True, metavar="PATH", help="the module's library")
+    probe.add_argument("--label", help="the label of an initialised token")
+    for flag, whose in (("--user-pin-file", "user's"), ("--so-pin-file", "security officer's")):
+        probe.add_argument(flag, type=Path, metavar="FILE", help=f"read the {whose} PIN from this file")
+    probe.add_argument(
+        "--variable",
+        action="append",
+        default=[],
+        metavar="NAME=VALUE",
+        help="set an environment variable for the module, like the configuration's `variables` (repeatable)",
+    )
+    probe.add_argument("--json", action="store_true", help="print JSON")
+    probe.set_defaults(run=_later("probe", "probe_module"))
 
 
 def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
