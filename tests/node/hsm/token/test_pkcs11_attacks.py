@@ -1,7 +1,7 @@
 """An attacker with the token's user PIN and every wrapped key gets no plaintext key (security.md, 15).
 
 Each attack runs twice: against the product's attributes, and with the attribute that stops it weakened. The second run
-must recover the key.
+must recover the key. For application keys it is part of the full run only.
 """
 
 from collections.abc import Callable
@@ -22,6 +22,7 @@ from keycluster.node.hsm.token.interface import KeyOperation, MaskedKey, TokenEr
 from keycluster.node.hsm.token.pkcs11.objects import PROOF_AAD, PROOF_BYTES
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets, make_token
 from keycluster.node.hsm.token.public_keys import pairwise_test
+from tests.support.full import FULL
 from tests.support.node.hsm.token import application_attacks, crypto_user
 from tests.support.node.hsm.token.tokens import SECRET, settings, shown_keys
 
@@ -161,7 +162,8 @@ def revealed_keys(attack, folder: Path, weakness: Callable[[], None] | None) -> 
 @pytest.mark.parametrize(("attack", "weakness"), APPLICATION_ATTACKS, ids=lambda function: function.__name__)
 def test_the_tokens_user_reads_no_application_key(empty_token: Callable[[str], Path], attack, weakness) -> None:
     assert revealed_keys(attack, empty_token("strong"), None) == []
-    assert revealed_keys(attack, empty_token("weak"), weakness) == list(KEY_TYPES)
+    if FULL:  # This tests the attack, not the product, and doubles the time.
+        assert revealed_keys(attack, empty_token("weak"), weakness) == list(KEY_TYPES)
 
 
 @pytest.mark.slow
