@@ -11,7 +11,19 @@ from tests.support.integrations.pkcs11 import PIN, client_library, server_addres
 from tests.support.node.hsm.member_processes import member_processes
 from tests.support.programs import program
 
-DIFFERENCES = {}
+DIFFERENCES = {
+    "unsupported mechanisms": (
+        r"^(Ciphers|Duals|HMACs)/|\.(DigestKey|Tookan|SetLatchingAttribute|\w+TestVectors|CreateSecretKeyAttributes)"
+        r"|\.(WrapUnwrap|WrapInvalid|UnwrapInvalid|GenerateKeyInvalid)$"
+    ),
+    "1024-bit RSA keys": (
+        r"^Signatures/|^KeyPairTest\.|\.(CreateKeyPairObjects|SignVerifyRecover|AsymmetricTokenKeyPair|ExtractKeys"
+        r"|FindObjectSubset|PublicExponent4Bytes|GenerateKeyPairInvalid)$"
+    ),
+    "no security officer": r"^RWSOSessionTest\.|SOLogin",
+    "a PIN without a user": r"\.UserLoginWrongPIN$",
+    "a null pointer": r"\.FindObjectInvalid$",
+}
 """The reasons for which a test may pass with SoftHSM2 and fail here, with patterns for the tests' names."""
 
 
