@@ -21,7 +21,10 @@ from keycluster.client.hsm.pkcs11.library import BLOCKING, Library, PendingUse, 
 from keycluster.cluster.wire.hsm import HsmRefusal
 
 BATCH_THREADS: Final = 2
-"""One batch is at the HSM while the next is collected. More threads make the batches smaller, which costs CPU time."""
+"""A second batch can overtake a slow one. More threads make the batches smaller, which costs CPU time."""
+GATHER_S: Final = 0.001
+"""The time that a batch waits for as many calls as were recently in progress. A member syncs its log for each batch,
+which costs as much as ten signatures. An application with one thread never waits."""
 BLOCKING_THREADS: Final = 6
 """With `BATCH_THREADS` no more than the client's connections, so that key generation can't delay a signature."""
 CALLS_WAITING_MAX: Final = 1_024
@@ -52,6 +55,8 @@ class Server:
         self._pool_capacity = threading.Semaphore(CALLS_WAITING_MAX)
         self._uses: deque[_QueuedUse] = deque()
         self._has_uses = threading.Condition(threading.Lock())
+        self._gathering = threading.Lock()
+        self._expected_uses = 1
         self._is_closed = False
 
     def run(self, requests: BinaryIO) -> None:
@@ -133,16 +138,18 @@ class Server:
             if len(self._uses) >= CALLS_WAITING_MAX:
                 raise _overloaded()
             self._uses.append(queued)
-            self._has_uses.notify()
+            if len(self._uses) in (1, self._expected_uses):
+                self._has_uses.notify()
+
+    def _next_batch(self) -> list[_QueuedUse]:
+        """Waits for calls. Returns none once the server is closed."""
+        with self._gathering, self._has_uses:
+            self._has_uses.wait_for(lambda: self._uses or self._is_closed)
+            self._has_uses.wait_for(lambda: len(self._uses) >= self._expected_uses, GATHER_S)
+            return [] if self._is_closed else [self._uses.popleft() for _ in range(min(len(self._uses), BATCH_MAX))]
 
     def _send_batches(self) -> None:
-        while True:
-            with self._has_uses:
-                while not self._uses and not self._is_closed:
-                    self._has_uses.wait()
-                if self._is_closed:
-                    return
-                batch = [self._uses.popleft() for _ in range(min(len(self._uses), BATCH_MAX))]
+        while batch := self._next_batch():
             results: list[bytes | Exception]
             try:
                 results = [*self._client.use_all([queued.use.request for queued in batch])]
@@ -152,6 +159,7 @@ class Server:
                 self._response(tag, call, partial(use.finish, result))
                 for (tag, call, use), result in zip(batch, results, strict=True)
             ]
+            self._expected_uses = min(len(batch) + len(self._uses), BATCH_MAX)
             self._send(b"".join(responses))
 
     def _response(self, tag: int, call: rpc.Call, run: Callable[[], Values]) -> bytes:
