@@ -24,6 +24,7 @@ from keycluster.cluster.state_machine.describe import key_material_id
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.node.audit.record import DESCRIBE_TRAILS, JOIN, LIST_PUBLIC_KEYS, LOG_IN, MADE_UP, REFUSALS, AuditRecord
 from keycluster.node.audit.user_identity import user_identity
+from keycluster.node.audit.version_1_operations import VERSION_1_OPERATIONS
 
 EVENT_VERSION: Final = "1.11"
 KMS: Final = "kms.amazonaws.com"
@@ -152,7 +153,7 @@ def _kind(name: str, version: int) -> tuple[str, str, bool]:
         return _UNKNOWN, f"{service}.amazonaws.com" if service in (Service.IAM, Service.STS) else KMS, True
     if name in (DESCRIBE_TRAILS, LIST_PUBLIC_KEYS):
         return title, CLOUDTRAIL, True
-    operation = OPERATIONS.get(name)
+    operation = OPERATIONS.get(name) if version > 1 or name in VERSION_1_OPERATIONS else None
     if operation is None:
         changes_nothing = version > 1 and name in ("", LOG_IN, REFUSALS)
         return title or _UNKNOWN, OPERATORS if name in _OURS else KMS, changes_nothing
