@@ -14,7 +14,7 @@ from keycluster.cluster.wire import iam, sts
 from keycluster.cluster.wire.operations import Shape
 
 SERVICES = {Service.IAM: (IamOperations, iam), Service.STS: (StsOperations, sts)}
-LISTS = {"policy_arns", "transitive_tag_keys", "tags", "tag_keys"}
+LISTS = {"client_id_list", "thumbprint_list", "policy_arns", "transitive_tag_keys", "tags", "tag_keys"}
 OFFERED = [name for name, operation in OPERATIONS.items() if operation.service in SERVICES]
 
 

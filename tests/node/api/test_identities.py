@@ -70,7 +70,7 @@ async def test_boto3_reads_refusals(region: Region) -> None:
     def use(url: str) -> list[tuple[str, int]]:
         iam = client("iam", url)
         return [
-            refusal(iam.list_groups),
+            refusal(iam.list_saml_providers),
             refusal(iam.create_service_specific_credential, UserName="ann", ServiceName="codecommit"),
             refusal(client("sts", url).get_federation_token, Name="ann"),
             refusal(client("iam", url, secret="wrong").list_users),
@@ -135,7 +135,7 @@ async def test_native_api_has_the_same(region: Region) -> None:
         kind = sts.GetCallerIdentityResponse
         identity = await native.ask_for("sts:GetCallerIdentity", sts.GetCallerIdentityRequest(), kind)
         assert identity == kind(user_id=ACCOUNT, account=ACCOUNT, arn=ROOT)
-        for name in ("GetCallerIdentity", "iam:GetCallerIdentity", "iam:ListGroups"):
+        for name in ("GetCallerIdentity", "iam:GetCallerIdentity", "iam:ListSAMLProviders"):
             assert (await native.fail(name, {})).code == "UnknownOperationException"
 
 

@@ -91,14 +91,22 @@ class Load:
         await self.client.send(encode_requests(requests))
         return is_in_store
 
-    async def round(self, **fields: Any) -> tuple[float, float, set[str]]:
-        """Returns the time taken by regular keys and by the store's keys, and the errors of the latter."""
+    async def round(self, *, fails_at_once: bool = False, **fields: Any) -> tuple[float, float, set[str]]:
+        """Returns the time taken by regular keys and by the store's keys, and the errors of the latter.
+
+        Regular keys get their responses first, except that immediate failures may come in between: a busy node splits
+        the batch.
+        """
         began = trio.current_time()
         is_in_store = await self.send(**fields)
-        own = await self.client.replies(16)
-        assert not any(is_in_store[number] or reply.failed for number, reply in own.items())
+        own, of_store = {}, {}
+        while len(own) < 16:
+            for number, reply in (await self.client.replies(1)).items():
+                (of_store if is_in_store[number] else own)[number] = reply
+        assert not errors_of(own)
+        assert fails_at_once or not of_store
         own_s = trio.current_time() - began
-        errors = errors_of(await self.client.replies(48))
+        errors = errors_of(of_store | await self.client.replies(48 - len(of_store)))
         return own_s, trio.current_time() - began, errors
 
 
@@ -130,7 +138,7 @@ async def test_hsms_die_and_hang_under_load(tmp_path: Path, capsys: pytest.Captu
 
         region.relays[1].stall()
         figures["both hang"] = await load.round()
-        figures["both have hung"] = await load.round()
+        figures["both have hung"] = await load.round(fails_at_once=True)
         assert [hsm.asked for hsm in region.key_stores.statistics()] == [0, 0]
         region.relays[0].go_on()
         await region.until_ready(1)

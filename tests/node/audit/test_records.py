@@ -187,7 +187,7 @@ def test_repeated_request_id_cannot_change_who_wrote_or_when(node) -> None:
 
 @pytest.mark.parametrize(
     ("name", "source"),
-    [("DeleteKey", "kms"), ("x:DisableKey", "kms"), ("RefusedRequests", "kms"), ("iam:ListGroups", "iam")],
+    [("DeleteKey", "kms"), ("x:DisableKey", "kms"), ("RefusedRequests", "kms"), ("iam:ListSAMLProviders", "iam")],
 )
 def test_made_up_operation_does_not_pass_for_an_event(node, name: str, source: str) -> None:
     record = node.call(node.nobody(OWNER), name).records[OWNER]
