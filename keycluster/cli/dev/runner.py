@@ -81,7 +81,7 @@ from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
 
 START_S_MAX = 60.0
-LOOK_AGAIN_S = 0.05
+LOOK_AGAIN_S = 0.02
 PATIENCE_S_MIN, PATIENCE_S_MAX = 0.3, 5.0  # The timeout per attempt to reach a starting node; grows each time.
 RISE_S_MAX = 5.0
 """The longest wait for a region to upgrade to the newest version, which it can't do while a node is down."""
