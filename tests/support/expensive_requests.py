@@ -11,6 +11,7 @@ Every `prepare` stores policies that no node has seen, so the first `send` after
 import json
 import os
 from collections.abc import Callable, Iterator
+from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from itertools import count, islice, product
@@ -120,6 +121,7 @@ def largest(shape: str, *, storable: bool = True) -> list[Statement]:
         try:
             text = document(SHAPES[shape].build(n), {"AWS": "111122223333"})
             read_policy(text, PolicyKind.KEY, within_budget=storable)
+            read_policy(document(SHAPES[shape].build(n)), PolicyKind.IDENTITY, within_budget=storable)
         except KmsError:
             return False
         return True
@@ -310,6 +312,21 @@ def _frame(operation: str, content: Callable[[], Any], times: int = 1) -> Callab
     return lambda tenant: tenant.sending_frame(operation, content(), times)
 
 
+def _managed_policies(shape: str, tenant: Tenant) -> Send:
+    """Attaches small policies to a user and its groups until the region refuses one more."""
+    user, iam = tenant.user(document([])), tenant.client("iam")
+    name = user.client("iam").get_user()["User"]["UserName"]
+    with suppress(iam.exceptions.LimitExceededException):
+        for number in range(100):
+            if number % 10 == 0:
+                group = iam.create_group(GroupName=f"group{next(_labels)}")["Group"]["GroupName"]
+                iam.add_user_to_group(GroupName=group, UserName=name)
+            text = document(SHAPES[shape].build(40), label=next(_labels))
+            policy = iam.create_policy(PolicyName=f"policy{next(_labels)}", PolicyDocument=text)["Policy"]
+            iam.attach_group_policy(GroupName=group, PolicyArn=policy["Arn"])
+    return user.sending("kms", "encrypt", KeyId=tenant.key(largest(shape)), Plaintext=b"x")
+
+
 def _nested(levels: int) -> list[Any]:
     return [0] * 4_000 + ([_nested(levels - 1)] if levels else [])
 
@@ -331,6 +348,10 @@ ABUSES: dict[str, Callable[[Tenant], Send]] = {
     "for comparison, a login at the native API": _frame("GenerateRandom", lambda: {"NumberOfBytes": 1}),
     "refused write, question marks in ARNs": partial(_refused_write, "question marks in ARNs"),
     "Encrypt, 100 policies of one user": _many_policies,
+    **{
+        f"Encrypt, managed policies, {shape}": partial(_managed_policies, shape)
+        for shape in ("statements", "actions", "question marks in ARNs")
+    },
     "Encrypt, 100 forms of grants": _grant_forms,
     "PutKeyPolicy, 100 users": _many_principals,
     "CreateKey, largest": _largest_key,
