@@ -13,7 +13,6 @@ import pytest
 from tests.support.cli.packaging import ROOT, SOURCES
 from tests.support.full import FULL
 
-SOURCES += ("keycluster", "client", "cluster", "node", "simulations")
 LAYERS = {"cli", "client", "cluster", "node", "simulations"}
 
 

@@ -4,3 +4,4 @@ from pathlib import Path
 
 ROOT = Path(__file__).resolve().parents[3]
 SOURCES = ("Makefile", "setup.py", "pyproject.toml", "runtime.lock", "README.md")
+SOURCES += ("keycluster", "client", "cluster", "node", "simulations")
