@@ -110,7 +110,8 @@ def test_rotation_needs_no_operator_and_a_failure_is_visible(region, cli, server
         return [(name, keys["keySha256"]) for name, keys in shown if keys.get("url") == server.url]
 
     until(lambda: len(audited()) >= 2)
-    assert audited() == [("RegisterIssuer", [fingerprint(OLD)]), ("UpdateIssuerKeys", [fingerprint(NEW)])]
+    # Records of different nodes have no order within a second.
+    assert sorted(audited()) == [("RegisterIssuer", [fingerprint(OLD)]), ("UpdateIssuerKeys", [fingerprint(NEW)])]
     assert not [path for path in region.folder.rglob("*") if path.is_file() and b"secret-xxx" in path.read_bytes()]
 
 
