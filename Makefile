@@ -88,7 +88,8 @@ lock: $(INSTALLED)
 		--no-emit-index-url --no-emit-find-links --upgrade --output-file requirements.lock pyproject.toml
 	$(BIN)/pip-compile --quiet --generate-hashes --allow-unsafe --strip-extras \
 		--no-emit-index-url --no-emit-find-links --constraint requirements.lock --output-file runtime.lock pyproject.toml
-	$(BIN)/pip-compile --quiet --extra s3 --extra aws --extra kubernetes --generate-hashes --allow-unsafe --strip-extras \
+	$(BIN)/pip-compile --quiet --extra s3 --extra aws --extra kubernetes --extra console \
+		--generate-hashes --allow-unsafe --strip-extras \
 		--no-emit-index-url --no-emit-find-links --constraint requirements.lock --output-file deploy/extras.lock pyproject.toml
 
 # Installs the programs of `make test-integrations` from conda-forge. Needs micromamba.
