@@ -1,6 +1,8 @@
 """Writes the digests of all accounts, one at a time, on the leader.
 
 A digest is due once a new period has begun since its first file was announced. An account without new files gets none.
+Periods follow cluster time, which stands still after the clocks were set back. So digests are also due when a period
+has lasted too long by the monotonic clock.
 `cluster/state_machine/apply_audit.py` describes the steps, and why another leader can resume after any of them.
 
 CloudTrail keeps a digest's signature in the object's metadata, which `aws s3 sync` doesn't copy. So the signature is
@@ -9,6 +11,7 @@ also stored as an object next to the digest, in buckets as well as directories.
 
 from contextlib import suppress
 from functools import partial
+from math import inf
 from typing import Final
 
 import structlog
@@ -83,6 +86,10 @@ class DigestWriter:
         self._store = store
         self._place = place
         self._every_ns = every_s * SECOND
+        self._period: int | None = None
+        self._period_limit_s = every_s + LOOK_EVERY_S  # The margin covers clock drift.
+        self._overdue_at = inf
+        """The monotonic time from which digests are due even if cluster time is still in `_period`."""
         self._key: DigestKey | None = None
         self._is_key_stored = False
         self._turn = trio.Lock()
@@ -99,13 +106,15 @@ class DigestWriter:
 
     async def look(self) -> None:
         """Writes all digests that are due. Does nothing on a follower."""
-        account = self._next_account(None)
+        account, is_overdue = self._next_account(None), self._is_period_overdue()
         try:
             while account is not None and self._leads():
                 async with self._turn:
-                    while self._is_due(account) and await self._make(account):
+                    while self._is_due(account, is_overdue=is_overdue) and await self._make(account):
                         pass
                 account = self._next_account(account)
+            if is_overdue:
+                self._overdue_at = trio.current_time() + self._period_limit_s
             await self._copy_head_signatures()
         except _RetryLater as reason:
             log.info("audit digests are postponed", reason=str(reason))
@@ -143,12 +152,19 @@ class DigestWriter:
         waiting = self._consensus.view.scan(Table.AUDIT_FILES, prefix=account_row(account), limit=1)
         return decode_record(waiting[0][1], AuditFileRecord) if waiting else None
 
-    def _is_due(self, account: AccountId) -> bool:
+    def _is_period_overdue(self) -> bool:
+        """Whether cluster time has stayed in one period for longer than a period lasts."""
+        now = self._consensus.cluster_time()
+        if now is not None and now // self._every_ns != self._period:
+            self._period, self._overdue_at = now // self._every_ns, trio.current_time() + self._period_limit_s
+        return trio.current_time() >= self._overdue_at
+
+    def _is_due(self, account: AccountId, *, is_overdue: bool) -> bool:
         now, file = self._consensus.cluster_time(), self._oldest_waiting(account)
         if now is None or file is None:
             return False
         is_begun = load_audit_chain(self._consensus.view, account).begun is not None
-        return file.announced // self._every_ns < now // self._every_ns or is_begun
+        return file.announced // self._every_ns < now // self._every_ns or is_begun or is_overdue
 
     async def _make(self, account: AccountId) -> bool:
         """Writes one digest, or resumes one that was begun. Returns False if its name is taken."""

@@ -40,6 +40,23 @@ async def test_digest_is_made_once_an_hour_for_accounts_with_new_files() -> None
     assert len(region.consensus.proposed) == proposed
 
 
+async def test_digests_stay_hourly_while_cluster_time_stands_still(autojump_clock: Any) -> None:
+    """Cluster time stands still after a majority's clocks were set back."""
+    region = SignedRegion()
+    maker = region.maker()
+    for number in (1, 2):
+        region.announce(number)
+        await maker.look()
+        await trio.sleep(HOUR_S - 1)
+        await maker.look()
+        assert len(region.store.digests()) == number - 1
+        await trio.sleep(2 * writer.LOOK_EVERY_S)
+        await maker.look()
+    first, second = region.store.digests()
+    assert (files_in([first]), files_in([second])) == (["AWSLogs/1.json.gz"], ["AWSLogs/2.json.gz"])
+    assert first["digestEndTime"] == second["digestStartTime"] < second["digestEndTime"]
+
+
 async def test_whoever_leads_next_makes_the_very_same() -> None:
     """The leader is killed at every step: before and after each command and each stored object."""
 
