@@ -19,6 +19,7 @@ from typing import Annotated, Any, Final, Protocol, TypeVar
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
@@ -165,6 +166,15 @@ class BackingKey(Record, frozen=True):
     created: ClusterTime
     rotation: RotationType
     index: LogIndex  # The log entry that created it. A rotated key encrypts only once that entry is settled (L10).
+    held: Annotated[bool, Since(3)] = False
+    """Whether it waits to become current. It decrypts already, because a related key may be one step ahead."""
+    description: Annotated[str | None, Since(3)] = None  # This and `valid_to`: see `KeyRecord.materials`.
+    valid_to: Annotated[ClusterTime | None, Since(3)] = None
+
+    @property
+    def is_bound(self) -> bool:
+        """Whether it is a permanent part of its key. Held material is not, until a rotation to it is requested."""
+        return not self.held or self.rotation is not RotationType.INITIAL
 
     def __repr__(self) -> str:
         return f"BackingKey(id={self.id.hex()}, created={self.created}, rotation={self.rotation.name})"
@@ -200,7 +210,7 @@ class KeyRecord(Record, frozen=True):
     account: AccountId
     created: ClusterTime
     state: KeyState
-    backing_keys: tuple[BackingKey, ...]  # Oldest first; the last one encrypts. Empty until a first import.
+    backing_keys: tuple[BackingKey, ...]  # In the order of their arrival. Empty until a first import.
     spec: str = SYMMETRIC_DEFAULT
     usage: str = ENCRYPT_DECRYPT
     origin: str = AWS_KMS
@@ -218,13 +228,35 @@ class KeyRecord(Record, frozen=True):
     """The other accounts that the policy may give access, or `*`. Sorted; each has a row in SHARED_KEYS."""
     public_key: Annotated[bytes, Since(2)] = b""  # For a key pair: SubjectPublicKeyInfo, DER.
     imported: Annotated[Imported | None, Since(2)] = None  # Set if and only if the origin is EXTERNAL.
+    current_id: Annotated[bytes, Since(3)] = b""  # The backing key that encrypts. Empty if that is the last one.
+
+    @property
+    def materials(self) -> tuple[BackingKey, ...]:
+        """The backing keys, each with the description and expiry of its import.
+
+        Those of the first one are stored in `imported`, where version 2 has them.
+        """
+        imported, backing_keys = self.imported, self.backing_keys
+        if imported is None or not backing_keys:
+            return backing_keys
+        first = replace(backing_keys[0], description=imported.description, valid_to=imported.valid_to)
+        return (first, *backing_keys[1:])
+
+    @property
+    def held(self) -> tuple[BackingKey, ...]:
+        return tuple(backing_key for backing_key in self.backing_keys if backing_key.held)
 
     def lacks_material(self, now: ClusterTime) -> bool:
-        """Whether imported material is missing, deleted or expired. Expired material is erased only later."""
+        """Whether any bound imported material is missing, deleted or expired. Expired material is erased only later."""
         if self.imported is None:
             return False
         valid_to = self.imported.valid_to
-        return not self.backing_keys or not self.current.token or (valid_to is not None and valid_to <= now)
+        if not self.backing_keys or (valid_to is not None and valid_to <= now):
+            return True
+        for one in self.backing_keys:
+            if (not one.token or (one.valid_to is not None and one.valid_to <= now)) and one.is_bound:
+                return True
+        return False
 
     def state_at(self, now: ClusterTime) -> KeyState:
         """Returns the key state that callers see, for a key outside custom key stores."""
@@ -234,7 +266,7 @@ class KeyRecord(Record, frozen=True):
     @property
     def current(self) -> BackingKey:
         """The backing key that encrypts."""
-        return self.backing_keys[-1]
+        return (self.backing_key(self.current_id) if self.current_id else None) or self.backing_keys[-1]
 
     def backing_key(self, backing_key_id: bytes) -> BackingKey | None:
         """The backing key that a blob names, or None. The search begins with the newest, which most blobs name."""

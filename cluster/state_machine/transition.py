@@ -236,7 +236,7 @@ class Transition:
     def add_backing_key(self, key: KeyRecord, backing: NewBackingKey, rotation: RotationType) -> KeyRecord:
         if key.backing_key(backing.id) is not None:
             raise KMSInternalException("The new backing key's id is taken: try again")
-        return replace(key, backing_keys=(*key.backing_keys, self.accept(backing, rotation)))
+        return replace(key, backing_keys=(*key.backing_keys, self.accept(backing, rotation)), current_id=b"")
 
 
 def check_backing_key(backing: NewBackingKey, spec: str) -> None:

@@ -119,16 +119,19 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
         decrypt a new ciphertext. Otherwise raises the same errors as `blob_key`.
         """
         if self._current is None:
-            newest = self.record.current
+            record = self.record
+            newest = record.current
             # Every node has the first backing key: callers learn a key's id only after CreateKey is applied everywhere.
-            came_later = len(self.record.backing_keys) > 1 or self.record.imported is not None
-            if came_later and newest.index > self._consensus.settled_index:
-                raise NotSettledYet(newest.index)
+            # A replica's id is known earlier. A key with imported material works only on nodes that have all of it.
+            came_later = len(record.backing_keys) > 1 or record.imported is not None or record.key_id.startswith("mrk-")
+            index = newest.index if record.imported is None else max(one.index for one in record.backing_keys)
+            if came_later and index > self._consensus.settled_index:
+                raise NotSettledYet(index)
             self._current = self._blob_keys.get(newest.id) or self._unwrap(newest.id, newest.token)
         return self._current
 
     def blob_key(self, backing_key_id: bytes) -> BlobKey | None:
-        """Returns the backing key with that id, or None if this KMS key never had it.
+        """Returns the backing key with that id, or None if this KMS key doesn't have it.
 
         Raises KeyUnavailableException if this node lacks the domain key generation that it is sealed under.
         """
@@ -136,7 +139,15 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
         if ready is not None:
             return ready
         backing = self.record.backing_key(backing_key_id)
-        return None if backing is None else self._unwrap(backing.id, backing.token)
+        if backing is None or not backing.token:
+            return None
+        if backing.is_bound or backing.valid_to is None:
+            return self._unwrap(backing.id, backing.token)
+        # The key's state doesn't reflect the expiry of pending material, so that is checked at each use.
+        now = self._consensus.cluster_time()
+        if now is None or backing.valid_to <= now:
+            return None
+        return BlobKey(self.record.key_id, backing.id, self.open(backing.token, token_meta(self.record, backing.id)))
 
     def _unwrap(self, backing_key_id: bytes, token: bytes) -> BlobKey:
         record = self.record

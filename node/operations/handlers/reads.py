@@ -41,6 +41,7 @@ from keycluster.cluster.schema.records import (
     load_members,
 )
 from keycluster.cluster.state_machine.describe import expiry_of, key_material_id, key_metadata, unix_seconds
+from keycluster.cluster.state_machine.key_material import material_state
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import hsm_clusters, nodes
 from keycluster.cluster.wire import operations as wire
@@ -201,7 +202,7 @@ def list_key_rotations(call: Invocation, request: wire.ListKeyRotationsRequest) 
     shown = [
         backing
         for backing in key.backing_keys
-        if scope == "ALL_KEY_MATERIAL" or backing.rotation is not RotationType.INITIAL
+        if scope == "ALL_KEY_MATERIAL" or not (backing.held or backing.rotation is RotationType.INITIAL)
     ]
     left = shown if after is None else shown[_index_after(shown, after) :]
     page = _page(call, listing, left, limit, position=lambda backing: backing.id.hex())
@@ -218,13 +219,13 @@ def _index_after(shown: list[BackingKey], position: str) -> int:
 
 
 def _rotation_entry(call: Invocation, key: KeyRecord, backing: BackingKey) -> wire.RotationsListEntry:
-    rotated = backing.rotation is not RotationType.INITIAL
+    rotated = backing.rotation is not RotationType.INITIAL and not backing.held
     entry = wire.RotationsListEntry(
         key_id=key.key_id,
         key_material_id=key_material_id(key.key_id, backing.id),
-        key_material_state="CURRENT" if backing is key.current else "NON_CURRENT",
+        key_material_state=material_state(key, backing),
         rotation_date=unix_seconds(backing.created) if rotated else None,
-        rotation_type=_ROTATION_TYPES.get(backing.rotation),
+        rotation_type=_ROTATION_TYPES.get(backing.rotation) if rotated else None,
     )
     if key.imported is None:
         return entry
