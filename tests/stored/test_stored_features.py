@@ -38,8 +38,10 @@ from tests.support.stored.stored_region import (
     SHARES,
     TRAIL,
     StoredRegion,
-    unpack,
+    runnable,
 )
+
+pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same archive.
 
 WITH_FEATURES = [name for name in ARCHIVES if not name.endswith("0.1.0")]
 assert WITH_FEATURES, "archives that are lost would be tests that are skipped"
@@ -47,9 +49,8 @@ assert WITH_FEATURES, "archives that are lost would be tests that are skipped"
 
 @pytest.fixture(params=WITH_FEATURES)
 def region(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoredRegion]:
-    unpacked = unpack(ARCHIVES[request.param], tmp_path)
-    yield unpacked
-    unpacked.end()
+    with runnable(ARCHIVES[request.param], tmp_path) as unpacked:
+        yield unpacked
 
 
 def records(region: StoredRegion, *filters: str) -> list[dict]:

@@ -25,7 +25,9 @@ from tests.support.stored.contents import (
     check_contents,
     repeat,
 )
-from tests.support.stored.stored_region import ARCHIVES, StoredKey, StoredRegion, unpack
+from tests.support.stored.stored_region import ARCHIVES, StoredKey, StoredRegion, runnable
+
+pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same archive.
 
 FOLDER = Path(__file__).parent
 assert ARCHIVES, "archives that are lost would be tests that are skipped"
@@ -39,9 +41,8 @@ WRAPS_GONE_S_MAX = 40.0
 @pytest.fixture
 def region(request: pytest.FixtureRequest, tmp_path: Path) -> Iterator[StoredRegion]:
     """A copy of the archive that the test names. Its processes are killed after the test."""
-    unpacked = unpack(ARCHIVES[request.param], tmp_path)
-    yield unpacked
-    unpacked.end()
+    with runnable(ARCHIVES[request.param], tmp_path) as unpacked:
+        yield unpacked
 
 
 @pytest.mark.parametrize("region", ARCHIVES, indirect=True)

@@ -24,6 +24,7 @@ The nodes' addresses are part of their stored state, so they can't be changed. T
 else uses. If they are in use, the region waits for them.
 """
 
+import fcntl
 import io
 import lzma
 import os
@@ -33,7 +34,8 @@ import subprocess
 import sys
 import tarfile
 import time
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
+from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
 from typing import Any, BinaryIO, Final
@@ -151,6 +153,22 @@ def unpack(archive: Path, folder: Path) -> "StoredRegion":
         tar.extraction_filter = getattr(tarfile, "data_filter", None)  # Debian 12's Python has no `data_filter`.
         tar.extractall(folder)
     return StoredRegion(folder)
+
+
+@contextmanager
+def runnable(archive: Path, folder: Path) -> Iterator["StoredRegion"]:
+    """Unpacks a region whose nodes will be started, and kills them on exit.
+
+    All copies of an archive have the same addresses and CA, so a client can't tell their nodes apart. A lock on the
+    archive makes pytest's workers take turns.
+    """
+    with archive.open("rb") as lock:
+        fcntl.flock(lock, fcntl.LOCK_EX)
+        region = unpack(archive, folder)
+        try:
+            yield region
+        finally:
+            region.end()
 
 
 class StoredRegion:
