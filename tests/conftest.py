@@ -1,5 +1,6 @@
 """Settings for all tests: Hypothesis's profile, the order of files, and the tests that count as slow."""
 
+import gc
 from pathlib import Path
 
 import pytest
@@ -29,3 +30,14 @@ def pytest_collection_modifyitems(items: list[pytest.Item]) -> None:
         if directory(item) in END_TO_END and item.get_closest_marker("smoke") is None:
             item.add_marker("slow")
     items.sort(key=lambda item: LONG.index(directory(item)) if directory(item) in LONG else len(LONG))
+
+
+@pytest.fixture(autouse=True, scope="module")
+def _short_collections() -> None:
+    """Exempts the objects that outlive a test file from garbage collection.
+
+    A full collection over all of pytest's objects pauses the process for longer than the lease of a node that runs in
+    it.
+    """
+    gc.collect()
+    gc.freeze()
