@@ -1,0 +1,126 @@
+"""Builds the ASGI application from the sections in `pages/`."""
+
+import importlib
+import pkgutil
+import traceback
+from collections.abc import Sequence
+from functools import partial
+from typing import Final
+
+import structlog
+import trio
+from starlette.applications import Starlette
+from starlette.requests import ClientDisconnect, Request
+from starlette.responses import RedirectResponse, Response
+from starlette.routing import Route
+from starlette.types import ASGIApp
+
+from keycluster.client.errors import KeyclusterError
+from keycluster.console import pages
+from keycluster.console.failures import SESSION_ENDED, Failure, failure_of
+from keycluster.console.formatting import url
+from keycluster.console.forms import BadInput, parse_fields, read_form
+from keycluster.console.login import Login
+from keycluster.console.page import Handler, Page, Section
+from keycluster.console.security import SecurityMiddleware, tokens_match
+from keycluster.console.sessions import Sessions
+from keycluster.console.settings import Settings
+from keycluster.console.templating import static_files
+
+REQUEST_S_MAX: Final = 60.0
+
+STALE_FORM: Final = Failure(403, "The form has expired", "Nothing was changed. Reload the page and try again.")
+NO_SUCH_PAGE: Final = Failure(404, "Not found", "The console has no page at this address.")
+TOO_SLOW: Final = Failure(504, "The request took too long", "If it was a change, check whether it took effect.")
+INTERNAL_ERROR: Final = Failure(500, "The console had an internal error", "Its log has the details.")
+
+_log = structlog.get_logger()
+
+
+def sections() -> list[Section]:
+    """Imports the modules in `pages/`, and returns their sections in the order of the navigation."""
+    names = [module.name for module in pkgutil.iter_modules(pages.__path__, f"{pages.__name__}.")]
+    found = [getattr(importlib.import_module(name), "SECTION", None) for name in names]
+    return sorted((section for section in found if section is not None), key=lambda section: section.order)
+
+
+def build_app(settings: Settings, sessions: Sessions, login: Login) -> ASGIApp:
+    found = sections()
+    dispatcher = Dispatcher(settings, sessions, [section for section in found if section.icon])
+    # Fixed segments come first, so that /keys/new isn't taken for the key "new".
+    page_routes = sorted(
+        (route for section in found for route in section.routes),
+        key=lambda route: ["{" in segment for segment in route.path.split("/")],
+    )
+    routes = [
+        Route("/static/{name}", _static),
+        *login.routes(),
+        *(Route(each.path, partial(dispatcher.dispatch, each.handler), methods=[each.method]) for each in page_routes),
+        Route("/{path:path}", partial(dispatcher.dispatch, _no_such_page)),
+    ]
+    return SecurityMiddleware(Starlette(routes=routes), settings)
+
+
+async def _static(request: Request) -> Response:
+    if (file := static_files().get(request.path_params["name"])) is None:
+        return Response(status_code=404)
+    return Response(file.content, media_type=file.media_type, headers={"Cache-Control": "max-age=31536000, immutable"})
+
+
+async def _no_such_page(page: Page) -> Response:
+    return _error_page(page, NO_SUCH_PAGE)
+
+
+def _error_page(page: Page, failure: Failure) -> Response:
+    return page.render("error_fragment.html" if page.is_fragment else "error.html", failure=failure)
+
+
+class Dispatcher:
+    """Runs a page's handler after checking the session and the CSRF token, and turns its errors into pages."""
+
+    def __init__(self, settings: Settings, sessions: Sessions, navigation: Sequence[Section]) -> None:
+        self._settings = settings
+        self._sessions = sessions
+        self._navigation = navigation
+
+    async def dispatch(self, handler: Handler, request: Request) -> Response:
+        token = request.cookies.get(self._settings.cookie_name("session"), "")
+        # A page that refreshes itself must not keep an unattended session alive.
+        session = self._sessions.find(token, is_activity="x-fragment" not in request.headers)
+        if session is None:
+            return _to_login(request, has_ended=bool(token))
+        page = Page(request, session, self._settings, self._navigation)
+        failure = TOO_SLOW
+        try:
+            with trio.move_on_after(REQUEST_S_MAX):
+                return await _run(handler, page)
+        except SESSION_ENDED:
+            await self._sessions.close(token)
+            return _to_login(request, has_ended=True)
+        except (KeyclusterError, BadInput) as error:
+            failure = failure_of(error)
+        except ClientDisconnect:
+            return Response(status_code=400)
+        except Exception as error:  # noqa: BLE001
+            # The exception's message is left out, because it may quote plaintext or a secret.
+            stack = "".join(traceback.format_tb(error.__traceback__))
+            _log.error("page failed", handler=handler.__qualname__, error=type(error).__name__, stack=stack)
+            failure = INTERNAL_ERROR
+        return _error_page(page, failure)
+
+
+async def _run(handler: Handler, page: Page) -> Response:
+    page.query = parse_fields(page.request.scope["query_string"])
+    if page.request.method == "POST":
+        page.form = await read_form(page.request)
+        if not tokens_match(page.form.text("csrf_token"), page.session.csrf_token):
+            return _error_page(page, STALE_FORM)
+    return await handler(page)
+
+
+def _to_login(request: Request, *, has_ended: bool) -> Response:
+    if "x-fragment" in request.headers:
+        return Response(status_code=401)
+    target = b"?".join(filter(None, [request.scope["raw_path"], request.scope["query_string"]])).decode("latin-1")
+    wanted = target if request.method == "GET" and target != "/" else None
+    return RedirectResponse(url("/login", next=wanted, ended="1" if has_ended else None), 303)

@@ -1,0 +1,106 @@
+"""Formats values for pages, links and shell commands. Templates have all of these as filters or functions."""
+
+import json
+import shlex
+import time
+from datetime import UTC, datetime
+from typing import Final
+from urllib.parse import quote, urlencode
+
+import msgspec
+
+UNITS: Final = (("day", 86_400), ("hour", 3_600), ("minute", 60), ("second", 1))
+MISSING: Final = "\N{EN DASH}"
+
+
+def url(path: str, /, *segments: object, **query: object) -> str:
+    """Builds a link: `url("/keys", key_id, "grants", marker=marker)`. Empty query values are left out."""
+    joined = "/".join([path.rstrip("/"), *(quote(str(segment), safe="") for segment in segments)]) or "/"
+    encoded = urlencode({name: value for name, value in query.items() if value not in (None, "")}, doseq=True)
+    return f"{joined}?{encoded}" if encoded else joined
+
+
+def cli(*arguments: object, **options: object) -> str:
+    """Builds a `keycluster` command that is safe to paste into a shell: `cli("key", "create", description=text)`.
+
+    An option is left out if it is None, False or empty, is a flag if it is True, and is repeated for a list.
+    """
+    words = ["keycluster", *(_shell_word(str(argument)) for argument in arguments)]
+    for name, given in options.items():
+        flag = "--" + name.rstrip("_").replace("_", "-")
+        for value in given if isinstance(given, list | tuple) else [given]:
+            if value is True:
+                words.append(flag)
+            elif value is not None and value is not False and value != "":
+                separator = "=" if str(value).startswith("-") else " "  # Or it would be read as another option.
+                words.append(f"{flag}{separator}{_shell_word(str(value))}")
+    return " ".join(words)
+
+
+def _shell_word(text: str) -> str:
+    """Quotes a word. Control characters are escaped, because a terminal acts on them when they are pasted."""
+    if text.isprintable():
+        return shlex.quote(text)
+    escaped = (
+        char if char.isprintable() and char not in "'\\!" else "".join(f"\\x{byte:02x}" for byte in char.encode())
+        for char in text
+    )
+    return f"$'{''.join(escaped)}'"
+
+
+def timestamp(moment: float | None, pattern: str = "%Y-%m-%d %H:%M:%S UTC") -> str:
+    """Formats Unix seconds in UTC."""
+    return MISSING if moment is None else datetime.fromtimestamp(moment, UTC).strftime(pattern)
+
+
+def duration(seconds: float) -> str:
+    """Formats a duration in its largest unit, rounded down: `3 hours`."""
+    unit, size = next(((unit, size) for unit, size in UNITS if seconds >= size), UNITS[-1])
+    return plural(int(seconds // size), unit)
+
+
+def ago(moment: float | None) -> str:
+    """Formats Unix seconds relative to now: `3 hours ago` or `in 7 days`."""
+    if moment is None:
+        return "never"
+    elapsed = time.time() - moment
+    if abs(elapsed) < 5:
+        return "just now"
+    # Without the margin, a deadline set a moment ago for 7 days would read "in 6 days".
+    return f"{duration(elapsed)} ago" if elapsed > 0 else f"in {duration(-elapsed * 1.001)}"
+
+
+def number(value: float | None) -> str:
+    return MISSING if value is None else f"{value:,}"
+
+
+def plural(count: int, noun: str, nouns: str = "") -> str:
+    """Formats a count with its noun: `1 key`, `2,000 keys`."""
+    return f"{count:,} {noun if count == 1 else nouns or noun + 's'}"
+
+
+def size(count: float | None) -> str:
+    """Formats a number of bytes: `1.5 MiB`."""
+    if count is None:
+        return MISSING
+    for unit in ("B", "KiB", "MiB", "GiB"):
+        if count < 1024:
+            return f"{count:,.0f} {unit}" if unit == "B" or count >= 10 else f"{count:.1f} {unit}"
+        count /= 1024
+    return f"{count:,.1f} TiB"
+
+
+def resource(arn: str) -> str:
+    """Shortens an ARN to its last part, such as `user/alice`. Returns any other string unchanged."""
+    parts = arn.split(":", 5)
+    return parts[5] if len(parts) == 6 and parts[0] == "arn" else arn
+
+
+def pretty_json(value: object) -> str:
+    """Indents a JSON document, or a value as JSON. A string that isn't JSON is returned unchanged."""
+    if not isinstance(value, str):
+        return json.dumps(msgspec.to_builtins(value), indent=2, ensure_ascii=False)
+    try:
+        return msgspec.json.format(value, indent=2)
+    except (msgspec.DecodeError, RecursionError):
+        return value

@@ -1,0 +1,117 @@
+"""The interface between the console and the modules in `pages/`.
+
+    SECTION = Section("Keys", "/keys", icon="key", order=20)
+
+    @SECTION.post("/keys/{key_id}/disable")
+    async def disable(page: Page) -> Response:
+        key_id = page.path["key_id"]
+        await page.client.disable_key(key_id=key_id)
+        return page.redirect(url("/keys", key_id), "The key is disabled.", cli("key", "disable", key_id))
+
+A handler runs only for a logged-in user, and for a POST only with the session's CSRF token. If it raises a
+`KeyclusterError` or `BadInput`, the user gets an error page. A GET handler must not change anything.
+"""
+
+from collections.abc import Awaitable, Callable, Mapping, Sequence
+from dataclasses import dataclass, field
+
+from starlette.requests import Request
+from starlette.responses import HTMLResponse, RedirectResponse, Response
+
+from keycluster.client.key_client import KeyClient
+from keycluster.console.failures import Failure
+from keycluster.console.formatting import url
+from keycluster.console.forms import Fields
+from keycluster.console.sessions import Caller, Notice, Session
+from keycluster.console.settings import Settings
+from keycluster.console.templating import templates
+
+Handler = Callable[["Page"], Awaitable[Response]]
+
+
+@dataclass(frozen=True, slots=True)
+class PageRoute:
+    method: str
+    path: str
+    handler: Handler
+
+
+@dataclass(slots=True)
+class Section:
+    """The routes of one subject, and its entry in the navigation."""
+
+    title: str
+    path: str
+    """The navigation highlights this entry on all pages below this path."""
+    icon: str = ""
+    """A name from templates/icons.html. A section without an icon has no entry of its own."""
+    order: int = 100
+    routes: list[PageRoute] = field(default_factory=list)
+
+    def get(self, path: str) -> Callable[[Handler], Handler]:
+        return self._route("GET", path)
+
+    def post(self, path: str) -> Callable[[Handler], Handler]:
+        return self._route("POST", path)
+
+    def _route(self, method: str, path: str) -> Callable[[Handler], Handler]:
+        def register(handler: Handler) -> Handler:
+            self.routes.append(PageRoute(method, path, handler))
+            return handler
+
+        return register
+
+
+@dataclass(slots=True, repr=False)
+class Page:
+    """One request of a logged-in user. Templates see it as `page`."""
+
+    request: Request
+    session: Session
+    settings: Settings
+    navigation: Sequence[Section]
+    query: Fields = field(default_factory=Fields)
+    form: Fields = field(default_factory=Fields)
+
+    @property
+    def client(self) -> KeyClient:
+        """The user's own connection to the region."""
+        return self.session.client
+
+    @property
+    def caller(self) -> Caller:
+        return self.session.caller
+
+    @property
+    def region(self) -> str:
+        return self.session.region.name
+
+    @property
+    def path(self) -> Mapping[str, str]:
+        """The parameters in the route's path."""
+        return self.request.path_params
+
+    @property
+    def is_fragment(self) -> bool:
+        """Whether console.js requests a part of a page, for `ui.lazy` or `ui.live`."""
+        return "x-fragment" in self.request.headers
+
+    def with_query(self, **changes: object) -> str:
+        """Returns this page's URL with some query parameters replaced. None removes one."""
+        kept = {name: self.query.all(name) for name, _ in self.query.pairs}
+        return url("", *self.request.scope["path"].split("/")[1:], **(kept | changes))
+
+    def take_notice(self) -> Notice | None:
+        notice, self.session.notice = self.session.notice, None
+        return notice
+
+    def render(self, template: str, /, *, failure: Failure | None = None, **values: object) -> Response:
+        """Renders a template. A `failure` sets the status, and base.html shows it above the content."""
+        content = templates().get_template(template).render(page=self, failure=failure, **values)
+        return HTMLResponse(content, 200 if failure is None else failure.status)
+
+    def redirect(self, location: str, notice: str = "", command: str = "") -> Response:
+        """Ends a successful POST. The next page shows the notice and the equivalent CLI command."""
+        if notice:
+            self.session.notice = Notice(notice, command)
+        return RedirectResponse(location, 303)

@@ -1,0 +1,130 @@
+"""Login sessions. Each holds one user's credentials and connection, in memory only."""
+
+import hashlib
+import math
+import secrets
+import time
+from dataclasses import dataclass, field
+from typing import Final
+
+import trio
+
+from keycluster.client import system
+from keycluster.client.endpoints import Credentials, Endpoints
+from keycluster.client.key_client import KeyClient
+from keycluster.console.settings import RegionAddress, Settings
+
+SESSIONS_MAX: Final = 500
+"""Each session holds a connection to a node, or to each node while it shows the overview."""
+ACCOUNT_SESSIONS_MAX: Final = 200
+PRINCIPAL_SESSIONS_MAX: Final = 10
+"""A further login ends the principal's least recently used session."""
+CALL_S_MAX: Final = 10.0
+SWEEP_S: Final = 5.0
+
+
+class TooManySessions(Exception):
+    """The console or the account has reached its limit. Other principals' sessions are never ended to make space."""
+
+
+@dataclass(frozen=True, slots=True)
+class Caller:
+    arn: str
+    account: str
+
+
+@dataclass(frozen=True, slots=True)
+class Notice:
+    """A message about a completed action, shown once on the next page."""
+
+    text: str
+    command: str = ""
+
+
+@dataclass(slots=True, repr=False)
+class Session:
+    client: KeyClient
+    credentials: Credentials
+    region: RegionAddress
+    caller: Caller
+    expires: float
+    """On the clock `system.machine_seconds`, which keeps counting while a laptop sleeps."""
+    last_used: float
+    csrf_token: str = field(default_factory=secrets.token_urlsafe)
+    notice: Notice | None = None
+
+
+def digest(token: str) -> bytes:
+    """Hashes a secret token for use as a dictionary key, so that the time of a lookup reveals nothing about it."""
+    return hashlib.sha256(token.encode()).digest()
+
+
+class Sessions:
+    def __init__(self, settings: Settings) -> None:
+        self._settings = settings
+        self._sessions: dict[bytes, Session] = {}
+
+    def __len__(self) -> int:
+        return len(self._sessions)
+
+    async def open(self, region: RegionAddress, credentials: Credentials, *, until: float = math.inf) -> str:
+        """Logs in to the region, and returns the cookie's value. `until` caps the session, in Unix seconds.
+
+        Raises `TooManySessions` and the client's errors.
+        """
+        client = KeyClient(Endpoints(region.name, region.nodes, credentials, region.ca_file), timeout=CALL_S_MAX)
+        await client.open()
+        try:
+            identity = await client.sts.get_caller_identity()
+            caller = Caller(identity.arn, identity.account)
+            replaced = self._make_space(caller)
+        except BaseException:
+            await client.aclose()
+            raise
+        token, now = secrets.token_urlsafe(), system.machine_seconds()
+        expires = now + min(self._settings.session_s, until - time.time())
+        self._sessions[digest(token)] = Session(client, credentials, region, caller, expires, last_used=now)
+        if replaced is not None:
+            await replaced.client.aclose()
+        return token
+
+    def _make_space(self, caller: Caller) -> Session | None:
+        """Removes and returns the session that a new one replaces, if any. Raises `TooManySessions`."""
+        own = [key for key, session in self._sessions.items() if session.caller == caller]
+        if len(own) >= PRINCIPAL_SESSIONS_MAX:
+            return self._sessions.pop(min(own, key=lambda key: self._sessions[key].last_used))
+        if len(self._sessions) >= SESSIONS_MAX:
+            raise TooManySessions(f"The console has reached its limit of {SESSIONS_MAX} sessions.")
+        if sum(session.caller.account == caller.account for session in self._sessions.values()) >= ACCOUNT_SESSIONS_MAX:
+            raise TooManySessions(f"Your account has reached its limit of {ACCOUNT_SESSIONS_MAX} sessions.")
+        return None
+
+    def find(self, token: str, *, is_activity: bool = True) -> Session | None:
+        """Returns the live session for a cookie. Activity restarts its idle timeout."""
+        session = self._sessions.get(digest(token))
+        if session is None or self._has_expired(session):
+            return None
+        if is_activity:
+            session.last_used = system.machine_seconds()
+        return session
+
+    def _has_expired(self, session: Session) -> bool:
+        return system.machine_seconds() >= min(session.expires, session.last_used + self._settings.idle_s)
+
+    async def close(self, token: str) -> None:
+        await self._close(digest(token))
+
+    async def _close(self, key: bytes) -> None:
+        if (session := self._sessions.pop(key, None)) is not None:
+            await session.client.aclose()
+
+    async def run(self) -> None:
+        """Drops expired sessions with their credentials, and all sessions when it is cancelled."""
+        try:
+            while True:
+                await trio.sleep(SWEEP_S)
+                for key in [key for key, session in self._sessions.items() if self._has_expired(session)]:
+                    await self._close(key)
+        finally:
+            for key in list(self._sessions):
+                await self._close(key)  # Closing a client is shielded from cancellation.

@@ -1,0 +1,77 @@
+// The theme switch, copy buttons, and parts of a page that load late or refresh. Pages and forms work without it.
+"use strict";
+
+const root = document.documentElement;
+if (localStorage.theme) root.dataset.theme = localStorage.theme;
+
+function toggleTheme() {
+  const isDark = root.dataset.theme ? root.dataset.theme === "dark" : matchMedia("(prefers-color-scheme: dark)").matches;
+  localStorage.theme = root.dataset.theme = isDark ? "light" : "dark";
+}
+
+async function copy(button) {
+  await navigator.clipboard.writeText(button.parentElement.querySelector("code").textContent);
+  button.classList.add("copied");
+  setTimeout(() => button.classList.remove("copied"), 1200);
+}
+
+const FOCUSABLE = "a[href], button, summary, [tabindex]";
+const shown = new WeakMap();
+
+// Replaces an element's content with a fragment that the server has rendered and escaped.
+async function load(element, url) {
+  try {
+    const response = await fetch(url, { headers: { "X-Fragment": "1" }, signal: AbortSignal.timeout(65000) });
+    if (response.status === 401) return location.reload();
+    const html = await response.text();
+    if (shown.get(element) !== html) {
+      const focused = [...element.querySelectorAll(FOCUSABLE)].indexOf(document.activeElement);
+      element.innerHTML = html;
+      element.querySelectorAll(FOCUSABLE)[focused]?.focus({ preventScroll: true });
+      shown.set(element, html);
+      activate(element);
+    }
+  } catch {
+    showOffline(element);
+  }
+  element.removeAttribute("aria-busy");
+}
+
+function showOffline(element) {
+  shown.delete(element);
+  element.querySelectorAll(".loading, .offline").forEach((old) => old.remove());
+  const alert = Object.assign(document.createElement("p"), { className: "alert bad offline", role: "alert" });
+  alert.textContent = "The console doesn't respond, so this part is missing or out of date.";
+  element.prepend(alert);
+}
+
+async function refresh(element) {
+  while (element.isConnected) {
+    await new Promise((resolve) => setTimeout(resolve, element.dataset.seconds * 1000));
+    const selection = getSelection();
+    const isSelected = !selection.isCollapsed && element.contains(selection.anchorNode);
+    if (!document.hidden && !isSelected) await load(element, element.dataset.live);
+  }
+}
+
+function activate(parent) {
+  parent.querySelectorAll("[data-load]").forEach((element) => load(element, element.dataset.load));
+  parent.querySelectorAll("[data-live]").forEach(refresh);
+}
+
+document.addEventListener("DOMContentLoaded", () => activate(document));
+
+document.addEventListener("click", (event) => {
+  const button = event.target.closest("button");
+  if (button?.matches("[data-copy]")) copy(button);
+  if (button?.matches("[data-theme-toggle]")) toggleTheme();
+  if (button?.matches("[data-back]")) history.back();
+});
+
+// A double click must not create two keys. A download leaves the page in place, so the mark also expires.
+document.addEventListener("submit", (event) => {
+  const button = event.submitter;
+  if (button?.hasAttribute("aria-busy")) return event.preventDefault();
+  button?.setAttribute("aria-busy", "true");
+  setTimeout(() => button?.removeAttribute("aria-busy"), 10000);
+});

@@ -1,0 +1,15 @@
+"""One region and one console for all tests of this directory. Tests that use them are slow: mark them."""
+
+import pytest
+
+from tests.support.console.site import console_site
+from tests.support.region.dev_region import dev_region
+
+
+@pytest.fixture(scope="session")
+def site(tmp_path_factory):
+    with (
+        dev_region(tmp_path_factory.mktemp("console") / "region", "--nodes", "1") as region,
+        console_site(region) as it,
+    ):
+        yield it
