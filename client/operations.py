@@ -110,6 +110,12 @@ _REMOVE_ACCOUNT_FROM_ORGANISATION = changing(
 )
 _LIST_ORGANISATION_ACCOUNTS = reading("ListOrganisationAccounts", admin.ListOrganisationAccountsResponse)
 _LIST_ISSUERS = reading("ListIssuers", admin.ListIssuersResponse)
+_OFFER_REGION_LINK = changing("OfferRegionLink", admin.OfferRegionLinkResponse)
+_ACCEPT_REGION_LINK = changing("AcceptRegionLink", admin.AcceptRegionLinkResponse)
+_UPDATE_REGION_LINK = changing("UpdateRegionLink", admin.UpdateRegionLinkResponse)
+_REMOVE_REGION_LINK = changing("RemoveRegionLink", admin.RemoveRegionLinkResponse)
+_CONFIRM_REGION_LINK = changing("ConfirmRegionLink", admin.ConfirmRegionLinkResponse)
+_LIST_REGION_LINKS = reading("ListRegionLinks", admin.ListRegionLinksResponse)
 _LIST_ROLE_SESSIONS = reading("ListRoleSessions", access.ListRoleSessionsResponse)
 _REVOKE_ROLE_SESSIONS = changing("RevokeRoleSessions", access.RevokeRoleSessionsResponse)
 
@@ -1240,6 +1246,65 @@ class Operations(Calls):
         """Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."""
         request = admin.ListIssuersRequest(limit=limit, marker=marker)
         return await self._call(_LIST_ISSUERS, request, timeout)
+
+    async def offer_region_link(
+        self, *, peer_region: str, accounts: Sequence[str] | None = None, timeout: float | None = None
+    ) -> admin.OfferRegionLinkResponse:
+        """Creates this region's side of a link, and returns the offer for the other region."""
+        request = admin.OfferRegionLinkRequest(peer_region=peer_region, accounts=members(accounts))
+        return await self._call(_OFFER_REGION_LINK, request, timeout)
+
+    async def accept_region_link(
+        self,
+        *,
+        peer_region: str,
+        offer: str,
+        fingerprint: str,
+        addresses: Sequence[str] | None = None,
+        timeout: float | None = None,
+    ) -> admin.AcceptRegionLinkResponse:
+        """Accepts another region's offer of a link, if it has the given fingerprint."""
+        request = admin.AcceptRegionLinkRequest(
+            peer_region=peer_region, offer=offer, fingerprint=fingerprint, addresses=members(addresses)
+        )
+        return await self._call(_ACCEPT_REGION_LINK, request, timeout)
+
+    async def update_region_link(
+        self,
+        *,
+        peer_region: str,
+        add_accounts: Sequence[str] | None = None,
+        remove_accounts: Sequence[str] | None = None,
+        addresses: Sequence[str] | None = None,
+        timeout: float | None = None,
+    ) -> admin.UpdateRegionLinkResponse:
+        """Changes a link's accounts, or the addresses of the other region."""
+        request = admin.UpdateRegionLinkRequest(
+            peer_region=peer_region,
+            add_accounts=members(add_accounts),
+            remove_accounts=members(remove_accounts),
+            addresses=members(addresses),
+        )
+        return await self._call(_UPDATE_REGION_LINK, request, timeout)
+
+    async def remove_region_link(
+        self, *, peer_region: str, timeout: float | None = None
+    ) -> admin.RemoveRegionLinkResponse:
+        """Removes a link and destroys its keys. The other region keeps its replicas."""
+        request = admin.RemoveRegionLinkRequest(peer_region=peer_region)
+        return await self._call(_REMOVE_REGION_LINK, request, timeout)
+
+    async def confirm_region_link(
+        self, *, peer_region: str, timeout: float | None = None
+    ) -> admin.ConfirmRegionLinkResponse:
+        """Resumes a link that is held after a restore or recovery."""
+        request = admin.ConfirmRegionLinkRequest(peer_region=peer_region)
+        return await self._call(_CONFIRM_REGION_LINK, request, timeout)
+
+    async def list_region_links(self, *, timeout: float | None = None) -> admin.ListRegionLinksResponse:
+        """Lists the links to other regions, with their state and lag."""
+        request = admin.ListRegionLinksRequest()
+        return await self._call(_LIST_REGION_LINKS, request, timeout)
 
     async def list_role_sessions(
         self,

@@ -1187,6 +1187,62 @@ class SyncOperations(BlockingMethods[Operations]):
         """Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."""
         return self._run(lambda client: client.list_issuers(limit=limit, marker=marker, timeout=timeout))
 
+    def offer_region_link(
+        self, *, peer_region: str, accounts: Sequence[str] | None = None, timeout: float | None = None
+    ) -> admin.OfferRegionLinkResponse:
+        """Creates this region's side of a link, and returns the offer for the other region."""
+        return self._run(
+            lambda client: client.offer_region_link(peer_region=peer_region, accounts=accounts, timeout=timeout)
+        )
+
+    def accept_region_link(
+        self,
+        *,
+        peer_region: str,
+        offer: str,
+        fingerprint: str,
+        addresses: Sequence[str] | None = None,
+        timeout: float | None = None,
+    ) -> admin.AcceptRegionLinkResponse:
+        """Accepts another region's offer of a link, if it has the given fingerprint."""
+        return self._run(
+            lambda client: client.accept_region_link(
+                peer_region=peer_region, offer=offer, fingerprint=fingerprint, addresses=addresses, timeout=timeout
+            )
+        )
+
+    def update_region_link(
+        self,
+        *,
+        peer_region: str,
+        add_accounts: Sequence[str] | None = None,
+        remove_accounts: Sequence[str] | None = None,
+        addresses: Sequence[str] | None = None,
+        timeout: float | None = None,
+    ) -> admin.UpdateRegionLinkResponse:
+        """Changes a link's accounts, or the addresses of the other region."""
+        return self._run(
+            lambda client: client.update_region_link(
+                peer_region=peer_region,
+                add_accounts=add_accounts,
+                remove_accounts=remove_accounts,
+                addresses=addresses,
+                timeout=timeout,
+            )
+        )
+
+    def remove_region_link(self, *, peer_region: str, timeout: float | None = None) -> admin.RemoveRegionLinkResponse:
+        """Removes a link and destroys its keys. The other region keeps its replicas."""
+        return self._run(lambda client: client.remove_region_link(peer_region=peer_region, timeout=timeout))
+
+    def confirm_region_link(self, *, peer_region: str, timeout: float | None = None) -> admin.ConfirmRegionLinkResponse:
+        """Resumes a link that is held after a restore or recovery."""
+        return self._run(lambda client: client.confirm_region_link(peer_region=peer_region, timeout=timeout))
+
+    def list_region_links(self, *, timeout: float | None = None) -> admin.ListRegionLinksResponse:
+        """Lists the links to other regions, with their state and lag."""
+        return self._run(lambda client: client.list_region_links(timeout=timeout))
+
     def list_role_sessions(
         self,
         *,

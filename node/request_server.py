@@ -33,6 +33,7 @@ from keycluster.node.audit.use_reports import KeyUseReporter
 from keycluster.node.config import ListenerConfig, NodeConfig
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.key_stores.sessions import KeyStoreSessions
+from keycluster.node.links.server import LinkServer
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, NodeContext
 from keycluster.node.operations.handlers.admin import OperatorCall
 from keycluster.node.seal_config import sealing_regions
@@ -183,6 +184,14 @@ class RequestServer:
             settles_seconds=max(SETTLES_SECONDS, LEASES_TO_SETTLE * config.lease_ns / SECOND),
             tally=tally,
         )
+        self.links = LinkServer(
+            region=config.region,
+            node=config.node,
+            consensus=consensus,
+            keyring=keyring,
+            entropy=environment.entropy,
+            refusal=partial(self.dispatch.refusal, "a linked region's request"),
+        )
         self.native = NativeServer(
             context=self.context,
             dispatch=self.dispatch,
@@ -192,6 +201,7 @@ class RequestServer:
             join=self._admit,
             limits=server_limits(config.native.connections_max, config.processes),
             tally=tally.of("native"),
+            links=self.links,
         )
         self.aws = AwsServer(
             context=self.context,

@@ -33,6 +33,7 @@ from keycluster.node.issuers.fetcher import IssuerKeyFetcher
 from keycluster.node.key_stores.connector import KeyStoreConnector
 from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.monitor import KeyStoreMonitor
+from keycluster.node.links.supervisor import RegionLinks
 from keycluster.node.membership.admission import Admitter
 from keycluster.node.operations.handlers.admin import AdminHandlers, AuditStatus, OperatorCall
 from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
@@ -74,6 +75,13 @@ class NodeServices:
         self._key_stores = KeyStoreMonitor(node=config.node, consensus=consensus, sessions=server.key_stores)
         self._issuer_keys = IssuerKeyFetcher(
             node=config.node, consensus=consensus, keyring=keyring, dial=environment.dial_https
+        )
+        self.links = RegionLinks(
+            node=config.node,
+            consensus=consensus,
+            keyring=keyring,
+            entropy=environment.entropy,
+            network=environment.network,
         )
         audit = config.data / AUDIT_FOLDER
         store, self._store_actors = object_store(config, environment, signing_key=self._signing_key)
@@ -127,6 +135,7 @@ class NodeServices:
             servers=servers,
             deliver=self._deliver_now,
             dial_https=environment.dial_https,
+            links=self.links.describe,
         ).by_name()
         self._admitter = Admitter(
             secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
@@ -190,5 +199,6 @@ class NodeServices:
             ActorSpec("deletions in HSMs", self._hsm_deletions.run, OnFailure.RESTART),
             ActorSpec("key store monitor", self._key_stores.run, OnFailure.RESTART),
             ActorSpec("issuer keys", self._issuer_keys.run, OnFailure.RESTART),
+            ActorSpec("region links", self.links.run, OnFailure.RESTART),
             ActorSpec("backups", self._backups.run, OnFailure.RESTART),
         ]

@@ -25,6 +25,7 @@ CHANGE_NOTHING: Final = frozenset(
         "DescribeAccount",
         "ListIssuers",
         "ListOrganisationAccounts",
+        "ListRegionLinks",
         "ListServices",
         "CreateBackup",
         "ReadBackup",

@@ -51,6 +51,7 @@ class Purpose(StrEnum):
     HSM_PASSWORD = "hsm-password"  # Seals the passwords of `kmsuser`.  # noqa: S105
     RECOVERY = "recovery"  # Seals the key with which a restore authenticates the region's backups.
     ISSUER_TOKEN = "issuer-token"  # Seals the bearer tokens for OIDC discovery.  # noqa: S105
+    LINK = "link"  # Seals the private keys of links to other regions.
     MARKER = "marker"  # Authenticates the markers of paginated lists.
     STATE_ROW_MAC = "state-row-mac"
     STATE_SET_HASH = "state-set-hash"

@@ -32,6 +32,7 @@ from keycluster.cluster.schema import (  # Imported so that `CommandBody` includ
     import_commands,  # noqa: F401
     issuer_commands,  # noqa: F401
     key_store_commands,  # noqa: F401
+    link_commands,  # noqa: F401
     organisations,  # noqa: F401
     replay_commands,  # noqa: F401
     rotation_commands,  # noqa: F401

@@ -156,6 +156,11 @@ _RECORDED: Final = {
     "AddAccountToOrganisation": ("account", "organisation_id", "path"),
     "RemoveAccountFromOrganisation": ("account",),
     "ListOrganisationAccounts": ("limit", "marker"),
+    "OfferRegionLink": ("peer_region", "accounts"),
+    "AcceptRegionLink": ("peer_region", "fingerprint", "addresses"),
+    "UpdateRegionLink": ("peer_region", "add_accounts", "remove_accounts", "addresses"),
+    "RemoveRegionLink": ("peer_region",),
+    "ConfirmRegionLink": ("peer_region",),
 }
 """`Operation.recorded` of each operation. For one that isn't listed, no request field is recorded."""
 
@@ -459,6 +464,12 @@ _CATALOGUE: Final = (
     _operators("RemoveAccountFromOrganisation", "Removes an account from its organisation."),
     _operators("ListOrganisationAccounts", "Lists the accounts that are in organisations (paginated)."),
     _operators("ListIssuers", "Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."),
+    _operators("OfferRegionLink", "Creates this region's side of a link, and returns the offer for the other region."),
+    _operators("AcceptRegionLink", "Accepts another region's offer of a link, if it has the given fingerprint."),
+    _operators("UpdateRegionLink", "Changes a link's accounts, or the addresses of the other region."),
+    _operators("RemoveRegionLink", "Removes a link and destroys its keys. The other region keeps its replicas."),
+    _operators("ConfirmRegionLink", "Resumes a link that is held after a restore or recovery."),
+    _operators("ListRegionLinks", "Lists the links to other regions, with their state and lag."),
 )
 
 OPERATIONS: Final = {operation.name: operation for operation in (*_CATALOGUE, *IDENTITY_OPERATIONS)}

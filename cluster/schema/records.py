@@ -96,6 +96,7 @@ class Table(IntEnum):
     ISSUER_FETCHES = 91  # URL
     OIDC_PROVIDERS = 92  # account 12 ‖ URL
     DELETED_PROVIDERS = 93  # account 12 ‖ URL; the row is empty. The account accepts none of this issuer's tokens.
+    LINKS = 96  # the other region's name. Defined in `links.py`, from version 3 on.
 
 
 class KeyState(StrEnum):

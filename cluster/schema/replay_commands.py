@@ -34,6 +34,8 @@ class Revocation(StrEnum):
     SET_PROVIDER_TAG = "SetProviderTag"  # issuer's URL, tag key, tag value or None
     REMOVE_CLIENT_ID = "RemoveClientId"  # issuer's URL, client id
     REPLACE_AUTHORITIES = "ReplaceAuthorities"
+    REMOVE_LINK = "RemoveLink"  # region
+    REMOVE_LINK_ACCOUNT = "RemoveLinkAccount"  # region, account
     NARROW_GROUP_POLICY = "NarrowGroupPolicy"  # group, policy name, policy or None
     NARROW_MANAGED_POLICY = "NarrowManagedPolicy"  # policy ARN, -, the last default version's document
     DELETE_POLICY = "DeletePolicy"  # policy ARN

@@ -29,6 +29,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.schema.rotation import WRAPPED_BYTES, change_rotation, load_generations
 from keycluster.cluster.state_machine.apply_issuers import drop_discovered_keys
+from keycluster.cluster.state_machine.apply_links import hold_links
 from keycluster.cluster.state_machine.apply_region import HYBRID_KEY_BYTES, check_first, store_first
 from keycluster.cluster.state_machine.apply_spools import note_confirmed_restore
 from keycluster.cluster.state_machine.session_rows import drop_session
@@ -95,6 +96,7 @@ def restore_region(transition: Transition, body: commands.RestoreRegion) -> None
         delete_rows(state, table)
     _disconnect_key_stores(state)
     drop_discovered_keys(transition)
+    hold_links(state)
     store_first(state, transition.now, body.member, body.access_key)
     region = replace(transition.region, operators=transition.region.operators + 1, held_before=transition.now)
     store(state, Table.REGION, ONLY_ROW, replace(region, backup_time=body.backup_time))

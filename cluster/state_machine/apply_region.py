@@ -54,6 +54,7 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_generations
 from keycluster.cluster.state_machine import quotas, row_charges, session_rows
 from keycluster.cluster.state_machine.apply_identities import drop_access_key
+from keycluster.cluster.state_machine.apply_links import hold_links
 from keycluster.cluster.state_machine.apply_spools import note_removal
 from keycluster.cluster.state_machine.timekeeping import confirmed
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED, Transition
@@ -233,6 +234,7 @@ def recover_region(transition: Transition, body: commands.RecoverRegion) -> None
             store(state, Table.FORGOTTEN, member_row(member.node), forgotten)
             _remove(state, member)
     _put_member(state, replace(survivor, wanted=MemberRole.VOTER, state=MemberState.ACTIVE))
+    hold_links(state)
 
 
 def create_access_key(

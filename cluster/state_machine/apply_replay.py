@@ -34,6 +34,7 @@ from keycluster.cluster.schema.identities import (
     unique_id_of,
 )
 from keycluster.cluster.schema.limits import check_alias_name, check_tags, merge_tags
+from keycluster.cluster.schema.links import link_row, load_link
 from keycluster.cluster.schema.managed_policies import ManagedPolicyRecord, load_version
 from keycluster.cluster.schema.organisations import MembershipRecord, load_membership
 from keycluster.cluster.schema.records import (
@@ -54,6 +55,7 @@ from keycluster.cluster.schema.records import (
 from keycluster.cluster.schema.replay_commands import NOUNS, ReplayRevocation, Revocation
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_rotation
 from keycluster.cluster.state_machine import apply_grants, apply_identities, apply_imports, replay_issuers
+from keycluster.cluster.state_machine.apply_links import put_link
 from keycluster.cluster.state_machine.apply_managed_policies import put_version
 from keycluster.cluster.state_machine.apply_organisations import check_membership, put_membership
 from keycluster.cluster.state_machine.apply_region import deactivate_access_key
@@ -360,6 +362,18 @@ class _Replay:
         arn = issuer_arn(self.region.partition, AccountId(self.body.account), self.body.target)
         return None if make is None else Change(arn, make)
 
+    def remove_link(self) -> Change | None:
+        if load_link(self.state, self.body.target) is None:
+            return None
+        return Change(None, lambda transition: transition.state.delete(Table.LINKS, link_row(self.body.target)))
+
+    def remove_link_account(self) -> Change | None:
+        link = load_link(self.state, self.body.target)
+        if link is None or not link.allows(self.body.name):
+            return None
+        narrowed = replace(link, accounts=tuple(account for account in link.accounts if account != self.body.name))
+        return Change(None, lambda transition: put_link(transition.state, narrowed))
+
     def replace_authorities(self) -> Change | None:
         """Schedules new CA keys, unless they were replaced after `time`, the time of the original request."""
         authority = load_authority(self.state, "client")
@@ -390,6 +404,8 @@ _FINDERS: Final[dict[Revocation, Callable[[_Replay], Change | None]]] = {
     Revocation.SET_PROVIDER_TAG: _Replay.narrow_provider,
     Revocation.REMOVE_CLIENT_ID: _Replay.narrow_provider,
     Revocation.REPLACE_AUTHORITIES: _Replay.replace_authorities,
+    Revocation.REMOVE_LINK: _Replay.remove_link,
+    Revocation.REMOVE_LINK_ACCOUNT: _Replay.remove_link_account,
 }
 
 

@@ -8,7 +8,7 @@ from hashlib import sha256
 from typing import Final
 
 from keycluster.cluster.authorisation.resources import is_resource
-from keycluster.cluster.schema import commands, import_commands, issuer_commands, rotation_commands
+from keycluster.cluster.schema import commands, import_commands, issuer_commands, link_commands, rotation_commands
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, Command, Outcome, Receipt
 from keycluster.cluster.schema.records import ChangeRecord, Table, store
 from keycluster.cluster.state_machine.transition import Transition
@@ -34,6 +34,8 @@ REGIONS_CHANGES: Final = (
     rotation_commands.RetireDomainKey,
     rotation_commands.ActivateAuthorities,
     issuer_commands.UpdateIssuerKeys,
+    link_commands.ActivateRegionLink,
+    link_commands.UpdateLinkedRegion,
 )
 """The internal commands that are audited. The others change nothing that a caller can see, or only complete an
 operation that a caller requested."""

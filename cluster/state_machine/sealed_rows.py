@@ -16,6 +16,7 @@ from keycluster.cluster.crypto.token import TAG_BYTES, TokenInvalid, TokenMeta, 
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.issuers import DiscoveryRecord
 from keycluster.cluster.schema.key_stores import HsmClusterRecord, KeyStoreRecord
+from keycluster.cluster.schema.links import LinkRecord
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
     AuthorityRecord,
@@ -77,6 +78,7 @@ SEALED_FIELDS: Final[Mapping[int, SealedFields]] = {
     Table.KEY_STORES: SealedFields(KeyStoreRecord, Purpose.HSM_PASSWORD, ("password_sealed", "next_password_sealed")),
     Table.RECOVERY_KEY: SealedFields(RecoveryKeyRecord, Purpose.RECOVERY, ("authentication_sealed",), _public_key_hash),
     Table.ISSUER_DISCOVERY: SealedFields(DiscoveryRecord, Purpose.ISSUER_TOKEN, ("bearer_token_sealed",)),
+    Table.LINKS: SealedFields(LinkRecord, Purpose.LINK, ("private_keys_sealed",)),
 }
 """The sealed fields of each table. In addition, the rows of `Table.KEYS` contain key tokens."""
 

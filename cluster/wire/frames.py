@@ -6,6 +6,8 @@ There are two possible exchanges, a login or a join (security.md, 8 and 9):
     client: Hello      server: Challenge     client: Join → server: JoinAnswer | Refused
     client: Proof      server: Welcome | Refused
 
+A linked region begins with `LinkHello` instead, and then exchanges only signed messages (node/links/protocol.py).
+
 After login a frame from the client holds an array of `Request`, and a frame from the server an array of `Reply`.
 Replies come in any order, and each side groups its messages into frames as it likes. A reply with id 0 concerns the
 connection: it says why the server closes it.
@@ -28,6 +30,7 @@ from keycluster.cluster.types import NodeId
 PROTOCOL_VERSION = 1
 NONCE_BYTES = 32
 PROOF_BYTES = 32
+SIGNATURE_BYTES = 64
 REQUEST_ID_BYTES = 16
 
 LENGTH_BYTES = 4
@@ -52,6 +55,7 @@ T = TypeVar("T")
 
 Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 ProofBytes = Annotated[bytes, Meta(min_length=PROOF_BYTES, max_length=PROOF_BYTES)]
+RegionName = Annotated[str, Meta(pattern=r"\A[a-z0-9-]{1,32}\Z")]
 RequestNumber = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 
 
@@ -122,8 +126,25 @@ class JoinAnswer(Struct, frozen=True, array_like=True, tag=7):
     payload: bytes
 
 
-ClientGreeting = Hello | Proof | Join
-ServerGreeting = Challenge | Welcome | Refused | JoinAnswer
+class LinkHello(Struct, frozen=True, array_like=True, tag=8):
+    """The first message of a linked region's node. The server responds with `Challenge`."""
+
+    version: int
+    region: RegionName
+    to_region: RegionName
+    nonce: Nonce
+
+
+class SignedMessage(Struct, frozen=True, array_like=True, tag=9):
+    """Any later message between linked regions, in either direction."""
+
+    sequence: Annotated[int, Meta(ge=0, le=2**63 - 1)]
+    content: bytes
+    signature: Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
+
+
+ClientGreeting = Hello | Proof | Join | LinkHello | SignedMessage
+ServerGreeting = Challenge | Welcome | Refused | JoinAnswer | SignedMessage
 
 
 # After login: arrays of these.

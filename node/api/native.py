@@ -35,10 +35,12 @@ from keycluster.cluster.wire.frames import (
     Hello,
     Join,
     JoinAnswer,
+    LinkHello,
     Refused,
     Reply,
     Request,
     ServerGreeting,
+    SignedMessage,
     decode_client_greeting,
     decode_requests,
     encode_greeting,
@@ -64,6 +66,7 @@ from keycluster.node.api.store_calls import StoreCall, answer_of, together
 from keycluster.node.audit.call_result import CallResult, without_trace
 from keycluster.node.audit.gate import Gate, Released
 from keycluster.node.audit.record import JOIN, LOG_IN, RequestOrigin
+from keycluster.node.links.server import LinkServer
 from keycluster.node.operations.caches.credential import Credential
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
@@ -105,6 +108,7 @@ class NativeServer:
         join: JoinHandler | None = None,
         limits: ServerLimits = DEFAULT_LIMITS,
         tally: SharedCounters = ALONE,
+        links: LinkServer | None = None,
     ) -> None:
         self.context = context
         self.dispatch = dispatch
@@ -112,6 +116,7 @@ class NativeServer:
         self.clock = clock
         self.certificate_sha256 = certificate_sha256
         self.join = join
+        self.links = links
         self.limits = limits
         self.connections = Connections(limits, tally.of("connections"))
         self.counts = ResponseCounts()
@@ -178,6 +183,11 @@ class _Connection(ConnectionHandler):
                 if isinstance(message, Join):
                     await self._join(message)
                     return False
+                if isinstance(message, LinkHello):
+                    await self._serve_link(message)
+                    return False
+                if isinstance(message, SignedMessage):
+                    raise FrameMalformed("a signed message before LinkHello")
                 if isinstance(message, Hello):
                     await self._say(log_in.greet(message))
                     continue
@@ -258,6 +268,18 @@ class _Connection(ConnectionHandler):
         finally:
             self._server.joins.leave()
         await self._say(answer)
+
+    async def _serve_link(self, hello: LinkHello) -> None:
+        server = self._server
+        if server.links is None:
+            raise UnknownOperationException("This node doesn't serve linked regions.")
+
+        async def authenticated() -> None:
+            server.connections.recognise(self._nursery.cancel_scope, f"link {hello.region}")
+            self.deadlines.read_within(float("inf"))  # The link's server sets its own timeouts.
+
+        certificate = server.certificate_sha256()
+        await server.links.serve(hello, self._stream, certificate_sha256=certificate, authenticated=authenticated)
 
     # After login.
 

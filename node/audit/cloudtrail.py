@@ -59,6 +59,8 @@ _OURS: Final = frozenset(
         "RetireDomainKey",
         "ActivateAuthorities",
         "UpdateIssuerKeys",
+        "ActivateRegionLink",
+        "UpdateLinkedRegion",
     }
 )
 

@@ -17,6 +17,7 @@ from keycluster.cluster.schema import (
     identity_commands,
     issuer_commands,
     key_store_commands,
+    link_commands,
     rotation_commands,
 )
 from keycluster.cluster.schema import service_commands as services
@@ -99,6 +100,7 @@ OPERATOR_RESPONSES: Final[dict[str, tuple[str, ...]]] = {
     "CreateScopedAccessKey": ("AccessKeyId", "Account", "Scope"),
     "CreateBackup": ("BackupId", "NodeId"),
     "RegisterService": ("Name", "Account"),
+    "OfferRegionLink": ("Fingerprint",),
     "ReplayRevocation": ("Changed", "Resource"),
     "SetAccountQuota": ("Account", "KeysMax", "AliasesMax", "BytesMax"),
 }
@@ -208,6 +210,12 @@ def _fetched_keys(body: issuer_commands.UpdateIssuerKeys) -> dict[str, Any]:
     return {"Url": body.url, "KeyIds": [key.key_id for key in body.keys], "KeySha256": [*map(fingerprint, body.keys)]}
 
 
+def _linked_region(body: link_commands.UpdateLinkedRegion) -> dict[str, Any]:
+    peer = body.peer
+    reported = {"Accounts": peer.accounts, "Addresses": peer.addresses, "Incarnation": str(peer.incarnation)}
+    return {"PeerRegion": body.peer_region, "PeerRegionId": peer.region_id} | reported
+
+
 def _recovery_key(public_key: bytes) -> dict[str, Any]:
     return {"PublicKeySha256": sha256(public_key).hexdigest()}
 
@@ -230,6 +238,8 @@ _EFFECTS: Final[dict[type[CommandBody], Callable[[Any], dict[str, Any]]]] = {
     iam_commands.UpdateGroup: lambda body: {"GroupId": body.unique_id},
     identity_commands.RegisterIssuer: _registered_issuer,
     issuer_commands.UpdateIssuerKeys: _fetched_keys,
+    link_commands.ActivateRegionLink: lambda body: {"PeerRegion": body.peer_region},
+    link_commands.UpdateLinkedRegion: _linked_region,
     services.RegisterService: lambda body: {"Name": body.name, "Account": body.account},
     key_store_commands.RegisterHsmCluster: _hsms,
     key_store_commands.UpdateCustomKeyStore: lambda body: {"PasswordChanged": body.password_sealed is not None},

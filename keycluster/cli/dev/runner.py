@@ -48,6 +48,7 @@ from keycluster.cli.dev.directory import (
 from keycluster.cli.dev.hsm_nodes import FOLDER as HSM_FOLDER
 from keycluster.cli.dev.hsm_nodes import DevHsms
 from keycluster.cli.dev.key_store import provide_store
+from keycluster.cli.dev.links import link_regions
 from keycluster.cli.dev.listening import LOOPBACK, PLAIN_HTTP_WARNING, ApiHosts, api_hosts
 from keycluster.cli.dev.processes import STOP_S_MAX, Processes
 from keycluster.cli.dev.seed_file import Seed, read_seed
@@ -195,6 +196,7 @@ class Dev:
             raise CommandFailed(f"{seed.path}: a user has the operator's access key id, {settings.access_key_id}")
         for region in settings.regions:
             if not self._existing(region):
+                settings.linked = [name for name in settings.linked if name != region]
                 settings.seeded[region] = Seeded({} if seed is None else seed.fingerprints())
             elif seed is not None:
                 check_fixed(seed, settings.seeded.setdefault(region, Seeded({})).fixed, region=region)
@@ -243,6 +245,7 @@ class Dev:
                 starts.start_soon(self._start_region, region, inside)
             if self._hsms is not None:
                 starts.start_soon(self._hsms.start)
+        await self._link_regions()
         if self._hsms is not None:
             await self._connect_store(self._hsms)
         self._announce()
@@ -391,6 +394,15 @@ class Dev:
         except (errors.KmsError, errors.KeyClientError):
             return False
         return all(member.node_id != node.id or member.role is None for member in members)
+
+    async def _link_regions(self) -> None:
+        settings = self._settings
+        new = [region for region in settings.regions if region not in settings.linked]
+        if len(settings.regions) > 1 and new:
+            clients = {name: self._client(name, self._serving(name), timeout=START_S_MAX) for name in settings.regions}
+            await link_regions(clients, new=new, account=settings.account)
+            settings.linked = list(settings.regions)
+            remember(settings, self._folder)
 
     async def _connect_store(self, hsms: DevHsms) -> None:
         """Creates and connects the custom key store, if necessary. The region and the HSM nodes must be serving."""

@@ -110,6 +110,8 @@ class DevSettings(Struct):
     """Processes per node. The default is 1, because several nodes already share this machine's cores."""
     seeded: dict[str, Seeded] = {}
     """By region."""
+    linked: list[str] = []
+    """The regions that `dev` has linked with each other. Afterwards the user manages those links."""
 
     @property
     def access_key(self) -> AccessKeySecret:

@@ -21,6 +21,8 @@ REGION_WRITES: Final = frozenset(
         "RetireDomainKey",
         "ActivateAuthorities",
         "UpdateIssuerKeys",
+        "ActivateRegionLink",
+        "UpdateLinkedRegion",
     }
 )
 """Writes that the region itself initiates."""

@@ -388,6 +388,16 @@ def _replace_authorities_if(parameter: str) -> Steps:
     return steps
 
 
+def _update_link(record: WriteRecord) -> Iterable[Step]:
+    asked = record.parameters
+    return [
+        Step(Revocation.REMOVE_LINK_ACCOUNT, _text(asked, "peerRegion"), account, is_undo=field == "addAccounts")
+        for field in ("removeAccounts", "addAccounts")
+        if field in asked
+        for account in _texts(asked, field)
+    ]
+
+
 def _replayed(record: WriteRecord) -> Iterable[Step]:
     """Returns the step for a ReplayRevocation record from an earlier restore. It is replayed again, because the trail
     may have lost the record of the original revocation."""
@@ -514,6 +524,13 @@ RULES: Final[dict[str, Rule]] = {
     "RegisterService": Rule(_GRANTS),
     "AddAccountToOrganisation": Rule(_BOTH, _add_to_organisation),
     "RemoveAccountFromOrganisation": Rule(_BOTH, _named_by(Revocation.SET_ORGANISATION, "account")),
+    "OfferRegionLink": Rule(_NEITHER),
+    "AcceptRegionLink": Rule(_GRANTS, advice="the link is lost: remove it in both regions, and link them again"),
+    "UpdateRegionLink": Rule(_BOTH, _update_link),
+    "RemoveRegionLink": Rule(_REVOKES, _named_by(Revocation.REMOVE_LINK, "peerRegion")),
+    "ConfirmRegionLink": Rule(_GRANTS),
+    "ActivateRegionLink": Rule(_NEITHER),
+    "UpdateLinkedRegion": Rule(_NEITHER),
     "SetAccountQuota": Rule(_NEITHER, advice="the quota is that of the backup: set it again"),
     "SetRecoveryKey": Rule(
         _BOTH, advice="the old shares open new backups again: run `keycluster recovery-key create --replace`"

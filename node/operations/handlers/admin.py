@@ -19,6 +19,7 @@ from keycluster.cluster.schema.audit_spools import drained_nodes
 from keycluster.cluster.schema.commands import Caller, Receipt
 from keycluster.cluster.schema.identities import IssuerRecord, load_issuer
 from keycluster.cluster.schema.identity_commands import DeregisterIssuer
+from keycluster.cluster.schema.link_commands import ConfirmRegionLink, RemoveRegionLink
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.organisations import (
     AddAccountToOrganisation,
@@ -62,8 +63,10 @@ from keycluster.node.identity.access_keys import generate_access_key, new_accoun
 from keycluster.node.identity.issuer_description import describe_issuer
 from keycluster.node.identity.recovery_key import RecoveryKey
 from keycluster.node.issuers.status import issuer_warnings, list_issuers
+from keycluster.node.links.supervisor import link_warnings
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.operations.framework.node_context import NodeContext
+from keycluster.node.operations.handlers import link_requests
 from keycluster.node.operations.handlers.issuer_registration import registration_command
 from keycluster.node.operations.handlers.policy_warnings import policy_warnings
 from keycluster.node.operations.handlers.replay import replay_command, with_narrowed_policy
@@ -118,6 +121,7 @@ class AdminHandlers:
     servers: Callable[[], tuple[admin.RequestServerStatus, ...]] = tuple
     deliver: Callable[[], Awaitable[admin.DeliverAuditRecordsResponse]] | None = None
     dial_https: DialHttps = no_https
+    links: Callable[[], tuple[admin.RegionLink, ...]] = tuple
 
     def by_name(self) -> dict[str, Callable[[OperatorCall], Awaitable[msgspec.Struct]]]:
         """Returns the handlers, keyed by operation name."""
@@ -132,9 +136,11 @@ class AdminHandlers:
         context, status = self.context, self.consensus.status()
         members = list(load_members(context.view))
         own = next((member for member in members if member.node == context.node), None)
-        audit = self.audit()
+        audit, links = self.audit(), self.links()
         reports_region = status.leader in (None, context.node)
-        of_region = (*policy_warnings(context.view), *issuer_warnings(context.view)) if reports_region else ()
+        of_region: tuple[str, ...] = ()
+        if reports_region:
+            of_region = (*policy_warnings(context.view), *issuer_warnings(context.view), *link_warnings(links))
         return admin.NodeStatusResponse(
             region=context.region,
             node_id=context.node,
@@ -162,6 +168,7 @@ class AdminHandlers:
             audit_drained=tuple(drained_nodes(context.view)),
             region_id=context.region_record.region_id or None,
             backups=backup_status(context.view),
+            links=links,
         )
 
     async def issue_join_token(self, call: OperatorCall) -> msgspec.Struct:
@@ -320,6 +327,29 @@ class AdminHandlers:
         found = tuple(_organisation_account(account, row) for account, row in rows[:limit])
         marker = found[-1].account if len(rows) > limit else None
         return admin.ListOrganisationAccountsResponse(accounts=found, next_marker=marker)
+
+    async def offer_region_link(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, link_requests.offer_command(call.request, self.context))
+        return link_requests.offer_response(call.request.peer_region, self.context)
+
+    async def accept_region_link(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, link_requests.accept_command(call.request, self.context))
+        return admin.AcceptRegionLinkResponse()
+
+    async def update_region_link(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, link_requests.update_command(call.request))
+        return admin.UpdateRegionLinkResponse()
+
+    async def remove_region_link(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, RemoveRegionLink(call.request.peer_region))
+        return admin.RemoveRegionLinkResponse()
+
+    async def confirm_region_link(self, call: OperatorCall) -> msgspec.Struct:
+        await self._change(call, ConfirmRegionLink(call.request.peer_region))
+        return admin.ConfirmRegionLinkResponse()
+
+    async def list_region_links(self, call: OperatorCall) -> msgspec.Struct:
+        return admin.ListRegionLinksResponse(links=await self._read(lambda _: self.links()))
 
     async def confirm_time(self, call: OperatorCall) -> msgspec.Struct:
         await self._change(call, commands.ConfirmTime())

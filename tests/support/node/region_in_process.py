@@ -90,7 +90,8 @@ class Running:
 class RegionInProcess:
     """A region's nodes, keyed by id. Create it with `region_in_process`."""
 
-    def __init__(self, folder: Path, nursery: trio.Nursery) -> None:
+    def __init__(self, folder: Path, nursery: trio.Nursery, name: str = "us-east-1") -> None:
+        self.name = name
         self._folder = folder
         self._nursery = nursery
         self._configs: dict[str, NodeConfig] = {}
@@ -270,7 +271,7 @@ class RegionInProcess:
             ListenerConfig(address, address, True, 100) for address in (free_address(), free_address(), free_address())
         )
         self._configs[name] = NodeConfig(
-            region="us-east-1",
+            region=self.name,
             node=NodeId(name),
             az=az,
             role=role,
@@ -339,11 +340,11 @@ class _Once:
 
 
 @asynccontextmanager
-async def region_in_process(folder: Path) -> AsyncIterator[RegionInProcess]:
+async def region_in_process(folder: Path, name: str = "us-east-1") -> AsyncIterator[RegionInProcess]:
     """Yields an empty region, and stops all of its nodes on exit."""
     with trio.fail_after(100):
         async with trio.open_nursery() as nursery:
-            region = RegionInProcess(folder, nursery)
+            region = RegionInProcess(folder, nursery, name)
             yield region
             for running in region.running.values():
                 running.scope.cancel()

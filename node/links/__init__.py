@@ -1,0 +1,9 @@
+"""Links to other regions (docs/decisions/region-links.md).
+
+    supervisor    on the leader, one task for each link: pings, catching up, replication
+    channel       sends requests to the other region;  server  responds to them on the native port
+    protocol      the signed messages of a connection;  peer_reports  exchanges accounts and addresses
+    keys          a link's private keys, and the wrapping of key material;  offers  the offers that operators exchange
+
+The payloads are opaque here. `interface.py` defines the two components that produce and consume them.
+"""

@@ -1,0 +1,33 @@
+"""The components that send and receive the payloads of links."""
+
+from collections.abc import Awaitable, Callable
+from typing import Protocol
+
+from keycluster.cluster.types import ClusterTime
+from keycluster.node.links.channel import LinkChannel
+from keycluster.node.links.keys import OpenLink
+
+Responder = Callable[[OpenLink, bytes], Awaitable[bytes]]
+"""Responds to a linked region's payload, on any node that holds a lease. A KmsError is passed to the sender.
+
+The response is sent once the state that it may depend on is settled (rule L10).
+"""
+
+
+class Replicator(Protocol):
+    """Sends this region's state over its links. The coroutines run on the leader, and may be cancelled at any time.
+
+    They are restarted when the link changes, and with backoff after `LinkDown` or a KmsError.
+    """
+
+    async def replicate(self, channel: LinkChannel) -> None:
+        """Sends writes over an active link, until cancelled."""
+        ...
+
+    async def catch_up(self, channel: LinkChannel) -> None:
+        """Fetches the writes that this region has missed. The link becomes active when this returns."""
+        ...
+
+    def oldest_unacknowledged(self, region: str) -> ClusterTime | None:
+        """Returns the time of the oldest write that `region` hasn't acknowledged, or None if there is none."""
+        ...

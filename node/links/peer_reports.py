@@ -1,0 +1,50 @@
+"""Builds this region's report for a linked region, and stores the reports that it receives.
+
+Reports keep each side's knowledge of the other's accounts, addresses and incarnation current.
+"""
+
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.commands import encode_command, region_caller
+from keycluster.cluster.schema.link_commands import UpdateLinkedRegion
+from keycluster.cluster.schema.links import ADDRESSES_MAX
+from keycluster.cluster.schema.records import MemberState, StateReader, load_members
+from keycluster.cluster.store.state import StateView
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.errors import ConflictException
+from keycluster.node.consensus.interface import ServerConsensus
+from keycluster.node.links.keys import OpenLink
+from keycluster.node.links.protocol import Report
+
+
+def own_addresses(state: StateReader) -> tuple[str, ...]:
+    """Returns the native ports of this region's nodes."""
+    members = (member for member in load_members(state) if member.state is not MemberState.REMOVED)
+    return tuple(dict.fromkeys(member.native_address for member in members))[:ADDRESSES_MAX]
+
+
+def own_report(link: OpenLink, view: StateView) -> Report:
+    return Report(link.record.incarnation, link.record.accounts, own_addresses(view), view.applied_index)
+
+
+def check_incarnation(link: OpenLink, incarnation: int) -> None:
+    """Raises ConflictException if another copy of the linked region has confirmed the link since `incarnation`."""
+    if incarnation < link.peer.incarnation:
+        raise ConflictException(
+            f"A restored or recovered copy of {link.region} has taken over its link to {link.own_region}. Stop one of "
+            "the two, and run `keycluster region link confirm` in the other."
+        )
+
+
+async def store_report(link: OpenLink, report: Report, *, node: NodeId, consensus: ServerConsensus) -> None:
+    """Commits the report if it is newer than the stored one and differs from it. Raises KmsError."""
+    check_incarnation(link, report.incarnation)
+    old = link.peer
+    new = replace(old, incarnation=report.incarnation, accounts=report.accounts, addresses=report.addresses)
+    if new == old or (report.incarnation, report.index) <= (old.incarnation, old.index):
+        return
+    body = UpdateLinkedRegion(link.region, replace(new, index=report.index))
+    refusal = (await consensus.propose(encode_command(body, region_caller(node)))).error()
+    # After a conflict the link's row is newer than `link`, and it is checked again for every message.
+    if refusal is not None and not isinstance(refusal, ConflictException):
+        raise refusal
