@@ -120,6 +120,21 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.job }} can't fetch the keys of {{ $value }} issuers of identity tokens"}
+      - alert: KeyclusterLinkDown
+        expr: max by (job, peer) (keycluster_link_connected) == 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }} can't reach the linked region {{ $labels.peer }}"}
+      - alert: KeyclusterLinkLagging
+        expr: max by (job, peer) (keycluster_link_lag_seconds) > 300
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }} has waited {{ $value | humanizeDuration }} for the linked region {{ $labels.peer }}"}
+      - alert: KeyclusterLinkInactive
+        expr: max by (job, peer) (keycluster_link_state{state=~"held|syncing"}) == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }}: the link to {{ $labels.peer }} is held, or hasn't caught up"}
 
       # Custom key stores.
       - alert: KeyclusterHsmAway

@@ -261,6 +261,25 @@ METRICS: Final = (
         "Issuers of identity tokens whose keys the leader couldn't fetch at its latest attempt",
         lambda seen: seen.failing_issuers,
     ),
+    # Links to other regions.
+    _each(
+        "link_state",
+        "1 for the state of each link to another region: `offered`, `syncing`, `active` or `held`",
+        ("peer", "state"),
+        lambda seen: {(link.peer_region, link.state): 1 for link in seen.links},
+    ),
+    _each(
+        "link_connected",
+        "1 if the linked region responds. Only the leader reports it",
+        ("peer",),
+        lambda seen: {(link.peer_region,): link.connected for link in seen.links if link.connected is not None},
+    ),
+    _each(
+        "link_lag_seconds",
+        "Age of the oldest write that the linked region hasn't acknowledged, or 0 if there is none",
+        ("peer",),
+        lambda seen: {(link.peer_region,): link.lag_seconds for link in seen.links if link.lag_seconds is not None},
+    ),
     # Backups.
     _one(
         "recovery_key",

@@ -7,7 +7,7 @@ from functools import cached_property
 from keycluster.cluster.environment import Children, Clock, ProcessUsage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.types import SECOND, ClusterTime
-from keycluster.cluster.wire.admin import BackupStatus
+from keycluster.cluster.wire.admin import BackupStatus, RegionLink
 from keycluster.node.api.response_counts import ResponseCounts
 from keycluster.node.audit.delivery import DeliveryStatus
 from keycluster.node.backup.status import backup_status
@@ -125,6 +125,10 @@ class MetricsSnapshot:
     @cached_property
     def backups(self) -> BackupStatus:
         return backup_status(self.member.consensus.view)
+
+    @cached_property
+    def links(self) -> tuple[RegionLink, ...]:
+        return self.duties.links.describe()
 
     @property
     def failing_issuers(self) -> int:

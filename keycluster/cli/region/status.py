@@ -15,10 +15,11 @@ import keycluster
 from keycluster.cli.common.backup_status import backup_lines, backup_summary, backup_warning
 from keycluster.cli.common.connection import client_for, endpoints_file, read_region, refused, region_names
 from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.region.link_commands import link_line
 
 if TYPE_CHECKING:
     from keycluster import Endpoints, NodeAddress
-    from keycluster.cluster.wire.admin import MemberStatus, NodeStatusResponse
+    from keycluster.cluster.wire.admin import MemberStatus, NodeStatusResponse, RegionLink
 
 STATUS_S_MAX: Final = 3.0
 
@@ -59,6 +60,14 @@ class RegionView:
         """Whether the region accepts writes. A serving node holds a lease from a leader that has a quorum."""
         return self.serves and self.newest is not None and self.newest.leader is not None
 
+    @property
+    def links(self) -> "Sequence[RegionLink]":
+        """The links to other regions, by the leader if it has responded: only it knows whether they are connected."""
+        if self.newest is None:
+            return ()
+        leader = self.answers.get(self.newest.leader or "")
+        return self.newest.links if leader is None or leader.status is None else leader.status.links
+
     def verdict(self) -> str:
         """Returns the summary line."""
         name, newest = self.region.region, self.newest
@@ -91,6 +100,7 @@ class RegionView:
             "audit_signed": newest.audit_signed if newest is not None else None,
             "region_id": newest.region_id if newest is not None else None,
             "backups": backup_summary(newest),
+            "links": [{name: getattr(link, name) for name in link.__struct_fields__} for link in self.links],
             "nodes": [
                 self._node(name, members[name].az if name in members else addresses[name].az, name in addresses)
                 for name in names
@@ -137,6 +147,8 @@ def status(options: argparse.Namespace, output: Output) -> int:
                 print(f"its audit trail is signed up to {_minute(view.newest.audit_signed)}")
             for line in backup_lines(view.newest) if view.newest is not None else ():
                 print(line)
+            for link in view.links:
+                print(link_line(link))
     output.table(
         ["REGION", "NODE", "AZ", "ROLE", "APPLIED", "LEASE", "VERSION", "UNDELIVERED AUDIT", "PROCESSES"],
         [_row(name, region, node) for name, region in summary.items() for node in region["nodes"]],

@@ -1,0 +1,175 @@
+"""`keycluster region link …`: links this region with others, for multi-Region keys (docs/multi-region.md)."""
+
+import argparse
+import sys
+from pathlib import Path
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.text_files import read_text_file
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.admin import RegionLink
+
+OFFER_BYTES_MAX: Final = 65_536
+STEPS: Final = (
+    "Links two regions, so that the listed accounts can replicate multi-Region keys between them. Each region's "
+    "operator runs `offer`, sends the offer to the other, and tells them its fingerprint by another route. Then each "
+    "runs `accept`."
+)
+CONFIRM: Final = (
+    "Resumes a link that is held after a restore or `recover`. First make sure that no other copy of this region is "
+    "running: the linked region will reject it. The link becomes active once this region has fetched the key material "
+    "that it has missed."
+)
+REMOVE: Final = (
+    "Removes a link and destroys its keys. The other region keeps the key material that it has. Keys with a replica "
+    "there can't rotate until the regions are linked again, or the replica is dropped."
+)
+ADDRESS: Final = "connect to the other region only at this native port, instead of its nodes' own addresses; repeatable"
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    region = commands.add_parser("region", help="link this region with others").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    links = region.add_parser("link", help="manage links to other regions", description=STEPS).add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    offer = region_command(links, "offer", "print this region's offer of a link (operators only)", _offer)
+    _add_peer(offer)
+    offer.add_argument("--account", action="append", help="an account with the same owner in both regions; repeatable")
+    accept = region_command(links, "accept", "accept the other region's offer (operators only)", _accept)
+    _add_peer(accept)
+    accept.add_argument("--offer", type=Path, metavar="FILE", required=True, help="the other region's offer")
+    accept.add_argument("--fingerprint", required=True, help="its fingerprint, from that region's operator")
+    accept.add_argument("--address", action="append", metavar="HOST:PORT", help=ADDRESS)
+    region_command(links, "list", "list the links, with their state and lag (operators only)", _list)
+    update = region_command(links, "update", "change a link's accounts or addresses (operators only)", _update)
+    _add_peer(update)
+    update.add_argument("--add-account", action="append", metavar="ACCOUNT", help="list this account; repeatable")
+    update.add_argument(
+        "--remove-account", action="append", metavar="ACCOUNT", help="stop replication for this account; repeatable"
+    )
+    addresses = update.add_mutually_exclusive_group()
+    addresses.add_argument("--address", action="append", metavar="HOST:PORT", help=ADDRESS)
+    addresses.add_argument(
+        "--reported-addresses", action="store_true", help="use the addresses that the other region reports"
+    )
+    confirm_help = "resume a link after a restore or recovery (operators only)"
+    _add_peer(region_command(links, "confirm", confirm_help, _confirm, description=CONFIRM))
+    _add_peer(region_command(links, "remove", "remove a link (operators only)", _remove, description=REMOVE))
+
+
+def _add_peer(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("peer", metavar="OTHER_REGION", help="the other region's name")
+
+
+def _offer(options: argparse.Namespace, output: Output) -> None:
+    made = with_client(
+        options, lambda client: client.offer_region_link(peer_region=options.peer, accounts=options.account)
+    )
+    output.result(made, lines=[made.offer])
+    if not output.json:
+        print(f"fingerprint: {made.fingerprint}", file=sys.stderr)
+        print(f"Send the offer to the operator of {options.peer}, and this by another route.", file=sys.stderr)
+
+
+def _accept(options: argparse.Namespace, output: Output) -> None:
+    offer = read_text_file(options.offer, "an offer", bytes_max=OFFER_BYTES_MAX)
+
+    async def act(client: "KeyClient") -> "RegionLink":
+        await client.accept_region_link(
+            peer_region=options.peer, offer=offer, fingerprint=options.fingerprint, addresses=options.address
+        )
+        return await _find(client, options.peer)
+
+    link = with_client(options, act)
+    lines = [f"accepted the offer of {link.peer_region}", *_details(link)]
+    if link.state != "active":
+        lines.append("The link becomes active once both regions have accepted: see `keycluster region link list`.")
+    output.result(link, lines=lines)
+
+
+def _update(options: argparse.Namespace, output: Output) -> None:
+    addresses = [] if options.reported_addresses else options.address
+    if addresses is None and not options.add_account and not options.remove_account:
+        hint = "give --add-account, --remove-account, --address or --reported-addresses"
+        raise CommandFailed("nothing to change", hint=hint, status=2)
+
+    async def act(client: "KeyClient") -> "RegionLink":
+        await client.update_region_link(
+            peer_region=options.peer,
+            add_accounts=options.add_account,
+            remove_accounts=options.remove_account,
+            addresses=addresses,
+        )
+        return await _find(client, options.peer)
+
+    link = with_client(options, act)
+    output.result(link, lines=[f"updated the link to {link.peer_region}", *_details(link)])
+
+
+def _confirm(options: argparse.Namespace, output: Output) -> None:
+    with_client(options, lambda client: client.confirm_region_link(peer_region=options.peer))
+    line = f"confirmed the link to {options.peer}; it becomes active once this region has caught up"
+    output.result({"PeerRegion": options.peer}, lines=[line])
+
+
+def _remove(options: argparse.Namespace, output: Output) -> None:
+    with_client(options, lambda client: client.remove_region_link(peer_region=options.peer))
+    line = f"removed the link to {options.peer}; that region keeps the key material that it has"
+    output.result({"PeerRegion": options.peer}, lines=[line])
+
+
+def _list(options: argparse.Namespace, output: Output) -> None:
+    links = with_client(options, _links_at_leader)
+    lines = []
+    for link in links:
+        lines += [link_line(link), *_details(link), *([f"  error: {printable(link.error)}"] if link.error else [])]
+    output.result({"Links": links}, lines=lines or ["this region has no links"])
+
+
+async def _links_at_leader(client: "KeyClient") -> "tuple[RegionLink, ...]":
+    """Lists the links at the leader, which knows whether they are connected, or else at any node."""
+    from keycluster import errors
+
+    links, status = (await client.list_region_links()).links, await client.node_status()
+    if not links or status.leader in (None, status.node_id):
+        return status.links
+    try:
+        return (await client.at(status.leader).list_region_links()).links
+    except (errors.KmsError, errors.KeyClientError, ValueError):
+        return links
+
+
+async def _find(client: "KeyClient", region: str) -> "RegionLink":
+    for link in (await client.list_region_links()).links:
+        if link.peer_region == region:
+            return link
+    raise CommandFailed(f"the link to {region} has been removed meanwhile")
+
+
+def link_line(link: "RegionLink") -> str:
+    """Formats a link's state and lag."""
+    parts = [link.state]
+    if link.connected is not None:
+        parts.append("connected" if link.connected else "not connected")
+    if link.lag_seconds is not None and link.state != "offered":
+        parts.append(f"lag {link.lag_seconds:,.0f} s")
+    return printable(f"link to {link.peer_region}: {', '.join(parts)}")
+
+
+def _details(link: "RegionLink") -> list[str]:
+    here, there = link.accounts, link.peer_accounts
+    fields = {
+        "accounts": " ".join(account for account in here if account in there) or "none in both regions",
+        "listed only here": " ".join(account for account in here if account not in there),
+        "listed only there": " ".join(account for account in there if account not in here),
+        "fixed addresses" if link.fixed_addresses else "addresses": " ".join(link.addresses),
+        "this region's fingerprint": link.fingerprint,
+        "its fingerprint": link.peer_fingerprint,
+    }
+    return [printable(f"  {name}: {value}") for name, value in fields.items() if value]
