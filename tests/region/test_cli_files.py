@@ -100,7 +100,7 @@ OTHERS = {
         "seal change --add", "key-store create --trust-anchor", "--public-key",
         "audit verify --head", "usage --prices", "simulate --replay", "hsm kmip-client --csr", "--so-pin-file",
         "--user-pin-file", "dev --seed", "iam assume-role --policy", "iam simulate --policy",
-        "iam issuer register --issuer-ca", "iam issuer register --bearer-token-file",
+        "iam issuer register --issuer-ca", "iam issuer register --bearer-token-file", "region link accept --offer",
     },
 }  # fmt: skip
 SHARED = {"--config", "--dir", "--endpoints", "--passphrase-file", "--password-file", "--public-key", "--shares-file"}

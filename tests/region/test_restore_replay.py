@@ -122,6 +122,8 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     trio.run(check_keys, scene)
     [member] = json.loads(machines.run("organisation", "list", "--json"))["Accounts"]
     assert (member["Account"], member["OrganisationId"], member["Path"]) == (ACCOUNT, "o-joined", "r-ab12")
+    [link] = json.loads(machines.run("region", "link", "list", "--json"))["Links"]
+    assert (link["PeerRegion"], link["Accounts"]) == ("kept", [ACCOUNT])
     assert "no restore that waits" in machines.run(*CONFIRM, "--replay", "--yes", status=1)
 
     assert machines.stop("d") == 0

@@ -42,6 +42,7 @@ OPERATORS_READS = {
     "DescribeRestore",
     "DescribeRotation",
     "ListOrganisationAccounts",
+    "ListRegionLinks",
     "ListServices",
     "ListIssuers",
 }

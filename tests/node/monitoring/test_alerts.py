@@ -14,6 +14,9 @@ CASES = [
     ({"recovery_key": 1, "backup_verified": 1, "backup_age_seconds": 37 * HOUR_S}, "KeyclusterBackupOld"),
     ({"recovery_key": 1, "backup_verified": 1, "backup_age_seconds": 25 * HOUR_S}, None),
     ({"recovery_key": 1}, None),  # The region is being upgraded.
+    ({"link_connected": 1, "link_lag_seconds": 20}, None),
+    ({"link_connected": 0}, "KeyclusterLinkDown"),
+    ({"link_connected": 1, "link_lag_seconds": 400}, "KeyclusterLinkLagging"),
     ({"aws_certificate_remaining_seconds": 8 * 24 * HOUR_S}, None),
     ({"aws_certificate_remaining_seconds": 6 * 24 * HOUR_S}, "KeyclusterCertificateExpires"),
 ]

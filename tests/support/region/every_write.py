@@ -15,6 +15,7 @@ from keycluster.node.identity.recovery_key import derive_recovery_key, recovery_
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.system.environment import RealEntropy
 from tests.support.key_material import RSA_AES, prepared_import, wrap
+from tests.support.link_offers import made_up_offer
 from tests.support.ports import free_port
 from tests.support.region import every_iam_write
 from tests.support.token_issuer import AUDIENCE, TokenIssuer, key_set
@@ -79,6 +80,8 @@ class Scene:
                 await operator.register_issuer(url=url, audiences=[AUDIENCE], keys=key_set(OLD_KEY, GOOD_KEY))
             await operator.register_service(name="objects")
             await operator.add_account_to_organisation(account=GUEST, organisation_id="o-left")
+            for region in ("kept", "unlinked"):
+                await operator.offer_region_link(peer_region=region, accounts=[ACCOUNT, GUEST])
         async with self.client("root") as root:
             await self._set_up_identities(root.iam)
             await every_iam_write.set_up(root.iam, ACCOUNT)
@@ -143,6 +146,11 @@ class Scene:
         await operator.register_service(name="queues")
         await operator.remove_account_from_organisation(account=GUEST)
         await operator.add_account_to_organisation(account=ACCOUNT, organisation_id="o-joined", path="r-ab12")
+        await operator.offer_region_link(peer_region="kept")
+        await operator.accept_region_link(**made_up_offer("kept", (await operator.node_status()).region, (ACCOUNT,)))
+        await operator.confirm_region_link(peer_region="kept")
+        await operator.update_region_link(peer_region="kept", remove_accounts=[GUEST])
+        await operator.remove_region_link(peer_region="unlinked")
         await operator.set_account_quota(account=ACCOUNT, keys_max=1234)
         token = (await operator.issue_join_token(az="room-a", role="learner")).token
         await operator.revoke_join_token(token_id=parse_join_token(token).token_id.hex())

@@ -15,6 +15,7 @@ from keycluster.node.identity.pki import to_pem
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from tests.support.iam_requests import IAM_REQUESTS, IamScene
 from tests.support.identity_machine import trust_policy, web_trust_policy
+from tests.support.link_offers import made_up_offer
 from tests.support.node.audit.audited_node import OWNER, AuditedNode, key_policy
 from tests.support.node.operations.tenant_context import PASSWORD, TenantContext
 from tests.support.policy_region import allow, policy
@@ -75,6 +76,19 @@ class Scene:
 
 def _fixed(**fields: Any) -> Callable[[Scene], Prepared]:
     return lambda _: Prepared(dict(fields))
+
+
+def _offered_link(scene: Scene) -> Prepared:
+    scene.operate("OfferRegionLink", PeerRegion="far", Accounts=[OWNER])
+    scene.operate("RemoveRegionLink", PeerRegion="far")  # An earlier test may have accepted other keys.
+    scene.operate("OfferRegionLink", PeerRegion="far", Accounts=[OWNER])
+    offer = made_up_offer("far", scene.node.server.context.region, (OWNER,))
+    return Prepared({"PeerRegion": "far", "Offer": offer["offer"], "Fingerprint": offer["fingerprint"]})
+
+
+def _on_link(scene: Scene, **fields: Any) -> Prepared:
+    scene.operate("AcceptRegionLink", **_offered_link(scene).request)
+    return Prepared({"PeerRegion": "far", **fields})
 
 
 def _organisation_account(scene: Scene) -> Prepared:
@@ -274,6 +288,7 @@ _WITHOUT_FIELDS = (
     "RenewAuthorities",
     "DescribeRotation",
     "ListOrganisationAccounts",
+    "ListRegionLinks",
     "ListServices",
     "ListIssuers",
     "sts:GetCallerIdentity",
@@ -313,6 +328,11 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "DeregisterIssuer": _registered_issuer,
     "AddAccountToOrganisation": _fixed(Account=OWNER, OrganisationId="o-a1b2c3d4e5", Path="r-ab12"),
     "RemoveAccountFromOrganisation": _organisation_account,
+    "OfferRegionLink": _fixed(PeerRegion="near", Accounts=[OWNER]),
+    "AcceptRegionLink": _offered_link,
+    "UpdateRegionLink": partial(_on_link, AddAccounts=[OWNER]),
+    "ConfirmRegionLink": _on_link,
+    "RemoveRegionLink": _on_link,
     "RegisterService": lambda scene: Prepared({"Name": scene.node.name()}),
     "iam:CreateOpenIDConnectProvider": _new_provider,
     "iam:GetOpenIDConnectProvider": _on_provider(),

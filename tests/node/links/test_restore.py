@@ -1,0 +1,67 @@
+"""A restored region holds its links until they are confirmed, and then supersedes its original."""
+
+from hashlib import sha256
+
+import pytest
+import trio
+
+from keycluster import errors
+from keycluster.cluster.schema.links import LinkState
+from keycluster.node.backup.file import BackupFile
+from keycluster.node.identity.access_keys import AccessKeySecret
+from keycluster.node.identity.recovery_key import derive_recovery_key
+from keycluster.node.membership.restoring import restore_region
+from keycluster.node.system.environment import real_environment
+from tests.support.node.linked_regions import EAST, WEST, linked_regions, operator_of, until_described, until_state
+from tests.support.node.region_in_process import ACCOUNT, client_of, region_in_process
+
+RECOVERY_KEY = derive_recovery_key(bytes(32))
+NEW_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE34", "anothersecretanothersecret")
+REVOKED = "999999999999"
+
+
+async def backup_of(client, path):
+    key, environment = RECOVERY_KEY.for_nodes, real_environment()
+    await client.set_recovery_key(public_key=key.public_key, authentication_key=key.authentication_key)
+    begun = await client.create_backup()
+    content = begun.head
+    for number in range(begun.parts):
+        content += (await client.read_backup(backup_id=begun.backup_id, number=number)).part
+    await trio.Path(path).write_bytes(content + sha256(content).digest())
+    return BackupFile.read(path, environment.disk).open(
+        RECOVERY_KEY, disk=environment.disk, entropy=environment.entropy
+    )
+
+
+@pytest.mark.slow
+async def test_restored_copy_is_held_and_then_takes_over_the_link(tmp_path):
+    async with linked_regions(tmp_path) as (east, west), region_in_process(tmp_path, EAST) as copy:
+        async with operator_of(east) as operator:
+            await operator.update_region_link(peer_region=WEST, add_accounts=[REVOKED])
+            backup = await backup_of(operator, tmp_path / "backup")
+            original = await operator.offer_region_link(peer_region=WEST)
+        config = copy.configure("m0")
+        await trio.to_thread.run_sync(
+            lambda: restore_region(config, backup, account=ACCOUNT, access_key=NEW_KEY, environment=real_environment())
+        )
+        await copy.start("m0")
+        await copy.all_serve()
+        await until_state(copy, WEST, LinkState.HELD)
+        async with client_of(copy, "m0", NEW_KEY) as operator:
+            assert any("is held" in line for line in (await operator.node_status()).warnings)
+            with pytest.raises(errors.ValidationException, match="restored copy"):
+                await operator.offer_region_link(peer_region=EAST, accounts=[ACCOUNT])
+            with pytest.raises(errors.ValidationException, match="restored copy"):
+                await operator.accept_region_link(
+                    peer_region=EAST, offer=original.offer, fingerprint=original.fingerprint
+                )
+            with pytest.raises(errors.ConflictException, match="Confirm the restore first"):
+                await operator.confirm_region_link(peer_region=WEST)
+            await operator.replay_revocation(kind="RemoveLinkAccount", target=WEST, name=REVOKED)
+            await operator.confirm_restore()
+            await until_described(west, lambda link: link.addresses == (east.config("n0").native.advertised,))
+            await operator.confirm_region_link(peer_region=WEST)
+        await until_state(copy, WEST, LinkState.ACTIVE)
+        moved = await until_described(west, lambda link: link.addresses == (config.native.advertised,))
+        assert moved.peer_accounts == (ACCOUNT,)
+        await until_described(east, lambda link: "has taken over" in (link.error or ""))
