@@ -58,8 +58,8 @@ _ROTATE_KEY_ON_DEMAND = changing("RotateKeyOnDemand", wire.RotateKeyOnDemandResp
 _GET_PARAMETERS_FOR_IMPORT = changing("GetParametersForImport", wire.GetParametersForImportResponse)
 _IMPORT_KEY_MATERIAL = changing("ImportKeyMaterial", wire.ImportKeyMaterialResponse)
 _DELETE_IMPORTED_KEY_MATERIAL = changing("DeleteImportedKeyMaterial", wire.DeleteImportedKeyMaterialResponse)
-_REPLICATE_KEY = reading("ReplicateKey", wire.ReplicateKeyResponse)
-_UPDATE_PRIMARY_REGION = reading("UpdatePrimaryRegion", wire.UpdatePrimaryRegionResponse)
+_REPLICATE_KEY = changing("ReplicateKey", wire.ReplicateKeyResponse)
+_UPDATE_PRIMARY_REGION = changing("UpdatePrimaryRegion", wire.UpdatePrimaryRegionResponse)
 _CREATE_GRANT = changing("CreateGrant", wire.CreateGrantResponse)
 _LIST_GRANTS = reading("ListGrants", wire.ListGrantsResponse)
 _LIST_RETIRABLE_GRANTS = reading("ListRetirableGrants", wire.ListRetirableGrantsResponse)
@@ -97,6 +97,9 @@ _SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
 _DESCRIBE_RESTORE = reading("DescribeRestore", admin.DescribeRestoreResponse)
 _REPLAY_REVOCATION = changing("ReplayRevocation", admin.ReplayRevocationResponse)
 _CONFIRM_RESTORE = changing("ConfirmRestore", admin.ConfirmRestoreResponse)
+_PROMOTE_REPLICA = changing("PromoteReplica", admin.PromoteReplicaResponse)
+_DROP_REPLICA = changing("DropReplica", admin.DropReplicaResponse)
+_LIST_RELATED_KEYS = reading("ListRelatedKeys", admin.ListRelatedKeysResponse)
 _ROTATE_DOMAIN_KEY = changing("RotateDomainKey", admin.RotateDomainKeyResponse)
 _RENEW_AUTHORITIES = changing("RenewAuthorities", admin.RenewAuthoritiesResponse)
 _DESCRIBE_ROTATION = reading("DescribeRotation", admin.DescribeRotationResponse)
@@ -726,7 +729,7 @@ class Operations(Calls):
         tags: Sequence[wire.Tag] | None = None,
         timeout: float | None = None,
     ) -> wire.ReplicateKeyResponse:
-        """Always fails: multi-Region keys are not supported."""
+        """Creates a replica of a multi-Region key in a linked region."""
         request = wire.ReplicateKeyRequest(
             key_id=key_id,
             replica_region=replica_region,
@@ -740,7 +743,7 @@ class Operations(Calls):
     async def update_primary_region(
         self, *, key_id: str, primary_region: str, timeout: float | None = None
     ) -> wire.UpdatePrimaryRegionResponse:
-        """Always fails: multi-Region keys are not supported."""
+        """Makes a replica the primary of a multi-Region key."""
         request = wire.UpdatePrimaryRegionRequest(key_id=key_id, primary_region=primary_region)
         return await self._call(_UPDATE_PRIMARY_REGION, request, timeout)
 
@@ -1156,6 +1159,25 @@ class Operations(Calls):
         """Confirms a restore. Older access keys work again, and deletions resume a day later."""
         request = admin.ConfirmRestoreRequest()
         return await self._call(_CONFIRM_RESTORE, request, timeout)
+
+    async def promote_replica(self, *, key_id: str, timeout: float | None = None) -> admin.PromoteReplicaResponse:
+        """Makes a replica the primary of a multi-Region key whose primary's region is lost."""
+        request = admin.PromoteReplicaRequest(key_id=key_id)
+        return await self._call(_PROMOTE_REPLICA, request, timeout)
+
+    async def drop_replica(
+        self, *, key_id: str, replica_region: str, timeout: float | None = None
+    ) -> admin.DropReplicaResponse:
+        """Removes a lost region from a multi-Region key, without that region's agreement."""
+        request = admin.DropReplicaRequest(key_id=key_id, replica_region=replica_region)
+        return await self._call(_DROP_REPLICA, request, timeout)
+
+    async def list_related_keys(
+        self, *, related_region: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListRelatedKeysResponse:
+        """Lists the multi-Region keys that have a related key in a region (paginated)."""
+        request = admin.ListRelatedKeysRequest(related_region=related_region, limit=limit, marker=marker)
+        return await self._call(_LIST_RELATED_KEYS, request, timeout)
 
     async def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
         """Starts generating a new domain key and re-encrypting all secrets under it."""

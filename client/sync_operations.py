@@ -662,7 +662,7 @@ class SyncOperations(BlockingMethods[Operations]):
         tags: Sequence[wire.Tag] | None = None,
         timeout: float | None = None,
     ) -> wire.ReplicateKeyResponse:
-        """Always fails: multi-Region keys are not supported."""
+        """Creates a replica of a multi-Region key in a linked region."""
         return self._run(
             lambda client: client.replicate_key(
                 key_id=key_id,
@@ -678,7 +678,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def update_primary_region(
         self, *, key_id: str, primary_region: str, timeout: float | None = None
     ) -> wire.UpdatePrimaryRegionResponse:
-        """Always fails: multi-Region keys are not supported."""
+        """Makes a replica the primary of a multi-Region key."""
         return self._run(
             lambda client: client.update_primary_region(key_id=key_id, primary_region=primary_region, timeout=timeout)
         )
@@ -1100,6 +1100,28 @@ class SyncOperations(BlockingMethods[Operations]):
     def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
         """Confirms a restore. Older access keys work again, and deletions resume a day later."""
         return self._run(lambda client: client.confirm_restore(timeout=timeout))
+
+    def promote_replica(self, *, key_id: str, timeout: float | None = None) -> admin.PromoteReplicaResponse:
+        """Makes a replica the primary of a multi-Region key whose primary's region is lost."""
+        return self._run(lambda client: client.promote_replica(key_id=key_id, timeout=timeout))
+
+    def drop_replica(
+        self, *, key_id: str, replica_region: str, timeout: float | None = None
+    ) -> admin.DropReplicaResponse:
+        """Removes a lost region from a multi-Region key, without that region's agreement."""
+        return self._run(
+            lambda client: client.drop_replica(key_id=key_id, replica_region=replica_region, timeout=timeout)
+        )
+
+    def list_related_keys(
+        self, *, related_region: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListRelatedKeysResponse:
+        """Lists the multi-Region keys that have a related key in a region (paginated)."""
+        return self._run(
+            lambda client: client.list_related_keys(
+                related_region=related_region, limit=limit, marker=marker, timeout=timeout
+            )
+        )
 
     def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
         """Starts generating a new domain key and re-encrypting all secrets under it."""

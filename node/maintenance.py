@@ -29,6 +29,7 @@ from keycluster.cluster.schema.commands import (
     region_caller,
 )
 from keycluster.cluster.schema.import_commands import DeleteExpiredKeyMaterial, ForgetImportTokens
+from keycluster.cluster.schema.multi_region import is_restoring
 from keycluster.cluster.schema.records import (
     DueKind,
     KeyRecord,
@@ -141,6 +142,8 @@ class Maintenance:
         if region is None:
             return
         for _, key in self._due_keys(DueKind.ROTATION, now):
+            if key.multi_region is not None and is_restoring(self._consensus.view, key.account):
+                continue
             backing = new_backing_key(
                 keyring=self._keyring,
                 generation=region.generation,

@@ -34,6 +34,7 @@ from keycluster.node.config import ListenerConfig, NodeConfig
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.links.server import LinkServer
+from keycluster.node.multi_region.receiver import KeyReceiver
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, NodeContext
 from keycluster.node.operations.handlers.admin import OperatorCall
 from keycluster.node.seal_config import sealing_regions
@@ -191,6 +192,9 @@ class RequestServer:
             keyring=keyring,
             entropy=environment.entropy,
             refusal=partial(self.dispatch.refusal, "a linked region's request"),
+            respond=KeyReceiver(
+                node=config.node, consensus=consensus, keyring=keyring, entropy=environment.entropy
+            ).respond,
         )
         self.native = NativeServer(
             context=self.context,

@@ -35,6 +35,7 @@ from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.monitor import KeyStoreMonitor
 from keycluster.node.links.supervisor import RegionLinks
 from keycluster.node.membership.admission import Admitter
+from keycluster.node.multi_region.replicator import KeyReplicator
 from keycluster.node.operations.handlers.admin import AdminHandlers, AuditStatus, OperatorCall
 from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
 
@@ -82,6 +83,9 @@ class NodeServices:
             keyring=keyring,
             entropy=environment.entropy,
             network=environment.network,
+            replicator=KeyReplicator(
+                node=config.node, consensus=consensus, keyring=keyring, entropy=environment.entropy
+            ),
         )
         audit = config.data / AUDIT_FOLDER
         store, self._store_actors = object_store(config, environment, signing_key=self._signing_key)

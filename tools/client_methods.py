@@ -26,6 +26,7 @@ CHANGE_NOTHING: Final = frozenset(
         "ListIssuers",
         "ListOrganisationAccounts",
         "ListRegionLinks",
+        "ListRelatedKeys",
         "ListServices",
         "CreateBackup",
         "ReadBackup",

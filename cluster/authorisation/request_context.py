@@ -20,6 +20,8 @@ from keycluster.cluster.schema.grant_commands import CreateGrant, Pairs
 from keycluster.cluster.schema.identities import issuer_arn
 from keycluster.cluster.schema.import_commands import GetParametersForImport, ImportKeyMaterial
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
+from keycluster.cluster.schema.multi_region import PRIMARY, key_type
+from keycluster.cluster.schema.multi_region_commands import ReplicateKey, UpdatePrimaryRegion
 from keycluster.cluster.schema.organisations import load_membership
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
@@ -172,7 +174,7 @@ def session_begin(access_key: AccessKeyRecord | None) -> ClusterTime | None:
 def values_of_key(key: KeyRecord) -> Values:
     """Returns the condition values that derive from a key: its type, tags and aliases."""
     return {
-        **_kind(key.spec, key.usage, key.origin),
+        **_kind(key.spec, key.usage, key.origin, key_type(key)),
         **named_values("aws:ResourceTag", key.tags),
         ("kms:ResourceAliases", ""): key.aliases,
     }
@@ -222,8 +224,12 @@ def values_of_command(body: Body | None) -> Values:
     values: Values = NO_VALUES
     match body:
         case commands.CreateKey():
-            kind = _kind(body.key_spec, body.key_usage, body.origin)
+            kind = _kind(body.key_spec, body.key_usage, body.origin, PRIMARY if body.lineage else "")
             values = {**kind, **request_tags(body.tags), **_bypass(body.bypasses_lockout_check)}
+        case ReplicateKey():
+            values = {("kms:ReplicaRegion", ""): (body.replica_region,)}
+        case UpdatePrimaryRegion():
+            values = {("kms:PrimaryRegion", ""): (body.primary_region,)}
         case CreateGrant():
             values = _values_of_grant(body)
         case commands.PutKeyPolicy():
@@ -273,15 +279,25 @@ def values_of_constraint(equals: Pairs | None, subset: Pairs | None) -> Values:
     }
 
 
-def _kind(spec: str, usage: str, origin: str) -> Values:
-    """Returns the condition values of a key's type. Spec and usage each have two names. No key is multi-Region."""
+def _kind(spec: str, usage: str, origin: str, multi_region_type: str) -> Values:
+    """Returns the condition values of a key's type. Spec and usage each have two names."""
     return {
         ("kms:KeySpec", ""): (spec,),
         ("kms:CustomerMasterKeySpec", ""): (spec,),
         ("kms:KeyUsage", ""): (usage,),
         ("kms:CustomerMasterKeyUsage", ""): (usage,),
         ("kms:KeyOrigin", ""): (origin,),
-        ("kms:MultiRegion", ""): ("false",),
+        ("kms:MultiRegion", ""): ("true" if multi_region_type else "false",),
+        **({("kms:MultiRegionKeyType", ""): (multi_region_type,)} if multi_region_type else {}),
+    }
+
+
+def values_of_new_replica(replica: KeyRecord, *, bypasses_lockout_check: bool) -> Values:
+    """Returns the condition values for `kms:CreateKey` in the region of a new replica."""
+    return {
+        **_kind(replica.spec, replica.usage, replica.origin, key_type(replica)),
+        **request_tags(replica.tags),
+        **_bypass(bypasses_lockout_check),
     }
 
 

@@ -33,6 +33,7 @@ from keycluster.cluster.schema import (  # Imported so that `CommandBody` includ
     issuer_commands,  # noqa: F401
     key_store_commands,  # noqa: F401
     link_commands,  # noqa: F401
+    multi_region_commands,  # noqa: F401
     organisations,  # noqa: F401
     replay_commands,  # noqa: F401
     rotation_commands,  # noqa: F401
@@ -137,6 +138,7 @@ class CreateKey(Body, frozen=True, tag=1):
     key_usage: Annotated[str, Since(2)] = ENCRYPT_DECRYPT
     public_key: Annotated[bytes, Since(2)] = b""
     is_imported: Annotated[bool, Since(2)] = False
+    lineage: Annotated[bytes, Since(3)] = b""  # Set if and only if the key is multi-Region: `MultiRegion.lineage`.
 
     @property
     def origin(self) -> str:

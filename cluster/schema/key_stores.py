@@ -189,7 +189,7 @@ def key_stores_of(state: StateReader, account: AccountId) -> Iterator[KeyStoreRe
 
 def state_of(state: StateReader, key: KeyRecord, now: ClusterTime | None = None) -> KeyState:
     """Returns the key state that callers see, at `now` or else as of the newest command."""
-    if key.imported is not None:
+    if key.imported is not None or key.multi_region is not None:
         return key.state_at(now or applied_time(state))
     if not key.custom_key_store_id:
         return key.state

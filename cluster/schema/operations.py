@@ -122,7 +122,10 @@ _RECORDED: Final = {
         "key_material_id",
     ),
     "DeleteImportedKeyMaterial": ("key_id", "key_material_id"),
-    "ReplicateKey": ("key_id", "replica_region"),
+    "ReplicateKey": ("key_id", "replica_region", "policy", "bypass_policy_lockout_safety_check", "description", "tags"),
+    "PromoteReplica": ("key_id",),
+    "DropReplica": ("key_id", "replica_region"),
+    "ListRelatedKeys": ("related_region", "limit", "marker"),
     "UpdatePrimaryRegion": ("key_id", "primary_region"),
     "CreateCustomKeyStore": ("custom_key_store_name", "cloud_hsm_cluster_id", "custom_key_store_type"),
     "DescribeCustomKeyStores": ("custom_key_store_id", "custom_key_store_name", "limit", "marker"),
@@ -383,9 +386,8 @@ _CATALOGUE: Final = (
         _TIMEOUT,
         "Deletes imported key material immediately. On return, no node of the region uses it.",
     ),
-    # These two never change anything here, so they are handled as reads.
-    _kms("ReplicateKey", _READ, _ENABLED, _INTERNAL, "Always fails: multi-Region keys are not supported."),
-    _kms("UpdatePrimaryRegion", _READ, _ENABLED, _INTERNAL, "Always fails: multi-Region keys are not supported."),
+    _kms("ReplicateKey", _WRITE, _ENABLED, _INTERNAL, "Creates a replica of a multi-Region key in a linked region."),
+    _kms("UpdatePrimaryRegion", _WRITE, _ENABLED, _INTERNAL, "Makes a replica the primary of a multi-Region key."),
     _kms(
         "CreateGrant",
         _WRITE,
@@ -453,6 +455,9 @@ _CATALOGUE: Final = (
     _operators("DescribeRestore", "Returns the times of an unconfirmed restore and of its backup."),
     _operators("ReplayRevocation", "Repeats a revocation in any account, until a restore is confirmed."),
     _operators("ConfirmRestore", "Confirms a restore. Older access keys work again, and deletions resume a day later."),
+    _operators("PromoteReplica", "Makes a replica the primary of a multi-Region key whose primary's region is lost."),
+    _operators("DropReplica", "Removes a lost region from a multi-Region key, without that region's agreement."),
+    _operators("ListRelatedKeys", "Lists the multi-Region keys that have a related key in a region (paginated)."),
     _operators("RotateDomainKey", "Starts generating a new domain key and re-encrypting all secrets under it."),
     _operators("RenewAuthorities", "Starts extending the region's two CA certificates, or replacing their keys."),
     _operators("DescribeRotation", "Describes the region's domain keys and CAs, and any rotation in progress."),
@@ -494,6 +499,34 @@ _REFUSALS: Final[dict[tuple[KeyStates, KeyState], tuple[type[KmsError], str]]] =
     (KeyStates.PENDING, KeyState.UNAVAILABLE): (KMSInvalidStateException, "is not pending deletion."),
 }
 
+_REFUSALS.update(
+    {
+        (states, KeyState.PENDING_REPLICA_DELETION): (KMSInvalidStateException, "is pending replica deletion.")
+        for states, state in _REFUSALS
+        if state is KeyState.PENDING_DELETION
+    }
+    | {
+        (states, KeyState.CREATING): (KMSInvalidStateException, "is creating.")
+        for states in (KeyStates.ENABLED, KeyStates.SWITCHED_ON, KeyStates.SWITCHABLE)
+    }
+    | {
+        (KeyStates.SWITCHABLE, KeyState.UPDATING): (KMSInvalidStateException, "is updating."),
+        (KeyStates.PENDING, KeyState.CREATING): (KMSInvalidStateException, "is not pending deletion."),
+        (KeyStates.PENDING, KeyState.UPDATING): (KMSInvalidStateException, "is not pending deletion."),
+    }
+)
+_ALSO_REFUSED: Final = {
+    KeyState.CREATING: ("GetParametersForImport", "ImportKeyMaterial", "DeleteImportedKeyMaterial"),
+    KeyState.UPDATING: (
+        "ScheduleKeyDeletion",
+        "ReplicateKey",
+        "UpdatePrimaryRegion",
+        "GetParametersForImport",
+        "DeleteImportedKeyMaterial",
+    ),
+}
+"""The operations that a transient state refuses, although it allows others with the same `KeyStates`."""
+
 _ROTATING: Final = ("EnableKeyRotation", "DisableKeyRotation", "RotateKeyOnDemand")
 _ORIGINS: Final[dict[str, tuple[str, ...]]] = {
     **dict.fromkeys((*_ROTATING, "GetKeyRotationStatus"), (AWS_KMS,)),
@@ -527,3 +560,5 @@ def check_key_state(operation: Operation, state: KeyState, arn: str) -> None:
     if refusal is not None:
         error, text = refusal
         raise error(f"{arn} {text}")
+    if operation.name in _ALSO_REFUSED.get(state, ()):
+        raise KMSInvalidStateException(f"{arn} is {state.lower()}.")

@@ -74,6 +74,9 @@ class Table(IntEnum):
     SERVICES = 46  # name. Tables 46 and 47 are defined in `services.py`.
     SERVICE_ACCOUNTS = 47  # account 12
     SESSION_MIGRATION = 48  # empty: there is at most one row. It is in `sessions.py`.
+    KEY_UPDATES = 103  # region ‖ 0 ‖ key id. Tables 103 to 105 are defined in `multi_region.py`, from version 3 on.
+    UPDATE_QUEUES = 104  # region ‖ 0 ‖ account 12 ‖ time u64 ‖ key id; the row is empty.
+    RELATED_KEYS = 105  # region ‖ 0 ‖ key id; the row is empty. The keys that have a related key in that region.
     SESSION_TERMS = 85  # account 12 ‖ access key id. Defined in `sessions.py`, from version 3 on.
     ORGANISATION_ACCOUNTS = 88  # account 12. It is in `organisations.py`, from version 3 on.
     RECOVERY_KEY = 50  # empty: there is only one row.
@@ -100,7 +103,7 @@ class Table(IntEnum):
 
 
 class KeyState(StrEnum):
-    """Key states, with AWS's names. AWS's other states are those of multi-Region keys."""
+    """Key states, with AWS's names."""
 
     ENABLED = "Enabled"
     DISABLED = "Disabled"
@@ -109,6 +112,14 @@ class KeyState(StrEnum):
     """Never stored: derived from the state of the key's custom key store (`key_stores.py`)."""
     PENDING_IMPORT = "PendingImport"
     """Never stored: derived from the key's material and the time (`KeyRecord.state_at`)."""
+    PENDING_REPLICA_DELETION = "PendingReplicaDeletion"
+    CREATING = "Creating"
+    """Never stored: a replica that doesn't have all of its material yet."""
+    UPDATING = "Updating"
+    """Never stored: the old or the new primary during UpdatePrimaryRegion."""
+
+
+DELETION_STATES: Final = (KeyState.PENDING_DELETION, KeyState.PENDING_REPLICA_DELETION)
 
 
 class RotationType(IntEnum):
@@ -204,6 +215,97 @@ class Imported(Record, frozen=True):
         return next((secret for secret in self.secrets if secret.id == secret_id), None)
 
 
+class ForeignCall(Record, frozen=True):
+    """A call that takes effect in another region. That region audits it, and gives its caller no permission."""
+
+    region: str  # The region that received the call.
+    principal: str
+    request_id: bytes
+
+
+class Refusal(Record, frozen=True):
+    """The error with which a region refused a replica, or the role of primary."""
+
+    region: str
+    code: str
+    message: str
+
+
+class ReplicaOffer(Record, frozen=True):
+    """The parameters of ReplicateKey that only concern the replica."""
+
+    call: ForeignCall
+    description: str
+    policy: str | None
+    tags: tuple[tuple[str, str], ...]
+    bypasses_lockout_check: bool
+
+
+class KeyConfig(Record, frozen=True):
+    """The state that related keys share. Only the primary writes it (docs/decisions/multi-region-keys.md)."""
+
+    primary: str
+    members: tuple[str, ...]  # All regions with a related key, including the primary's. Sorted.
+    promotions: int = 0
+    handovers: int = 0
+    revision: int = 0  # At least the cluster time of the write, so a restored primary never reuses one.
+    lost: tuple[str, ...] = ()  # Members that a forced promotion replaced. Rotation doesn't wait for them.
+    current: bytes = b""  # This and `pending` are ids of backing keys.
+    pending: bytes = b""
+    rotation_period_days: int | None = None
+    rotation_next: ClusterTime | None = None
+    handover: ForeignCall | None = None  # Set until the new primary has accepted or refused its role.
+    refusal: Refusal | None = None  # The latest one, for the call that waits for it.
+
+    @property
+    def rank(self) -> tuple[int, int, str, int]:
+        """The order of configurations. A region adopts any that ranks higher than its own."""
+        return self.promotions, self.handovers, self.primary, self.revision
+
+
+class RelatedKey(Record, frozen=True):
+    """The latest report from the related key in another region."""
+
+    region: str
+    clock: int = 0  # Its `MultiRegion.clock`.
+    is_complete: bool = False
+    ready: bytes = b""  # The id of the pending material, if it has that material.
+    offer: ReplicaOffer | None = None  # Set at the primary until the region has accepted the replica.
+    offered_at: int = 0  # The revision that added the region. A report of an earlier one is from a deleted replica.
+
+
+class MultiRegion(Record, frozen=True):
+    """The replication state of a multi-Region key."""
+
+    region: str  # This region's name.
+    lineage: bytes  # 16 random bytes that tell related keys from others with the same id.
+    config: KeyConfig
+    is_complete: bool = True  # False until a new replica has all of the material.
+    clock: int = 0  # Orders this key's reports. It rises like `KeyConfig.revision`.
+    related: tuple[RelatedKey, ...] = ()  # Sorted by region.
+    predecessor: str = ""  # The previous primary, until it knows that this key has taken over.
+    updating_until: ClusterTime = ClusterTime(0)
+    deletion_window_days: int | None = None  # Set while the key's deletion is scheduled.
+
+    @property
+    def is_primary(self) -> bool:
+        return self.config.primary == self.region and self.config.handover is None
+
+    @property
+    def others(self) -> tuple[str, ...]:
+        """The other regions that have a related key."""
+        return tuple(member for member in self.config.members if member != self.region)
+
+    @property
+    def updating_with(self) -> str:
+        """The other region of an unfinished UpdatePrimaryRegion, or empty."""
+        handover = self.config.handover
+        return self.config.primary if handover is not None and handover.region == self.region else self.predecessor
+
+    def related_in(self, region: str) -> RelatedKey:
+        return next((one for one in self.related if one.region == region), RelatedKey(region))
+
+
 class KeyRecord(Record, frozen=True):
     """A CMK with everything that belongs to it."""
 
@@ -230,6 +332,7 @@ class KeyRecord(Record, frozen=True):
     public_key: Annotated[bytes, Since(2)] = b""  # For a key pair: SubjectPublicKeyInfo, DER.
     imported: Annotated[Imported | None, Since(2)] = None  # Set if and only if the origin is EXTERNAL.
     current_id: Annotated[bytes, Since(3)] = b""  # The backing key that encrypts. Empty if that is the last one.
+    multi_region: Annotated[MultiRegion | None, Since(3)] = None  # Set if and only if the id begins with `mrk-`.
 
     @property
     def materials(self) -> tuple[BackingKey, ...]:
@@ -261,8 +364,15 @@ class KeyRecord(Record, frozen=True):
 
     def state_at(self, now: ClusterTime) -> KeyState:
         """Returns the key state that callers see, for a key outside custom key stores."""
-        is_pending = self.state is not KeyState.PENDING_DELETION and self.lacks_material(now)
-        return KeyState.PENDING_IMPORT if is_pending else self.state
+        state, shared = self.state, self.multi_region
+        if state in DELETION_STATES:
+            return state
+        if shared is not None and not shared.is_complete:
+            return KeyState.CREATING
+        if self.lacks_material(now):
+            return KeyState.PENDING_IMPORT
+        is_updating = shared is not None and now < shared.updating_until and shared.updating_with
+        return KeyState.UPDATING if is_updating and state is KeyState.ENABLED else state
 
     @property
     def current(self) -> BackingKey:

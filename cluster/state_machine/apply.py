@@ -42,6 +42,7 @@ from keycluster.cluster.schema import (
     issuer_commands,
     key_store_commands,
     link_commands,
+    multi_region_commands,
     organisations,
     replay_commands,
     rotation_commands,
@@ -94,6 +95,8 @@ from keycluster.cluster.state_machine import (
     journal,
     session_rows,
 )
+from keycluster.cluster.state_machine.multi_region import calls as multi_region_calls
+from keycluster.cluster.state_machine.multi_region import receive
 from keycluster.cluster.state_machine.requests import check_age, forget_some, is_remembered, make_room, recall, remember
 from keycluster.cluster.state_machine.timekeeping import advance_clock
 from keycluster.cluster.state_machine.transition import Transition
@@ -114,7 +117,15 @@ def _tick(transition: Transition, body: commands.Tick) -> None:
 Handler = Callable[[Transition, Any], msgspec.Struct | None]
 
 
-_KMS_MODULES: Final = (apply_keys, apply_aliases, apply_grants, apply_imports, apply_key_stores, apply_sessions)
+_KMS_MODULES: Final = (
+    apply_keys,
+    apply_aliases,
+    apply_grants,
+    apply_imports,
+    apply_key_stores,
+    apply_sessions,
+    multi_region_calls,
+)
 _IAM_MODULES: Final = (apply_groups, apply_identity_updates, apply_managed_policies)
 
 
@@ -199,6 +210,8 @@ OPERATORS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     link_commands.UpdateRegionLink: apply_links.update_link,
     link_commands.RemoveRegionLink: apply_links.remove_link,
     link_commands.ConfirmRegionLink: apply_links.confirm_link,
+    multi_region_commands.PromoteReplica: multi_region_calls.promote_replica,
+    multi_region_commands.DropReplica: multi_region_calls.drop_replica,
     rotation_commands.RotateDomainKey: apply_rotation.rotate_domain_key,
     rotation_commands.RenewAuthorities: apply_rotation.renew_authorities,
 }
@@ -209,6 +222,7 @@ REGIONS_COMMANDS: Final[dict[type[CommandBody], Handler]] = {
     commands.RotateKeyAutomatically: apply_keys.rotate_key_automatically,
     import_commands.DeleteExpiredKeyMaterial: apply_imports.delete_expired_key_material,
     import_commands.ForgetImportTokens: apply_imports.forget_import_tokens,
+    multi_region_commands.ReceiveKeyReport: receive.receive_key_report,
     commands.Tick: _tick,
     commands.CountKeys: apply_region.count_keys,
     commands.AdmitMember: apply_region.admit_member,

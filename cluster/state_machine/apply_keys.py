@@ -7,10 +7,10 @@ here, because a command may come from a node of another version.
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.request_context import values_of_key
-from keycluster.cluster.authorisation.resolve import UUID_PATTERN, key_arn
+from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN, key_arn
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema import commands
-from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
+from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, NewBackingKey
 from keycluster.cluster.schema.limits import (
     ON_DEMAND_ROTATIONS_MAX,
     check_deletion_window,
@@ -21,12 +21,15 @@ from keycluster.cluster.schema.limits import (
     check_tags,
     merge_tags,
 )
+from keycluster.cluster.schema.multi_region import LINEAGE_BYTES, is_primary, is_restoring, queue_update, rotates_itself
 from keycluster.cluster.schema.records import (
     EMPTY_ROW,
     BackingKey,
     Imported,
+    KeyConfig,
     KeyRecord,
     KeyState,
+    MultiRegion,
     RotationType,
     Table,
     account_key_row,
@@ -38,11 +41,14 @@ from keycluster.cluster.state_machine.apply_grants import leave_grants
 from keycluster.cluster.state_machine.apply_key_stores import accept_store_key, release_store_key
 from keycluster.cluster.state_machine.apply_policies import policy_fields
 from keycluster.cluster.state_machine.describe import days_from, key_metadata, unix_seconds
+from keycluster.cluster.state_machine.key_material import hold
+from keycluster.cluster.state_machine.multi_region.calls import check_primary
 from keycluster.cluster.state_machine.timekeeping import destruction_held
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Transition, check_public_key
 from keycluster.cluster.wire import operations
 from keycluster.cluster.wire.errors import (
     AlreadyExistsException,
+    ConflictException,
     DependencyTimeoutException,
     KMSInvalidStateException,
     LimitExceededException,
@@ -62,7 +68,7 @@ def create_key(transition: Transition, body: commands.CreateKey) -> operations.C
         account=caller.account,
         bypasses_lockout_check=body.bypasses_lockout_check,
     )
-    if UUID_PATTERN.fullmatch(body.key_id) is None:
+    if (MULTI_REGION_PATTERN if body.lineage else UUID_PATTERN).fullmatch(body.key_id) is None:
         raise ValidationException("The command's key id is malformed")
     known = load_key(transition.state, body.key_id)
     if known is not None:
@@ -86,11 +92,19 @@ def create_key(transition: Transition, body: commands.CreateKey) -> operations.C
         description=body.description,
         tags=merge_tags((), body.tags),
         custom_key_store_id=body.custom_key_store_id or "",
+        multi_region=_new_primary(transition, body) if body.lineage else None,
         **policy,
     )
     transition.put_key(key, replacing=None)
     transition.state.put(Table.ACCOUNT_KEYS, account_key_row(key.account, key.key_id), EMPTY_ROW)
     return operations.CreateKeyResponse(key_metadata=key_metadata(key, transition.region, transition.state))
+
+
+def _new_primary(transition: Transition, body: commands.CreateKey) -> MultiRegion:
+    if len(body.lineage) != LINEAGE_BYTES or body.custom_key_store_id is not None:
+        raise ValidationException("The command's multi-Region key is malformed")
+    here = transition.region.region
+    return MultiRegion(here, body.lineage, KeyConfig(primary=here, members=(here,)))
 
 
 def _first_backing_keys(transition: Transition, body: commands.CreateKey) -> tuple[BackingKey, ...]:
@@ -128,11 +142,13 @@ def schedule_key_deletion(
     check_deletion_window(body.window_days)
     key = transition.key(body.key)
     deletion_at = days_from(transition.now, body.window_days)
-    transition.change_key(key, state=KeyState.PENDING_DELETION, deletion_at=deletion_at)
+    shared = key.multi_region and replace(key.multi_region, deletion_window_days=body.window_days)
+    transition.change_key(key, state=KeyState.PENDING_DELETION, deletion_at=deletion_at, multi_region=shared)
+    waits = shared is not None and shared.is_primary and shared.others  # Then `put_key` has stored no date.
     return operations.ScheduleKeyDeletionResponse(
         key_id=transition.arn(key),
-        deletion_date=unix_seconds(deletion_at),
-        key_state=KeyState.PENDING_DELETION,
+        deletion_date=None if waits else unix_seconds(deletion_at),
+        key_state=KeyState.PENDING_REPLICA_DELETION if waits else KeyState.PENDING_DELETION,
         pending_window_in_days=body.window_days,
     )
 
@@ -188,7 +204,7 @@ def enable_key_rotation(
 ) -> operations.EnableKeyRotationResponse:
     """Enables automatic rotation. As in AWS, the period starts now, even if rotation was already enabled."""
     check_rotation_period(body.period_days)
-    key = transition.key(body.key)
+    key = _key_to_rotate(transition, body.key)
     rotation_next = days_from(transition.now, body.period_days)
     transition.change_key(key, rotation_period_days=body.period_days, rotation_next=rotation_next)
     return operations.EnableKeyRotationResponse()
@@ -197,7 +213,7 @@ def enable_key_rotation(
 def disable_key_rotation(
     transition: Transition, body: commands.DisableKeyRotation
 ) -> operations.DisableKeyRotationResponse:
-    key = transition.key(body.key)
+    key = _key_to_rotate(transition, body.key)
     transition.change_key(key, rotation_period_days=None, rotation_next=None)
     return operations.DisableKeyRotationResponse()
 
@@ -205,9 +221,10 @@ def disable_key_rotation(
 def rotate_key_on_demand(
     transition: Transition, body: commands.RotateKeyOnDemand
 ) -> operations.RotateKeyOnDemandResponse:
-    """Rotates a key. The rotation is complete once the command is applied, so none is ever in progress, and AWS's
-    ConflictException for that case never occurs."""
-    key = transition.key(body.key)
+    """Rotates a key. Only a multi-Region key's rotation can be in progress: it waits until all replicas are ready."""
+    key = _key_to_rotate(transition, body.key)
+    if any(held.is_bound for held in key.held) or not (key.imported is not None or rotates_itself(key)):
+        raise ConflictException(f"{transition.arn(key)} is being rotated, and waits for its replicas.")
     if key.on_demand_rotations >= ON_DEMAND_ROTATIONS_MAX:
         arn = transition.arn(key)
         raise LimitExceededException(
@@ -217,7 +234,7 @@ def rotate_key_on_demand(
         )
     if body.backing is None:
         raise DependencyTimeoutException("The node that was asked had not heard of the key yet: try again")
-    rotated = transition.add_backing_key(key, body.backing, RotationType.ON_DEMAND)
+    rotated = _rotated(transition, key, body.backing, RotationType.ON_DEMAND)
     transition.put_key(rotated, replacing=key)
     return operations.RotateKeyOnDemandResponse(key_id=key.key_id if transition.version < 2 else transition.arn(key))
 
@@ -235,11 +252,31 @@ def rotate_key_automatically(transition: Transition, body: commands.RotateKeyAut
         or key.rotation_period_days is None
         or key.rotation_next > transition.now
         or key.current.id != body.replaces
+        or not rotates_itself(key)
+        or _may_be_outdated(transition, key)
     ):
         raise KMSInvalidStateException("The key is not due for rotation")
-    rotated = transition.add_backing_key(key, body.backing, RotationType.AUTOMATIC)
+    rotated = _rotated(transition, key, body.backing, RotationType.AUTOMATIC)
     rotation_next = days_from(transition.now, key.rotation_period_days)
     transition.put_key(replace(rotated, rotation_next=rotation_next), replacing=key)
+
+
+def _key_to_rotate(transition: Transition, reference: str) -> KeyRecord:
+    key = transition.key(reference)
+    if key.multi_region is not None:
+        check_primary(transition, key)
+    return key
+
+
+def _rotated(transition: Transition, key: KeyRecord, backing: NewBackingKey, rotation: RotationType) -> KeyRecord:
+    """Returns the key with new material. A multi-Region key holds it, and `put_key` decides when it encrypts."""
+    rotated = transition.add_backing_key(key, backing, rotation)
+    return rotated if key.multi_region is None else hold(key, rotated.backing_keys[-1])
+
+
+def _may_be_outdated(transition: Transition, key: KeyRecord) -> bool:
+    """Whether the key is a primary that may have lost a replica, or its own demotion, in a restore."""
+    return is_primary(key) and is_restoring(transition.state, key.account)
 
 
 def complete_key_deletion(transition: Transition, body: commands.CompleteKeyDeletion) -> None:
@@ -254,10 +291,18 @@ def complete_key_deletion(transition: Transition, body: commands.CompleteKeyDele
         or key.state is not KeyState.PENDING_DELETION
         or key.deletion_at != body.deletion_at
         or key.deletion_at > transition.now
+        or _may_be_outdated(transition, key)
     ):
         raise KMSInvalidStateException("The key is not due for deletion")
     if destruction_held(transition.clock):
         raise KMSInvalidStateException("Time has leapt: nothing is destroyed until it is confirmed")
+    destroy_key(transition, key)
+
+
+def destroy_key(transition: Transition, key: KeyRecord) -> None:
+    shared = key.multi_region
+    if shared is not None and shared.config.primary != shared.region:
+        queue_update(transition.state, shared.config.primary, key, transition.now, transition.index)
     for alias in key.aliases:
         transition.state.delete(Table.ALIASES, alias_row(key.account, alias))
     transition.state.delete(Table.ACCOUNT_KEYS, account_key_row(key.account, key.key_id))

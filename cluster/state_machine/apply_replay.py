@@ -38,6 +38,7 @@ from keycluster.cluster.schema.links import link_row, load_link
 from keycluster.cluster.schema.managed_policies import ManagedPolicyRecord, load_version
 from keycluster.cluster.schema.organisations import MembershipRecord, load_membership
 from keycluster.cluster.schema.records import (
+    DELETION_STATES,
     AliasRecord,
     KeyRecord,
     KeyState,
@@ -174,7 +175,7 @@ class _Replay:
         """Cancels the key's deletion and leaves it disabled. This revokes nothing, but keeps the key from being
         destroyed."""
         key = self._key
-        if key is None or key.state is not KeyState.PENDING_DELETION:
+        if key is None or key.state not in DELETION_STATES:
             return None
         return self._changing(key, state=KeyState.DISABLED, deletion_at=None)
 

@@ -2,15 +2,18 @@
 
 from hashlib import sha256
 
+from msgspec.structs import replace
+
 from keycluster.cluster import key_specs
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.schema.import_commands import expiration_model
 from keycluster.cluster.schema.key_stores import load_key_store, state_of
 from keycluster.cluster.schema.limits import DAY
+from keycluster.cluster.schema.multi_region import key_type
 from keycluster.cluster.schema.records import KeyRecord, KeyState, RegionRecord, StateReader, applied_time
 from keycluster.cluster.schema.services import is_managed
 from keycluster.cluster.types import ClusterTime, KeyId
-from keycluster.cluster.wire.operations import KeyMetadata, UnixSeconds
+from keycluster.cluster.wire.operations import KeyMetadata, MultiRegionConfiguration, MultiRegionKey, UnixSeconds
 
 _MATERIAL_LABEL = b"keycluster/key-material/1"
 
@@ -74,9 +77,32 @@ def key_metadata(
         key_agreement_algorithms=algorithms_of(key, key_specs.KEY_AGREEMENT),
         encapsulation_algorithms=algorithms_of(key, key_specs.ENCAPSULATE_DECAPSULATE),
         mac_algorithms=algorithms_of(key, key_specs.GENERATE_VERIFY_MAC),
-        multi_region=False,
+        multi_region=key.multi_region is not None,
+        multi_region_configuration=_multi_region_configuration(key, region),
+        pending_deletion_window_in_days=_waiting_window(key),
         current_key_material_id=current_material_id(key),
     )
+
+
+def _multi_region_configuration(key: KeyRecord, region: RegionRecord) -> MultiRegionConfiguration | None:
+    if key.multi_region is None:
+        return None
+    config = key.multi_region.config
+
+    def related(name: str) -> MultiRegionKey:
+        return MultiRegionKey(arn=key_arn(replace(region, region=name), key.account, key.key_id), region=name)
+
+    return MultiRegionConfiguration(
+        multi_region_key_type=key_type(key),
+        primary_key=related(config.primary),
+        replica_keys=tuple(related(member) for member in config.members if member != config.primary),
+    )
+
+
+def _waiting_window(key: KeyRecord) -> int | None:
+    """Returns the deletion window of a primary that waits for its replicas to be deleted."""
+    is_waiting = key.state is KeyState.PENDING_REPLICA_DELETION
+    return key.multi_region.deletion_window_days if is_waiting and key.multi_region is not None else None
 
 
 def days_from(time: ClusterTime, days: int) -> ClusterTime:

@@ -10,6 +10,7 @@ from typing import Final
 from keycluster.cluster.authorisation.resources import is_resource
 from keycluster.cluster.schema import commands, import_commands, issuer_commands, link_commands, rotation_commands
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, Command, Outcome, Receipt
+from keycluster.cluster.schema.multi_region_commands import ReceiveKeyReport
 from keycluster.cluster.schema.records import ChangeRecord, Table, store
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import ClusterTime, LogIndex
@@ -40,6 +41,7 @@ REGIONS_CHANGES: Final = (
 """The internal commands that are audited. The others change nothing that a caller can see, or only complete an
 operation that a caller requested."""
 
+_NO_RESPONSE: Final = b"\xc0"  # msgpack's nil.
 _CALLERS_LABEL: Final = b"keycluster/event/1/request"
 _REGIONS_LABEL: Final = b"keycluster/event/1/index"
 _APPLIED_LABEL: Final = b"keycluster/event/2"
@@ -60,7 +62,7 @@ def note_change(transition: Transition, command: Command, encoded: bytes, respon
 
     `encoded` is the command as stored in the log, and `response` the encoded response in its outcome.
     """
-    if transition.version < SINCE or (command.caller.is_region and not isinstance(command.body, REGIONS_CHANGES)):
+    if transition.version < SINCE or (command.caller.is_region and not _is_audited(command, response)):
         return None
     caller, now = command.caller, transition.now
     if transition.version < RECEIPTS_SINCE:
@@ -72,6 +74,12 @@ def note_change(transition: Transition, command: Command, encoded: bytes, respon
     event, resources = _new_event(transition, command), tuple(dict.fromkeys(filter(is_resource, named)))
     store(transition.state, Table.CHANGES, event, ChangeRecord(now, transition.changed, encoded, resources, response))
     return Receipt(event, now, caller.access_key_id, caller.source, resources)
+
+
+def _is_audited(command: Command, response: bytes) -> bool:
+    if isinstance(command.body, ReceiveKeyReport):  # Most only acknowledge. The others respond with their event.
+        return response != _NO_RESPONSE
+    return isinstance(command.body, REGIONS_CHANGES)
 
 
 def _new_event(transition: Transition, command: Command) -> bytes:

@@ -63,7 +63,16 @@ def count_bytes(state: StateWriter, account: AccountId, growth: int, *, enforce:
     _count(state, account, keys=0, growth=growth, enforce=enforce)
 
 
+def check_room_for_key(state: StateReader, account: AccountId, size: int) -> None:
+    """Raises LimitExceededException unless the quota allows another key. Internal commands are otherwise exempt."""
+    _counted(state, account, keys=1, growth=size, enforce=True)
+
+
 def _count(state: StateWriter, owner: AccountId, *, keys: int, growth: int, enforce: bool) -> None:
+    store(state, Table.ACCOUNTS, account_row(owner), _counted(state, owner, keys=keys, growth=growth, enforce=enforce))
+
+
+def _counted(state: StateReader, owner: AccountId, *, keys: int, growth: int, enforce: bool) -> AccountRecord:
     account = load_account(state, owner)
     counted = replace(account, keys=account.keys + keys, bytes_used=account.bytes_used + growth)
     if enforce and keys > 0 and counted.keys > keys_max(account):
@@ -73,7 +82,7 @@ def _count(state: StateWriter, owner: AccountId, *, keys: int, growth: int, enfo
         raise LimitExceededException(
             f"The account's keys, aliases, grants, users and roles {excess}", until=(3, f"The account's keys {excess}")
         )
-    store(state, Table.ACCOUNTS, account_row(owner), counted)
+    return counted
 
 
 def keys_max(account: AccountRecord) -> int:

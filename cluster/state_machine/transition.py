@@ -37,6 +37,7 @@ from keycluster.cluster.policies import Context, decision_steps_max
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.grant_commands import CreateGrant
+from keycluster.cluster.schema.multi_region import region_key_row, rotates_itself
 from keycluster.cluster.schema.operations import Operation, check_key
 from keycluster.cluster.schema.records import (
     EMPTY_ROW,
@@ -56,6 +57,7 @@ from keycluster.cluster.schema.records import (
     shared_key_row,
 )
 from keycluster.cluster.state_machine import row_charges
+from keycluster.cluster.state_machine.multi_region.settle import settle
 from keycluster.cluster.state_machine.quotas import count_key, in_blocks
 from keycluster.cluster.state_machine.sealed_rows import generation_claimed
 from keycluster.cluster.types import FIRST_GENERATION, ClusterTime, LogIndex
@@ -171,7 +173,12 @@ class Transition:
         return self.operation
 
     def put_key(self, key: KeyRecord, *, replacing: KeyRecord | None) -> None:
-        """Writes the key's row, and updates its rows in the indexes if they differ from those of `replacing`."""
+        """Writes the key's row, and updates its rows in the indexes if they differ from those of `replacing`.
+
+        A multi-Region key is also queued for the regions that need to know of the write.
+        """
+        if key.multi_region is not None:
+            key = settle(self.state, key, replacing, self.now, self.index)
         old = set() if replacing is None else _index_rows(replacing)
         new = _index_rows(key)
         for table, row in sorted(old - new):
@@ -266,8 +273,10 @@ def _index_rows(key: KeyRecord) -> set[tuple[Table, bytes]]:
     rows = {(Table.SHARED_KEYS, shared_key_row(account, key.key_id)) for account in key.shared_with}
     if key.deletion_at is not None:
         rows.add((Table.DUE, due_row(DueKind.DELETION, key.deletion_at, key.key_id)))
-    if key.rotation_next is not None and key.state is KeyState.ENABLED:
+    if key.rotation_next is not None and key.state is KeyState.ENABLED and rotates_itself(key):
         rows.add((Table.DUE, due_row(DueKind.ROTATION, key.rotation_next, key.key_id)))
+    if key.multi_region is not None:
+        rows.update((Table.RELATED_KEYS, region_key_row(region, key.key_id)) for region in key.multi_region.others)
     if key.imported is not None:
         if key.imported.valid_to is not None:
             rows.add((Table.DUE, due_row(DueKind.EXPIRY, key.imported.valid_to, key.key_id)))

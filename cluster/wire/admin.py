@@ -600,6 +600,53 @@ class RemoveAccountFromOrganisationResponse(Shape, frozen=True, kw_only=True):
     """Every node decides requests without the membership."""
 
 
+class PromoteReplicaRequest(Shape, frozen=True, kw_only=True):
+    key_id: Annotated[str, Length(1, 64)]
+    """The key's id, `mrk-…`, in any account."""
+
+
+class PromoteReplicaResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    """The ARN of the new primary."""
+    lost_regions: tuple[str, ...]
+    """The regions of former primaries. Rotation doesn't wait for them."""
+    unlinked_regions: tuple[str, ...]
+    """The regions of other replicas without a link to this one. Rotation waits until they are linked or dropped."""
+
+
+class DropReplicaRequest(Shape, frozen=True, kw_only=True):
+    key_id: Annotated[str, Length(1, 64)]
+    """The id of a primary key, `mrk-…`, in any account."""
+    replica_region: Annotated[str, Length(1, 32)]
+
+
+class DropReplicaResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    """The ARN of the primary."""
+
+
+class ListRelatedKeysRequest(Shape, frozen=True, kw_only=True):
+    related_region: Annotated[str, Length(1, 32)]
+    limit: Annotated[int, Range(1, 1000)] | None = None
+    """The maximum number of entries in the response. The default is 100."""
+    marker: Annotated[str, Length(1, 64)] | None = None
+    """The previous response's `next_marker`."""
+
+
+class RelatedKeyEntry(Shape, frozen=True, kw_only=True):
+    key_id: str
+    account: str
+    primary_region: str
+    is_rotating: bool
+    """Whether new material waits to become current."""
+
+
+class ListRelatedKeysResponse(Shape, frozen=True, kw_only=True):
+    keys: tuple[RelatedKeyEntry, ...]
+    next_marker: str | None = None
+    """Absent on the last page."""
+
+
 class ListOrganisationAccountsRequest(Shape, frozen=True, kw_only=True):
     limit: Annotated[int, Range(1, 1000)] | None = None
     """The maximum number of entries in the response. The default is 100."""

@@ -77,6 +77,7 @@ from keycluster.node.operations.framework.refusal_reasons import EXPLAINABLE, re
 from keycluster.node.operations.framework.slow import NotComputedYet
 from keycluster.node.operations.handlers.admin import OperatorCall
 from keycluster.node.operations.handlers.identity_writes import caller_answered, caller_of, with_secret
+from keycluster.node.operations.handlers.multi_region import wait_for_other_region
 from keycluster.node.operations.handlers.trails import TRAIL_HANDLERS
 from keycluster.node.operations.registry import HANDLERS, request_type
 from keycluster.node.shared_counters import ALONE, SharedCounters
@@ -416,6 +417,7 @@ class Dispatch:
         response = cast(msgspec.Struct, route.response_decoder.decode(outcome.ok or EMPTY_RESPONSE))
         caller = caller_answered(response, waiting.caller)
         waiting.details.receipt = receipt_of(outcome, caller, terms.request_id or NO_REQUEST_ID)
+        await wait_for_other_region(self._context.consensus, waiting.details.command, terms.deadline)
         return with_secret(response, self._context)
 
     def _command(self, waiting: PendingRequest, terms: RequestOptions) -> bytes | KeyStoreRequest:

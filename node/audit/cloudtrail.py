@@ -32,6 +32,8 @@ OPERATORS: Final = "keycluster"
 """The `eventSource` of operations that AWS doesn't have."""
 UUID_BYTES: Final = 16
 CLOUDTRAIL: Final = "cloudtrail.amazonaws.com"
+REPLICATED: Final = "Replicated"
+"""In `AuditRecord.shown` of a write that came from a linked region: fields that replace those of the event."""
 FIRST_LINK: Final = "0" * 64
 MATERIAL_IDS_KEPT: Final = 1_024
 KINDS_KEPT: Final = 1_024
@@ -107,6 +109,8 @@ def _event(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> dict
     event["requestParameters"] = parameters = _parameters(record)
     event["responseElements"] = _response(record)
     event["additionalEventData"] = _additional(record, writer, previous)
+    if record.is_region and isinstance(record.shown, dict) and REPLICATED in record.shown:
+        event |= record.shown[REPLICATED]
     if record.version == 1 and (arn := _inferred_key(record, writer, parameters)):
         event["resources"] = [_resource(arn)]
     return event
@@ -164,15 +168,10 @@ def _kind(name: str, version: int) -> tuple[str, str, bool]:
 
 
 def is_read_only(operation: Operation) -> bool:
-    """Returns CloudTrail's `readOnly`: true for reads and cryptographic operations, with four exceptions."""
+    """Returns CloudTrail's `readOnly`: true for reads and cryptographic operations, with two exceptions."""
     if operation.plane is Plane.OPERATOR:
         return operation.name.startswith(_READING)
-    is_exception = operation.name in (
-        "GetParametersForImport",
-        "ReplicateKey",
-        "UpdatePrimaryRegion",
-        "iam:DeleteLoginProfile",
-    )
+    is_exception = operation.name in ("GetParametersForImport", "iam:DeleteLoginProfile")
     return (operation.plane in (Plane.DATA, Plane.READ)) != is_exception
 
 

@@ -10,6 +10,7 @@ from keycluster.cluster.authorisation.resources import is_resource, owner_of
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.commands import Caller, Receipt, decode_command, web_identity_caller
 from keycluster.cluster.schema.identities import USER_KEY_PREFIX
+from keycluster.cluster.schema.multi_region_commands import ReceiveKeyReport
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.records import ChangeRecord
 from keycluster.cluster.types import AccountId, ClusterTime
@@ -31,6 +32,7 @@ from keycluster.node.audit.record import (
     RequestOrigin,
     RoleSession,
 )
+from keycluster.node.audit.replication import replication_event
 from keycluster.node.audit.spool import Judged, Spool
 from keycluster.node.audit.truncation import WHOLE_BYTES_MAX, truncate
 
@@ -157,6 +159,15 @@ class AuditRecorder:
         """Records a write from the journal, on behalf of the node that responded or should have."""
         command = decode_command(change.command)
         caller, body = command.caller, command.body
+        if isinstance(body, ReceiveKeyReport):
+            name, shown = replication_event(body, change)
+            self._put_all(
+                self._new(
+                    body.account, name, time=change.time, is_applied=True, shown=shown, event=event, is_region=True
+                ),
+                {change.key: BOTH},
+            )
+            return
         record = self._new(
             caller.account or owner_of(change.key),
             writes.event_name(body),

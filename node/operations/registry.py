@@ -22,7 +22,6 @@ from keycluster.node.operations.handlers import (
     identity_writes,
     imports,
     macs,
-    multi_region,
     oidc_providers,
     policy_reads,
     reads,
@@ -36,7 +35,7 @@ from keycluster.node.operations.handlers import (
 _IDENTITY: Final = {Service.IAM: iam, Service.STS: sts}
 _MODULES: Final = {
     Plane.DATA: (data, asymmetric, macs),
-    Plane.READ: (reads, grants, simulated_access, multi_region, role_sessions),
+    Plane.READ: (reads, grants, simulated_access, role_sessions),
     Plane.WRITE: (writes, store_writes, grants, imports, role_sessions),
 }
 IDENTITY_HANDLERS: Final[dict[str, Handler]] = {

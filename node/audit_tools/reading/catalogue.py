@@ -12,6 +12,7 @@ REGION_WRITES: Final = frozenset(
     {
         "DeleteKey",
         "RotateKey",
+        "SynchronizeMultiRegionKey",
         "DeleteExpiredKeyMaterial",
         "AdmitNode",
         "RecoverRegion",

@@ -438,6 +438,12 @@ RULES: Final[dict[str, Rule]] = {
     "DisableKeyRotation": Rule(_NEITHER),
     "RotateKeyOnDemand": _ROTATE_AGAIN,
     "RotateKey": _ROTATE_AGAIN,
+    # A restored region fetches the results of these three from the related keys.
+    "ReplicateKey": Rule(_GRANTS),
+    "UpdatePrimaryRegion": Rule(_NEITHER),
+    "SynchronizeMultiRegionKey": Rule(_NEITHER),
+    "PromoteReplica": Rule(_NEITHER, advice="if `key describe` shows a replica, run `keycluster key promote` again"),
+    "DropReplica": Rule(_BOTH, advice="if the key lists the replica again, run `keycluster key drop-replica`"),
     "GetParametersForImport": Rule(_NEITHER),
     "ImportKeyMaterial": Rule(_BOTH, _import_material),
     "DeleteImportedKeyMaterial": Rule(_REVOKES, _on_key(Revocation.DELETE_KEY_MATERIAL)),

@@ -130,7 +130,7 @@ class Invocation:
         record, state = key.record, key.record.state
         if record.custom_key_store_id:
             state = state_in_store(record, self.node.key_store(record.custom_key_store_id))
-        elif record.imported is not None:
+        elif record.imported is not None or record.multi_region is not None:
             state = record.state_at(self.node.now())
         check_key_state(self.operation, state, key.arn)
         self.clearances += 1

@@ -20,6 +20,7 @@ from keycluster.cluster.schema.commands import Caller, Receipt
 from keycluster.cluster.schema.identities import IssuerRecord, load_issuer
 from keycluster.cluster.schema.identity_commands import DeregisterIssuer
 from keycluster.cluster.schema.link_commands import ConfirmRegionLink, RemoveRegionLink
+from keycluster.cluster.schema.multi_region_commands import DropReplica, PromoteReplica
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.organisations import (
     AddAccountToOrganisation,
@@ -68,6 +69,7 @@ from keycluster.node.membership.token_issue import join_token_text, new_join_tok
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.handlers import link_requests
 from keycluster.node.operations.handlers.issuer_registration import registration_command
+from keycluster.node.operations.handlers.multi_region import list_related_keys
 from keycluster.node.operations.handlers.policy_warnings import policy_warnings
 from keycluster.node.operations.handlers.replay import replay_command, with_narrowed_policy
 from keycluster.node.rotation.description import describe_rotation
@@ -350,6 +352,17 @@ class AdminHandlers:
 
     async def list_region_links(self, call: OperatorCall) -> msgspec.Struct:
         return admin.ListRegionLinksResponse(links=await self._read(lambda _: self.links()))
+
+    async def promote_replica(self, call: OperatorCall) -> msgspec.Struct:
+        response = await self._change(call, PromoteReplica(call.request.key_id))
+        return msgspec.msgpack.decode(response, type=admin.PromoteReplicaResponse)
+
+    async def drop_replica(self, call: OperatorCall) -> msgspec.Struct:
+        response = await self._change(call, DropReplica(call.request.key_id, call.request.replica_region))
+        return msgspec.msgpack.decode(response, type=admin.DropReplicaResponse)
+
+    async def list_related_keys(self, call: OperatorCall) -> msgspec.Struct:
+        return await self._read(lambda view: list_related_keys(view, call.request))
 
     async def confirm_time(self, call: OperatorCall) -> msgspec.Struct:
         await self._change(call, commands.ConfirmTime())

@@ -1,22 +1,66 @@
-"""Handlers that reject the operations on multi-Region keys. Regions are independent, so no key is multi-Region."""
+"""Waits for the other region's part of ReplicateKey and UpdatePrimaryRegion, and lists related keys for operators."""
 
-from typing import NoReturn
+from typing import Final
 
-from keycluster.cluster.authorisation.resolve import key_arn
-from keycluster.cluster.wire import operations as wire
-from keycluster.cluster.wire.errors import UnsupportedOperationException
-from keycluster.node.operations.framework.invocation import Invocation
+import trio
+
+from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.schema.multi_region import load_update, related_keys
+from keycluster.cluster.schema.multi_region_commands import ReplicateKey, UpdatePrimaryRegion
+from keycluster.cluster.schema.records import StateReader, load_key
+from keycluster.cluster.types import KeyId
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import error_of
+from keycluster.node.consensus.interface import ServerConsensus
+
+WAIT_S_MAX: Final = 3.0
+FIRST_POLL_S: Final = 0.01
+POLL_S_MAX: Final = 0.2
+RELATED_KEYS_PAGE_DEFAULT: Final = 100
 
 
-def replicate_key(call: Invocation, request: wire.ReplicateKeyRequest) -> NoReturn:
-    _refuse(call, request.key_id)
+async def wait_for_other_region(consensus: ServerConsensus, body: Body | None, deadline: float) -> None:
+    """Waits until a committed call has taken effect in the other region, and raises that region's refusal.
+
+    If the region is slow or unreachable, the call succeeds and takes effect later. Other commands don't wait.
+    """
+    if not isinstance(body, ReplicateKey | UpdatePrimaryRegion):
+        return
+    now, pause = trio.current_time(), FIRST_POLL_S
+    with trio.move_on_after(min(WAIT_S_MAX, (deadline - now) / 2)):
+        while not _is_finished(consensus.view, body):
+            await trio.sleep(pause)
+            pause = min(pause * 1.25, POLL_S_MAX)
 
 
-def update_primary_region(call: Invocation, request: wire.UpdatePrimaryRegionRequest) -> NoReturn:
-    _refuse(call, request.key_id)
+def _is_finished(state: StateReader, body: ReplicateKey | UpdatePrimaryRegion) -> bool:
+    key = load_key(state, KeyId(body.key.rpartition("/")[2]))
+    if key is None or (shared := key.multi_region) is None:
+        return True
+    config = shared.config
+    if isinstance(body, ReplicateKey):
+        region = body.replica_region
+        has_failed, has_succeeded = region not in config.members, shared.related_in(region).is_complete
+    else:
+        region = body.primary_region
+        has_failed = config.primary != region
+        has_succeeded = config.handover is None and load_update(state, region, key.key_id) is None
+    if has_failed and config.refusal is not None and config.refusal.region == region:
+        raise error_of(config.refusal.code, f"Region {region} refused: {config.refusal.message}")
+    return has_failed or has_succeeded
 
 
-def _refuse(call: Invocation, reference: str) -> NoReturn:
-    key = call.record(reference)
-    arn = key_arn(call.node.region_record, key.account, key.key_id)
-    raise UnsupportedOperationException(f"{arn} is not a multi-Region key. Multi-Region keys are not supported.")
+def list_related_keys(state: StateReader, request: admin.ListRelatedKeysRequest) -> admin.ListRelatedKeysResponse:
+    limit = request.limit or RELATED_KEYS_PAGE_DEFAULT
+    key_ids = related_keys(state, request.related_region, after=request.marker or "", limit=limit + 1)
+    entries = tuple(
+        admin.RelatedKeyEntry(
+            key_id=key.key_id,
+            account=key.account,
+            primary_region=key.multi_region.config.primary,
+            is_rotating=any(held.is_bound for held in key.held),
+        )
+        for key_id in key_ids[:limit]
+        if (key := load_key(state, key_id)) is not None and key.multi_region is not None
+    )
+    return admin.ListRelatedKeysResponse(keys=entries, next_marker=key_ids[limit - 1] if key_ids[limit:] else None)

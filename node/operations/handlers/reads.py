@@ -25,10 +25,10 @@ from keycluster.cluster.schema.key_stores import (
     load_hsm_cluster,
 )
 from keycluster.cluster.schema.records import (
+    DELETION_STATES,
     AliasRecord,
     BackingKey,
     KeyRecord,
-    KeyState,
     MemberState,
     RotationType,
     Table,
@@ -180,13 +180,17 @@ def get_key_rotation_status(
     """Returns the rotation status. It is reported as off while the key is pending deletion, but the setting is kept."""
     key = call.record(request.key_id)
     arn = key_arn(call.node.region_record, key.account, key.key_id)
-    if key.rotation_next is None or key.state is KeyState.PENDING_DELETION:
-        return wire.GetKeyRotationStatusResponse(key_rotation_enabled=False, key_id=arn)
+    started = next((unix_seconds(one.created) for one in key.held if one.rotation is RotationType.ON_DEMAND), None)
+    if key.rotation_next is None or key.state in DELETION_STATES:
+        return wire.GetKeyRotationStatusResponse(
+            key_rotation_enabled=False, key_id=arn, on_demand_rotation_start_date=started
+        )
     return wire.GetKeyRotationStatusResponse(
         key_rotation_enabled=True,
         key_id=arn,
         rotation_period_in_days=key.rotation_period_days,
         next_rotation_date=unix_seconds(key.rotation_next),
+        on_demand_rotation_start_date=started,
     )
 
 

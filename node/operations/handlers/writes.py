@@ -17,6 +17,8 @@ from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.schema import commands, limits
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, NewBackingKey
 from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
+from keycluster.cluster.schema.multi_region import LINEAGE_BYTES
+from keycluster.cluster.schema.multi_region_commands import ReplicateKey, UpdatePrimaryRegion
 from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire import operations as wire
@@ -42,6 +44,8 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
         _check_policy(call, request.policy)
     bypasses = _bypasses(call, request.bypass_policy_lockout_safety_check)
     key_id = KeyId(str(uuid.UUID(bytes=call.node.entropy.random_bytes(16), version=4)))
+    if request.multi_region:
+        key_id = KeyId(f"mrk-{key_id.replace('-', '')}")
     body = commands.CreateKey(
         key_id=key_id,
         backing=NO_BACKING_KEY,
@@ -53,6 +57,7 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
         key_usage=usage,
         is_imported=request.origin == EXTERNAL,
         custom_key_store_id=request.custom_key_store_id,
+        lineage=call.node.entropy.random_bytes(LINEAGE_BYTES) if request.multi_region else b"",
     )
     if body.custom_key_store_id is not None:
         if not _may_create(call, body):  # Otherwise the HSMs would keep a key that `apply` rejects.
@@ -120,8 +125,8 @@ def _kind(request: wire.CreateKeyRequest) -> tuple[KeySpec, str]:
     _check_origin(request)
     if spec != SYMMETRIC_DEFAULT and request.custom_key_store_id is not None:
         raise UnsupportedOperationException(f"KeySpec {spec} is not supported in a custom key store")
-    if request.multi_region:
-        raise UnsupportedOperationException("Multi-Region keys are not supported")
+    if request.multi_region and request.custom_key_store_id is not None:
+        raise UnsupportedOperationException("Multi-Region keys are not supported in a custom key store")
     return known, usage
 
 
@@ -234,6 +239,27 @@ def rotate_key_on_demand(call: Invocation, request: wire.RotateKeyOnDemandReques
         return commands.RotateKeyOnDemand(request.key_id, None)
     backing = _new_backing_key(call, key.account, key.key_id)  # `apply` rotates only symmetric encryption keys.
     return commands.RotateKeyOnDemand(request.key_id, backing)
+
+
+def replicate_key(call: Invocation, request: wire.ReplicateKeyRequest) -> ReplicateKey:
+    limits.check_description(request.description or "")
+    tags = _tags(request.tags or ())
+    if request.policy is not None:
+        _check_policy(call, request.policy)
+    bypasses = bool(request.bypass_policy_lockout_safety_check)
+    return ReplicateKey(
+        request.key_id,
+        request.replica_region,
+        request.description or "",
+        request.policy,
+        tags,
+        bypasses,
+        call.request_id,
+    )
+
+
+def update_primary_region(call: Invocation, request: wire.UpdatePrimaryRegionRequest) -> UpdatePrimaryRegion:
+    return UpdatePrimaryRegion(request.key_id, request.primary_region, call.request_id)
 
 
 def _new_backing_key(

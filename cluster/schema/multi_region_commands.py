@@ -1,0 +1,96 @@
+"""The commands on multi-Region keys, and the reports that related keys exchange."""
+
+from typing import ClassVar
+
+from keycluster.cluster.schema.command_parts import Body, Part
+from keycluster.cluster.schema.multi_region import SINCE
+from keycluster.cluster.schema.records import ForeignCall, KeyConfig, Refusal, ReplicaOffer, RotationType
+from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
+
+
+class ReplicateKey(Body, frozen=True, tag=233):
+    since: ClassVar[int] = SINCE
+    grows: ClassVar[bool] = True
+
+    key: str
+    replica_region: str
+    description: str
+    policy: str | None
+    tags: tuple[tuple[str, str], ...]
+    bypasses_lockout_check: bool
+    request_id: bytes  # For the audit record in the other region.
+
+
+class UpdatePrimaryRegion(Body, frozen=True, tag=234):
+    since: ClassVar[int] = SINCE
+
+    key: str
+    primary_region: str
+    request_id: bytes
+
+
+class PromoteReplica(Body, frozen=True, tag=235):
+    """An operator makes a replica the primary, without the agreement of the current one."""
+
+    since: ClassVar[int] = SINCE
+
+    key_id: KeyId
+
+
+class DropReplica(Body, frozen=True, tag=236):
+    """An operator removes a region from a primary's configuration, without that region's agreement."""
+
+    since: ClassVar[int] = SINCE
+
+    key_id: KeyId
+    replica_region: str
+
+
+class KeyReport(Part, frozen=True):
+    """The state of a multi-Region key, as its region reports it to another."""
+
+    lineage: bytes
+    spec: str
+    usage: str
+    origin: str
+    public_key: bytes
+    config: KeyConfig
+    clock: int
+    is_complete: bool
+    ready: bytes
+    offer: ReplicaOffer | None
+
+
+class SharedMaterial(Part, frozen=True):
+    """A backing key from a related key."""
+
+    id: bytes
+    secret: bytes  # Wrapped to the receiver on a link, and a key token in a command. Empty for imported material.
+    created: ClusterTime
+    rotation: RotationType
+
+    def __repr__(self) -> str:
+        return f"SharedMaterial(id={self.id.hex()})"
+
+
+class ReceiveKeyReport(Body, frozen=True, tag=237):
+    """Internal: merges a request or a response from a linked region into a key."""
+
+    since: ClassVar[int] = SINCE
+
+    region: str
+    account: AccountId
+    key_id: KeyId
+    report: KeyReport | None  # None if the region has no related key, or has refused the request.
+    materials: tuple[SharedMaterial, ...]
+    lacks_more: bool  # Whether the region has materials that are neither in the key nor in this command.
+    refusal: Refusal | None
+    acknowledges: LogIndex  # For a response, `KeyUpdateRecord.index` when the request was built. Otherwise 0.
+
+
+class KeyEvent(Part, frozen=True):
+    """The response to a `ReceiveKeyReport` whose effect is audited."""
+
+    name: str
+    primary: str  # The region of the primary, afterwards.
+    call: ForeignCall | None = None

@@ -1,0 +1,79 @@
+"""Decides whether an account accepts a replica, or the role of primary, from another region.
+
+The link's list of accounts is the operators' consent. An account can restrict it with a role that is named after the
+other region. Nobody assumes that role: only its permissions are evaluated. The foreign caller's ARN is never evaluated.
+"""
+
+from typing import Any, Final
+
+from keycluster.cluster.authorisation.authorise import authorise_on
+from keycluster.cluster.authorisation.policy import policy_of
+from keycluster.cluster.authorisation.principal_policies import load_identity_policies
+from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
+from keycluster.cluster.authorisation.request_context import values_of_key, values_of_new_replica
+from keycluster.cluster.policies import LOCKED_OUT, Reason, refusal, root
+from keycluster.cluster.schema.identities import RoleRecord, UserRecord, load_identity, load_role, load_user
+from keycluster.cluster.schema.records import KeyRecord, ReplicaOffer
+from keycluster.cluster.state_machine.apply_policies import policy_fields
+from keycluster.cluster.state_machine.multi_region.calls import creation_actions
+from keycluster.cluster.state_machine.transition import Transition
+from keycluster.cluster.wire.errors import AccessDeniedException, MalformedPolicyDocumentException
+
+ROLE_PREFIX: Final = "replicas-from-"
+ADMINISTRATORS_MAX: Final = 16
+"""The number of a policy's users and roles that the lockout check tries."""
+
+
+def check_new_replica(transition: Transition, replica: KeyRecord, offer: ReplicaOffer, region: str) -> None:
+    """Raises AccessDeniedException if the account's role for `region` doesn't allow the replica."""
+    role = load_role(transition.state, replica.account, ROLE_PREFIX + region)
+    if role is not None:
+        values = values_of_new_replica(replica, bypasses_lockout_check=offer.bypasses_lockout_check)
+        for action in creation_actions(offer):
+            authorise_on(_subject(transition, role), action, "*", transition.context(values))
+
+
+def replica_policy(transition: Transition, replica: KeyRecord, offer: ReplicaOffer) -> dict[str, Any]:
+    """Returns the record's fields for the offered policy, whose users and roles must exist in this region."""
+    arn = transition.arn(replica)
+    return policy_fields(transition, offer.policy, arn=arn, account=replica.account, bypasses_lockout_check=True)
+
+
+def check_lockout(transition: Transition, replica: KeyRecord) -> None:
+    """Raises MalformedPolicyDocumentException unless the root, or a user or role in the policy, can replace it."""
+    subjects = [_root(transition, replica)]
+    for arn, unique_id in replica.policy_names[:ADMINISTRATORS_MAX]:
+        identity = load_identity(transition.state, unique_id)
+        load_owner = load_role if ":role/" in arn else load_user
+        owner = None if identity is None else load_owner(transition.state, identity.account, identity.name)
+        if owner is not None:
+            subjects.append(_subject(transition, owner))
+    policy, context = policy_of(replica, transition.region.partition), transition.context(values_of_key(replica))
+    for subject in subjects:
+        question = subject.request("kms:PutKeyPolicy", transition.arn(replica), replica.account, context)
+        if subject.decide(question, policy).allowed:
+            return
+    raise MalformedPolicyDocumentException(LOCKED_OUT)
+
+
+def check_new_primary(transition: Transition, key: KeyRecord, region: str) -> None:
+    """Raises AccessDeniedException unless the account's role for `region` may call UpdatePrimaryRegion on the key.
+
+    Without such a role, only a statement of the key policy that denies it to the account's root refuses it.
+    """
+    role = load_role(transition.state, key.account, ROLE_PREFIX + region)
+    subject = _root(transition, key) if role is None else _subject(transition, role)
+    context = transition.context({**values_of_key(key), ("kms:PrimaryRegion", ""): (transition.region.region,)})
+    question = subject.request("kms:UpdatePrimaryRegion", transition.arn(key), key.account, context)
+    decision = subject.decide(question, policy_of(key, transition.region.partition))
+    if not decision.allowed and (role is not None or decision.reason is not Reason.NO_RESOURCE_POLICY):
+        raise AccessDeniedException(refusal(question, decision))
+
+
+def _root(transition: Transition, key: KeyRecord) -> Subject:
+    return Subject(root(key.account, transition.region.partition), (), transition.steps_max)
+
+
+def _subject(transition: Transition, owner: UserRecord | RoleRecord) -> Subject:
+    principal = principal_for(owner, transition.region.partition, "replication")
+    return compile_subject(principal, load_identity_policies(transition.state, owner), steps_max=transition.steps_max)

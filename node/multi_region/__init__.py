@@ -1,0 +1,1 @@
+"""Exchanges the state of multi-Region keys over links (docs/decisions/multi-region-keys.md)."""

@@ -1,0 +1,132 @@
+"""The payloads that linked regions exchange, and their conversion from rows and into commands. Nothing here waits."""
+
+from collections.abc import Callable, Iterable
+from typing import Final
+
+import msgspec
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.command_parts import Part
+from keycluster.cluster.schema.multi_region import material_ids
+from keycluster.cluster.schema.multi_region_commands import KeyReport, ReceiveKeyReport, SharedMaterial
+from keycluster.cluster.schema.records import BackingKey, KeyRecord, Refusal, StateReader, load_key
+from keycluster.cluster.state_machine.multi_region.reports import is_related, report_of
+from keycluster.cluster.state_machine.multi_region.settle import shared_of
+from keycluster.cluster.types import AccountId, KeyId, LogIndex
+from keycluster.cluster.wire.errors import ValidationException
+
+KEYS_MAX: Final = 32
+"""The most keys in one exchange. Each becomes a command on both sides."""
+BATCH_BYTES: Final = 400_000
+"""A batch ends with the key that exceeds this. One key takes at most 450 kB, and a payload may have 1,000 kB."""
+MATERIALS_PER_KEY: Final = 64
+"""The most materials of one key in a response, and so in a command."""
+MATERIALS_PER_RESPONSE: Final = 64
+"""After this many, each further key gets one material. This bounds the time that wrapping takes from the event loop."""
+LISTED_MAX: Final = 256
+
+
+class KeyMessage(Part, frozen=True):
+    """One key's part of a request or a response."""
+
+    account: AccountId
+    key_id: KeyId
+    report: KeyReport | None = None  # None if the sender has no related key.
+    material_ids: tuple[bytes, ...] = ()  # Empty unless the sender's configuration lists the receiver.
+    materials: tuple[SharedMaterial, ...] = ()  # Only in a response: some of those that the request didn't list.
+    refusal: Refusal | None = None  # Only in a response: the error with which the request was rejected.
+
+
+class Exchange(Part, frozen=True, tag=1):
+    """A request, or its response, which covers the first one or more of the request's keys."""
+
+    keys: tuple[KeyMessage, ...]
+
+
+class ListKeys(Part, frozen=True, tag=2):
+    """Requests a page of the keys whose configuration lists the sender."""
+
+    after: str
+
+
+class KeyList(Part, frozen=True, tag=3):
+    key_ids: tuple[KeyId, ...]
+    next: str  # The next request's `after`. Empty on the last page.
+
+
+Message = Exchange | ListKeys | KeyList
+_DECODER: Final = msgspec.msgpack.Decoder(Message)
+
+encode: Final = msgspec.msgpack.encode
+
+
+def decode(payload: bytes) -> Message:
+    """Raises ValidationException."""
+    try:
+        message: Message = _DECODER.decode(payload)
+    except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
+        raise ValidationException("The message about multi-Region keys is malformed") from None
+    if isinstance(message, Exchange) and (
+        len(message.keys) > KEYS_MAX or any(len(one.materials) > MATERIALS_PER_KEY for one in message.keys)
+    ):
+        raise ValidationException("The message about multi-Region keys is too large")
+    return message
+
+
+def batch(messages: Iterable[KeyMessage]) -> Exchange:
+    """Returns as many of the messages as fit into a payload."""
+    taken, size = [], 0
+    for message in messages:
+        taken.append(message)
+        size += len(encode(message))
+        if size > BATCH_BYTES or len(taken) == KEYS_MAX:
+            break
+    return Exchange(tuple(taken))
+
+
+def request_for(state: StateReader, region: str, account: AccountId, key_id: KeyId) -> KeyMessage:
+    key = load_key(state, key_id)
+    return _describe(key, region) if key and is_related(key, account, None) else KeyMessage(account, key_id)
+
+
+def response_to(
+    state: StateReader, region: str, request: KeyMessage, wrap: Callable[[KeyRecord, BackingKey], bytes], limit: int
+) -> KeyMessage:
+    """Returns the response to a request that has been applied, with at most `limit` materials."""
+    key = load_key(state, request.key_id)
+    if key is None or request.report is None or not is_related(key, request.account, request.report):
+        return KeyMessage(request.account, request.key_id)
+    response = _describe(key, region)
+    wanted = set(response.material_ids) - set(request.material_ids)
+    materials = tuple(
+        SharedMaterial(one.id, wrap(key, one) if key.imported is None else b"", one.created, one.rotation)
+        for one in [one for one in key.backing_keys if one.id in wanted][:limit]
+    )
+    return replace(response, materials=materials)
+
+
+def _describe(key: KeyRecord, region: str) -> KeyMessage:
+    is_member = region in shared_of(key).others
+    return KeyMessage(key.account, key.key_id, report_of(key, region), material_ids(key) if is_member else ())
+
+
+def command_for(
+    state: StateReader,
+    region: str,
+    message: KeyMessage,
+    seal: Callable[[KeyRecord, SharedMaterial], bytes],
+    acknowledges: LogIndex,
+) -> ReceiveKeyReport:
+    """Returns the command that merges a message. `seal` turns wrapped material into a key token."""
+    key = load_key(state, message.key_id)
+    materials: tuple[SharedMaterial, ...] = ()
+    known: set[bytes] = set()
+    if key is not None and message.report is not None and is_related(key, message.account, message.report):
+        materials = tuple(
+            replace(one, secret=seal(key, one) if key.imported is None else b"") for one in message.materials
+        )
+        known = {*material_ids(key), *(one.id for one in materials)}
+    lacks_more = not known.issuperset(message.material_ids)
+    return ReceiveKeyReport(
+        region, message.account, message.key_id, message.report, materials, lacks_more, message.refusal, acknowledges
+    )

@@ -1,0 +1,122 @@
+"""Applies a linked region's messages, and responds to its requests. Material is in the clear only in memory here."""
+
+from collections.abc import Iterator, Sequence
+from functools import partial
+
+import msgspec
+import trio
+
+from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
+from keycluster.cluster.crypto.token import TokenInvalid, open_backing_key
+from keycluster.cluster.environment import Entropy
+from keycluster.cluster.schema.commands import COMMAND_BYTES_MAX, encode_command, region_caller
+from keycluster.cluster.schema.multi_region import related_keys
+from keycluster.cluster.schema.multi_region_commands import SharedMaterial
+from keycluster.cluster.schema.records import BackingKey, KeyRecord, Refusal, load_key
+from keycluster.cluster.state_machine.multi_region.reports import TEXT_CHARACTERS_MAX
+from keycluster.cluster.state_machine.multi_region.settle import shared_of
+from keycluster.cluster.state_machine.sealed_rows import token_meta
+from keycluster.cluster.types import LogIndex, NodeId
+from keycluster.cluster.wire.errors import (
+    DependencyTimeoutException,
+    KmsError,
+    KMSInternalException,
+    ValidationException,
+)
+from keycluster.node.backing_keys import key_token
+from keycluster.node.consensus.interface import ServerConsensus
+from keycluster.node.consensus.proposing import PROPOSAL_S
+from keycluster.node.links.keys import OpenLink
+from keycluster.node.multi_region import messages
+from keycluster.node.multi_region.messages import Exchange, KeyList, KeyMessage, ListKeys
+
+
+class KeyReceiver:
+    """Runs on any node, and forwards its commands to the leader."""
+
+    def __init__(self, *, node: NodeId, consensus: ServerConsensus, keyring: Keyring, entropy: Entropy) -> None:
+        self._caller = region_caller(node)
+        self._consensus = consensus
+        self._keyring = keyring
+        self._entropy = entropy
+
+    async def respond(self, link: OpenLink, payload: bytes) -> bytes:
+        """The links' `Responder`. Raises KmsError."""
+        request = messages.decode(payload)
+        if isinstance(request, ListKeys):
+            return messages.encode(self._list(link, request.after))
+        if not isinstance(request, Exchange) or any(one.materials or one.refusal for one in request.keys):
+            raise ValidationException("The message about multi-Region keys is not a request")
+        errors = await self.merge(link, request.keys, [LogIndex(0)] * len(request.keys))
+        for error in errors:
+            if error is not None and error.retryable:
+                raise error
+        if not self._consensus.may_serve():  # A stale state could report a new replica as deleted.
+            raise DependencyTimeoutException("This node has no lease.")
+        return messages.encode(messages.batch(self._responses(link, request.keys, errors)))
+
+    async def merge(
+        self, link: OpenLink, keys: Sequence[KeyMessage], acknowledged: Sequence[LogIndex]
+    ) -> list[KmsError | None]:
+        """Proposes a command for each message, concurrently. Returns each one's error, or None if it was applied."""
+        errors: list[KmsError | None] = [DependencyTimeoutException("The command timed out.")] * len(keys)
+
+        async def merge_one(place: int) -> None:
+            try:
+                errors[place] = await self._propose(link, keys[place], acknowledged[place])
+            except KmsError as error:
+                errors[place] = error
+
+        with trio.move_on_after(PROPOSAL_S):
+            async with trio.open_nursery() as nursery:
+                for place in range(len(keys)):
+                    nursery.start_soon(merge_one, place)
+                    await trio.lowlevel.checkpoint()  # Unwrapping takes time, and the order must be reproducible.
+        return errors
+
+    async def _propose(self, link: OpenLink, message: KeyMessage, acknowledges: LogIndex) -> KmsError | None:
+        link.check_account(message.account)
+        body = messages.command_for(self._consensus.view, link.region, message, partial(self._seal, link), acknowledges)
+        command = encode_command(body, self._caller)
+        if len(command) > COMMAND_BYTES_MAX:
+            raise ValidationException("The report of a multi-Region key is too large")
+        return (await self._consensus.propose(command)).error()
+
+    def _responses(
+        self, link: OpenLink, requests: Sequence[KeyMessage], errors: Sequence[KmsError | None]
+    ) -> Iterator[KeyMessage]:
+        view, wrap, left = self._consensus.view, partial(self._wrap, link), messages.MATERIALS_PER_RESPONSE
+        for request, error in zip(requests, errors, strict=True):
+            if error is None:
+                response = messages.response_to(view, link.region, request, wrap, max(left, 1))
+                left -= len(response.materials)
+                yield response
+            else:
+                refusal = Refusal(link.own_region, error.code, error.message[:TEXT_CHARACTERS_MAX])
+                yield KeyMessage(request.account, request.key_id, refusal=refusal)
+
+    def _list(self, link: OpenLink, after: str) -> KeyList:
+        view = self._consensus.view
+        page = related_keys(view, link.region, after=after, limit=messages.LISTED_MAX)
+        keys = (load_key(view, key_id) for key_id in page)
+        allowed = tuple(key.key_id for key in keys if key is not None and link.record.allows(key.account))
+        return KeyList(allowed, page[-1] if len(page) == messages.LISTED_MAX else "")
+
+    def _wrap(self, link: OpenLink, key: KeyRecord, backing: BackingKey) -> bytes:
+        try:
+            material = open_backing_key(self._keyring, backing.token, token_meta(key, backing.id))
+        except (GenerationUnknown, TokenInvalid) as error:
+            raise KMSInternalException("This node can't unseal key material.", detail=str(error)) from None
+        return link.wrap(material, account=key.account, binding=_binding(key, backing.id))
+
+    def _seal(self, link: OpenLink, key: KeyRecord, shared: SharedMaterial) -> bytes:
+        material = link.unwrap(shared.secret, account=key.account, binding=_binding(key, shared.id))
+        try:
+            return key_token(material, token_meta(key, shared.id), self._keyring, self._keyring.newest, self._entropy)
+        except ValueError:
+            raise ValidationException(f"Key material from region {link.region} doesn't fit its key") from None
+
+
+def _binding(key: KeyRecord, backing_key_id: bytes) -> bytes:
+    lineage = shared_of(key).lineage
+    return msgspec.msgpack.encode((key.key_id, lineage, backing_key_id, key.spec, key.usage, key.origin))

@@ -1,0 +1,111 @@
+"""Multi-Region keys between complete nodes in one process, through the client."""
+
+import json
+
+import pytest
+import trio
+
+from keycluster import errors
+from keycluster.cluster.wire.operations import Tag
+from tests.support.node.linked_regions import EAST, WEST, linked_regions, operator_of
+from tests.support.node.region_in_process import ACCOUNT, UNTIL_S
+
+pytestmark = pytest.mark.slow
+
+
+async def described(client, key_id, condition):
+    with trio.fail_after(UNTIL_S):
+        while True:
+            try:
+                if condition(key := (await client.describe_key(key_id=key_id)).key_metadata):
+                    return key
+            except errors.NotFoundException:
+                pass
+            await trio.sleep(0.01)
+
+
+async def replicated(east, west, **kind):
+    key_id = (await east.create_key(multi_region=True, **kind)).key_metadata.key_id
+    await east.replicate_key(key_id=key_id, replica_region=WEST)
+    await described(west, key_id, lambda key: key.key_state == "Enabled")
+    return key_id
+
+
+async def rotated(client, key_id):
+    before = (await client.describe_key(key_id=key_id)).key_metadata.current_key_material_id
+    await client.rotate_key_on_demand(key_id=key_id)
+    return (await described(client, key_id, lambda key: key.current_key_material_id != before)).current_key_material_id
+
+
+async def test_related_keys_read_each_other_through_rotations_and_a_change_of_primary(tmp_path):
+    async with linked_regions(tmp_path) as regions, operator_of(regions[0]) as east, operator_of(regions[1]) as west:
+        key_id = (await east.create_key(multi_region=True, description="east")).key_metadata.key_id
+        blobs = [(await east.encrypt(key_id=key_id, plaintext=b"secret")).ciphertext_blob]
+        await rotated(east, key_id)
+        response = await east.replicate_key(key_id=key_id, replica_region=WEST, tags=[Tag(tag_key="a", tag_value="b")])
+        assert response.replica_key_metadata.key_state == "Creating"
+        replica = await described(west, key_id, lambda key: key.key_state == "Enabled")
+        assert (replica.arn, replica.description) == (response.replica_key_metadata.arn, "")
+        assert replica.multi_region_configuration == response.replica_key_metadata.multi_region_configuration
+        assert (await west.list_resource_tags(key_id=key_id)).tags == response.replica_tags
+
+        await rotated(east, key_id)
+        blobs.append((await east.encrypt(key_id=key_id, plaintext=b"secret")).ciphertext_blob)
+        await east.update_primary_region(key_id=key_id, primary_region=WEST)
+        await described(west, key_id, lambda key: key.multi_region_configuration.multi_region_key_type == "PRIMARY")
+        current = await rotated(west, key_id)
+        blobs.append((await west.encrypt(key_id=key_id, plaintext=b"secret")).ciphertext_blob)
+        for client, region in ((east, EAST), (west, WEST)):
+            for blob in blobs:
+                opened = await client.decrypt(ciphertext_blob=blob)
+                assert (opened.plaintext, opened.key_id.split(":")[3]) == (b"secret", region)
+        await described(east, key_id, lambda key: key.current_key_material_id == current)
+        assert await east.list_key_rotations(key_id=key_id) == await west.list_key_rotations(key_id=key_id)
+        with pytest.raises(errors.UnsupportedOperationException, match="is not a multi-region primary key"):
+            await east.rotate_key_on_demand(key_id=key_id)
+
+
+async def test_key_pairs_and_mac_keys_are_replicated(tmp_path):
+    async with linked_regions(tmp_path) as regions, operator_of(regions[0]) as east, operator_of(regions[1]) as west:
+        for spec, algorithm in (("ECC_NIST_P256", "ECDSA_SHA_256"), ("ML_DSA_87", "ML_DSA_SHAKE_256")):
+            key_id = await replicated(east, west, key_spec=spec, key_usage="SIGN_VERIFY")
+            signing = {"key_id": key_id, "message": b"m", "signing_algorithm": algorithm}
+            assert (await east.verify(**signing, signature=(await west.sign(**signing)).signature)).signature_valid
+        key_id = await replicated(east, west, key_spec="HMAC_512", key_usage="GENERATE_VERIFY_MAC")
+        asked = {"key_id": key_id, "message": b"m", "mac_algorithm": "HMAC_SHA_512"}
+        assert (await east.generate_mac(**asked)).mac == (await west.generate_mac(**asked)).mac
+
+
+async def test_a_refused_replica_is_removed_and_can_be_requested_again(tmp_path):
+    statement = {"Effect": "Allow", "Action": "kms:*", "Resource": "*"}
+    policy = json.dumps({"Statement": [statement | {"Principal": {"AWS": f"arn:aws:iam::{ACCOUNT}:user/nobody"}}]})
+    async with linked_regions(tmp_path) as regions, operator_of(regions[0]) as east, operator_of(regions[1]) as west:
+        key_id = (await east.create_key(multi_region=True)).key_metadata.key_id
+        try:
+            await east.replicate_key(key_id=key_id, replica_region=WEST, policy=policy)
+        except errors.MalformedPolicyDocumentException as error:  # It comes too late on a very busy machine.
+            assert f"Region {WEST} refused" in str(error)  # noqa: PT017
+        await described(east, key_id, lambda key: not key.multi_region_configuration.replica_keys)
+        await east.replicate_key(key_id=key_id, replica_region=WEST)
+        await described(west, key_id, lambda key: key.key_state == "Enabled")
+        with pytest.raises(errors.AlreadyExistsException):
+            await east.replicate_key(key_id=key_id, replica_region=WEST)
+        with pytest.raises(errors.ValidationException, match="isn't linked"):
+            await east.replicate_key(key_id=key_id, replica_region="ap-south-1")
+
+
+async def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(tmp_path):
+    async with linked_regions(tmp_path) as regions, operator_of(regions[1]) as west:
+        async with operator_of(regions[0]) as east:
+            key_id, blobs = await replicated(east, west), []
+            for _ in range(3):
+                await rotated(east, key_id)
+                blobs.append((await east.encrypt(key_id=key_id, plaintext=b"secret")).ciphertext_blob)
+        await regions[0].stop("n0")
+        assert [(await west.decrypt(ciphertext_blob=blob)).plaintext for blob in blobs] == [b"secret"] * 3
+        assert [key.key_id for key in (await west.list_related_keys(related_region=EAST)).keys] == [key_id]
+        assert (await west.promote_replica(key_id=key_id)).lost_regions == (EAST,)
+        await rotated(west, key_id)
+        assert (await west.schedule_key_deletion(key_id=key_id)).key_state == "PendingReplicaDeletion"
+        await west.drop_replica(key_id=key_id, replica_region=EAST)
+        assert (await west.describe_key(key_id=key_id)).key_metadata.key_state == "PendingDeletion"
