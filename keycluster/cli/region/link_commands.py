@@ -2,10 +2,12 @@
 
 import argparse
 import sys
+from collections.abc import Awaitable, Callable
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Final, TypeVar
 
 from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.link_status import link_line
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.text_files import read_text_file
 
@@ -29,6 +31,8 @@ REMOVE: Final = (
     "there can't rotate until the regions are linked again, or the replica is dropped."
 )
 ADDRESS: Final = "connect to the other region only at this native port, instead of its nodes' own addresses; repeatable"
+
+T = TypeVar("T")
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -67,8 +71,18 @@ def _add_peer(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("peer", metavar="OTHER_REGION", help="the other region's name")
 
 
+def _with_links(options: argparse.Namespace, act: "Callable[[KeyClient], Awaitable[T]]") -> T:
+    """Like `with_client`, but explains the error of a node whose release has no links."""
+    try:
+        return with_client(options, act)
+    except CommandFailed as failure:
+        if failure.code != "UnknownOperationException":
+            raise
+        raise CommandFailed("this region has no links yet: upgrade all its nodes to release 0.3.0 or later") from None
+
+
 def _offer(options: argparse.Namespace, output: Output) -> None:
-    made = with_client(
+    made = _with_links(
         options, lambda client: client.offer_region_link(peer_region=options.peer, accounts=options.account)
     )
     output.result(made, lines=[made.offer])
@@ -86,7 +100,7 @@ def _accept(options: argparse.Namespace, output: Output) -> None:
         )
         return await _find(client, options.peer)
 
-    link = with_client(options, act)
+    link = _with_links(options, act)
     lines = [f"accepted the offer of {link.peer_region}", *_details(link)]
     if link.state != "active":
         lines.append("The link becomes active once both regions have accepted: see `keycluster region link list`.")
@@ -108,24 +122,24 @@ def _update(options: argparse.Namespace, output: Output) -> None:
         )
         return await _find(client, options.peer)
 
-    link = with_client(options, act)
+    link = _with_links(options, act)
     output.result(link, lines=[f"updated the link to {link.peer_region}", *_details(link)])
 
 
 def _confirm(options: argparse.Namespace, output: Output) -> None:
-    with_client(options, lambda client: client.confirm_region_link(peer_region=options.peer))
+    _with_links(options, lambda client: client.confirm_region_link(peer_region=options.peer))
     line = f"confirmed the link to {options.peer}; it becomes active once this region has caught up"
     output.result({"PeerRegion": options.peer}, lines=[line])
 
 
 def _remove(options: argparse.Namespace, output: Output) -> None:
-    with_client(options, lambda client: client.remove_region_link(peer_region=options.peer))
+    _with_links(options, lambda client: client.remove_region_link(peer_region=options.peer))
     line = f"removed the link to {options.peer}; that region keeps the key material that it has"
     output.result({"PeerRegion": options.peer}, lines=[line])
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:
-    links = with_client(options, _links_at_leader)
+    links = _with_links(options, _links_at_leader)
     lines = []
     for link in links:
         lines += [link_line(link), *_details(link), *([f"  error: {printable(link.error)}"] if link.error else [])]
@@ -150,16 +164,6 @@ async def _find(client: "KeyClient", region: str) -> "RegionLink":
         if link.peer_region == region:
             return link
     raise CommandFailed(f"the link to {region} has been removed meanwhile")
-
-
-def link_line(link: "RegionLink") -> str:
-    """Formats a link's state and lag."""
-    parts = [link.state]
-    if link.connected is not None:
-        parts.append("connected" if link.connected else "not connected")
-    if link.lag_seconds is not None and link.state != "offered":
-        parts.append(f"lag {link.lag_seconds:,.0f} s")
-    return printable(f"link to {link.peer_region}: {', '.join(parts)}")
 
 
 def _details(link: "RegionLink") -> list[str]:

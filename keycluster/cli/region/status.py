@@ -14,8 +14,8 @@ from typing import TYPE_CHECKING, Any, Final
 import keycluster
 from keycluster.cli.common.backup_status import backup_lines, backup_summary, backup_warning
 from keycluster.cli.common.connection import client_for, endpoints_file, read_region, refused, region_names
+from keycluster.cli.common.link_status import link_line
 from keycluster.cli.common.output import CommandFailed, Output, printable
-from keycluster.cli.region.link_commands import link_line
 
 if TYPE_CHECKING:
     from keycluster import Endpoints, NodeAddress
