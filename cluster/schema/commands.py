@@ -141,6 +141,11 @@ class CreateKey(Body, frozen=True, tag=1):
     lineage: Annotated[bytes, Since(3)] = b""  # Set if and only if the key is multi-Region: `MultiRegion.lineage`.
 
     @property
+    def multi_region(self) -> bool | None:
+        """The request's field, for audit records."""
+        return bool(self.lineage) or None
+
+    @property
     def origin(self) -> str:
         if self.custom_key_store_id is not None:
             return AWS_CLOUDHSM

@@ -106,8 +106,15 @@ def receive_key_report(transition: Transition, body: ReceiveKeyReport) -> KeyEve
         transition.put_key(merged, replacing=key)
     if handover is not None and shared_of(merged).is_primary:
         return KeyEvent("UpdatePrimaryRegion", shared.region, handover)
+    if shared_of(key).is_complete and _has_rotated(key, merged):
+        return KeyEvent("RotateKey", shared.config.primary)
     has_changed = (shared.config, material_ids(merged)) != (shared_of(key).config, material_ids(key))
     return KeyEvent(SYNCHRONIZE, shared_of(merged).config.primary) if has_changed else None
+
+
+def _has_rotated(before: KeyRecord, after: KeyRecord) -> bool:
+    """Whether a replica has received new material. Its region bills that, like the primary's."""
+    return bool(before.backing_keys) and len(material_ids(after)) > len(material_ids(before))
 
 
 def _acknowledge(transition: Transition, body: ReceiveKeyReport) -> bool:

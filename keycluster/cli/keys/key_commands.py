@@ -3,6 +3,7 @@
 import argparse
 from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
@@ -13,7 +14,7 @@ from keycluster.cli.common.key_kinds import add_kind_options, usage_for
 from keycluster.cli.common.key_names import KEY_HELP, all_aliases, store_id_of, with_key
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
-from keycluster.cli.keys import key_import
+from keycluster.cli.keys import key_import, key_regions
 from keycluster.cli.keys.key_describe import describe
 from keycluster.cli.keys.key_list import list_keys
 
@@ -33,6 +34,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     _add_key_changes(key)
     key_import.add_to(key)
     _add_rotation(key)
+    key_regions.add_to(partial(_command, key))
     _add_tags(key)
     alias = commands.add_parser("alias", help="manage key aliases").add_subparsers(
         title="commands", metavar="COMMAND", required=True
@@ -95,6 +97,7 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
     create.add_argument(
         "--key-store", metavar="STORE", help="create the key in the custom key store with this name or id"
     )
+    create.add_argument("--multi-region", action="store_true", help="create a key that can be replicated")
     create.add_argument("--description", default="", help="a description of the key")
     create.add_argument("--tag", action="append", default=[], metavar="KEY=VALUE", help="add a tag (repeatable)")
     create.add_argument("--alias", help="also create this alias for it, such as alias/app")
@@ -232,6 +235,7 @@ def _create(options: argparse.Namespace, output: Output) -> None:
             key_usage=usage,
             origin=options.origin if store is None else "AWS_CLOUDHSM",
             custom_key_store_id=store,
+            multi_region=options.multi_region or None,
             tags=tags,
             policy=policy,
             timeout=options.timeout,
@@ -286,7 +290,9 @@ def _schedule_deletion(options: argparse.Namespace, output: Output) -> None:
     answer, name = with_key(
         options, lambda client, key: client.schedule_key_deletion(key_id=key, pending_window_in_days=options.days)
     )
-    output.result(answer, lines=[f"{name} will be deleted at {when(answer.deletion_date)}, unless that is cancelled"])
+    after_replicas = f"{options.days} days after its last replica"
+    time = after_replicas if answer.deletion_date is None else f"at {when(answer.deletion_date)}"
+    output.result(answer, lines=[f"{name} will be deleted {time}, unless that is cancelled"])
 
 
 def _rotations(options: argparse.Namespace, output: Output) -> None:

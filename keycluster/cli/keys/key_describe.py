@@ -69,11 +69,17 @@ def _metadata_rows(key: "wire.KeyMetadata") -> Iterator[list[str]]:
     yield ["origin", key.origin]
     if key.custom_key_store_id is not None:
         yield ["key store", key.custom_key_store_id]
+    if (regions := key.multi_region_configuration) is not None and regions.primary_key is not None:
+        yield ["multi-Region", (regions.multi_region_key_type or "-").lower()]
+        yield ["primary in", regions.primary_key.region or "-"]
+        yield ["replicas in", ", ".join(replica.region or "-" for replica in regions.replica_keys or ()) or "-"]
     yield ["created", when(key.creation_date)]
     if key.origin == EXTERNAL:
         yield ["expires", expiry_of(key)]
     if key.deletion_date is not None:
         yield ["deleted at", when(key.deletion_date)]
+    elif key.pending_deletion_window_in_days is not None:
+        yield ["deleted at", f"{key.pending_deletion_window_in_days} days after its last replica"]
 
 
 async def _aliases(client: "KeyClient", arn: str) -> list[str]:
@@ -85,9 +91,11 @@ async def _tags(client: "KeyClient", arn: str) -> "tuple[Tag, ...]":
 
 
 def _rotation_lines(status: "wire.GetKeyRotationStatusResponse") -> list[str]:
+    started = status.on_demand_rotation_start_date
+    waiting = [] if started is None else [f"waiting for replicas since {when(started)}"]
     if not status.key_rotation_enabled:
-        return ["off"]
-    return [f"every {status.rotation_period_in_days} days, next at {when(status.next_rotation_date)}"]
+        return ["off", *waiting]
+    return [f"every {status.rotation_period_in_days} days, next at {when(status.next_rotation_date)}", *waiting]
 
 
 def _grant_lines(page: "wire.ListGrantsResponse") -> list[str]:
