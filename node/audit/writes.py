@@ -99,6 +99,8 @@ OPERATOR_RESPONSES: Final[dict[str, tuple[str, ...]]] = {
     "CreateAccessKey": ("AccessKeyId", "Account"),
     "CreateScopedAccessKey": ("AccessKeyId", "Account", "Scope"),
     "CreateBackup": ("BackupId", "NodeId"),
+    "DropReplica": ("KeyId",),
+    "PromoteReplica": ("KeyId", "LostRegions", "UnlinkedRegions"),
     "RegisterService": ("Name", "Account"),
     "OfferRegionLink": ("Fingerprint",),
     "ReplayRevocation": ("Changed", "Resource"),

@@ -131,7 +131,6 @@ def test_operations_that_change_something_are_told_from_those_that_do_not() -> N
         r"CreateBackup|ReadBackup|Describe|List|Encrypt|Decrypt|ReEncrypt|Generate|NodeStatus|Simulate"
         r"|Sign|Verify|DeriveSharedSecret|Encapsulate|Decapsulate"
         r"|Get(?!ParametersForImport)"  # That operation stores a secret in the key's row.
-        r"|ReplicateKey|UpdatePrimaryRegion"  # These are always rejected.
     )
     assert found == {name: reads.match(name) is None for name in NAMES}
 

@@ -95,12 +95,17 @@ def receive_key_report(transition: Transition, body: ReceiveKeyReport) -> KeyEve
     pulls = body.lacks_more and (bool(body.materials) or not is_current)
     if restoring or pulls or link.state is LinkState.SYNCING or (report is None and not is_current):
         queue_update(state, body.region, key, transition.now, transition.index)
+    return _store(transition, key, merged, may_decide=not restoring)
+
+
+def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_decide: bool) -> KeyEvent | None:
+    """Acts on the merged state, and returns the event to audit."""
     shared = shared_of(merged)
     if not shared.is_complete and shared.region not in shared.config.members and not merged.backing_keys:
         destroy_key(transition, key)  # It came from an offer that the primary had already given up.
         return KeyEvent("DeleteKey", shared.config.primary)
     handover = shared.config.handover
-    if handover is not None and shared.config.primary == shared.region and not restoring:
+    if handover is not None and shared.config.primary == shared.region and may_decide:
         merged = _decide_handover(transition, merged, handover.region)
     if merged != key or shared.is_primary:  # A rotation may have waited for the end of a restore.
         transition.put_key(merged, replacing=key)

@@ -48,7 +48,7 @@ ERRORS = {
     "N": ("KMSInvalidStateException", "is not pending deletion."),
     "I": ("KMSInvalidStateException", "is pending import."),
     "O": ("UnsupportedOperationException", "origin is {origin} which is not valid for this operation."),
-    "M": ("UnsupportedOperationException", "is not a multi-Region key. Multi-Region keys are not supported."),
+    "M": ("UnsupportedOperationException", "is not a multi-region primary key."),
 }
 STATES = (KeyState.ENABLED, KeyState.DISABLED, KeyState.PENDING_DELETION)
 COLUMNS = [(AWS_KMS, state) for state in STATES] + [(EXTERNAL, state) for state in (*STATES, KeyState.PENDING_IMPORT)]

@@ -79,7 +79,7 @@ ERRORS = {
     "O": ("UnsupportedOperationException", "origin is AWS_CLOUDHSM which is not valid for this operation."),
     "K": ("InvalidKeyUsageException", "key usage is ENCRYPT_DECRYPT which is not valid for {operation}."),
     "S": ("UnsupportedOperationException", "key spec is SYMMETRIC_DEFAULT, which has no public key."),
-    "M": ("UnsupportedOperationException", "is not a multi-Region key. Multi-Region keys are not supported."),
+    "M": ("UnsupportedOperationException", "is not a multi-region primary key."),
 }
 STATES = (KeyState.ENABLED, KeyState.DISABLED, KeyState.PENDING_DELETION, KeyState.UNAVAILABLE)
 CELLS = [

@@ -19,6 +19,8 @@ WEB_IDENTITY = "sts:AssumeRoleWithWebIdentity"
 FAILS_ANYWAY = {
     "ReplicateKey": "UnsupportedOperationException",
     "UpdatePrimaryRegion": "UnsupportedOperationException",
+    "PromoteReplica": "NotFoundException",  # These four succeed in tests/node/multi_region/test_replication.py.
+    "DropReplica": "NotFoundException",
     "iam:GetLoginProfile": "NoSuchEntityException",
     "iam:DeleteLoginProfile": "NoSuchEntityException",
     "TransferLeadership": "ValidationException",  # The region has one voter.
@@ -28,8 +30,6 @@ SECRETS = {"SecretAccessKey", "SessionToken", "Token", "GrantToken", "KeyStorePa
 WITHOUT_COMMAND = {"TransferLeadership", "CreateBackup"}
 READ_ONLY_AT_AWS = {
     "GetParametersForImport": True,
-    "ReplicateKey": False,
-    "UpdatePrimaryRegion": False,
     "iam:DeleteLoginProfile": False,
 }
 OPERATORS_READS = {
@@ -43,6 +43,7 @@ OPERATORS_READS = {
     "DescribeRotation",
     "ListOrganisationAccounts",
     "ListRegionLinks",
+    "ListRelatedKeys",
     "ListServices",
     "ListIssuers",
 }

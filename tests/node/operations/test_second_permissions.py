@@ -17,7 +17,7 @@ TAGS = (wire.Tag(tag_key="team", tag_value="payments"),)
 SEVERAL = {
     "CreateKey": {"kms:CreateKey", "kms:TagResource"},
     "ReEncrypt": {"kms:ReEncryptFrom", "kms:ReEncryptTo"},
-    "ReplicateKey": {"kms:ReplicateKey", "kms:CreateKey", "kms:TagResource"},  # Always refused.
+    "ReplicateKey": {"kms:ReplicateKey", "kms:CreateKey", "kms:TagResource"},
 }
 
 

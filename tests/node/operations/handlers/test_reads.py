@@ -247,7 +247,6 @@ ON_A_KEY = {
     "GetKeyLastUsage": wire.GetKeyLastUsageRequest,
     "ListAliases": wire.ListAliasesRequest,
     "ListGrants": wire.ListGrantsRequest,
-    "ReplicateKey": partial(wire.ReplicateKeyRequest, replica_region="eu-west-1"),
     "UpdatePrimaryRegion": partial(wire.UpdatePrimaryRegionRequest, primary_region="eu-west-1"),
 }
 

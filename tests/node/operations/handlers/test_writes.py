@@ -40,7 +40,11 @@ def test_create_key_makes_a_random_id_and_a_token_that_opens_for_that_key_alone(
 @pytest.mark.parametrize(
     ("members", "code", "text"),
     [
-        ({"multi_region": True}, "UnsupportedOperationException", "Multi-Region"),
+        (
+            {"multi_region": True, "origin": "AWS_CLOUDHSM", "custom_key_store_id": "cks-1"},
+            "UnsupportedOperationException",
+            "Multi-Region",
+        ),
         ({"key_spec": "SM2", "key_usage": "SIGN_VERIFY"}, "UnsupportedOperationException", "SM2"),
         ({"key_spec": "RSA_2048"}, "ValidationException", "You must specify a KeyUsage value"),
         (
