@@ -94,3 +94,4 @@ class KeyEvent(Part, frozen=True):
     name: str
     primary: str  # The region of the primary, afterwards.
     call: ForeignCall | None = None
+    refusal: Refusal | None = None

@@ -302,6 +302,11 @@ class MultiRegion(Record, frozen=True):
         handover = self.config.handover
         return self.config.primary if handover is not None and handover.region == self.region else self.predecessor
 
+    @property
+    def outlives_replicas(self) -> bool:
+        """Whether deletion must wait: the key is a primary with replicas, or may get that role handed back."""
+        return bool(self.others if self.is_primary else self.updating_with)
+
     def related_in(self, region: str) -> RelatedKey:
         return next((one for one in self.related if one.region == region), RelatedKey(region))
 

@@ -144,7 +144,7 @@ def schedule_key_deletion(
     deletion_at = days_from(transition.now, body.window_days)
     shared = key.multi_region and replace(key.multi_region, deletion_window_days=body.window_days)
     transition.change_key(key, state=KeyState.PENDING_DELETION, deletion_at=deletion_at, multi_region=shared)
-    waits = shared is not None and shared.is_primary and shared.others  # Then `put_key` has stored no date.
+    waits = shared is not None and shared.outlives_replicas  # Then `put_key` has stored no date.
     return operations.ScheduleKeyDeletionResponse(
         key_id=transition.arn(key),
         deletion_date=None if waits else unix_seconds(deletion_at),

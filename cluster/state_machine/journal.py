@@ -26,6 +26,7 @@ FORGOTTEN_MAX: Final = 256
 REGIONS_CHANGES: Final = (
     commands.CompleteKeyDeletion,
     commands.RotateKeyAutomatically,
+    ReceiveKeyReport,
     import_commands.DeleteExpiredKeyMaterial,
     commands.AdmitMember,
     commands.RecoverRegion,

@@ -34,6 +34,7 @@ from keycluster.node.identity.issuer_description import describe_issuer
 _EVENT_NAMES: Final = {
     "CompleteKeyDeletion": "DeleteKey",
     "RotateKeyAutomatically": "RotateKey",
+    "ReceiveKeyReport": "SynchronizeMultiRegionKey",  # Unless its response names another event (`replication.py`).
     "AdmitMember": "AdmitNode",
     "BeginRemoveMember": "RemoveNode",
 }

@@ -61,6 +61,8 @@ NOT_LOOKED_UP = {
         f"hsm key {command} KEY": "an application key has a label, not an alias"
         for command in ("share", "unshare", "delete", "public-key", "sign", "csr", "certificate")
     },
+    **dict.fromkeys(("key replicate KEY", "key set-primary KEY"), "tests/runbook/test_lost_region.py has a link"),
+    **dict.fromkeys(("key promote KEY", "key drop-replica --key"), "an operator names any account's key, by its id"),
     "audit query --key": "it reads files without a region; tests/node/audit_tools/reading has its aliases",
 }
 KINDS = {"aes": "", "external": "--origin external", "p256": "--spec p256", "hmac": "--spec HMAC_256"}

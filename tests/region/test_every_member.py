@@ -24,14 +24,13 @@ from tests.support.region import errors_in_process
 from tests.support.region.botocore_model import check_answer, illegal
 from tests.support.region.callers import ROOT, Callers
 from tests.support.region.dev_region import DevRegion
-from tests.support.region.done_work import STORIES, Story
+from tests.support.region.done_work import LINKED, STORIES, Story
 from tests.support.region.legal_calls import KMS, Members, Scene, answer
 from tests.support.region.legal_identity_calls import IDENTITIES
 from tests.support.region.legal_kind_calls import KINDS
 from tests.support.region.modelled_errors import (
     BY_RULE,
     MODEL,
-    MULTI_REGION,
     PAIRS,
     RULES,
     Pair,
@@ -59,7 +58,9 @@ in_process: set[Pair] = set()
 
 @pytest.fixture(scope="module")
 def region(tmp_path_factory: pytest.TempPathFactory) -> Iterator[DevRegion]:
-    running = DevRegion(tmp_path_factory.mktemp("region") / "region", "--nodes", "1", "--hsm", "2")
+    running = DevRegion(
+        tmp_path_factory.mktemp("region") / "region", "--nodes", "1", "--hsm", "2", "--regions", f"us-east-1,{LINKED}"
+    )
     try:
         yield running.with_software_tokens().start()
     finally:
@@ -167,7 +168,7 @@ def test_nothing_is_left_out(request: pytest.FixtureRequest) -> None:
     provoked, marked = at_region | in_process, {pair for pair in PAIRS if why_not(*pair)}
     print_table(provoked, marked)
     assert (len(members_tried), sum(members_tried.values())) == (152, 478)
-    assert working == set(MODEL.operation_names) - set(MULTI_REGION)
+    assert working == set(MODEL.operation_names)
     assert set(PAIRS) - provoked == marked
     assert len(PAIRS) == 410
 

@@ -39,6 +39,8 @@ GRANTED = {
     ("keeper", "role/new"),
     *((user, "aliased") for user in every_iam_write.GAINERS),
 }
+WITH_ANOTHER_REGION = {"ReplicateKey", "UpdatePrimaryRegion", "PromoteReplica", "DropReplica"}
+"""Writes that need a linked region. None is replayed: a restored region fetches their results over its links."""
 
 
 @pytest.fixture
@@ -107,7 +109,7 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     restore(machines, "region.backup", "d")
     scene.endpoints = machines.endpoints
     listed = json.loads(machines.run(*CONFIRM, "--json"))
-    assert {write["Operation"] for write in listed["Writes"]} >= WRITES & OPERATIONS.keys()
+    assert {write["Operation"] for write in listed["Writes"]} >= WRITES & OPERATIONS.keys() - WITH_ANOTHER_REGION
     assert (listed["NotTrusted"], listed["Confirmed"]) == ([], False)
     assert listed["NotCovered"]
     assert "nothing was changed" in machines.run(*CONFIRM, "--replay", given=b"n\n", status=1)

@@ -113,8 +113,10 @@ def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_dec
         return KeyEvent("UpdatePrimaryRegion", shared.region, handover)
     if shared_of(key).is_complete and _has_rotated(key, merged):
         return KeyEvent("RotateKey", shared.config.primary)
-    has_changed = (shared.config, material_ids(merged)) != (shared_of(key).config, material_ids(key))
-    return KeyEvent(SYNCHRONIZE, shared_of(merged).config.primary) if has_changed else None
+    before, after = shared_of(key).config, shared_of(merged).config
+    if (after, material_ids(merged)) == (before, material_ids(key)):
+        return None
+    return KeyEvent(SYNCHRONIZE, after.primary, refusal=None if after.refusal == before.refusal else after.refusal)
 
 
 def _has_rotated(before: KeyRecord, after: KeyRecord) -> bool:

@@ -101,7 +101,7 @@ def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
         return with_shared(key, deletion_window_days=None)
     days = shared.deletion_window_days or DELETION_WINDOW_DAYS_DEFAULT
     key = with_shared(key, deletion_window_days=days)
-    if shared.is_primary and shared.others:
+    if shared.outlives_replicas:
         return replace(key, state=KeyState.PENDING_REPLICA_DELETION, deletion_at=None)
     return replace(key, state=KeyState.PENDING_DELETION, deletion_at=key.deletion_at or ClusterTime(now + days * DAY))
 

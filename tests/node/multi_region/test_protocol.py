@@ -82,7 +82,7 @@ def test_regions_converge_and_lose_no_material(first_seed, is_forced):
             key = regions.key(name)
             assert (regions.config(name), key.current.id) == (config, config.current), seed
             assert used <= set(material_ids(key)), seed
-            assert regions.state(name) in (KeyState.ENABLED, KeyState.DISABLED), seed
+            assert regions.state(name) not in (KeyState.CREATING, KeyState.UPDATING), seed
 
 
 def test_rotation_waits_for_every_replica_until_it_is_dropped():
@@ -151,6 +151,17 @@ def test_updating_ends_while_the_new_primary_is_unreachable():
     assert regions.primaries() == []
     regions.settle()
     assert regions.primaries() == [B]
+
+
+def test_an_old_primary_is_not_deleted_while_it_may_get_the_role_back():
+    regions = with_replicas(B)
+    regions[B].ok(commands.DisableKey(KEY))
+    regions[A].ok(hand_over(B))
+    regions[A].pass_time(60)
+    regions[A].ok(commands.ScheduleKeyDeletion(KEY, 7))
+    assert not regions.delete(A)
+    regions.settle()
+    assert (regions.primaries(), regions.state(A)) == ([A], KeyState.PENDING_REPLICA_DELETION)
 
 
 def take_id(regions, **fields):

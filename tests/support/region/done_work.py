@@ -25,6 +25,7 @@ from tests.support.region.legal_calls import ROOT, Scene, answer
 from tests.support.usual_requests import FOR_EVER, MESSAGE, P256, fitting_key, import_request, kind_for, new_key
 
 CONNECTS_S_MAX = 30.0
+LINKED = "eu-west-1"
 Story = Callable[[Scene], None]
 STORIES: dict[Story, tuple[str, ...]] = {}
 
@@ -230,6 +231,26 @@ def custom_key_stores(scene: Scene) -> None:
     assert the_store(scene)["CustomKeyStoreName"] == "second"
     key = new_key(scene.ask, Origin="AWS_CLOUDHSM", **new)
     assert _opened(scene, kms.encrypt(KeyId=key, Plaintext=MESSAGE)["CiphertextBlob"]) == MESSAGE
+
+
+@_shows("ReplicateKey", "UpdatePrimaryRegion")
+def multi_region_keys(scene: Scene) -> None:
+    other = scene.region.boto3(scene.region.nodes(LINKED)[0], region_name=LINKED)
+    key = scene.kms.create_key(MultiRegion=True)["KeyMetadata"]["KeyId"]
+    blob = {"CiphertextBlob": scene.kms.encrypt(KeyId=key, Plaintext=MESSAGE)["CiphertextBlob"]}
+
+    def until_accepted(call: Callable[..., Any], request: dict[str, Any]) -> None:
+        deadline = time.monotonic() + CONNECTS_S_MAX
+        while code := answer(call, request):
+            assert time.monotonic() < deadline, code
+            time.sleep(0.05)
+
+    scene.kms.replicate_key(KeyId=key, ReplicaRegion=LINKED)
+    until_accepted(other.decrypt, blob)
+    assert other.decrypt(**blob)["Plaintext"] == MESSAGE
+    scene.kms.update_primary_region(KeyId=key, PrimaryRegion=LINKED)
+    until_accepted(other.rotate_key_on_demand, {"KeyId": key})
+    assert answer(scene.kms.rotate_key_on_demand, {"KeyId": key}) == "UnsupportedOperationException"
 
 
 def the_store(scene: Scene) -> dict[str, Any]:

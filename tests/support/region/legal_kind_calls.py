@@ -62,7 +62,11 @@ def _replicate(scene: Scene) -> list[Call]:
         "Description": "größe",
         "Tags": [{"TagKey": "a", "TagValue": ""}],
     }
-    return [(_usual(scene, "ReplicateKey") | replica, UNSUPPORTED)]
+    return [(_on_multi_region_key(scene, "ReplicateKey") | replica, "")]
+
+
+def _on_multi_region_key(scene: Scene, operation: str) -> Members:
+    return usual_request(scene.ask, operation, new_key(scene.ask, MultiRegion=True))
 
 
 KINDS: dict[str, Callable[[Scene], list[Call]]] = {
@@ -78,7 +82,9 @@ KINDS: dict[str, Callable[[Scene], list[Call]]] = {
     "ImportKeyMaterial": _import,
     "ReplicateKey": _replicate,
     "Sign": _signing("Sign"),
-    "UpdatePrimaryRegion": lambda scene: [(_usual(scene, "UpdatePrimaryRegion"), UNSUPPORTED)],
+    "UpdatePrimaryRegion": lambda scene: [
+        (_on_multi_region_key(scene, "UpdatePrimaryRegion") | {"PrimaryRegion": "us-east-1"}, "")
+    ],
     "Verify": _signing("Verify"),
     "VerifyMac": _use("VerifyMac"),
 }

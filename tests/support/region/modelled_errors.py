@@ -46,8 +46,8 @@ def why_not(operation: str, code: str) -> str:
     known = OPERATIONS[operation]
     if code.startswith("Xks"):
         return "external key stores are refused as unsupported"
-    if operation == "ReplicateKey" and code in _OF_REPLICAS:
-        return "it is about a replica, and multi-Region keys are refused as unsupported"
+    if (operation, code) in _WITH_REPLICAS:
+        return "it needs a replica in a certain state: tests/node/multi_region provokes it"
     if code == "InvalidGrantTokenException" and operation != "RetireGrant":
         return "a grant counts at every node when CreateGrant returns, so tokens aren't read"
     if code == "KMSInvalidStateException" and known.key_states is KeyStates.ANY:
@@ -57,7 +57,7 @@ def why_not(operation: str, code: str) -> str:
     return _REASONS.get((operation, code), "")
 
 
-_OF_REPLICAS = ("AlreadyExistsException", "LimitExceededException", "MalformedPolicyDocumentException", "TagException")
+_WITH_REPLICAS = (("ReplicateKey", "AlreadyExistsException"), ("RotateKeyOnDemand", "ConflictException"))
 _STAYS_ACTIVE = "a store is made on an active cluster only, which stays active, and it never gets another one"
 _REASONS = {
     ("ConnectCustomKeyStore", "CloudHsmClusterNotActiveException"): _STAYS_ACTIVE,
@@ -72,7 +72,6 @@ _REASONS = {
     ("GetPublicKey", "InvalidKeyUsageException"): "every key pair has a public key, and other keys are unsupported",
     ("ListRetirableGrants", "NotFoundException"): "it names no key, and an unknown principal is an invalid ARN",
     ("PutKeyPolicy", "UnsupportedOperationException"): "every kind of key takes a policy",
-    ("RotateKeyOnDemand", "ConflictException"): "a rotation is one command, so none is ever under way",
 }
 
 
@@ -128,7 +127,9 @@ def _unsupported(scene: Scene, operation: str) -> Members:
         return naming(request, new_key(scene.ask, **_in_store(scene)))
     if "Rotat" in operation:
         return naming(request, new_key(scene.ask, Origin="EXTERNAL"))
-    own = {"CreateKey": {"MultiRegion": True}, "GenerateRandom": {"Recipient": RECIPIENT}}
+    if operation == "CreateKey":
+        return _in_store(scene) | {"MultiRegion": True}
+    own = {"GenerateRandom": {"Recipient": RECIPIENT}}
     return request | own.get(operation, {"KeyPairSpec": "SM2"})
 
 
@@ -150,7 +151,7 @@ def _other_material(scene: Scene, operation: str) -> Members:
 
 
 def _over_limit(scene: Scene, operation: str) -> Members:
-    if operation in ("CreateKey", "PutKeyPolicy"):
+    if operation in ("CreateKey", "PutKeyPolicy", "ReplicateKey"):
         return _usual(scene, operation) | {"Policy": policy(allow("kms:*", ROOT)).ljust(limits.POLICY_BYTES_MAX + 1)}
     request = _usual(scene, operation)
     key = request.get("KeyId") or request["TargetKeyId"]

@@ -2,7 +2,6 @@
 
 import json
 from collections.abc import Iterator
-from functools import partial
 from typing import Any
 
 import pytest
@@ -247,7 +246,6 @@ ON_A_KEY = {
     "GetKeyLastUsage": wire.GetKeyLastUsageRequest,
     "ListAliases": wire.ListAliasesRequest,
     "ListGrants": wire.ListGrantsRequest,
-    "UpdatePrimaryRegion": partial(wire.UpdatePrimaryRegionRequest, primary_region="eu-west-1"),
 }
 
 

@@ -1,0 +1,80 @@
+"""docs/recovery.md, "Losing a region", followed to the letter with two regions of real processes."""
+
+import gzip
+import json
+import os
+import subprocess
+import sys
+from pathlib import Path
+
+import pytest
+
+from tests.support.full import FULL
+from tests.support.region.dev_region import COMMAND_S_MAX, DevRegion
+from tests.support.runbook.page import ROOT, blocks
+from tests.support.runbook.reader import until
+
+pytestmark = [pytest.mark.skipif(not FULL, reason="two minutes: KEYCLUSTER_TESTS=full"), pytest.mark.timeout(600)]
+LOST, LEFT = "us-east-1", "eu-west-1"
+
+
+def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(tmp_path):
+    promote, drop = blocks("sh", (ROOT / "docs/recovery.md").read_text())["Losing a region"]
+    dev = DevRegion(tmp_path / "dev", "--nodes", "1", "--regions", f"{LOST},{LEFT}")
+
+    def run(region, script):
+        environment = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "HOME": str(tmp_path), "LOST": LOST}
+        connected = f'keycluster() {{ command keycluster "$@" --endpoints {dev.endpoints_file} --region {region}; }}\n'
+        done = subprocess.run(
+            ["/bin/bash", "-ec", connected + script],
+            env=environment,
+            capture_output=True,
+            text=True,
+            timeout=COMMAND_S_MAX,
+            check=False,
+        )
+        print(f"[{region}] $ {script.strip()}\n{done.stdout}{done.stderr}")
+        assert done.returncode == 0
+        return done.stdout.strip()
+
+    def rotate(client, key):
+        before = client.describe_key(KeyId=key)["KeyMetadata"]["CurrentKeyMaterialId"]
+        client.rotate_key_on_demand(KeyId=key)
+        until(lambda: client.describe_key(KeyId=key)["KeyMetadata"]["CurrentKeyMaterialId"] != before)
+
+    try:
+        dev.start()
+        lost, left = (dev.boto3(dev.nodes(name)[0], region_name=name) for name in (LOST, LEFT))
+        keys = [run(LOST, f"keycluster key create --multi-region --alias alias/{name}") for name in ("stays", "moves")]
+        for name in ("stays", "moves"):
+            assert f":{LEFT}:" in run(LOST, f"keycluster key replicate alias/{name} {LEFT} --tag team=a")
+        until(lambda: len(left.list_keys()["Keys"]) == len(keys))
+        blobs = []
+        for key in keys * 2:
+            rotate(lost, key)
+            blobs.append(lost.encrypt(KeyId=key, Plaintext=b"secret")["CiphertextBlob"])
+        run(LOST, f"keycluster key set-primary alias/moves {LEFT}")
+        until(lambda: "PRIMARY" in run(LEFT, f"keycluster key describe {keys[1]} --brief --json"))
+        dev.kill_node(dev.nodes(LOST)[0].id, LOST)
+
+        assert [left.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs] == [b"secret"] * 4
+        assert run(LEFT, promote) == f"arn:aws:kms:{LEFT}:123456789012:key/{keys[0]} is the primary"
+        rotate(left, keys[0])
+        left.rotate_key_on_demand(KeyId=keys[1])
+        assert "waiting for replicas" in run(LEFT, f"keycluster key describe {keys[1]}")
+        run(LEFT, drop)
+        rotate(left, keys[1])
+        assert [left.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs] == [b"secret"] * 4
+
+        def recorded(name):
+            files = (dev.folder / LEFT).rglob("*_CloudTrail_*.json.gz")
+            records = (record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"])
+            return [record for record in records if record["eventName"] == name]
+
+        until(lambda: len(recorded("CreateKey")) == len(keys) and recorded("UpdatePrimaryRegion"))
+        for record in recorded("CreateKey"):
+            assert record["serviceEventDetails"]["callerArn"] == "arn:aws:iam::123456789012:root"
+            assert record["requestParameters"]["tags"] == [{"tagKey": "team", "tagValue": "a"}]
+        print(recorded("CreateKey")[0], recorded("UpdatePrimaryRegion")[0])
+    finally:
+        dev.stop()
