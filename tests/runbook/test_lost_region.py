@@ -67,7 +67,7 @@ def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(
         assert [left.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs] == [b"secret"] * 4
 
         def recorded(name):
-            files = (dev.folder / LEFT).rglob("*_CloudTrail_*.json.gz")
+            files = (dev.folder / "objects").rglob(f"*_CloudTrail_{LEFT}_*.json.gz")
             records = (record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"])
             return [record for record in records if record["eventName"] == name]
 
