@@ -2,13 +2,13 @@
 """One method per operation, with boto3's method names and AWS's parameters in snake_case.
 
 Fields and limits are in cluster/wire/: operations.py (KMS), admin.py (region administration), hsm_clusters.py,
-nodes.py, and access.py (policy simulation and role sessions).
+nodes.py, trail.py, and access.py (policy simulation and role sessions).
 """
 
 from collections.abc import Sequence
 
 from keycluster.client.calls import Calls, changing, listed, members, reading
-from keycluster.cluster.wire import access, admin, hsm_clusters, nodes
+from keycluster.cluster.wire import access, admin, hsm_clusters, nodes, trail
 from keycluster.cluster.wire import operations as wire
 
 _ENCRYPT = reading("Encrypt", wire.EncryptResponse)
@@ -76,6 +76,9 @@ _DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", hsm_clusters.Deregist
 _LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResponse)
 _SIMULATE_ACCESS = reading("SimulateAccess", access.SimulateAccessResponse)
 _LIST_NODES = reading("ListNodes", nodes.ListNodesResponse)
+_LOOKUP_EVENTS = reading("LookupEvents", trail.LookupEventsResponse)
+_GET_USAGE = reading("GetUsage", trail.GetUsageResponse)
+_VERIFY_TRAIL = reading("VerifyTrail", trail.VerifyTrailResponse)
 _NODE_STATUS = reading("NodeStatus", admin.NodeStatusResponse)
 _ISSUE_JOIN_TOKEN = changing("IssueJoinToken", admin.IssueJoinTokenResponse)
 _REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", admin.RevokeJoinTokenResponse)
@@ -997,6 +1000,55 @@ class Operations(Calls):
         """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
         request = nodes.ListNodesRequest()
         return await self._call(_LIST_NODES, request, timeout)
+
+    async def lookup_events(
+        self,
+        *,
+        lookup_attributes: Sequence[trail.LookupAttribute] | None = None,
+        key: str | None = None,
+        principal: str | None = None,
+        operation: str | None = None,
+        result: str | None = None,
+        start_time: float | None = None,
+        end_time: float | None = None,
+        event_category: str | None = None,
+        max_results: int | None = None,
+        interval_seconds: int | None = None,
+        next_token: str | None = None,
+        timeout: float | None = None,
+    ) -> trail.LookupEventsResponse:
+        """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
+        request = trail.LookupEventsRequest(
+            lookup_attributes=members(lookup_attributes),
+            key=key,
+            principal=principal,
+            operation=operation,
+            result=result,
+            start_time=start_time,
+            end_time=end_time,
+            event_category=event_category,
+            max_results=max_results,
+            interval_seconds=interval_seconds,
+            next_token=next_token,
+        )
+        return await self._call(_LOOKUP_EVENTS, request, timeout)
+
+    async def get_usage(
+        self,
+        *,
+        month: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> trail.GetUsageResponse:
+        """Reports the account's calls, key-hours and costs by month."""
+        request = trail.GetUsageRequest(month=month, limit=limit, marker=marker)
+        return await self._call(_GET_USAGE, request, timeout)
+
+    async def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
+        """Verifies the account's recent audit files and digests."""
+        request = trail.VerifyTrailRequest(days=days)
+        return await self._call(_VERIFY_TRAIL, request, timeout)
 
     async def node_status(self, *, timeout: float | None = None) -> admin.NodeStatusResponse:
         """Returns one node's view of itself and the region. `client.at(node)` selects the node."""

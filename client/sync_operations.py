@@ -11,7 +11,7 @@ from keycluster.client.envelope.streams import EnvelopeResult, Progress
 from keycluster.client.iam import IamOperations
 from keycluster.client.operations import Operations
 from keycluster.client.sts import StsOperations
-from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts
+from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts, trail
 from keycluster.cluster.wire import operations as wire
 
 
@@ -956,6 +956,55 @@ class SyncOperations(BlockingMethods[Operations]):
     def list_nodes(self, *, timeout: float | None = None) -> nodes.ListNodesResponse:
         """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
         return self._run(lambda client: client.list_nodes(timeout=timeout))
+
+    def lookup_events(
+        self,
+        *,
+        lookup_attributes: Sequence[trail.LookupAttribute] | None = None,
+        key: str | None = None,
+        principal: str | None = None,
+        operation: str | None = None,
+        result: str | None = None,
+        start_time: float | None = None,
+        end_time: float | None = None,
+        event_category: str | None = None,
+        max_results: int | None = None,
+        interval_seconds: int | None = None,
+        next_token: str | None = None,
+        timeout: float | None = None,
+    ) -> trail.LookupEventsResponse:
+        """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
+        return self._run(
+            lambda client: client.lookup_events(
+                lookup_attributes=lookup_attributes,
+                key=key,
+                principal=principal,
+                operation=operation,
+                result=result,
+                start_time=start_time,
+                end_time=end_time,
+                event_category=event_category,
+                max_results=max_results,
+                interval_seconds=interval_seconds,
+                next_token=next_token,
+                timeout=timeout,
+            )
+        )
+
+    def get_usage(
+        self,
+        *,
+        month: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> trail.GetUsageResponse:
+        """Reports the account's calls, key-hours and costs by month."""
+        return self._run(lambda client: client.get_usage(month=month, limit=limit, marker=marker, timeout=timeout))
+
+    def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
+        """Verifies the account's recent audit files and digests."""
+        return self._run(lambda client: client.verify_trail(days=days, timeout=timeout))
 
     def node_status(self, *, timeout: float | None = None) -> admin.NodeStatusResponse:
         """Returns one node's view of itself and the region. `client.at(node)` selects the node."""

@@ -9,6 +9,7 @@ Pure decision logic (`raft/`, `leases/`, `state_machine/` and others) doesn't us
 
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
+from contextlib import AbstractAsyncContextManager
 from dataclasses import dataclass
 from pathlib import Path
 from types import MappingProxyType
@@ -446,6 +447,14 @@ class Helpers(Protocol):
         ...
 
 
+class HelperProcess(Protocol):
+    """A running helper process that exchanges messages with the node. Both methods raise `HelperFailed`."""
+
+    async def send(self, message: bytes) -> None: ...
+
+    async def receive(self) -> bytes: ...
+
+
 class HelperFailed(Exception):
     """A helper failed without returning a result. The message gives the cause."""
 
@@ -627,3 +636,5 @@ class Environment:
     """Starts request server processes. If None, the node runs as one process regardless of its configuration."""
     dial_https: DialHttps = no_https
     """Connects to an issuer of identity tokens."""
+    open_helper: Callable[[str], AbstractAsyncContextManager[HelperProcess]] | None = None
+    """Runs a module as a process that can read the audit store. If None, callers can't search the trail."""

@@ -165,6 +165,8 @@ class AuditConfig:
     digest_seconds: int = DIGEST_SECONDS_DEFAULT
     """Interval at which each account's audit files are signed (the leader's value applies), and at which a node reports
     repeated use of the same key to the region."""
+    prices: Path | None = None
+    """The price file for the costs in usage reports."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -265,6 +267,9 @@ class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
     digest_seconds: int = DIGEST_SECONDS_DEFAULT
     """Interval at which each account's audit files are signed, up to 86400; the leader's setting applies. Also the
     interval at which a node reports repeated use of the same key to the region."""
+    prices: str | UnsetType = UNSET
+    """The [price file](audit-search.md#price-file) from which `GetUsage` and the console compute costs. Without it they
+    show only calls and key-hours."""
 
 
 class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -435,6 +440,8 @@ def _audit_lines(audit: AuditConfig) -> Iterator[str]:
             yield toml_line("keep_bytes", audit.keep_bytes)
     yield toml_line("deliver_seconds", audit.deliver_seconds)
     yield toml_line("digest_seconds", audit.digest_seconds)
+    if audit.prices is not None:
+        yield toml_line("prices", str(audit.prices))
 
 
 def _metrics_lines(metrics: MetricsConfig | None) -> Iterator[str]:
@@ -664,6 +671,7 @@ def _audit(audit: _Audit, folder: Path) -> AuditConfig:
         keep_bytes=keep_bytes,
         deliver_seconds=audit.deliver_seconds,
         digest_seconds=audit.digest_seconds,
+        prices=None if isinstance(audit.prices, UnsetType) else checked_path("audit.prices", audit.prices, folder),
     )
 
 

@@ -104,6 +104,10 @@ class MemberServices(Protocol):
         """Handles a new node's join request and returns the response. Raises KmsError."""
         ...
 
+    async def read_trail(self, question: bytes) -> bytes:
+        """Reads the delivered audit trail (`TrailLookup.ask`). Raises KmsError."""
+        ...
+
     def recorded(self, event: bytes) -> None:
         """Reports that the audit record of a write is on this node's disk."""
         ...
@@ -146,6 +150,7 @@ class RequestServer:
             uses=uses,
             cache_bytes_max=config.cache_bytes,
             sealed_by=config.sealed_by,
+            read_trail=lambda question: duties().read_trail(question),
         )
         consensus.subscribe(self.context)
         self.key_stores = KeyStoreSessions(

@@ -10,6 +10,7 @@ import trio
 from msgspec import Struct
 
 from keycluster.cluster.environment import Bucket, Environment
+from keycluster.cluster.schema.records import load_members
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.admin import DeliverAuditRecordsResponse, RequestServerStatus
 from keycluster.cluster.wire.errors import KMSInternalException
@@ -20,6 +21,7 @@ from keycluster.node.audit.digests.signer import TrailSigner
 from keycluster.node.audit.digests.signing_key import DigestKey
 from keycluster.node.audit.drain import SpoolDrain
 from keycluster.node.audit.incidents import IncidentRecorder
+from keycluster.node.audit.lookup_service import TrailLookup
 from keycluster.node.audit.spool_monitor import SpoolMonitor
 from keycluster.node.audit.stores import object_store, place_of
 from keycluster.node.audit.write_auditor import WriteAuditor
@@ -120,6 +122,9 @@ class NodeServices:
         self._incidents = IncidentRecorder(
             node=config.node, consensus=consensus, trail=server.trail, delivery=self.delivery, signer=self.signer
         )
+        self._lookup = TrailLookup(
+            config, environment.open_helper, members=lambda: len(list(load_members(consensus.view)))
+        )
         self._changes = WriteAuditor(node=config.node, consensus=consensus, trail=server.trail)
         self._guard = SpoolMonitor(node=config.node, consensus=consensus, room=server.room)
         self._backups = BackupProducer(
@@ -175,6 +180,9 @@ class NodeServices:
     async def admit(self, question: bytes, *, source: str) -> bytes:
         return await self._admitter.admit(question, source=source)
 
+    async def read_trail(self, question: bytes) -> bytes:
+        return await self._lookup.ask(question)
+
     def recorded(self, event: bytes) -> None:
         self._changes.recorded(event)
 
@@ -198,6 +206,7 @@ class NodeServices:
             ActorSpec("audit signer", self.signer.run, OnFailure.RESTART),
             ActorSpec("audit drain", self.drain.run, OnFailure.RESTART),
             ActorSpec("audit incidents", self._incidents.run, OnFailure.RESTART),
+            ActorSpec("audit lookup", self._lookup.run, OnFailure.RESTART),
             ActorSpec("audit of changes", self._changes.run, OnFailure.RESTART),
             ActorSpec("key store connector", self._connector.run, OnFailure.RESTART),
             ActorSpec("deletions in HSMs", self._hsm_deletions.run, OnFailure.RESTART),

@@ -7,7 +7,7 @@ from typing import Final
 
 import msgspec
 
-from keycluster.cluster.wire import access, admin, hsm_clusters, nodes
+from keycluster.cluster.wire import access, admin, hsm_clusters, nodes, trail
 from tools.sync_methods import async_methods, find_class
 
 HANDWRITTEN: Final = (
@@ -52,7 +52,7 @@ _TYPES: Final = (
     ("envelope/format", "Suite"),
     ("nodes", "NodeStatistics"),
 )
-_OWN_TYPES: Final[tuple[ModuleType, ...]] = (admin, hsm_clusters, access, nodes)
+_OWN_TYPES: Final[tuple[ModuleType, ...]] = (admin, hsm_clusters, access, nodes, trail)
 Function = ast.FunctionDef | ast.AsyncFunctionDef
 
 

@@ -33,6 +33,7 @@ _USUAL_ARN: Final = re.compile(
     rf"|arn:(?:{_PARTITION.pattern}):iam::(?:{_ACCOUNT.pattern}):(?:user|role)/[^$]*"
 )
 """A fast path: an ARN that matches this passes all checks of `_resource`, in a third of the time."""
+_TRAIL_ACTIONS: Final = ("cloudtrail:describetrails", "cloudtrail:listpublickeys", "cloudtrail:lookupevents")
 _OWN_ARN: Final = re.compile(rf"arn:[^:]*:(?:{'|'.join(sorted(OWN_SERVICES))}):")
 _USUAL_ACTION: Final = re.compile(rf"{_VENDOR.pattern}:[^:]*|\*")
 _IAM_PATHS: Final = (
@@ -92,7 +93,17 @@ def own_actions(actions: Sequence[str]) -> tuple[tuple[str, ...], frozenset[str]
     _check_actions(actions)
     services = [action.partition(":")[0].lower() for action in actions]
     others = frozenset(services) - OWN_SERVICES - {"*"}
-    return tuple(action for action, service in zip(actions, services, strict=True) if service not in others), others
+    own = (
+        action
+        for action, service in zip(actions, services, strict=True)
+        if service not in others or (service == "cloudtrail" and _names_trail_action(action))
+    )
+    return tuple(own), others
+
+
+def _names_trail_action(action: str) -> bool:
+    """Whether the pattern matches one of the few CloudTrail actions that a region serves."""
+    return any(map(matches_any([(glob(fold(action)),)]), _TRAIL_ACTIONS))
 
 
 def _check_actions(actions: Sequence[str]) -> None:

@@ -36,8 +36,8 @@ BUILT_IN: Final = {
         ("Allow", "NotAction", "iam:*"),
         ("Allow", "Action", "iam:CreateServiceLinkedRole iam:DeleteServiceLinkedRole iam:ListRoles"),
     ),
-    "ReadOnlyAccess": _allowing(f"{_READ_IAM} {_READ_KMS}"),
-    "SecurityAudit": _allowing(f"{_READ_IAM} {_READ_KMS}"),
+    "ReadOnlyAccess": _allowing(f"{_READ_IAM} {_READ_KMS} cloudtrail:LookupEvents"),
+    "SecurityAudit": _allowing(f"{_READ_IAM} {_READ_KMS} cloudtrail:LookupEvents"),
     "job-function/ViewOnlyAccess": _allowing("iam:GetLoginProfile iam:List* kms:ListKeys kms:ListResourceTags"),
 }
 """The documents of the policies that allow or deny something here, by the part of their ARN after `policy/`."""

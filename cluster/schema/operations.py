@@ -222,6 +222,22 @@ _SIMULATE_ACCESS: Final = Operation(
     hides_its_time=True,
 )
 
+_TRAIL_READS: Final = tuple(
+    Operation(
+        name, Plane.READ, None, KMSInternalException, summary, action, recorded=recorded, service=Service.KEYCLUSTER
+    )
+    for name, action, recorded, summary in (
+        (
+            "LookupEvents",
+            "cloudtrail:LookupEvents",
+            ("key", "principal", "operation", "result", "start_time", "end_time", "lookup_attributes", "max_results"),
+            "Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's.",
+        ),
+        ("GetUsage", "keycluster:GetUsage", ("month",), "Reports the account's calls, key-hours and costs by month."),
+        ("VerifyTrail", "keycluster:VerifyTrail", ("days",), "Verifies the account's recent audit files and digests."),
+    )
+)
+
 _LIST_NODES: Final = Operation(
     "ListNodes",
     Plane.READ,
@@ -434,6 +450,7 @@ _CATALOGUE: Final = (
     _hsm("ListHsmClusters", _READ, "Lists the account's HSM clusters."),
     _SIMULATE_ACCESS,
     _LIST_NODES,
+    *_TRAIL_READS,
     _operators("NodeStatus", "Returns one node's view of itself and the region. `client.at(node)` selects the node."),
     _operators("IssueJoinToken", "Issues a single-use token that lets one node join within an hour."),
     _operators("RevokeJoinToken", "Revokes a join token that no node has used."),

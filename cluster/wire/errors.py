@@ -263,6 +263,34 @@ class PackedPolicyTooLargeException(KmsError):
     code = "PackedPolicyTooLargeException"
 
 
+class InvalidEventCategoryException(KmsError):
+    """This and the next five errors are CloudTrail's."""
+
+    code = "InvalidEventCategoryException"
+
+
+class InvalidLookupAttributesException(KmsError):
+    code = "InvalidLookupAttributesException"
+
+
+class InvalidMaxResultsException(KmsError):
+    code = "InvalidMaxResultsException"
+
+
+class InvalidNextTokenException(KmsError):
+    code = "InvalidNextTokenException"
+
+
+class InvalidTimeRangeException(KmsError):
+    code = "InvalidTimeRangeException"
+
+
+class OperationNotPermittedException(KmsError):
+    """The node's configuration or audit store doesn't allow it to read the audit trail."""
+
+    code = "OperationNotPermittedException"
+
+
 class ValidationException(KmsError):
     code = "ValidationException"
 

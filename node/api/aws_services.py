@@ -2,7 +2,7 @@
 
 | service | requests | responses |
 | --- | --- | --- |
-| KMS, and two CloudTrail operations | `X-Amz-Target` names the operation; the body is JSON | JSON |
+| KMS, and three CloudTrail operations | `X-Amz-Target` names the operation; the body is JSON | JSON |
 | IAM, STS | a form, in the body or the URL, that includes the operation's name (`query_protocol.py`) | XML |
 
 The service is determined from the request's head, so an error has the right format even if the body was never read.

@@ -373,7 +373,7 @@ class Dispatch:
             raise waiting.route.unavailable(NOT_SERVING_TEXT) from None
 
     async def _read(self, waiting: PendingRequest) -> msgspec.Struct:
-        seen, response, refusal = await self.scheduler.run(waiting.caller.account, partial(self._run_read, waiting))
+        seen, response, refusal = await self._handle(waiting, partial(self._run_read, waiting))
         await self._settled(waiting, seen)
         if refusal is not None:
             raise refusal

@@ -22,7 +22,16 @@ from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
 from keycluster.cluster.state_machine.describe import key_material_id
 from keycluster.cluster.types import SECOND, KeyId
-from keycluster.node.audit.record import DESCRIBE_TRAILS, JOIN, LIST_PUBLIC_KEYS, LOG_IN, MADE_UP, REFUSALS, AuditRecord
+from keycluster.node.audit.record import (
+    DESCRIBE_TRAILS,
+    JOIN,
+    LIST_PUBLIC_KEYS,
+    LOG_IN,
+    LOOKUP_EVENTS,
+    MADE_UP,
+    REFUSALS,
+    AuditRecord,
+)
 from keycluster.node.audit.user_identity import user_identity
 from keycluster.node.audit.version_1_operations import VERSION_1_OPERATIONS
 
@@ -157,7 +166,7 @@ def _kind(name: str, version: int) -> tuple[str, str, bool]:
     if version > 1 and name.startswith(MADE_UP):
         service = prefix.removeprefix(MADE_UP)
         return _UNKNOWN, f"{service}.amazonaws.com" if service in (Service.IAM, Service.STS) else KMS, True
-    if name in (DESCRIBE_TRAILS, LIST_PUBLIC_KEYS):
+    if name in (DESCRIBE_TRAILS, LIST_PUBLIC_KEYS) or (name == LOOKUP_EVENTS and version > 1):
         return title, CLOUDTRAIL, True
     operation = OPERATIONS.get(name) if version > 1 or name in VERSION_1_OPERATIONS else None
     if operation is None:
@@ -293,9 +302,9 @@ def _lowered(name: str, value: Any) -> Any:
     """
     if name == _CONSTRAINTS and isinstance(value, Mapping):
         return {_lower(key): member for key, member in value.items()}
-    if name == "valid_to":  # In a rejected request it may be any number, or NaN.
+    if name in ("valid_to", "start_time", "end_time"):  # In a rejected request it may be any number, or NaN.
         return _shown("Date", value) if 0 <= value < TIME_MAX / SECOND else f"{value}"
-    if name != _TAGS:
+    if name not in (_TAGS, "lookup_attributes"):
         return value
     return [{_lower(key): text for key, text in tag.items()} for tag in value if isinstance(tag, Mapping)]
 

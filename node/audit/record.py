@@ -26,6 +26,7 @@ REFUSALS: Final = "RefusedRequests"
 MADE_UP: Final = "?"
 """Prefix for the name of an unsupported operation, so that a caller can't pass it off as a real event."""
 DESCRIBE_TRAILS: Final = "DescribeTrails"
+LOOKUP_EVENTS: Final = "LookupEvents"
 LIST_PUBLIC_KEYS: Final = "ListPublicKeys"
 """The CloudTrail operations that the AWS API serves."""
 

@@ -8,7 +8,7 @@ from typing import Final
 
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
-from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts
+from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts, trail
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.operations.framework.invocation import Handler
 from keycluster.node.operations.handlers import (
@@ -29,13 +29,14 @@ from keycluster.node.operations.handlers import (
     service_roles,
     simulated_access,
     store_writes,
+    trail_reads,
     writes,
 )
 
 _IDENTITY: Final = {Service.IAM: iam, Service.STS: sts}
 _MODULES: Final = {
     Plane.DATA: (data, asymmetric, macs),
-    Plane.READ: (reads, grants, simulated_access, role_sessions),
+    Plane.READ: (reads, trail_reads, grants, simulated_access, role_sessions),
     Plane.WRITE: (writes, store_writes, grants, imports, role_sessions),
 }
 IDENTITY_HANDLERS: Final[dict[str, Handler]] = {
@@ -78,7 +79,7 @@ def response_type(operation: Operation) -> type[wire.Shape]:
 
 def _type(operation: Operation, role: str) -> type[wire.Shape]:
     name = f"{operation.title}{role}"
-    own = next((module for module in (admin, hsm_clusters, access, nodes) if hasattr(module, name)), None)
+    own = next((module for module in (admin, hsm_clusters, access, nodes, trail) if hasattr(module, name)), None)
     module = _IDENTITY.get(operation.service) or (wire if operation.is_aws else own)
     found: type[wire.Shape] = getattr(module, name)
     return found

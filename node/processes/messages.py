@@ -131,7 +131,11 @@ class Admit(Message, frozen=True):
     source: str
 
 
-Question = Propose | Settle | Administer | Admit
+class ReadTrail(Message, frozen=True):
+    question: bytes
+
+
+Question = Propose | Settle | Administer | Admit | ReadTrail
 
 
 class Asked(Message, frozen=True):

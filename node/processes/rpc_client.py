@@ -13,7 +13,17 @@ from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.operations.handlers.admin import OperatorCall
 from keycluster.node.operations.registry import response_type
 from keycluster.node.processes.link import Link
-from keycluster.node.processes.messages import Administer, Admit, Answered, Asked, GivenUp, Question, ToMember, ToServer
+from keycluster.node.processes.messages import (
+    Administer,
+    Admit,
+    Answered,
+    Asked,
+    GivenUp,
+    Question,
+    ReadTrail,
+    ToMember,
+    ToServer,
+)
 from keycluster.node.quota import THROTTLED_TEXT
 
 BACKLOG_BYTES_MAX: Final = 64 << 20
@@ -60,6 +70,9 @@ class MemberRpcClient:
 
     async def admit(self, question: bytes, *, source: str) -> bytes:
         return await self.ask(Admit(question, source))
+
+    async def read_trail(self, question: bytes) -> bytes:
+        return await self.ask(ReadTrail(question))
 
     def recorded(self, event: bytes) -> None:
         self._recorded.append(event)

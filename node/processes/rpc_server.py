@@ -10,7 +10,7 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.consensus.interface import NoLeader, ServerConsensus
 from keycluster.node.operations.handlers.admin import OperatorCall
 from keycluster.node.operations.registry import request_type
-from keycluster.node.processes.messages import Administer, Admit, Answered, Asked, Propose, Question, Settle
+from keycluster.node.processes.messages import Administer, Admit, Answered, Asked, Propose, Question, ReadTrail, Settle
 from keycluster.node.request_server import MemberServices, RequestServer
 
 
@@ -71,5 +71,7 @@ class MemberRpcServer:
                 )
                 response = await self._host.duties.administer(question.operation, call)
                 return msgspec.msgpack.encode((response, call.receipts))
+            case ReadTrail():
+                return await self._host.duties.read_trail(question.question)
             case Admit():
                 return await self._host.duties.admit(question.question, source=question.source)

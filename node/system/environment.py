@@ -368,6 +368,7 @@ class RealDisk:
 def real_environment() -> Environment:
     """Creates the production environment. Call it once per node or command."""
     # Needs Linux, unlike the commands that only read files or buckets through this module.
+    from keycluster.node.system.helper_process import open_helper  # noqa: PLC0415
     from keycluster.node.system.network import RealNetwork, dial_https  # noqa: PLC0415
 
     return Environment(
@@ -381,6 +382,7 @@ def real_environment() -> Environment:
         open_bucket=_open_bucket,
         read_bucket=read_bucket,
         dial_https=dial_https,
+        open_helper=open_helper,
     )
 
 

@@ -58,6 +58,7 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument("--writes", action="store_true", help="match only write operations")
     which.add_argument("--error", type=word, metavar="CODE", help="an error code, such as AccessDenied")
     which.add_argument("--refused", action="store_true", help="match only calls that failed, with any error")
+    which.add_argument("--succeeded", action="store_true", help="match only calls that succeeded")
     which.add_argument(
         "--from",
         type=moment_of,
@@ -141,6 +142,7 @@ def _question(options: argparse.Namespace) -> "Query":
         operation=options.operation or "",
         error=options.error or "",
         refused=options.refused,
+        succeeded=options.succeeded,
         writes=options.writes,
     )
 

@@ -10,6 +10,7 @@ previous run was interrupted during setup.
     DIR/ca.pem              the CA certificates that clients trust
     DIR/dev.log             the log of nodes inside this process
     DIR/objects/            the audit trail of all nodes, unless --objects names another location
+    DIR/prices.toml         the user's price file for usage reports, if there is one
     DIR/REGION/NODE/        node.toml, seal.key, data/, node.log
     DIR/hsm/                HSM nodes and their tenant (hsm_nodes.py)
 
@@ -86,6 +87,7 @@ LOOK_AGAIN_S = 0.02
 PATIENCE_S_MIN, PATIENCE_S_MAX = 0.3, 5.0  # The timeout per attempt to reach a starting node; grows each time.
 RISE_S_MAX = 5.0
 """The longest wait for a region to upgrade to the newest version, which it can't do while a node is down."""
+PRICES = "prices.toml"
 DELIVER_SECONDS = 10
 """Short, so that the audit trail appears quickly during development."""
 DIGEST_SECONDS = 60  # The default of an hour is too long for development.
@@ -157,6 +159,7 @@ class Dev:
         """The logging settings for the request servers of in-process nodes."""
         self._environment = real_environment()
         self._objects = parse_objects("objects", settings.objects or str(folder / OBJECTS), folder)
+        self._prices = folder / PRICES if (folder / PRICES).exists() else None
         self._authorities: dict[str, str] = {}  # By region: its client CA, PEM.
         self._processes = Processes()
         self._hsms = None if settings.hsm is None else DevHsms(folder, settings.hsm, self._processes, self._environment)
@@ -449,7 +452,12 @@ class Dev:
             peer=ListenerConfig(peer, peer, tls=True, connections_max=PEER_CONNECTIONS_MAX),
             native=ListenerConfig(*native, tls=True, connections_max=NATIVE_CONNECTIONS_MAX),
             aws=ListenerConfig(*aws, tls=self._settings.tls, connections_max=AWS_CONNECTIONS_MAX, is_dev=True),
-            audit=AuditConfig(objects=self._objects, deliver_seconds=DELIVER_SECONDS, digest_seconds=DIGEST_SECONDS),
+            audit=AuditConfig(
+                objects=self._objects,
+                deliver_seconds=DELIVER_SECONDS,
+                digest_seconds=DIGEST_SECONDS,
+                prices=self._prices,
+            ),
             metrics=MetricsConfig(f"{HOST}:{node.metrics_port}"),
             processes=self._settings.processes,
         )

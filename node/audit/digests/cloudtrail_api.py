@@ -1,4 +1,4 @@
-"""Names and response types of the two CloudTrail operations that `aws cloudtrail validate-logs` calls.
+"""Names and response types of the CloudTrail operations that the AWS API serves.
 
 Source: CloudTrail's API model in botocore (2013-11-01, JSON 1.1).
 """
@@ -8,6 +8,7 @@ from typing import Final
 
 from msgspec import Struct, field
 
+from keycluster.cluster.wire.trail import EventResource
 from keycluster.node.audit.digests.content import TRAIL, TrailPlace
 from keycluster.node.audit.digests.signing_key import fingerprint_of
 
@@ -36,6 +37,25 @@ class PublicKey(Struct, frozen=True, rename="pascal"):
 
 class ListPublicKeysResponse(Struct, frozen=True):
     keys: tuple[PublicKey, ...] = field(name="PublicKeyList")
+
+
+class AwsEvent(Struct, frozen=True, rename="pascal", omit_defaults=True, kw_only=True):
+    """The fields of `TrailEvent` that CloudTrail has."""
+
+    event_id: str
+    event_name: str
+    read_only: str
+    access_key_id: str | None = None
+    event_time: float
+    event_source: str
+    username: str | None = None
+    resources: tuple[EventResource, ...]
+    cloud_trail_event: str
+
+
+class AwsLookupEventsResponse(Struct, frozen=True, rename="pascal", omit_defaults=True):
+    events: tuple[AwsEvent, ...]
+    next_token: str | None = None
 
 
 def trail_arn(region: str, account: str, *, partition: str = "aws") -> str:

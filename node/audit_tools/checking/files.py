@@ -19,19 +19,27 @@ class TrailFiles:
     """All digests and log files of a trail, by their names relative to the trail's root."""
 
     def __init__(
-        self, sources: Sequence[Source], *, since: date | None = None, listed: Callable[[int], object] = lambda _: None
+        self,
+        sources: Sequence[Source],
+        *,
+        since: date | None = None,
+        listed: Callable[[int], object] = lambda _: None,
+        accounts: Iterable[str] = (),
     ) -> None:
         """Lists the files; with `since`, only those from that day on. Raises OSError.
 
-        `listed` is a progress callback that receives the number of files so far.
+        `listed` is a progress callback that receives the number of files so far. With `accounts`, only their files
+        are listed.
         """
         self._places = sources
         self._sources: dict[str, tuple[Source, ...]] = {}
         self.notes: list[Note] = []
+        owners = sorted(accounts) or [""]
         for source in sources:
             only = (source,)  # Shared by all names, because there may be millions.
             for kind in (DIGESTS, RECORDS):
-                for name in source.names(spans_of(source, kind, first=since)):
+                spans = [span for one in owners for span in spans_of(source, kind, account=one, first=since)]
+                for name in source.names(spans):
                     before = self._sources.get(name)
                     self._sources[name] = only if before is None else (*before, source)
                     listed(len(self._sources))

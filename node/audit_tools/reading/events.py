@@ -130,6 +130,7 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
     additional_event_data: Additional | None = None
     service_event_details: ServiceDetails | None = None
     request_id: str | None = msgspec.field(default=None, name="requestID")
+    read_only: bool = False
 
     @property
     def operation(self) -> str:

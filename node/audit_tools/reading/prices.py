@@ -169,9 +169,19 @@ def _is_price(price: Decimal) -> bool:
     return isinstance(exponent, int) and exponent >= -PRICE_DECIMALS_MAX and 0 <= price <= PRICE_MAX
 
 
+def _owners(prices: Prices) -> dict[str, str]:
+    return {operation: name for name, family in prices.families.items() for operation in _operations_of(family)}
+
+
+def families_by_operation(prices: Prices) -> dict[str, str]:
+    """Returns the family's name for each operation that has a price."""
+    owners = _owners(prices)
+    return {operation: family for operation in COUNTED if (family := owners.get(operation, owners.get(REST)))}
+
+
 def make_bill(usage: Usage, prices: Prices) -> Bill:
     calls = dict.fromkeys(prices.families, 0)
-    owners = {operation: name for name, family in prices.families.items() for operation in _operations_of(family)}
+    owners = _owners(prices)
     without_price = 0
     for count in usage.calls:
         charged = count.calls if prices.refused_calls else count.calls - count.refused

@@ -55,18 +55,20 @@ class Query:
     """Match only writes."""
     sessions: frozenset[str] = frozenset()
     """Access key ids of sessions that also count as `caller`."""
+    succeeded: bool = False
+    """Match only records without an error code."""
 
     @property
     def words(self) -> list[bytes]:
         """Strings that the JSON of every matching record contains."""
-        return [choices[0] for choices in _Filter.of(self).words if len(choices) == 1]
+        return [choices[0] for choices in QueryFilter.of(self).words if len(choices) == 1]
 
     def matches(self, event: Event, time: datetime) -> bool:
         """Whether the record matches. `time` is the result of `TrailFile.time_of`."""
-        return _Filter.of(self).matches(event, time)
+        return QueryFilter.of(self).matches(event, time)
 
 
-class _Filter:
+class QueryFilter:
     """A `Query` with its names parsed."""
 
     def __init__(self, question: Query) -> None:
@@ -77,7 +79,7 @@ class _Filter:
         self._errors = _parsed(error_codes_named, question.error)
         self._caller = _caller_filter(question.caller) if question.caller else None
         self._key = _fold(question.key)
-        self._short_key = _short(self._key)
+        self._short_key = short_name(self._key)
         self.words = list(self._exact_words())
         """The prefilter: a matching record's JSON contains one string from each tuple."""
         self.folded_words = list(self._folded_words())
@@ -85,8 +87,8 @@ class _Filter:
 
     @staticmethod
     @lru_cache(maxsize=8)
-    def of(question: Query) -> "_Filter":
-        return _Filter(question)
+    def of(question: Query) -> "QueryFilter":
+        return QueryFilter(question)
 
     def _exact_words(self) -> Iterator[tuple[bytes, ...]]:
         if self._operations is not None and len(self._operations) <= CHOICES_MAX:
@@ -116,6 +118,7 @@ class _Filter:
             and (self._operations is None or event.operation in self._operations)
             and (self._errors is None or event.error_code in self._errors)
             and (not question.refused or event.error_code != "")
+            and not (question.succeeded and event.error_code)
             and (self._caller is None or who.access_key_id in question.sessions or self._caller.matches(who))
             and (not self._key or self._names_key(event))
         )
@@ -125,7 +128,7 @@ class _Filter:
         short = self._short_key
         names = set(map(_fold, event.key_names()))
         if short == self._key:
-            return short in names or any(_short(name) == short for name in names)
+            return short in names or any(short_name(name) == short for name in names)
         region, account = self._key.split(":")[3:5]
         is_same_account = (event.aws_region, event.recipient_account_id) == (region, account)
         return self._key in names or (is_same_account and short in names)
@@ -158,7 +161,7 @@ def _as_in_json(text: str) -> bytes:
     return msgspec.json.encode(text)[1:-1]
 
 
-def _short(name: str) -> str:
+def short_name(name: str) -> str:
     """Returns the key id or alias, without the rest of its ARN."""
     parts = name.split(":", 5)
     return parts[5].removeprefix("key/") if parts[0] == "arn" and len(parts) == 6 else name
@@ -216,7 +219,7 @@ def _place(found: MatchedRecord) -> tuple[datetime, str, int]:
 
 def matching_records(question: Query, file: TrailFile, content: bytes) -> list[MatchedRecord]:
     """Returns a file's matching records. Raises `DamagedFile`."""
-    wanted = _Filter.of(question)
+    wanted = QueryFilter.of(question)
     has_words = bool(wanted.words or wanted.folded_words) and is_plain(content)
     if has_words and not wanted.may_match(content):
         return []

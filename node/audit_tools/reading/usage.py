@@ -5,9 +5,10 @@ minute, which gives their number. A key's billable hours depend on its whole lif
 are read; those from other months are decoded only if they contain lifecycle events.
 """
 
+from bisect import bisect_right
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, NamedTuple
 
@@ -16,7 +17,7 @@ from keycluster.cluster.wire.errors import DisabledException, KMSInvalidStateExc
 from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.record import REFUSALS
 from keycluster.node.audit_tools.reading.events import CALL, Event, SeenEvents, decode_events, is_plain
-from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, read_each
+from keycluster.node.audit_tools.reading.files import Period, Reporter, TrailFile, read_each
 from keycluster.node.audit_tools.reading.lifecycles import EVENTS, REPLAY, KeyHistory, Month, full_hour, next_hour
 from keycluster.node.audit_tools.reading.restores import Restore
 
@@ -118,25 +119,47 @@ def count_usage(
 
     `restores` is the result of `find_restores`, since restores aren't recorded in the account's own files.
     """
-    counter = _Counter(account, month)
+    return next(count_months(files, account=account, months=[month], now=now, reporter=reporter, restores=restores))
+
+
+def count_months(
+    files: Sequence[TrailFile],
+    *,
+    account: str,
+    months: Sequence[Month],
+    now: datetime,
+    reporter: Reporter,
+    restores: Sequence[Restore] = (),
+) -> Iterator[Usage]:
+    """Like `count_usage`, for consecutive months, oldest first. Each file is read once."""
+    counter = _Counter(account, months)
     for file, events in read_each(files, counter.decode, reporter):
         counter.count(file, events)
     oldest = files[0].newest if files else None
-    until = min(month.end, next_hour(now))
-    keys = counter.keys(oldest, until, restores)
-    before_end = [restore for restore in restores if restore.time < month.end]
-    return Usage(account, month, until, oldest, counter.calls(), keys, before_end)
+    for month in months:
+        until = min(month.end, next_hour(now))
+        keys = counter.keys(month, oldest, until, restores)
+        before_end = [restore for restore in restores if restore.time < month.end]
+        yield Usage(account, month, until, oldest, counter.calls(month), keys, before_end)
+
+
+@dataclass(slots=True)
+class _MonthCalls:
+    calls: Counter[tuple[Key, str]] = field(default_factory=Counter)
+    refused: Counter[tuple[Key, str]] = field(default_factory=Counter)
+    used: dict[Key, bool] = field(default_factory=dict)
+    """The keys that the month's calls prove to exist, and whether a call named the key as AWS managed."""
 
 
 class _Counter:
-    def __init__(self, account: str, month: Month) -> None:
+    def __init__(self, account: str, months: Sequence[Month]) -> None:
         self._account = account
         self._own = f":{account}:key/"
         """The substring that identifies the ARNs of the account's keys."""
-        self._period = month.period
+        self._period = Period(months[0].begin, months[-1].end)
         self._seen = SeenEvents()
-        self._calls = Counter[tuple[Key, str]]()
-        self._refused = Counter[tuple[Key, str]]()
+        self._begins = [month.begin for month in months]
+        self._months = [_MonthCalls() for _ in months]
         self._lives = dict[Key, KeyHistory]()
 
     def decode(self, file: TrailFile, content: bytes) -> list[Event]:
@@ -151,8 +174,8 @@ class _Counter:
         for event in events:
             if self._seen.is_first(event):
                 key = Key(event.aws_region, event.key.rpartition("/")[2])
-                if file.time_of(event.event_time) in self._period:
-                    self._count_call(event, key)
+                if (time := file.time_of(event.event_time)) in self._period:
+                    self._count_call(self._month_of(time), event, key)
                 if _changes_key_hours(event) and key.key_id and self._is_own(event):
                     self._lives.setdefault(key, KeyHistory()).note(event)
 
@@ -161,37 +184,45 @@ class _Counter:
         other accounts' keys."""
         return self._own in event.key or ":key/" not in event.key
 
-    def _count_call(self, event: Event, key: Key) -> None:
+    def _month_of(self, time: datetime) -> _MonthCalls:
+        return self._months[bisect_right(self._begins, time) - 1]
+
+    def _count_call(self, month: _MonthCalls, event: Event, key: Key) -> None:
         is_call = event.event_type == CALL and (event.event_source == KMS or event.event_name == REFUSALS)
         if not is_call or event.is_copy or event.user_identity.account_id != self._account:
             return
         additional = event.additional_event_data
         calls = 1 if additional is None else additional.count
         used = key, NO_OPERATION if event.error_code == UNKNOWN_OPERATION else event.event_name
-        self._calls[used] += calls
+        month.calls[used] += calls
         if event.error_code:
-            self._refused[used] += calls
+            month.refused[used] += calls
         if key.key_id and self._own in event.key and event.error_code in OF_KEYS_THAT_EXIST:
-            life = self._lives.setdefault(key, KeyHistory())
             asked = event.request_parameters
-            if asked is not None and asked.key_id is not None and AWS_ALIAS in asked.key_id:
-                life.is_managed = True
+            is_aws_alias = asked is not None and asked.key_id is not None and AWS_ALIAS in asked.key_id
+            month.used[key] = is_aws_alias or month.used.get(key, False)
 
-    def calls(self) -> list[CallCount]:
+    def calls(self, month: Month) -> list[CallCount]:
         """Returns the call counts, sorted by key and operation."""
-        return [CallCount(*used, calls, self._refused[used]) for used, calls in sorted(self._calls.items())]
+        counted = self._month_of(month.begin)
+        return [CallCount(*used, calls, counted.refused[used]) for used, calls in sorted(counted.calls.items())]
 
-    def keys(self, oldest: datetime | None, until: datetime, restores: Sequence[Restore]) -> list[KeyHours]:
+    def keys(
+        self, month: Month, oldest: datetime | None, until: datetime, restores: Sequence[Restore]
+    ) -> list[KeyHours]:
         """Returns the keys that have billable hours."""
-        begin = self._period.begin
+        begin, used = month.begin, self._month_of(month.begin).used
         known = begin if oldest is None else max(begin, full_hour(oldest))
         found = []
-        for key, history in sorted(self._lives.items()):
-            of_region = [restore for restore in restores if restore.region == key.region]
+        for key in sorted(self._lives.keys() | used.keys()):
+            history = self._lives.get(key) or KeyHistory()
             created = history.created
-            hours = 0 if is_managed(key.key_id) else history.hours(begin if created else known, until, of_region)
+            if used.get(key) or is_managed(key.key_id) or (created or known) >= until:
+                continue
+            of_region = [restore for restore in restores if restore.region == key.region]
+            hours = history.hours(begin if created else known, until, of_region)
             if hours:
-                found.append(KeyHours(key, created, history.rotations(self._period.end, of_region), hours))
+                found.append(KeyHours(key, created, history.rotations(month.end, of_region), hours))
         return found
 
 

@@ -8,7 +8,7 @@ Only the event loop's thread may use this module. Nothing here waits.
 """
 
 import weakref
-from collections.abc import Iterable
+from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, cast
 
 from keycluster.cluster.authorisation.authorise import is_root_by_default
@@ -41,6 +41,7 @@ from keycluster.cluster.wire.errors import (
     KmsError,
     KMSInternalException,
     KMSInvalidStateException,
+    OperationNotPermittedException,
 )
 from keycluster.node.audit.key_uses import KeyUses
 from keycluster.node.consensus.interface import ServerConsensus
@@ -70,6 +71,10 @@ _REGION_ROW: Row = (Table.REGION, ONLY_ROW)
 _NO_ACCOUNT = AccountId("")  # The owner of the region's own row in the cache.
 
 
+async def _no_trail(question: bytes) -> bytes:
+    raise OperationNotPermittedException("This node has no audit store.")
+
+
 class NodeContext:
     """The state and caches that all handlers and both APIs of a request server share."""
 
@@ -84,8 +89,10 @@ class NodeContext:
         uses: KeyUses | None = None,
         cache_bytes_max: int = CACHE_BYTES_MAX,
         sealed_by: tuple[str, ...] = (),
+        read_trail: Callable[[bytes], Awaitable[bytes]] = _no_trail,
     ) -> None:
-        """`uses` tracks when this node last used each key."""
+        """`uses` tracks when this node last used each key. `read_trail` is `TrailLookup.ask`."""
+        self.read_trail = read_trail
         self.region = region
         self.node = node
         self.sealed_by = sealed_by

@@ -24,6 +24,8 @@ class Cost(Enum):
 
     MILLISECONDS = "milliseconds"
     SECONDS = "seconds"
+    AUDIT_TRAIL = "audit trail"
+    """Waits up to a second for a helper process that reads the trail."""
 
 
 class NotComputedYet(Exception):

@@ -1,16 +1,18 @@
-"""The CloudTrail operations that `aws cloudtrail validate-logs` needs: the trail's location, and its signing key.
+"""The AWS API's CloudTrail operations. `LookupEvents` is handled in `trail_reads.py`.
 
-These two operations aren't part of KMS, so they aren't in the catalogue. Only the AWS API serves them.
+`aws cloudtrail validate-logs` needs the other two: the trail's location, and its signing key. The native API doesn't
+serve them, so they aren't in the catalogue.
 """
 
 from typing import Final
 
 import msgspec
 
-from keycluster.cluster.schema.operations import Operation, Plane
+from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane
 from keycluster.cluster.schema.records import load_audit_chain, load_digest_key
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.cluster.wire.shape import Shape
+from keycluster.cluster.wire.trail import LookupEventsRequest
 from keycluster.node.audit.digests.cloudtrail_api import (
     DescribeTrailsResponse,
     ListPublicKeysResponse,
@@ -18,8 +20,9 @@ from keycluster.node.audit.digests.cloudtrail_api import (
     trail_of,
 )
 from keycluster.node.audit.digests.content import TrailPlace
-from keycluster.node.audit.record import DESCRIBE_TRAILS, LIST_PUBLIC_KEYS
+from keycluster.node.audit.record import DESCRIBE_TRAILS, LIST_PUBLIC_KEYS, LOOKUP_EVENTS
 from keycluster.node.operations.framework.invocation import Handler, Invocation
+from keycluster.node.operations.handlers.trail_reads import aws_lookup_events
 
 
 class DescribeTrailsRequest(Shape, frozen=True, kw_only=True):
@@ -56,5 +59,6 @@ def _operation(name: str, summary: str) -> Operation:
 TRAIL_HANDLERS: Final[tuple[tuple[Operation, type[Shape], Handler], ...]] = (
     (_operation(DESCRIBE_TRAILS, "Describes the account's audit trail."), DescribeTrailsRequest, describe_trails),
     (_operation(LIST_PUBLIC_KEYS, "Lists the keys that sign digests."), ListPublicKeysRequest, list_public_keys),
+    (OPERATIONS[LOOKUP_EVENTS], LookupEventsRequest, aws_lookup_events),
 )
 """Each operation, with its request type and its handler."""

@@ -1,0 +1,212 @@
+"""Requests and responses for searching, counting and verifying an account's delivered audit trail.
+
+`LookupEvents` has CloudTrail's fields (botocore's model, 2013-11-01) and further filters. The other operations exist
+only in the native API. Fields are named and encoded like those in operations.py.
+"""
+
+from typing import Annotated
+
+from keycluster.cluster.wire.constraints import Length, Pattern, Range
+from keycluster.cluster.wire.shape import Shape, UnixSeconds
+
+FilterText = Annotated[str, Length(1, 2_048)]
+
+
+class LookupAttribute(Shape, frozen=True, kw_only=True):
+    attribute_key: str
+    """`AccessKeyId`, `EventId`, `EventName`, `EventSource`, `ReadOnly`, `ResourceName`, `ResourceType` or
+    `Username`."""
+    attribute_value: str
+    """The exact value, as in the fields of `TrailEvent`."""
+
+
+class LookupEventsRequest(Shape, frozen=True, kw_only=True):
+    """An event must match all filters."""
+
+    lookup_attributes: tuple[LookupAttribute, ...] | None = None
+    """CloudTrail's filters: up to eight, or one in the AWS API."""
+    key: FilterText | None = None
+    """A key id or ARN, which finds all calls with the key. Or an alias, which finds the calls that named it."""
+    principal: FilterText | None = None
+    """An account, an access key id, `root`, `user/NAME`, `role/NAME`, `assumed-role/ROLE/SESSION`, or an ARN."""
+    operation: FilterText | None = None
+    """An operation such as `Decrypt` or `kms:Decrypt`, or a pattern such as `iam:Put*`."""
+    result: FilterText | None = None
+    """`success`, `error`, or an error code such as `AccessDenied`."""
+    start_time: UnixSeconds | None = None
+    end_time: UnixSeconds | None = None
+    """Both times are inclusive."""
+    event_category: str | None = None
+    """`insight` finds nothing, because there are no Insights events."""
+    max_results: int | None = None
+    """1 to 200, or to 50 in the AWS API. The default is 50. A page may have fewer, or none, and not be the last."""
+    interval_seconds: Annotated[int, Range(1, 366 * 86_400)] | None = None
+    """Returns `counts` for intervals of this length, instead of `events`."""
+    next_token: str | None = None
+    """The previous response's `next_token`. The filters must be the same."""
+
+
+class EventResource(Shape, frozen=True, kw_only=True):
+    resource_type: str
+    """`AWS::KMS::Key` or `AWS::IAM::Role`."""
+    resource_name: str
+    """The ARN."""
+
+
+class TrailEvent(Shape, frozen=True, kw_only=True):
+    """An audit record. The fields up to `cloud_trail_event` are CloudTrail's."""
+
+    event_id: str
+    event_name: str
+    read_only: str
+    """`true` or `false`."""
+    access_key_id: str | None = None
+    event_time: UnixSeconds
+    event_source: str
+    username: str | None = None
+    """`root`, a user's name, a role session's name, or an identity token's subject."""
+    resources: tuple[EventResource, ...]
+    cloud_trail_event: str
+    """The whole record, as JSON."""
+    principal: str | None = None
+    """The caller's ARN. For a caller in another account, only that account's id."""
+    operation: str | None = None
+    """The operation's unique name, such as `Decrypt` or `iam:CreateUser`."""
+    key: str | None = None
+    """The ARN or id of the key that the call reached."""
+    error_code: str | None = None
+    source_address: str | None = None
+
+
+class EventCount(Shape, frozen=True, kw_only=True):
+    """The matching events of one interval."""
+
+    start_time: UnixSeconds
+    """A multiple of `interval_seconds`."""
+    events: int
+    errors: int
+    """The number of those events that have an error code."""
+
+
+class LookupEventsResponse(Shape, frozen=True, kw_only=True):
+    events: tuple[TrailEvent, ...]
+    """Newest first."""
+    counts: tuple[EventCount, ...] = ()
+    """Newest first, without empty intervals. Add up the counts of all pages. A redelivered record counts again."""
+    next_token: str | None = None
+    """Absent on the last page."""
+    searched_until: UnixSeconds | None = None
+    """All matching events after this time have been returned. Absent on the last page."""
+    node: str = ""
+    """The node that responded. Further pages are fastest there: use `client.at(node)`."""
+    own_files_only: bool = False
+    """Whether the node reads only the files that it delivered itself, so that other nodes' records are missing."""
+    unreadable_files: int = 0
+    """The number of damaged files that this page skipped."""
+
+
+class ReportStatus(Shape, frozen=True, kw_only=True):
+    """The state of a report that a node computes in the background, and caches."""
+
+    node: str
+    """The node that responded. Poll the same node, with `client.at(node)`."""
+    computed_at: UnixSeconds | None = None
+    """When the node started to compute the report in this response. Absent if there is no report yet."""
+    is_running: bool = False
+    """Whether the node is computing a newer report."""
+    files_read: int = 0
+    files_total: int = 0
+    """The progress of that computation."""
+    own_files_only: bool = False
+    """Whether the node reads only the files that it delivered itself, so that other nodes' records are missing."""
+
+
+class GetUsageRequest(Shape, frozen=True, kw_only=True):
+    month: Annotated[str, Length(7, 7), Pattern(r"^[0-9]{4}-(0[1-9]|1[0-2])$")] | None = None
+    """One of the last twelve months, such as `2026-12`. The default is the current month."""
+    limit: Annotated[int, Range(1, 500)] | None = None
+    """The number of `keys` in a page. The default is 50."""
+    marker: Annotated[str, Length(1, 256)] | None = None
+    """The previous response's `next_marker`."""
+
+
+class OperationUsage(Shape, frozen=True, kw_only=True):
+    operation: str
+    calls: int
+    refused: int
+    """The number of those calls that were rejected."""
+    cost: str | None = None
+    """These calls' share of the bill, as a decimal number. All costs are absent if the region has no prices."""
+
+
+class KeyUsage(Shape, frozen=True, kw_only=True):
+    key_id: str
+    """Empty for calls that didn't reach a key."""
+    calls: int
+    refused: int
+    key_hours: int
+    cost: str | None = None
+    """The share of the bill for the key's calls and key-hours."""
+    operations: tuple[OperationUsage, ...] = ()
+
+
+class MonthUsage(Shape, frozen=True, kw_only=True):
+    month: str
+    calls: int
+    refused: int
+    key_hours: int
+    cost: str | None = None
+    """The bill's total."""
+
+
+class BillLine(Shape, frozen=True, kw_only=True):
+    item: str
+    quantity: int
+    unit: str
+    free: int
+    price: str
+    amount: str
+
+
+class GetUsageResponse(Shape, frozen=True, kw_only=True):
+    status: ReportStatus
+    month: str
+    """The month that `operations`, `keys`, `bill` and `remarks` are about."""
+    months: tuple[MonthUsage, ...] = ()
+    """The totals of the last twelve months, oldest first."""
+    currency: str | None = None
+    operations: tuple[OperationUsage, ...] = ()
+    keys: tuple[KeyUsage, ...] = ()
+    """Keys with the most calls come first."""
+    key_count: int = 0
+    """The number of `keys` in all pages."""
+    bill: tuple[BillLine, ...] = ()
+    remarks: tuple[str, ...] = ()
+    """Caveats about the numbers."""
+    next_marker: str | None = None
+
+
+class VerifyTrailRequest(Shape, frozen=True, kw_only=True):
+    days: Annotated[int, Range(1, 366)] | None = None
+    """The number of days to verify, including today, in UTC. The default is 7."""
+
+
+class TrailFinding(Shape, frozen=True, kw_only=True):
+    file: str
+    problem: str
+
+
+class VerifyTrailResponse(Shape, frozen=True, kw_only=True):
+    status: ReportStatus
+    verdict: str | None = None
+    """`sound`, `broken` or `incomplete`, as in `keycluster audit verify`. Absent if there is no report yet."""
+    since: UnixSeconds | None = None
+    digests: int = 0
+    files: int = 0
+    unsigned_files: int = 0
+    """The number of files that are too recent to have a digest."""
+    findings: tuple[TrailFinding, ...] = ()
+    """The first 100 problems."""
+    finding_count: int = 0
+    fingerprint: str | None = None
+    """The fingerprint of the region's digest key, against which the signatures were checked."""

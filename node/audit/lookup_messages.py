@@ -1,0 +1,113 @@
+"""The messages with which a node has helper processes read the delivered trail (`lookup_service.py`).
+
+A handler builds a `TrailQuestion` for the caller's account. A helper process gets it inside a `Task`, and responds with
+`Reply` messages. Both ends are always of the same release.
+"""
+
+from typing import Final
+
+from msgspec import Struct
+
+from keycluster.cluster.environment import Bucket
+from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse
+
+HELPER: Final = "keycluster.node.audit_tools.lookup.process"
+KEYS_PER_PART: Final = 500
+"""The number of keys in one part of a usage report."""
+VERIFICATION: Final = "verification"
+"""The name of a verification report's only part."""
+
+
+class Message(Struct, frozen=True, tag=True, array_like=True):
+    """The base class of the members of tagged unions."""
+
+
+class Search(Message, frozen=True):
+    """Requests one page of events."""
+
+    account: str
+    request: LookupEventsRequest
+    """Validated, and without `next_token`."""
+    cursor: str = ""
+    """The previous page's `SearchPage.cursor`."""
+    previous_node: str = ""
+    """The node that returned the previous page, if it reads only its own files."""
+    needs_all_files: bool = False
+
+
+class CountUsage(Message, frozen=True):
+    """Requests parts of the usage report. `MONTH` is a month's totals, and `MONTH/N` the Nth list of its keys."""
+
+    account: str
+    now: float
+    parts: tuple[str, ...]
+    may_refresh: bool
+
+
+class NewestDigest(Struct, frozen=True, array_like=True):
+    name: str
+    sha256: bytes
+    signature: bytes
+
+
+class Verify(Message, frozen=True):
+    """Requests the verification report. The public key and the newest digest come from the replicated state."""
+
+    account: str
+    now: float
+    days: int
+    public_key: bytes | None
+    newest: NewestDigest | None
+
+
+TrailQuestion = Search | CountUsage | Verify
+
+
+class Task(Struct, frozen=True, array_like=True):
+    region: str
+    store: bytes | Bucket
+    """A directory's path, or a bucket."""
+    question: TrailQuestion
+    seconds: float = 0.0
+    """The time after which a search returns what it has found."""
+    prices: bytes = b""
+    """The path of the price file, if there is one."""
+
+
+class Ready(Message, frozen=True):
+    """The first message of a helper process."""
+
+
+class SearchPage(Message, frozen=True):
+    response: LookupEventsResponse
+    cursor: str
+    """The position at which the search continues. Empty on the last page."""
+
+
+class Progress(Message, frozen=True):
+    files_read: int
+    files_total: int
+
+
+class ReportPart(Message, frozen=True):
+    """A part of a report. Parts are small, so that a node handles them without blocking its event loop."""
+
+    name: str
+    content: bytes
+    """A wire type, as zlib-compressed msgpack."""
+
+
+class Finished(Message, frozen=True):
+    """Ends a report."""
+
+
+class Failed(Message, frozen=True):
+    """Ends a search or a report with the `KmsError` of this code."""
+
+    code: str
+    message: str
+    detail: str = ""
+    """For the node's log. Callers mustn't learn the store's location."""
+
+
+Reply = Ready | SearchPage | Progress | ReportPart | Finished | Failed

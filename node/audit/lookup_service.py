@@ -1,0 +1,292 @@
+"""Serves searches, usage reports and verification of the delivered trail, from helper processes.
+
+Decompressing and parsing hold the GIL, so none of it happens in the node's own process. One long-lived helper runs
+searches, a page at a time, and accounts take turns. A report reads all of an account's files, so it is computed in the
+background by a process of its own, and cached. Callers get the cached report while a newer one is computed.
+"""
+
+import os
+import zlib
+from collections.abc import Callable
+from contextlib import AbstractAsyncContextManager
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
+from weakref import WeakValueDictionary
+
+import msgspec
+import structlog
+import trio
+from msgspec import Struct
+from msgspec.structs import replace
+
+from keycluster.cluster.environment import Bucket, HelperFailed, HelperProcess
+from keycluster.cluster.wire.errors import (
+    KmsError,
+    KMSInternalException,
+    OperationNotPermittedException,
+    ThrottlingException,
+    error_of,
+)
+from keycluster.cluster.wire.trail import ReportStatus
+from keycluster.node.actors import PendingReply
+from keycluster.node.audit.lookup_messages import (
+    HELPER,
+    VERIFICATION,
+    CountUsage,
+    Failed,
+    Finished,
+    Progress,
+    Reply,
+    ReportPart,
+    Search,
+    SearchPage,
+    Task,
+    TrailQuestion,
+    Verify,
+)
+from keycluster.node.audit.stores import OBJECTS_FOLDER
+from keycluster.node.config import NodeConfig
+
+T = TypeVar("T")
+
+log = structlog.get_logger(__name__)
+
+PAGE_S: Final = 0.4
+"""The time after a request's arrival at which its search stops opening files."""
+PAGE_S_MAX: Final = 60.0
+"""A search process that takes this long for a page is killed: its store hangs."""
+IDLE_S: Final = 3_600.0
+"""The search process exits after this long without a request, which frees its cache."""
+REPORT_WAIT_S: Final = 0.6
+"""The time for which a request waits for a report in progress."""
+REPORT_S_MAX: Final = 900.0
+REPORTS_AT_ONCE: Final = 2
+REPORTS_WAITING_MAX: Final = 64
+FRESH_S_MIN: Final = 10.0
+FRESH_FACTOR: Final = 10
+"""A report is recomputed only after this many times the time that it took, so polling can't keep a core busy."""
+CACHE_BYTES_MAX: Final = 64 << 20
+_ENTRY_BYTES: Final = 1_024
+
+OWN_FILES_TEXT: Final = (
+    "This node reads only the audit files that it delivered itself, so the result would be incomplete. "
+    "The region's operators must give all nodes the same bucket or directory, with `objects` in [audit]."
+)
+FAILED_TEXT: Final = "The audit trail could not be read on this node."
+
+_REPLY: Final = msgspec.msgpack.Decoder[Reply](Reply)
+
+OpenHelper = Callable[[str], AbstractAsyncContextManager[HelperProcess]]
+
+
+class ReportParts(Struct, frozen=True):
+    """The response to `CountUsage` and `Verify`. A part is absent if there is no report, or no such part in it."""
+
+    status: ReportStatus
+    parts: dict[str, bytes]
+
+    def part(self, name: str, kind: type[T]) -> T | None:
+        content = self.parts.get(name)
+        return None if content is None else msgspec.msgpack.decode(zlib.decompress(content), type=kind)
+
+
+@dataclass(slots=True)
+class _Report:
+    """One account's cached report of one kind, and the computation of the next."""
+
+    days: int
+    """The `Verify.days` of the report, or 0 for usage."""
+    parts: dict[str, bytes] = field(default_factory=dict)
+    size: int = _ENTRY_BYTES
+    computed_at: float | None = None
+    failure: Failed | None = None
+    fresh_until: float = float("-inf")
+    running: trio.Event | None = None
+    """Set when the computation ends. None if there is none."""
+    progress: Progress = field(default_factory=lambda: Progress(0, 0))
+
+
+_QueuedSearch = tuple[Search, float, PendingReply[Reply]]
+"""A search, its time of arrival, and its result."""
+
+
+class TrailLookup:
+    """Reads the trail for all of a node's request servers. `run` must be running."""
+
+    def __init__(self, config: NodeConfig, open_helper: OpenHelper | None, *, members: Callable[[], int]) -> None:
+        """`members` returns the number of the region's nodes."""
+        self._config = config
+        self._open_helper = open_helper
+        self._members = members
+        self._send_search, self._searches = trio.open_memory_channel[_QueuedSearch](0)
+        self._send_report, self._due_reports = trio.open_memory_channel[tuple[CountUsage | Verify, _Report]](
+            REPORTS_WAITING_MAX
+        )
+        self._locks = WeakValueDictionary[tuple[str, str], trio.Lock]()
+        self._reports: dict[tuple[str, type], _Report] = {}
+        """By account and kind, least recently used first."""
+        self._report_slots = trio.Semaphore(REPORTS_AT_ONCE)
+
+    async def ask(self, question: bytes) -> bytes:
+        """Takes an encoded `TrailQuestion`. Returns an encoded `SearchPage` or `ReportParts`. Raises KmsError."""
+        asked: TrailQuestion = msgspec.msgpack.decode(question, type=TrailQuestion)
+        if self._open_helper is None:
+            raise OperationNotPermittedException(FAILED_TEXT, detail="this node can't start helper processes")
+        answer = await (self._search(asked) if isinstance(asked, Search) else self._report(asked))
+        return msgspec.msgpack.encode(answer)
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._run_searches)
+            task_status.started()
+            async for question, report in self._due_reports:
+                nursery.start_soon(self._refresh, question, report)
+
+    def _own_files_only(self) -> bool:
+        return self._config.audit.objects is None and self._members() > 1
+
+    def _lock(self, account: str, work: str) -> trio.Lock:
+        return self._locks.setdefault((account, work), trio.Lock())
+
+    def _task(self, question: TrailQuestion, seconds: float = 0.0) -> bytes:
+        config = self._config
+        store, prices = config.audit.objects or config.data / OBJECTS_FOLDER, config.audit.prices
+        place = store if isinstance(store, Bucket) else os.fsencode(store)
+        return msgspec.msgpack.encode(Task(config.region, place, question, seconds, os.fsencode(prices or "")))
+
+    def _helper(self) -> AbstractAsyncContextManager[HelperProcess]:
+        if self._open_helper is None:
+            raise HelperFailed("this node can't start helper processes")
+        return self._open_helper(HELPER)
+
+    async def _search(self, search: Search) -> SearchPage:
+        own_files_only, node = self._own_files_only(), self._config.node
+        if own_files_only and search.needs_all_files:
+            raise OperationNotPermittedException(OWN_FILES_TEXT)
+        if search.previous_node not in ("", node):  # Retryable, so the client fails over until it reaches that node.
+            raise KMSInternalException(f"This search continues only at node {search.previous_node}.")
+        result, arrived = PendingReply[Reply](), trio.current_time()
+        async with self._lock(search.account, "search"):  # With one search of each in the queue, accounts alternate.
+            await self._send_search.send((search, arrived, result))
+            page = await result.wait()
+        if not isinstance(page, SearchPage):
+            raise _error_of(page)
+        return replace(page, response=replace(page.response, node=node, own_files_only=own_files_only))
+
+    async def _run_searches(self) -> None:
+        """Starts the search process on demand, and again after it has failed or been idle."""
+        async for first in self._searches:
+            queued: _QueuedSearch | None = first
+            try:
+                async with self._helper() as helper:
+                    with trio.fail_after(PAGE_S_MAX):
+                        await helper.receive()  # `Ready`.
+                    while queued is not None:
+                        search, arrived, result = queued
+                        with trio.fail_after(PAGE_S_MAX):
+                            await helper.send(self._task(search, PAGE_S - (trio.current_time() - arrived)))
+                            result.answer(_REPLY.decode(await helper.receive()))
+                        queued = None
+                        with trio.move_on_after(IDLE_S):
+                            queued = await self._searches.receive()
+            except (HelperFailed, trio.TooSlowError) as error:
+                if queued is not None:
+                    queued[2].answer(Failed(KMSInternalException.code, FAILED_TEXT, str(error) or "timed out"))
+
+    async def _report(self, question: CountUsage | Verify) -> ReportParts:
+        own_files_only = self._own_files_only()
+        if isinstance(question, Verify) and own_files_only:  # Other nodes' files would be reported as missing.
+            raise OperationNotPermittedException(OWN_FILES_TEXT)
+        report = self._cached(question)
+        may_refresh = isinstance(question, Verify) or question.may_refresh
+        if may_refresh and report.running is None and trio.current_time() >= report.fresh_until:
+            if sum(other.running is not None for other in self._reports.values()) >= REPORTS_WAITING_MAX:
+                raise ThrottlingException("Too many audit reports are waiting at this node.")
+            report.running, report.progress = trio.Event(), Progress(0, 0)
+            self._send_report.send_nowait((question, report))
+        if may_refresh and report.running is not None:
+            with trio.move_on_after(REPORT_WAIT_S):
+                await report.running.wait()
+        is_asked_for = report.days == _days_of(question)
+        if report.failure is not None and report.running is None and is_asked_for:
+            raise _error_of(report.failure)
+        status = ReportStatus(
+            node=self._config.node,
+            computed_at=report.computed_at if is_asked_for else None,
+            is_running=report.running is not None or not is_asked_for,
+            files_read=report.progress.files_read,
+            files_total=report.progress.files_total,
+            own_files_only=own_files_only,
+        )
+        names = question.parts if isinstance(question, CountUsage) else (VERIFICATION,) if is_asked_for else ()
+        return ReportParts(status, {name: report.parts[name] for name in names if name in report.parts})
+
+    def _cached(self, question: CountUsage | Verify) -> _Report:
+        """Returns the account's report of this kind. One for other days is replaced, unless it is being computed."""
+        name, days = (question.account, type(question)), _days_of(question)
+        report = self._reports.pop(name, None)
+        if report is None or (report.days != days and report.running is None):
+            report = _Report(days)
+        self._reports[name] = report
+        return report
+
+    async def _refresh(self, question: CountUsage | Verify, report: _Report) -> None:
+        try:
+            async with self._lock(question.account, "report"), self._report_slots:
+                begun = trio.current_time()
+                outcome = await self._compute(question, report)
+            ended = trio.current_time()
+            report.fresh_until = ended + max(FRESH_S_MIN, FRESH_FACTOR * (ended - begun))
+            if isinstance(outcome, Failed):
+                log.warning("an audit report failed", account=question.account, why=outcome.detail or outcome.message)
+                report.failure, report.parts, report.computed_at = outcome, {}, None
+            else:
+                report.failure, report.parts, report.computed_at = None, outcome, question.now
+            report.size = _ENTRY_BYTES + sum(map(len, report.parts.values()))
+            self._evict()
+        finally:
+            running, report.running = report.running, None
+            if running is not None:
+                running.set()
+
+    async def _compute(self, question: CountUsage | Verify, report: _Report) -> dict[str, bytes] | Failed:
+        parts: dict[str, bytes] = {}
+        try:
+            with trio.fail_after(REPORT_S_MAX):
+                async with self._helper() as helper:
+                    await helper.send(self._task(question))
+                    while True:
+                        match _REPLY.decode(await helper.receive()):
+                            case Progress() as progress:
+                                report.progress = progress
+                            case ReportPart(name, content):
+                                parts[name] = content
+                            case Failed() as failure:
+                                return failure
+                            case Finished():
+                                return parts
+        except trio.TooSlowError:
+            text = f"The report takes more than {REPORT_S_MAX / 60:.0f} minutes. Ask an operator to compute it."
+            return Failed(OperationNotPermittedException.code, text)
+        except HelperFailed as failure:
+            return Failed(KMSInternalException.code, FAILED_TEXT, str(failure))
+
+    def _evict(self) -> None:
+        """Drops the least recently used reports beyond `CACHE_BYTES_MAX`, except those being computed."""
+        excess = sum(report.size for report in self._reports.values()) - CACHE_BYTES_MAX
+        for name, report in list(self._reports.items()):
+            if excess > 0 and report.running is None:
+                excess -= report.size
+                del self._reports[name]
+
+
+def _days_of(question: CountUsage | Verify) -> int:
+    return question.days if isinstance(question, Verify) else 0
+
+
+def _error_of(reply: Reply) -> KmsError:
+    if not isinstance(reply, Failed):
+        return KMSInternalException(FAILED_TEXT, detail=f"unexpected {type(reply).__name__} from the helper process")
+    error = error_of(reply.code, reply.message)
+    error.detail = reply.detail
+    return error

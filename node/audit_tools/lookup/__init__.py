@@ -1,0 +1,8 @@
+"""The helper process that reads the trail for a node's callers (`node/audit/lookup_service.py`).
+
+- `process`: the entry point
+- `pages`: searches one page of an account's events, newest first, with bounded work
+- `matching`: the filters of `LookupEvents`
+- `summaries`: a cache of each file's times and terms, with which a search skips files
+- `usage_report`, `verification`: the reports of `GetUsage` and `VerifyTrail`
+"""

@@ -1,0 +1,210 @@
+"""The helper process's entry point. It runs the node's tasks one at a time, and summarises files while it has none."""
+
+import errno
+import gc
+import os
+import time
+import zlib
+from collections import deque
+from collections.abc import Iterator
+from contextlib import ExitStack, suppress
+from datetime import UTC, date, datetime
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.environment import Bucket, ObjectStoreUnfit
+from keycluster.cluster.wire.errors import (
+    InvalidLookupAttributesException,
+    KMSInternalException,
+    OperationNotPermittedException,
+)
+from keycluster.cluster.wire.trail import GetUsageResponse
+from keycluster.node.audit.lookup_messages import (
+    VERIFICATION,
+    CountUsage,
+    Failed,
+    Finished,
+    Progress,
+    Ready,
+    Reply,
+    ReportPart,
+    Search,
+    Task,
+    Verify,
+)
+from keycluster.node.audit_tools.lookup.pages import AccountFiles, search_page
+from keycluster.node.audit_tools.lookup.summaries import Summaries
+from keycluster.node.audit_tools.reading.events import decode_events
+from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
+from keycluster.node.audit_tools.reading.filters import NeverMatches
+from keycluster.node.audit_tools.reading.sources import DirectorySource, Source, SourceFailed
+from keycluster.node.system.helper_process import has_message, receive_message, send_message, yield_to_node
+
+MEMORY_BYTES_MAX: Final = 2 << 30
+QUIET_S: Final = 0.2
+"""Summarising begins this long after a search, so that it doesn't delay the request for the next page."""
+SUMMARISED_RECORDS_MAX: Final = 2_000_000
+SUMMARISED_FILES_MAX: Final = 30_000
+"""Only an account's newest files are summarised, up to either limit."""
+PROGRESS_EVERY_S: Final = 0.25
+
+DENIED_TEXT: Final = (
+    "This node may not read the audit store. The region's operators must allow it: for a bucket, with s3:ListBucket "
+    "and s3:GetObject."
+)
+UNREADABLE_TEXT: Final = "This node can't read the audit store at the moment."
+TOO_LARGE_TEXT: Final = "The audit trail is too large for a node to read. Ask an operator to read its files."
+PRICES_TEXT: Final = "This node's price file is missing or invalid. The region's operators find the cause in its log."
+
+
+class ReportProgress:
+    """Sends a report's progress to the node, and counts the files that can't be read."""
+
+    def __init__(self, total: int = 0) -> None:
+        self.unreadable = 0
+        self._total = total
+        self._read = 0
+        self._due = 0.0
+
+    def reads(self, file: TrailFile) -> None:
+        self._read += 1
+        self.update(self._read, self._total)
+
+    def cannot_read(self, file: TrailFile, why: str) -> None:
+        self.unreadable += 1
+
+    def update(self, done: int, total: int) -> None:
+        if time.monotonic() >= self._due:
+            self._due = time.monotonic() + PROGRESS_EVERY_S
+            _send(Progress(min(done, total), total))
+
+
+class Worker:
+    """Runs tasks. They all name the same store, because they come from one node."""
+
+    def __init__(self, resources: ExitStack) -> None:
+        self._resources = resources
+        self._source: Source | None = None
+        self._summaries = Summaries()
+        self._summarising = deque[tuple[str, Iterator[None]]]()
+        """The accounts whose files are being summarised. They take turns, file by file."""
+
+    def run(self, task: Task) -> Reply:
+        """Returns the task's last reply."""
+        try:
+            if isinstance(asked := task.question, Search):
+                return self._search(task, asked)
+            return self._verify(task, asked) if isinstance(asked, Verify) else self._count_usage(task, asked)
+        except NeverMatches as error:
+            return Failed(InvalidLookupAttributesException.code, str(error))
+        except (OSError, SourceFailed, ObjectStoreUnfit) as error:
+            if getattr(error, "errno", None) == errno.EACCES or "AccessDenied" in str(error):
+                return Failed(OperationNotPermittedException.code, DENIED_TEXT, str(error))
+            return Failed(KMSInternalException.code, UNREADABLE_TEXT, str(error))
+        except MemoryError:
+            return Failed(OperationNotPermittedException.code, TOO_LARGE_TEXT)
+
+    def _open(self, store: bytes | Bucket) -> Source:
+        if self._source is not None:
+            return self._source
+        if isinstance(store, Bucket):
+            from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop  # noqa: PLC0415
+            from keycluster.node.system.environment import read_bucket  # noqa: PLC0415
+
+            self._source = BucketSource(read_bucket(store), self._resources.enter_context(event_loop()))
+        else:
+            self._source = DirectorySource(Path(os.fsdecode(store)))
+        return self._source
+
+    def _search(self, task: Task, search: Search) -> Reply:
+        files = AccountFiles(self._open(task.store), task.region, search.account)
+        page = search_page(files, self._summaries, search.request, search.cursor, seconds=task.seconds)
+        if all(account != search.account for account, _ in self._summarising):
+            self._summarising.append((search.account, self._summarise(files)))
+        return page
+
+    def _summarise(self, files: AccountFiles) -> Iterator[None]:
+        """Summarises an account's newest files, and yields after each step. Searches report the errors."""
+        records = count = 0
+        with suppress(OSError, SourceFailed):
+            for day in files.by_day(date(1970, 1, 1), date.max):
+                for file in day:
+                    if (summary := self._summaries.get(file)) is None:
+                        with suppress(DamagedFile, FileNotFoundError, MemoryError):
+                            summary = self._summaries.add(file, decode_events(file.read()))
+                        yield
+                    records, count = records + (0 if summary is None else summary.records), count + 1
+                    if records >= SUMMARISED_RECORDS_MAX or count >= SUMMARISED_FILES_MAX:
+                        return
+                yield
+
+    def summarise_next(self) -> bool:
+        """Does one step of summarising. Returns False if there is nothing to do."""
+        if not self._summarising:
+            return False
+        account, steps = self._summarising.popleft()
+        with suppress(StopIteration):
+            next(steps)
+            self._summarising.append((account, steps))
+        return True
+
+    # The reports import their modules on demand, so that a search process starts sooner.
+
+    def _count_usage(self, task: Task, asked: CountUsage) -> Reply:
+        from keycluster.node.audit_tools.lookup.usage_report import usage_report  # noqa: PLC0415
+        from keycluster.node.audit_tools.reading.prices import PricesMalformed, load_prices  # noqa: PLC0415
+        from keycluster.node.audit_tools.reading.restores import find_restores  # noqa: PLC0415
+
+        try:
+            prices = load_prices(Path(os.fsdecode(task.prices))) if task.prices else None
+        except (OSError, PricesMalformed) as error:
+            return Failed(OperationNotPermittedException.code, PRICES_TEXT, str(error))
+        source = self._open(task.store)
+        days = AccountFiles(source, task.region, asked.account).by_day(date(1970, 1, 1), date.max)
+        files = [file for day in days for file in day][::-1]
+        restores = [one for one in find_restores([source], ReportProgress()) if one.region == task.region]
+        progress, now = ReportProgress(len(files)), datetime.fromtimestamp(asked.now, UTC)
+        for name, part in usage_report(
+            files, account=asked.account, now=now, prices=prices, restores=restores, reporter=progress
+        ):
+            if progress.unreadable and isinstance(part, GetUsageResponse):
+                remark = f"{progress.unreadable:,} files can't be read: their calls are missing"
+                _send_part(name, msgspec.structs.replace(part, remarks=(remark, *part.remarks)))
+            else:
+                _send_part(name, part)
+        return Finished()
+
+    def _verify(self, task: Task, asked: Verify) -> Reply:
+        from keycluster.node.audit_tools.lookup.verification import verification_report  # noqa: PLC0415
+
+        source = self._open(task.store)
+        _send_part(VERIFICATION, verification_report(source, task.region, asked, ReportProgress().update))
+        return Finished()
+
+
+def _send(reply: Reply) -> None:
+    send_message(msgspec.msgpack.encode(reply))
+
+
+def _send_part(name: str, part: object) -> None:
+    _send(ReportPart(name, zlib.compress(msgspec.msgpack.encode(part), 1)))
+
+
+def main() -> None:
+    yield_to_node(memory_bytes_max=MEMORY_BYTES_MAX)
+    gc.freeze()
+    gc.set_threshold(100_000)  # Decoding creates many objects and no cycles.
+    _send(Ready())
+    with ExitStack() as resources:
+        worker = Worker(resources)
+        while True:
+            _send(worker.run(msgspec.msgpack.decode(receive_message(), type=Task)))
+            if not has_message(QUIET_S):
+                while worker.summarise_next() and not has_message(0):
+                    pass
+
+
+if __name__ == "__main__":
+    main()

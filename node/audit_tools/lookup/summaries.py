@@ -1,0 +1,73 @@
+"""Caches a summary of each audit file, with which a search can skip the file. Files are immutable."""
+
+from array import array
+from bisect import bisect_left
+from collections import Counter
+from collections.abc import Sequence
+from dataclasses import dataclass
+from datetime import datetime
+from typing import Final
+
+from keycluster.node.audit_tools.lookup.matching import EventFilter, terms_of
+from keycluster.node.audit_tools.reading.events import Event
+from keycluster.node.audit_tools.reading.files import DATED, TrailFile
+
+CACHE_BYTES_MAX: Final = 64 << 20
+"""Enough for about ten million records."""
+_ENTRY_BYTES: Final = 600
+_MINUTE_BYTES: Final = 120
+_HASH_MASK: Final = 0xFFFF_FFFF
+
+
+@dataclass(frozen=True, slots=True)
+class Summary:
+    oldest: int
+    records: int
+    minutes: Sequence[tuple[int, int, int]]
+    """The start of each minute with records, their number, and the number of those with an error."""
+    hashes: "array[int]"
+    """The sorted hashes of the file's terms. A collision only costs a read."""
+
+    def may_match(self, wanted: EventFilter) -> bool:
+        return self.oldest <= wanted.last and all(any(map(self._has, choices)) for choices in wanted.terms)
+
+    def _has(self, term: str) -> bool:
+        hashed = hash(term) & _HASH_MASK
+        place = bisect_left(self.hashes, hashed)
+        return place < len(self.hashes) and self.hashes[place] == hashed
+
+    @property
+    def size(self) -> int:
+        return _ENTRY_BYTES + _MINUTE_BYTES * len(self.minutes) + self.hashes.itemsize * len(self.hashes)
+
+
+class Summaries:
+    """Summaries by file name. When the cache is full, those that were added first are dropped."""
+
+    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
+        self._summaries: dict[str, Summary] = {}
+        self._free = bytes_max
+
+    def get(self, file: TrailFile) -> Summary | None:
+        return self._summaries.get(file.name)
+
+    def add(self, file: TrailFile, events: list[Event]) -> Summary:
+        """Summarises a file that has no summary yet."""
+        oldest, records, errors = int(file.newest.timestamp()), Counter[int](), Counter[int]()
+        for (time, is_error), count in Counter((event.event_time, bool(event.error_code)) for event in events).items():
+            second = second_of(file, time)
+            oldest = min(oldest, second)
+            records[second - second % 60] += count
+            errors[second - second % 60] += count * is_error
+        minutes = tuple((minute, count, errors[minute]) for minute, count in records.items())
+        hashes = array("I", sorted(hash(term) & _HASH_MASK for term in terms_of(events)))
+        self._summaries[file.name] = summary = Summary(oldest, len(events), minutes, hashes)
+        self._free -= summary.size
+        while self._free < 0:
+            self._free += self._summaries.pop(next(iter(self._summaries))).size
+        return summary
+
+
+def second_of(file: TrailFile, time: datetime) -> int:
+    """Returns a record's time in Unix seconds. It is never later than the file's name says."""
+    return int((time if DATED <= time <= file.newest else file.newest).timestamp())

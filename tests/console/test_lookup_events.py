@@ -1,0 +1,121 @@
+"""`LookupEvents`, `GetUsage` and `VerifyTrail` in a real region, with boto3 and `KeyClient`."""
+
+import json
+
+import boto3
+import pytest
+from botocore.config import Config
+from botocore.exceptions import ClientError
+
+from keycluster import errors
+from tests.support.policy_region import allow
+from tests.support.region.delivered_events import all_events, delivered, wait_for
+
+pytestmark = pytest.mark.slow
+ENCRYPTS = [{"AttributeKey": "EventName", "AttributeValue": "Encrypt"}]
+
+
+def cloudtrail(site, credentials):
+    return boto3.client(
+        "cloudtrail",
+        endpoint_url=site.region.nodes("us-east-1")[0].aws,
+        region_name="us-east-1",
+        aws_access_key_id=credentials.access_key_id,
+        aws_secret_access_key=credentials.secret_access_key,
+        config=Config(parameter_validation=False, retries={"max_attempts": 10}),
+    )
+
+
+@pytest.fixture(scope="module")
+def used(site):
+    """An account whose root has encrypted five times, and its key's ARN."""
+    account = site.new_account()
+    key = account.client.create_key().key_metadata.arn
+    for _ in range(5):
+        account.client.encrypt(key_id=key, plaintext=b"x")
+    delivered(site.operator.client, account.client, 5, operation="Encrypt", result="success")
+    return account, key
+
+
+def test_boto3_pages_through_the_accounts_events(site, used):
+    account, key = used
+    paginator = cloudtrail(site, account.root).get_paginator("lookup_events")
+    pages = paginator.paginate(LookupAttributes=ENCRYPTS, PaginationConfig={"PageSize": 2})
+    events = [event for page in pages for event in page["Events"]]
+    assert [one["EventId"] for one in events] == [
+        one.event_id for one in all_events(account.client, operation="Encrypt")
+    ]
+    event = events[0]
+    assert (event["Username"], event["ReadOnly"], event["AccessKeyId"]) == ("root", "true", account.root.access_key_id)
+    assert event["Resources"] == [{"ResourceType": "AWS::KMS::Key", "ResourceName": key}]
+    assert json.loads(event["CloudTrailEvent"])["eventID"] == event["EventId"]
+    own = delivered(site.operator.client, account.client, operation="LookupEvents")
+    assert {one.event_source for one in own} == {"cloudtrail.amazonaws.com"}
+
+
+@pytest.mark.parametrize(
+    ("fields", "code"),
+    [
+        ({"LookupAttributes": ENCRYPTS * 2}, "InvalidLookupAttributes"),
+        ({"LookupAttributes": [{"AttributeKey": "Colour", "AttributeValue": "x"}]}, "InvalidLookupAttributes"),
+        ({"StartTime": 2, "EndTime": 1}, "InvalidTimeRange"),
+        ({"StartTime": -1}, "InvalidTimeRange"),
+        ({"MaxResults": 51}, "InvalidMaxResults"),
+        ({"NextToken": "nonsense"}, "InvalidNextToken"),
+        ({"EventCategory": "data"}, "InvalidEventCategory"),
+    ],
+)
+def test_invalid_requests_get_cloudtrails_errors(site, used, fields, code):
+    with pytest.raises(ClientError, match=f"{code}Exception"):
+        cloudtrail(site, used[0].root).lookup_events(**fields)
+
+
+def test_the_latest_valid_time_finds_everything(used):
+    assert all_events(used[0].client, end_time=253_370_764_800, operation="CreateKey")
+
+
+def test_another_account_sees_nothing_and_cannot_use_the_token(site, used):
+    account, key = used
+    other, token = site.new_account(), account.client.lookup_events(key=key, max_results=1).next_token
+    assert all_events(other.client, key=key) == []
+    for client, filters in ((other.client, {"key": key}), (account.client, {})):
+        with pytest.raises(errors.InvalidNextTokenException):
+            client.lookup_events(**filters, next_token=token)
+
+
+def test_each_operation_needs_its_own_permission(site, used):
+    account, key = used
+    nobody = account.user("nobody", allow("kms:*"))
+    with pytest.raises(ClientError, match="AccessDenied"):
+        cloudtrail(site, nobody).lookup_events()
+    auditor = site.client(account.user("auditor", allow("cloudtrail:Lookup*")))
+    assert all_events(auditor, key=key)
+    denied = site.client(account.user("denied", allow("*"), allow("cloudtrail:*", Effect="Deny")))
+    for call in (auditor.get_usage, auditor.verify_trail, denied.lookup_events):
+        with pytest.raises(errors.AccessDeniedException):
+            call()
+
+
+def test_usage_counts_the_accounts_calls_and_pages_its_keys(used):
+    account, key = used
+    account.client.generate_random(number_of_bytes=1)
+    usage = wait_for(lambda: (found := account.client.get_usage(limit=1)).key_count == 2 and found)
+    assert len(usage.months) == 12
+    assert usage.keys[0].key_id == key.rpartition("/")[2]
+    assert {one.operation: one.calls - one.refused for one in usage.keys[0].operations}["Encrypt"] == 5
+    rest = account.client.get_usage(marker=usage.next_marker)
+    assert ([one.key_id for one in rest.keys], rest.next_marker) == ([""], None)
+    with pytest.raises(errors.ValidationException):
+        account.client.get_usage(month="2001-01")
+
+
+def test_verification_covers_the_callers_files_only(site, used):
+    broken = site.new_account()
+    broken.client.generate_random(number_of_bytes=1)
+    delivered(site.operator.client, broken.client, operation="GenerateRandom")
+    next((site.region.folder / "objects/AWSLogs" / broken.id / "CloudTrail").rglob("*.gz")).write_bytes(b"x")
+    report = wait_for(lambda: (found := broken.client.verify_trail()).verdict and found)
+    assert report.verdict == "broken"
+    assert all(broken.id in finding.file for finding in report.findings)
+    report = wait_for(lambda: (found := used[0].client.verify_trail()).verdict and found)
+    assert (report.verdict, report.findings, report.files > 0) == ("sound", (), True)

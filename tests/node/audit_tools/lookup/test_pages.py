@@ -1,0 +1,139 @@
+"""Paged searches return every matching event once, newest first, however early each page ends."""
+
+import gzip
+import random
+
+import pytest
+
+from keycluster.cluster.wire.trail import LookupAttribute, LookupEventsRequest
+from keycluster.node.audit_tools.lookup import pages
+from keycluster.node.audit_tools.lookup.matching import EventFilter
+from keycluster.node.audit_tools.lookup.summaries import Summaries
+from keycluster.node.audit_tools.reading.events import decode_events
+from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.reading.filters import NeverMatches
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.simulations.benchmarks.trail_search import arn, deliver
+from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, moment, record
+
+NOON = moment("2026-12-19T12:00").timestamp()
+
+
+def attribute(name, value):
+    return {"lookup_attributes": (LookupAttribute(attribute_key=name, attribute_value=value),)}
+
+
+FILTERS = {
+    "none": ({}, lambda one: True),
+    "key": ({"key": arn(1).rpartition("/")[2].upper()}, lambda one: one.resource == arn(1)),
+    "several": (
+        {"key": arn(0), "operation": "kms:Decrypt", "result": "success", "principal": "root"},
+        lambda one: (one.resource, one.operation, one.error) == (arn(0), "Decrypt", ""),
+    ),
+    "error": ({"result": "error"}, lambda one: one.error),
+    "code": ({"result": "AccessDeniedException"}, lambda one: one.error),
+    "account": ({"principal": ACCOUNT}, lambda one: True),
+    "until": ({"end_time": NOON}, lambda one: one.time <= NOON * 1e9),
+    "from": ({"start_time": NOON}, lambda one: one.time >= NOON * 1e9),
+    "name": (attribute("EventName", "Encrypt"), lambda one: one.operation == "Encrypt"),
+    "resource": (attribute("ResourceName", arn(2)), lambda one: one.resource == arn(2)),
+    "type": (attribute("ResourceType", "AWS::KMS::Key"), lambda one: True),
+    "user": (attribute("Username", "root"), lambda one: True),
+    "access key": (attribute("AccessKeyId", ACCESS_KEY), lambda one: True),
+    "source": (attribute("EventSource", "kms.amazonaws.com"), lambda one: True),
+    "read only": (attribute("ReadOnly", "true"), lambda one: True),
+}
+
+
+@pytest.fixture(scope="module")
+def trail(tmp_path_factory):
+    """Three nodes' overlapping files over three days, with many records in the same second, in 0.2.0's format."""
+    folder, draw, records = tmp_path_factory.mktemp("trail"), random.Random(1), []
+    for node in ("a", "b", "c"):
+        times = sorted(f"2026-12-{draw.choice((18, 19, 20))}T{draw.choice((11, 12, 23))}:00" for _ in range(24))
+        own = [
+            record(
+                number,
+                time,
+                draw.choice(("Encrypt", "Decrypt")),
+                resource=arn(draw.randrange(3)),
+                error=draw.choice(("", "", "AccessDeniedException")),
+                request_id=f"{node}{number}",
+            )
+            for number, time in enumerate(times, 1)
+        ]
+        for first in range(0, len(own), 6):
+            deliver(folder, own[first : first + 6], node=node, incarnation=node, segment=first)
+        records += own
+    deliver(folder, own[3:9], node=node, incarnation=node, segment=99)  # Delivered again.
+    deliver(folder, [record(1, "2026-12-19T12:00", account=OTHER, resource=arn(1))])
+    return DirectorySource(folder), records
+
+
+def all_pages(source, summaries, **fields):
+    files, cursor = pages.AccountFiles(source, "us-east-1", ACCOUNT), ""
+    for _ in range(1_000):
+        page = pages.search_page(files, summaries, LookupEventsRequest(**fields), cursor, seconds=0)
+        yield page.response
+        if not (cursor := page.cursor):
+            return
+    raise AssertionError("the search doesn't end")
+
+
+def summarised(source):
+    summaries = Summaries()
+    for file in list_files([source]):
+        summaries.add(file, decode_events(file.read()))
+    return summaries
+
+
+@pytest.mark.parametrize("is_hurried", [False, True], ids=["full pages", "one file a page"])
+@pytest.mark.parametrize("name", FILTERS)
+def test_pages_have_each_match_once_and_in_order(trail, monkeypatch, name, is_hurried):
+    source, records = trail
+    fields, matches = FILTERS[name]
+    monkeypatch.setattr(pages, "WORK_MIN", 0 if is_hurried else 1 << 40)
+    expected = sorted(
+        (one for one in records if matches(one)), key=lambda one: (one.time, one.request_id[0], one.number)
+    )
+    assert expected
+    for summaries in (Summaries(), summarised(source)):
+        found = [event for page in all_pages(source, summaries, max_results=7, **fields) for event in page.events]
+        ids = [event.cloud_trail_event.partition('"requestID":"')[2].partition('"')[0] for event in found]
+        assert ids == [one.request_id for one in reversed(expected)]
+
+
+def test_counts_from_summaries_equal_those_from_files(trail):
+    source, records = trail
+    cold, warm = (list(all_pages(source, one, interval_seconds=3_600)) for one in (Summaries(), summarised(source)))
+    assert cold == warm
+    assert sum(count.events for page in cold for count in page.counts) == len(records) + 6
+
+
+def test_summaries_spare_reading_files_without_a_match(trail, monkeypatch):
+    source, _ = trail
+    summaries = summarised(source)
+    monkeypatch.setattr(DirectorySource, "read", lambda *_: pytest.fail("a file was read"))
+    assert [page.events for page in all_pages(source, summaries, max_results=5, key=arn(9))] == [()]
+
+
+def test_the_summary_cache_is_bounded(trail):
+    summaries, files = Summaries(bytes_max=3_000), list_files([trail[0]])
+    for file in files:
+        summaries.add(file, decode_events(file.read()))
+    assert 0 < sum(summary.size for summary in map(summaries.get, files) if summary) <= 3_000
+
+
+@pytest.mark.parametrize("content", [b"junk", gzip.compress(b'{"Records":[1]}')], ids=["no gzip", "no record"])
+def test_a_damaged_file_is_counted_and_skipped(tmp_path, content):
+    for segment in (1, 2):
+        deliver(tmp_path, [record(segment, "2026-12-19T12:00")], segment=segment)
+    next(tmp_path.rglob("*.gz")).write_bytes(content)
+    (page,) = all_pages(DirectorySource(tmp_path), Summaries(), max_results=5)
+    assert (len(page.events), page.unreadable_files) == (1, 1)
+
+
+@pytest.mark.parametrize("field", ["key", "principal", "operation", "result"])
+def test_a_filter_that_can_never_match_is_an_error(field):
+    with pytest.raises(NeverMatches):
+        EventFilter(LookupEventsRequest(**{field: "no such/thing"}))
