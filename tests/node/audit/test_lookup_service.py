@@ -1,0 +1,106 @@
+"""The node's side of trail lookups, with scripted helper processes: fairness, failures and the report cache."""
+
+from contextlib import asynccontextmanager
+from pathlib import Path
+from types import SimpleNamespace
+
+import msgspec
+import pytest
+import trio
+
+from keycluster.cluster.environment import HelperFailed
+from keycluster.cluster.wire.errors import KMSInternalException, OperationNotPermittedException
+from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse
+from keycluster.node.audit import lookup_messages as messages
+from keycluster.node.audit.lookup_service import IDLE_S, ReportParts, TrailLookup
+from keycluster.node.config import AuditConfig
+
+
+class Helpers:
+    """Takes `seconds` for each task, and then fails if `fails` is set."""
+
+    def __init__(self):
+        self.started, self.running, self.accounts, self.seconds, self.fails = 0, 0, [], 0.3, False
+
+    @asynccontextmanager
+    async def open(self, module):
+        replies = [messages.Ready()]
+
+        async def send(message):
+            question = msgspec.msgpack.decode(message, type=messages.Task).question
+            self.accounts.append(question.account)
+            await trio.sleep(self.seconds)
+            if self.fails:
+                raise HelperFailed("it has exited")
+            is_search = isinstance(question, messages.Search)
+            replies.append(
+                messages.SearchPage(LookupEventsResponse(events=()), "") if is_search else messages.Finished()
+            )
+
+        async def receive():
+            return msgspec.msgpack.encode(replies.pop(0))
+
+        self.started, self.running = self.started + 1, self.running + 1
+        try:
+            yield SimpleNamespace(send=send, receive=receive)
+        finally:
+            self.running -= 1
+
+
+@asynccontextmanager
+async def running(members=1):
+    helpers = Helpers()
+    config = SimpleNamespace(region="r", node="n1", data=Path("data"), audit=AuditConfig())
+    lookup = TrailLookup(config, helpers.open, members=lambda: members)
+    async with trio.open_nursery() as nursery:
+        await nursery.start(lookup.run)
+        yield helpers, lambda question: lookup.ask(msgspec.msgpack.encode(question))
+        nursery.cancel_scope.cancel()
+
+
+def search(account, **fields):
+    return messages.Search(account, LookupEventsRequest(), **fields)
+
+
+async def test_an_account_with_many_searches_delays_another_by_one(autojump_clock):
+    async with running() as (helpers, ask), trio.open_nursery() as nursery:
+        for _ in range(5):
+            nursery.start_soon(ask, search("greedy"))
+        await trio.sleep(0.1)
+        await ask(search("other"))
+    assert helpers.accounts.index("other") == 1
+
+
+@pytest.mark.parametrize("fault", [{"fails": True}, {"seconds": 1e6}], ids=["dies", "hangs"])
+async def test_a_failed_search_process_is_replaced_and_an_idle_one_exits(autojump_clock, fault):
+    async with running() as (helpers, ask):
+        vars(helpers).update(fault)
+        with pytest.raises(KMSInternalException):
+            await ask(search("a"))
+        helpers.fails, helpers.seconds = False, 0
+        await ask(search("a"))
+        await ask(search("a"))
+        assert (helpers.started, helpers.running) == (2, 1)
+        await trio.sleep(IDLE_S + 1)
+        assert helpers.running == 0
+
+
+async def test_a_partial_trail_is_refused_where_it_would_mislead(autojump_clock):
+    async with running(members=3) as (_, ask):
+        with pytest.raises(OperationNotPermittedException):
+            await ask(search("a", needs_all_files=True))
+        with pytest.raises(KMSInternalException, match="only at node n2"):
+            await ask(search("a", previous_node="n2"))
+
+
+async def test_polling_gets_the_cached_report_and_recomputes_it_rarely(autojump_clock):
+    async with running() as (helpers, ask):
+        helpers.seconds, seen = 5, []
+        for second in range(70):
+            answer = await ask(messages.CountUsage("a", float(second), (), may_refresh=True))
+            seen.append(msgspec.msgpack.decode(answer, type=ReportParts).status.computed_at)
+            await trio.sleep(1)
+        other = await ask(messages.CountUsage("b", 99.0, (), may_refresh=True))
+    assert helpers.accounts == ["a", "a", "b"]
+    assert (seen[0], seen[10], seen[-1] > 0, None in seen[10:]) == (None, 0, True, False)
+    assert msgspec.msgpack.decode(other, type=ReportParts).status.computed_at is None

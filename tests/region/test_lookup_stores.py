@@ -1,0 +1,72 @@
+"""`LookupEvents` with each kind of audit store, on nodes that are set up as in the runbook."""
+
+import json
+import os
+import subprocess
+
+import pytest
+
+from keycluster import SyncKeyClient, errors
+from tests.support.full import FULL
+from tests.support.node.audit_tools.checking.aws_cli import AWS, NOWHERE_ELSE
+from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
+from tests.support.region.delivered_events import WAIT_S_MAX, delivered, wait_for
+from tests.support.region.dev_region import dev_region
+from tests.support.region.machines import Machines
+
+pytestmark = [pytest.mark.timeout(400), pytest.mark.skipif(not FULL, reason="starts regions: KEYCLUSTER_TESTS=full")]
+
+
+def test_the_aws_cli_searches_a_bucket_through_several_request_servers(tmp_path, monkeypatch):
+    without_proxies(monkeypatch)
+    with moto_server("trail") as address:
+        for name, value in {**CREDENTIALS, **NOWHERE_ELSE, "AWS_ENDPOINT_URL_S3": address}.items():
+            monkeypatch.setenv(name, value)
+        options = ("--nodes", "1", "--processes", "2", "--objects", "s3://trail/kms")
+        with (
+            dev_region(tmp_path / "region", *options) as region,
+            SyncKeyClient.from_endpoints(region.endpoints_file, timeout=WAIT_S_MAX) as client,
+        ):
+            keys = {client.create_key().key_metadata.arn for _ in range(6)}
+            delivered(client, client, len(keys), operation="CreateKey", result="success")
+            for _ in range(4):  # Connections are spread over the processes.
+                with SyncKeyClient.from_endpoints(region.endpoints_file, timeout=WAIT_S_MAX) as other:
+                    assert wait_for(lambda: other.get_usage().key_count) >= len(keys)
+            assert wait_for(lambda: client.verify_trail().verdict) == "sound"
+            script = (
+                'eval "$1"; exec "$0" cloudtrail lookup-events --page-size 2 '
+                "--lookup-attributes AttributeKey=EventName,AttributeValue=CreateKey"
+            )
+            variables = region.command("env", "--endpoints", str(region.endpoints_file)).stdout
+            assert "AWS_ENDPOINT_URL=" in variables
+            done = subprocess.run(
+                ["/bin/sh", "-c", script, AWS, variables],
+                env=os.environ,
+                capture_output=True,
+                timeout=WAIT_S_MAX,
+                check=True,
+            )
+    assert {one["ResourceName"] for event in json.loads(done.stdout)["Events"] for one in event["Resources"]} == keys
+
+
+def test_a_node_with_its_own_files_says_so(tmp_path):
+    machines = Machines(tmp_path)
+    try:
+        machines.configure("a1", az="room")
+        machines.run("init", *machines.config("a1"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
+        machines.start("a1")
+        machines.until_serves("a1", "voter")
+        with SyncKeyClient.from_endpoints(machines.endpoints, timeout=WAIT_S_MAX) as client:
+            assert not client.lookup_events().own_files_only
+            machines.configure("b1", az="room", role="learner")
+            token = machines.run("token", "--az", "room", "--role", "learner")
+            machines.run("join", *machines.config("b1"), given=token.encode())
+            machines.start("b1")
+            machines.list_node("b1")
+            machines.until_serves("b1", "learner")
+            assert client.lookup_events().own_files_only
+            assert client.get_usage().status.own_files_only
+            with pytest.raises(errors.OperationNotPermittedException, match="same bucket or directory"):
+                client.verify_trail()
+    finally:
+        machines.end()
