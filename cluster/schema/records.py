@@ -270,6 +270,7 @@ class RelatedKey(Record, frozen=True):
     clock: int = 0  # Its `MultiRegion.clock`.
     is_complete: bool = False
     ready: bytes = b""  # The id of the pending material, if it has that material.
+    members: tuple[str, ...] = ()  # The regions that it knows, and so accepts reports from.
     offer: ReplicaOffer | None = None  # Set at the primary until the region has accepted the replica.
     offered_at: int = 0  # The revision that added the region. A report of an earlier one is from a deleted replica.
 

@@ -20,7 +20,7 @@ LOST, LEFT = "us-east-1", "eu-west-1"
 
 def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(tmp_path):
     promote, drop = blocks("sh", (ROOT / "docs/recovery.md").read_text())["Losing a region"]
-    dev = DevRegion(tmp_path / "dev", "--nodes", "1", "--regions", f"{LOST},{LEFT}")
+    dev = DevRegion(tmp_path / "dev", "--nodes", "3", "--regions", f"{LOST},{LEFT}")
 
     def run(region, script):
         environment = {"PATH": f"{Path(sys.executable).parent}:{os.defpath}", "HOME": str(tmp_path), "LOST": LOST}
@@ -55,7 +55,8 @@ def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(
             blobs.append(lost.encrypt(KeyId=key, Plaintext=b"secret")["CiphertextBlob"])
         run(LOST, f"keycluster key set-primary alias/moves {LEFT}")
         until(lambda: "PRIMARY" in run(LEFT, f"keycluster key describe {keys[1]} --brief --json"))
-        dev.kill_node(dev.nodes(LOST)[0].id, LOST)
+        for node in dev.nodes(LOST):
+            dev.kill_node(node.id, LOST)
 
         assert [left.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in blobs] == [b"secret"] * 4
         assert run(LEFT, promote) == f"arn:aws:kms:{LEFT}:123456789012:key/{keys[0]} is the primary"

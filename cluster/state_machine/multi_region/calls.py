@@ -119,17 +119,28 @@ def update_primary_region(
     if region not in shared.others:
         raise NotFoundException(f"{arn} has no replica in {region}.")
     check_link(transition.state, region, key.account)
-    # Only this region can deliver an offer. And a predecessor that didn't know of its successor could take the role
-    # back, if this key were deleted after the next handover.
-    unsettled = [one.region for one in shared.related if one.offer is not None]
-    unsettled += [shared.predecessor, region if region in shared.config.lost else ""]
-    if waiting := next(filter(None, unsettled), ""):
+    if waiting := _blocks_handover(shared, region):
         raise KMSInvalidStateException(f"{arn} is waiting for region {waiting} to acknowledge an earlier update.")
     call = ForeignCall(shared.region, transition.caller.principal, body.request_id)
     handovers = shared.config.handovers + 1
     demoted = with_config(key, transition.now, primary=region, handovers=handovers, handover=call, refusal=None)
     transition.put_key(with_shared(demoted, updating_until=ClusterTime(transition.now + UPDATING_NS)), replacing=key)
     return operations.UpdatePrimaryRegionResponse()
+
+
+def _blocks_handover(shared: MultiRegion, successor: str) -> str:
+    """Returns a region that must acknowledge an earlier update first, or "".
+
+    Every member must know the successor, or it would ignore its reports. And a predecessor that didn't know of this
+    primary could take the role back, if this key were deleted after the next handover.
+    """
+    for region in shared.others:
+        if region in shared.config.lost:
+            if region == successor:
+                return region
+        elif region == shared.predecessor or successor not in shared.related_in(region).members:
+            return region
+    return ""
 
 
 def unlinked_members(transition: Transition, key: KeyRecord) -> tuple[str, ...]:

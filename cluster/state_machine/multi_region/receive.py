@@ -187,7 +187,7 @@ def _merge(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, repor
     known = shared.related_in(region)
     if report.clock >= known.clock and (is_up_to_date or report.config.revision >= known.offered_at):
         latest = replace(known, clock=report.clock, is_complete=report.is_complete, ready=report.ready, offer=None)
-        key = with_related(key, latest)
+        key = with_related(key, replace(latest, members=report.config.members))
     if not is_up_to_date:
         return key
     has_all = not body.lacks_more and shared.region in report.config.members
@@ -260,6 +260,8 @@ def _without_related_key(transition: Transition, key: KeyRecord, body: ReceiveKe
         # This must outrank the configuration with which that key may have refused the role before its deletion.
         fields = {"primary": shared.region, "handovers": config.handovers + 2, "handover": None, "refusal": refusal}
         return without_member(key, region, now, **fields)
+    if region == config.primary and not shared.is_complete and not key.backing_keys:
+        return with_shared(key, config=replace(config, members=shared.others))  # `_store` then deletes the empty key.
     return key
 
 

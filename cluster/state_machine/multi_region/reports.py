@@ -46,7 +46,7 @@ def check_report(report: KeyReport) -> None:
     """Raises ValidationException unless the report can be stored. Another region's bug must not stop this one."""
     config = report.config
     members, handover = config.members, config.handover
-    calls = [call for call in (handover, report.offer and report.offer.call) if call is not None]
+    calls = [call for call in (handover, None if report.offer is None else report.offer.call) if call is not None]
     numbers = (config.promotions, config.handovers, config.revision, config.rotation_next or 0, report.clock)
     refusal = config.refusal
     texts = [call.principal for call in calls] + (

@@ -44,7 +44,9 @@ def with_config(key: KeyRecord, now: ClusterTime, **fields: Any) -> KeyRecord:
 def without_member(key: KeyRecord, region: str, now: ClusterTime, **fields: Any) -> KeyRecord:
     config = shared_of(key).config
     members, lost = (tuple(one for one in regions if one != region) for regions in (config.members, config.lost))
-    return with_config(key, now, members=members, lost=lost, **fields)
+    # Pending material that a new primary hasn't pulled yet may be gone with that region. Nothing was encrypted with it.
+    pending = config.pending if key.backing_key(config.pending) is not None else b""
+    return with_config(key, now, members=members, lost=lost, pending=pending, **fields)
 
 
 def with_own_materials(key: KeyRecord, now: ClusterTime) -> KeyRecord:

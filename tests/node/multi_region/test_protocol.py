@@ -164,6 +164,15 @@ def test_an_old_primary_is_not_deleted_while_it_may_get_the_role_back():
     assert (regions.primaries(), regions.state(A)) == ([A], KeyState.PENDING_REPLICA_DELETION)
 
 
+def test_the_primary_moves_only_to_a_region_that_all_replicas_know():
+    regions = with_replicas(C)
+    regions.run(A, replicate(B), without=C)
+    assert f"waiting for region {C}" in regions[A].refusal(hand_over(B))[1]
+    regions.settle()
+    regions.run(A, hand_over(B), without=C)
+    assert regions.primaries() == [B]
+
+
 def take_id(regions, **fields):
     regions[B].create_key(key_id=KEY, lineage=b"x" * 16, **fields)
 

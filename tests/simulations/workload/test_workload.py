@@ -113,6 +113,8 @@ def test_every_change_has_its_look() -> None:
         "CreateAccessKey",
         "DeactivateAccessKey",
         "ConfirmTime",
+        "ReplicateKey",
+        "UpdatePrimaryRegion",
     }
 
 

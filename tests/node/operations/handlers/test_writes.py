@@ -197,4 +197,5 @@ def test_every_write_answers_with_its_type() -> None:
     stores = {name for name in writes if "CustomKeyStore" in name}  # test_key_stores.py has them.
     grants = {name for name in writes if name.endswith("Grant")}  # tests/node/api/test_grants.py has them.
     imports = {name for name in writes if "Import" in name}  # test_imports.py has them.
-    assert {operation for operation, _ in calls} | {"CreateKey"} == writes - stores - grants - imports
+    linked = {"ReplicateKey", "UpdatePrimaryRegion"}  # tests/node/multi_region has them.
+    assert {operation for operation, _ in calls} | {"CreateKey"} == writes - stores - grants - imports - linked
