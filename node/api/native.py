@@ -276,6 +276,8 @@ class _Connection(ConnectionHandler):
 
         async def authenticated() -> None:
             server.connections.recognise(self._nursery.cancel_scope, f"link {hello.region}")
+            origin = RequestOrigin(self._source, f"keycluster-link/{hello.region}", *self._stream.tls)
+            await server.gate.record(LOG_IN, region_caller(self._source), origin)
             self.deadlines.read_within(float("inf"))  # The link's server sets its own timeouts.
 
         certificate = server.certificate_sha256()
