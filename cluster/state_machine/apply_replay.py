@@ -164,6 +164,8 @@ class _Replay:
         key, date = self._key, self._time
         if key is None or (key.deletion_at is not None and date <= key.deletion_at + SAME_DATE_NS):
             return None
+        if key.state is KeyState.PENDING_REPLICA_DELETION:  # Its date is set when its last replica is gone.
+            return None
 
         def schedule(transition: Transition) -> None:
             earliest = days_from(transition.now, DELETION_DAYS_MIN) if key.deletion_at is None else date

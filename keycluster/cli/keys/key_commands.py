@@ -146,7 +146,7 @@ def _add_rotation(commands: "argparse._SubParsersAction[argparse.ArgumentParser]
         commands,
         "rotate",
         "rotate a key now; existing ciphertexts remain decryptable",
-        _call(lambda client, key, _: client.rotate_key_on_demand(key_id=key), "{key} is rotated"),
+        _rotate,
     )
     enable = _command(
         commands,
@@ -293,6 +293,12 @@ def _schedule_deletion(options: argparse.Namespace, output: Output) -> None:
     after_replicas = f"{options.days} days after its last replica"
     time = after_replicas if answer.deletion_date is None else f"at {when(answer.deletion_date)}"
     output.result(answer, lines=[f"{name} will be deleted {time}, unless that is cancelled"])
+
+
+def _rotate(options: argparse.Namespace, output: Output) -> None:
+    response, name = with_key(options, lambda client, key: client.rotate_key_on_demand(key_id=key))
+    condition = " as soon as all its replicas have the new material" if "/mrk-" in (response.key_id or "") else ""
+    output.result(response, lines=[f"{name} is rotated{condition}"])
 
 
 def _rotations(options: argparse.Namespace, output: Output) -> None:

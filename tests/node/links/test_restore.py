@@ -1,36 +1,25 @@
 """A restored region holds its links until they are confirmed, and then supersedes its original."""
 
-from hashlib import sha256
-
 import pytest
 import trio
 
 from keycluster import errors
 from keycluster.cluster.schema.links import LinkState
-from keycluster.node.backup.file import BackupFile
-from keycluster.node.identity.access_keys import AccessKeySecret
-from keycluster.node.identity.recovery_key import derive_recovery_key
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.system.environment import real_environment
-from tests.support.node.linked_regions import EAST, WEST, linked_regions, operator_of, until_described, until_state
+from tests.support.node.linked_regions import (
+    EAST,
+    NEW_KEY,
+    WEST,
+    backup_of,
+    linked_regions,
+    operator_of,
+    until_described,
+    until_state,
+)
 from tests.support.node.region_in_process import ACCOUNT, client_of, region_in_process
 
-RECOVERY_KEY = derive_recovery_key(bytes(32))
-NEW_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE34", "anothersecretanothersecret")
 REVOKED = "999999999999"
-
-
-async def backup_of(client, path):
-    key, environment = RECOVERY_KEY.for_nodes, real_environment()
-    await client.set_recovery_key(public_key=key.public_key, authentication_key=key.authentication_key)
-    begun = await client.create_backup()
-    content = begun.head
-    for number in range(begun.parts):
-        content += (await client.read_backup(backup_id=begun.backup_id, number=number)).part
-    await trio.Path(path).write_bytes(content + sha256(content).digest())
-    return BackupFile.read(path, environment.disk).open(
-        RECOVERY_KEY, disk=environment.disk, entropy=environment.entropy
-    )
 
 
 @pytest.mark.slow

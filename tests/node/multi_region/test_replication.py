@@ -6,9 +6,13 @@ import pytest
 import trio
 
 from keycluster import errors
+from keycluster.cluster.schema.links import LinkState
 from keycluster.cluster.wire.operations import Tag
-from tests.support.node.linked_regions import EAST, WEST, linked_regions, operator_of
-from tests.support.node.region_in_process import ACCOUNT, UNTIL_S
+from keycluster.node.membership.restoring import restore_region
+from keycluster.node.multi_region import messages
+from keycluster.node.system.environment import real_environment
+from tests.support.node.linked_regions import EAST, NEW_KEY, WEST, backup_of, linked_regions, operator_of, until_state
+from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, client_of, region_in_process
 
 pytestmark = pytest.mark.slow
 
@@ -109,3 +113,40 @@ async def test_the_surviving_region_decrypts_everything_and_rotates_after_a_prom
         assert (await west.schedule_key_deletion(key_id=key_id)).key_state == "PendingReplicaDeletion"
         await west.drop_replica(key_id=key_id, replica_region=EAST)
         assert (await west.describe_key(key_id=key_id)).key_metadata.key_state == "PendingDeletion"
+
+
+async def test_a_restored_region_fetches_all_that_it_lost_before_its_link_is_active(tmp_path, monkeypatch):
+    """The backup knows neither the replica nor the new primary, and the lost materials take several responses."""
+    monkeypatch.setattr(messages, "MATERIALS_PER_RESPONSE", 2)
+    async with (
+        linked_regions(tmp_path) as regions,
+        region_in_process(tmp_path, EAST) as copy,
+        operator_of(regions[1]) as west,
+    ):
+        async with operator_of(regions[0]) as east:
+            key_id, blobs = (await east.create_key(multi_region=True)).key_metadata.key_id, []
+            backup = await backup_of(east, tmp_path / "backup")
+            await east.replicate_key(key_id=key_id, replica_region=WEST)
+            for _ in range(5):
+                await rotated(east, key_id)
+                blobs.append((await east.encrypt(key_id=key_id, plaintext=b"secret")).ciphertext_blob)
+            await east.update_primary_region(key_id=key_id, primary_region=WEST)
+            await described(west, key_id, lambda key: key.multi_region_configuration.multi_region_key_type == "PRIMARY")
+        await regions[0].stop("n0")
+        config = copy.configure("m0")
+        await trio.to_thread.run_sync(
+            lambda: restore_region(config, backup, account=ACCOUNT, access_key=NEW_KEY, environment=real_environment())
+        )
+        await copy.start("m0")
+        await copy.all_serve()
+        async with client_of(copy, "m0", NEW_KEY) as east:
+            await east.confirm_restore()
+            with pytest.raises(errors.KMSInvalidStateException, match="may be out of date"):
+                await east.rotate_key_on_demand(key_id=key_id)
+            await east.confirm_region_link(peer_region=WEST)
+            await until_state(copy, WEST, LinkState.ACTIVE)
+            assert [(await east.decrypt(ciphertext_blob=blob)).plaintext for blob in blobs] == [b"secret"] * 5
+            key = (await east.describe_key(key_id=key_id)).key_metadata
+            assert key.multi_region_configuration.primary_key.region == WEST
+            current = await rotated(west, key_id)
+            await described(east, key_id, lambda key: key.current_key_material_id == current)

@@ -8,6 +8,7 @@ Both regions have the account and the operator's access key of `region_in_proces
 
 from collections.abc import AsyncIterator, Callable, Sequence
 from contextlib import asynccontextmanager
+from hashlib import sha256
 from pathlib import Path
 
 import trio
@@ -15,9 +16,15 @@ import trio
 from keycluster.cluster.schema.links import LinkState, load_link
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.admin import RegionLink
+from keycluster.node.backup.file import BackupFile
+from keycluster.node.identity.access_keys import AccessKeySecret
+from keycluster.node.identity.recovery_key import derive_recovery_key
+from keycluster.node.system.environment import real_environment
 from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, RegionInProcess, client_of, region_in_process
 
 EAST, WEST = "us-east-1", "eu-west-1"
+RECOVERY_KEY = derive_recovery_key(bytes(32))
+NEW_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE34", "anothersecretanothersecret")
 
 
 @asynccontextmanager
@@ -81,3 +88,16 @@ async def until_described(region: RegionInProcess, condition: Callable[[RegionLi
                     if condition(described):
                         return described
             await trio.sleep(0.01)  # A link's health changes without a step of consensus.
+
+
+async def backup_of(client, path):
+    key, environment = RECOVERY_KEY.for_nodes, real_environment()
+    await client.set_recovery_key(public_key=key.public_key, authentication_key=key.authentication_key)
+    begun = await client.create_backup()
+    content = begun.head
+    for number in range(begun.parts):
+        content += (await client.read_backup(backup_id=begun.backup_id, number=number)).part
+    await trio.Path(path).write_bytes(content + sha256(content).digest())
+    return BackupFile.read(path, environment.disk).open(
+        RECOVERY_KEY, disk=environment.disk, entropy=environment.entropy
+    )

@@ -54,7 +54,7 @@ class Scene:
     def __init__(self, region: DevRegion, clients: dict[str, Any], *, role: str, web_role: str, token: str) -> None:
         """`token` is an identity token that can assume `web_role`. Roles are given as ARNs."""
         self.region, self.clients, self.kms, self.iam = region, clients, clients["kms"], clients["iam"]
-        self.certificate = Path(region.read()["ca_file"]).read_text()
+        self.certificate = "".join(Path(region.read()["ca_file"]).read_text().partition("END CERTIFICATE-----\n")[:2])
         self.role_to_take, self.web_role, self.token = role, web_role, token
         self._numbers = count(1)
         self.shared = self.key()

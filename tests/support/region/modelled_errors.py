@@ -125,6 +125,8 @@ def _unsupported(scene: Scene, operation: str) -> Members:
         return naming(request, scene.shared)
     if operation == "ListKeyRotations":
         return naming(request, new_key(scene.ask, **_in_store(scene)))
+    if operation == "RotateKeyOnDemand":
+        return naming(request, new_key(scene.ask, **kind_for("Sign")))
     if "Rotat" in operation:
         return naming(request, new_key(scene.ask, Origin="EXTERNAL"))
     if operation == "CreateKey":
