@@ -62,6 +62,8 @@ class FaultKind(StrEnum):
     TRANSFER = "transfer"  # Leadership is transferred.
     SEALED_RESTART = "sealed-restart"  # The seal is unavailable for a while, so the node stays down.
     UPGRADE = "upgrade"  # A rolling restart onto another release.
+    LINK_CUT = "link-cut"  # Two linked regions can't reach each other, in one direction or both.
+    FORCED_PROMOTION = "forced-promotion"  # The link is cut, and an operator promotes a replica without the primary.
 
 
 @dataclass(frozen=True, slots=True)
@@ -167,6 +169,8 @@ SHAPES: dict[FaultKind, FaultShape] = {
     FaultKind.TRANSFER: FaultShape(0, 0),
     FaultKind.SEALED_RESTART: FaultShape(100 * MILLISECOND, 2 * SECOND, 0.3),
     FaultKind.UPGRADE: FaultShape(100 * MILLISECOND, 1 * SECOND, 0.1),
+    FaultKind.LINK_CUT: _LONG,
+    FaultKind.FORCED_PROMOTION: FaultShape(1 * SECOND, 4 * SECOND, 0.2),
 }
 
 GAP_MS_MEANS = (80, 200, 300, 400, 600, 1_200)

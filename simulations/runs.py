@@ -30,13 +30,15 @@ NO_REPLAY_FILE = "this is no replay file"
 class Simulator(StrEnum):
     CORE = "core"
     REGION = "region"
+    LINKED = "linked"
+    """Two linked regions, each simulated as in `REGION`."""
     TORTURE = "torture"
     """Real processes instead of a simulator. The same seed gives the same faults, but never the same run."""
 
     @property
     def time_ns(self) -> int:
         """The default duration of a run's fault phase."""
-        return 20 * SECOND if self is Simulator.REGION else 60 * SECOND
+        return 20 * SECOND if self in (Simulator.REGION, Simulator.LINKED) else 60 * SECOND
 
 
 class SpecMalformed(ValueError):

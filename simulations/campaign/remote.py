@@ -26,7 +26,7 @@ from keycluster.simulations.campaign.pool import DIED, Job, JobResult, Pool, Wor
 from keycluster.simulations.runs import Failure, RunSpec, SeedReport, Simulator
 
 # Runs per batch: a few seconds of work, to amortise the second that a process takes to start.
-BATCH = {Simulator.CORE: 8, Simulator.REGION: 2}
+BATCH = {Simulator.CORE: 8, Simulator.REGION: 2, Simulator.LINKED: 2}
 BATCHES_A_THREAD = 2  # One running and one queued.
 CONNECT_S = 15.0
 WORKERS_S = 60.0  # The timeout for the first worker to appear.

@@ -32,6 +32,7 @@ from keycluster.simulations.trace import Trace
 MODULES = {
     Simulator.CORE: "keycluster.simulations.core.run",
     Simulator.REGION: "keycluster.simulations.region.run",
+    Simulator.LINKED: "keycluster.simulations.linked.run",
 }
 TRACEBACK_LINES = 6  # The number of traceback lines reported for an uncaught exception. A replay shows the rest.
 

@@ -18,7 +18,7 @@ from keycluster.simulations.planted.hunt import Controls, HuntFails, HuntResult,
 def main(arguments: Sequence[str] | None = None) -> int:
     parser = argparse.ArgumentParser(prog="keycluster.simulations.planted", description=__doc__)
     parser.add_argument("--only", metavar="NAME", action="append", help="this bug; may be given more than once")
-    parser.add_argument("--simulator", choices=("core", "region"), help="those of this one")
+    parser.add_argument("--simulator", choices=("core", "region", "linked"), help="those of this one")
     parser.add_argument("--seeds-max", type=int, metavar="N", help="instead of each bug's own bound")
     parser.add_argument("--jobs", type=int, default=1, metavar="N", help="bugs looked for at the same time")
     parser.add_argument("--json", action="store_true", help="a line of JSON for each bug")

@@ -6,7 +6,7 @@ header.
     What:       the mistake, in one sentence
     Rule:       the rule that it breaks, from docs/design.md, the Raft dissertation or another of our documents
     In:         a file and a definition that the patch changes; one line for each
-    Simulator:  core or region
+    Simulator:  core, region or linked
     Checkers:   the checkers expected to find it; any one is enough
     Seeds:      the most seeds needed to find it, starting from seed 1
     Kinds:      the only kinds of fault to draw; by default the simulator's usual runs are used

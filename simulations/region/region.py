@@ -9,7 +9,7 @@ generator for each purpose, so that one part's draws don't affect another's.
 """
 
 import random
-from collections.abc import AsyncIterator, Callable, Mapping
+from collections.abc import AsyncIterator, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager
 from dataclasses import dataclass, replace
 from pathlib import Path
@@ -78,6 +78,18 @@ TOO_LATE = (trio.TooSlowError, NodeGone)
 
 
 @dataclass(frozen=True, slots=True)
+class Site:
+    """A region's name and addresses. Regions on one network need different node names and loopback subnets."""
+
+    region: str
+    node_letter: str
+    subnet: int
+
+
+FIRST_SITE = Site(REGION, "n", 0)
+
+
+@dataclass(frozen=True, slots=True)
 class MemberShape:
     name: NodeId
     az: str
@@ -91,12 +103,13 @@ class RegionShape:
     voters: int
     learners: int = 0
     azs: int = 3
+    site: Site = FIRST_SITE
 
     def members(self) -> list[MemberShape]:
         """The members in the order in which they join, spread over the AZs."""
         return [
             MemberShape(
-                NodeId(f"n{number}"),
+                NodeId(f"{self.site.node_letter}{number}"),
                 az_name(number % self.azs),
                 MemberRole.VOTER if number < self.voters else MemberRole.LEARNER,
             )
@@ -112,9 +125,18 @@ class SimRegion:
     """A simulated region and its operator. Create it with `open_region`."""
 
     def __init__(
-        self, seed: str, *, wire: Wire, network: SimNetwork, nursery: trio.Nursery, checks: StateChecks, wall_ns: int
+        self,
+        seed: str,
+        site: Site,
+        *,
+        wire: Wire,
+        network: SimNetwork,
+        nursery: trio.Nursery,
+        checks: StateChecks,
+        wall_ns: int,
     ) -> None:
         """`wall_ns` is the offset of all wall clocks."""
+        self.site = site
         self.wire = wire
         self.network = network
         self.nodes: dict[NodeId, SimNode] = {}
@@ -179,9 +201,9 @@ class SimRegion:
             ppm=_rate(random.Random(f"{self._seed}/clock/{name}")),
             wall_offset_ns=self._wall_ns + rng.randint(-SKEW_NS_MAX, SKEW_NS_MAX),
         )
-        self.network.links.place(name, az)
+        self.network.links.place(name, az, region=self.site.region)
         node = SimNode(
-            replace(_config(name, az=az, role=role), processes=self.processes),
+            replace(_config(self.site, name, az=az, role=role), processes=self.processes),
             disk=CrashDisk(rng.getrandbits(48)),
             clock=clock,
             wire=self.wire,
@@ -360,7 +382,7 @@ class SimRegion:
     def new_name(self) -> NodeId:
         """Allocates the name of the next machine."""
         self._machines += 1
-        return NodeId(f"n{self._machines - 1}")
+        return NodeId(f"{self.site.node_letter}{self._machines - 1}")
 
     def leader(self) -> SimNode | None:
         """Returns the node with the highest term among those that believe they are the leader."""
@@ -376,7 +398,7 @@ class SimRegion:
         with trio.fail_after(ANSWER_S_MAX):
             return await _administer(node, operation, members, self._rng.randbytes(REQUEST_ID_BYTES))
 
-    async def operate(self, operation: str, **members: str | int) -> Any:
+    async def operate(self, operation: str, **members: object) -> Any:
         """Sends an operator's request (`cluster/wire/admin.py`) to any serving node, with retries, and returns the
         response.
 
@@ -438,20 +460,51 @@ class SimRegion:
 
 
 @asynccontextmanager
-async def open_region(seed: str, *, trace: Trace, wall_ns: int = 0) -> AsyncIterator[SimRegion]:
+async def open_region(
+    seed: str, *, trace: Trace, wall_ns: int = 0, site: Site = FIRST_SITE
+) -> AsyncIterator[SimRegion]:
     """Opens an empty region, within `run_deterministically`. Its machines are destroyed when the block exits."""
+    async with open_regions(seed, [site], trace=trace, wall_ns=wall_ns) as (region,):
+        yield region
+
+
+@asynccontextmanager
+async def open_regions(
+    seed: str, sites: Sequence[Site], *, trace: Trace, wall_ns: int = 0
+) -> AsyncIterator[Sequence[SimRegion]]:
+    """Opens empty regions on one network, like `open_region`. Each region's checks see all traffic."""
     wire = Wire()
-    checks = StateChecks(now_ns=lambda: wire.now_ns, trace=trace)
-    with captured_logs(checks.take_line):
+    checks = {site.node_letter: StateChecks(now_ns=lambda: wire.now_ns, trace=trace) for site in sites}
+
+    def take_line(lane: str, level: str, event: str, rest: Mapping[str, Any]) -> None:
+        checks.get(lane[0], checks[sites[0].node_letter]).take_line(lane, level, event, rest)
+
+    def tap(sender: str, receiver: str, content: bytes) -> None:
+        for one in checks.values():
+            one.secrecy.tap(sender, receiver, content)
+
+    with captured_logs(take_line):
         async with trio.open_nursery() as nursery:
             await nursery.start(wire.run)
             network = SimNetwork(wire, random.Random(f"{seed}/network"))
-            network.tap = checks.secrecy.tap
-            region = SimRegion(seed, wire=wire, network=network, nursery=nursery, checks=checks, wall_ns=wall_ns)
+            network.tap = tap
+            regions = [
+                SimRegion(
+                    seed if site == FIRST_SITE else f"{seed}/{site.region}",
+                    site,
+                    wire=wire,
+                    network=network,
+                    nursery=nursery,
+                    checks=checks[site.node_letter],
+                    wall_ns=wall_ns,
+                )
+                for site in sites
+            ]
             try:
-                yield region
+                yield regions
             finally:
-                await region.demolish()
+                for region in regions:
+                    await region.demolish()
                 nursery.cancel_scope.cancel()
 
 
@@ -461,11 +514,12 @@ def _rate(rng: random.Random) -> int:
     return rng.choice((edge, rng.randint(-DRIFT_PPM_MAX, DRIFT_PPM_MAX), rng.randint(-QUARTZ_PPM_MAX, QUARTZ_PPM_MAX)))
 
 
-def _config(name: NodeId, *, az: str, role: MemberRole) -> NodeConfig:
-    peer, native, aws = f"{name}:{PEER_PORT}", f"{name}:{NATIVE_PORT}", f"127.0.0.{int(name[1:]) + 1}:{AWS_PORT}"
+def _config(site: Site, name: NodeId, *, az: str, role: MemberRole) -> NodeConfig:
+    peer, native = f"{name}:{PEER_PORT}", f"{name}:{NATIVE_PORT}"
+    aws = f"127.0.{site.subnet}.{int(name[1:]) + 1}:{AWS_PORT}"
     folder = Path("/sim") / name
     return NodeConfig(
-        region=REGION,
+        region=site.region,
         node=name,
         az=az,
         role=role,
@@ -479,7 +533,7 @@ def _config(name: NodeId, *, az: str, role: MemberRole) -> NodeConfig:
 
 
 async def _administer(
-    node: SimNode, operation: str, members: Mapping[str, str | int], request_id: bytes
+    node: SimNode, operation: str, members: Mapping[str, object], request_id: bytes
 ) -> msgspec.Struct:
     """Calls the node's own handler. The caller isn't part of the node's process and outlives it."""
     life, running = node.life, node.running
@@ -496,7 +550,7 @@ async def _administer(
 
 
 async def _administer_at(
-    running: WatchedNode, operation: str, members: Mapping[str, str | int], request_id: bytes
+    running: WatchedNode, operation: str, members: Mapping[str, object], request_id: bytes
 ) -> msgspec.Struct:
     route = running.request_server.native.dispatch.native_routes[operation]
     credential = running.request_server.context.credential(ACCESS_KEY.access_key_id)

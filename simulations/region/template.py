@@ -47,7 +47,7 @@ def template_of(shape: RegionShape, release: Release = THIS_RELEASE) -> Template
 
 
 async def _make(shape: RegionShape, release: Release) -> Template:
-    async with open_region(seed="template", trace=Trace(), wall_ns=-MADE_BEFORE_NS) as region:
+    async with open_region(seed="template", trace=Trace(), wall_ns=-MADE_BEFORE_NS, site=shape.site) as region:
         with trio.fail_after(MADE_S_MAX):
             region.release = release
             first, *others = shape.members()

@@ -9,8 +9,8 @@ from keycluster.simulations.runs import Simulator
 from keycluster.simulations.torture.run import SUPPORTED as TORTURE
 
 MANUAL = Path(__file__).parents[2] / "docs" / "simulation.md"
-COLUMNS = ("core", "region", "torture")
-ROW = re.compile(r"^\| `(?P<kind>[a-z-]+)` \|(?P<marks>[ ✓]*\|[ ✓]*\|[ ✓]*)\| [^|\n]+ \|$", re.MULTILINE)
+COLUMNS = ("core", "region", "linked", "torture")
+ROW = re.compile(r"^\| `(?P<kind>[a-z-]+)` \|(?P<marks>[ ✓]*\|[ ✓]*\|[ ✓]*\|[ ✓]*)\| [^|\n]+ \|$", re.MULTILINE)
 
 
 def in_manual() -> dict[str, set[str]]:
@@ -26,6 +26,7 @@ def test_manual_says_who_does_which_faults() -> None:
     supported = {
         "core": load(MODULES[Simulator.CORE]).SUPPORTED,
         "region": load(MODULES[Simulator.REGION]).SUPPORTED,
+        "linked": load(MODULES[Simulator.LINKED]).SUPPORTED,
         "torture": TORTURE,
     }
     done_by = {kind.value: {name for name, kinds in supported.items() if kind in kinds} for kind in FaultKind}

@@ -20,14 +20,14 @@ if TYPE_CHECKING:
     from keycluster.simulations.faults import FaultKind
     from keycluster.simulations.runs import Simulator
 
-FRESH_SEEDS = {"core": 100, "region": 10}
+FRESH_SEEDS = {"core": 100, "region": 10, "linked": 10}
 SEED_BITS = 48
 LIMIT_S = 60.0  # The base wall time limit of a run.
 LIMIT_S_PER_S = 6.0  # Added to the limit for each simulated second.
 SHRINK_S = 60.0
 SECONDS_MIN, SECONDS_MAX = 0.001, 1e7  # For all options that take seconds. `RunSpec` has the same bounds.
 JOBS_MAX = 1_000
-COVERAGE_SEEDS = {"core": 1_000, "region": 200}
+COVERAGE_SEEDS = {"core": 1_000, "region": 200, "linked": 100}
 """The number of seeds that each simulator needs to reliably hit all coverage marks (cluster/marks.py)."""
 OUT = Path("simulation-failures")
 NOT_WITH_REPLAY: Final[dict[str, object]] = {
@@ -45,12 +45,13 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     simulator = parser.add_mutually_exclusive_group()
     simulator.add_argument("--core", action="store_true", help="simulate only the Raft cores and leases (default)")
     simulator.add_argument("--region", action="store_true", help="simulate complete nodes and clients")
+    simulator.add_argument("--linked", action="store_true", help="simulate two linked regions with multi-Region keys")
     simulator.add_argument("--replay", type=Path, metavar="FILE", help="replay a failed run and draw its timeline")
     seeds = parser.add_mutually_exclusive_group()
     seeds.add_argument("--seed", type=_seed, metavar="N", help="run this seed")
     seeds.add_argument("--seeds", type=_seeds, metavar="N..M", help="run this range of seeds, inclusive")
     seeds.add_argument(
-        "--count", type=_count, metavar="N", help="run this many random seeds (default: 100 for core, 10 for region)"
+        "--count", type=_count, metavar="N", help="run this many random seeds (default: 100 for core, otherwise 10)"
     )
     seeds.add_argument(
         "--for", type=_seconds, metavar="S", dest="wall_s", help="run random seeds for this many seconds of wall time"
@@ -59,7 +60,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--time",
         type=_seconds,
         metavar="S",
-        help="simulated seconds of fault injection (default: 60 for core, 20 for region)",
+        help="simulated seconds of fault injection (default: 60 for core, otherwise 20)",
     )
     parser.add_argument("--faults", metavar="KIND,…", help="inject only these kinds of faults, or none (default: all)")
     parser.add_argument("--nodes", type=_nodes, metavar="N", help="initial number of voters (default: random)")
@@ -183,7 +184,7 @@ def _simulate(options: argparse.Namespace, output: Output) -> int:
     if options.replay is not None:
         _require_alone(options)
         return replay(options.replay, limit_s=options.limit, output=output)
-    simulator = Simulator.REGION if options.region else Simulator.CORE
+    simulator = Simulator.REGION if options.region else Simulator.LINKED if options.linked else Simulator.CORE
     if options.timeline and options.seed is None:
         raise CommandFailed("--timeline is for one run: give its --seed")
     if options.compiled and simulator is not Simulator.CORE:

@@ -14,7 +14,7 @@ def look_at_connections(server: RequestServer, state: StateReader, found: Callab
     """Reports revoked access keys that still have connections counted at `server`. Called in the step in which its node
     applied a change to access keys."""
     for api in (server.native, server.aws):
-        for access_key_id in api.connections.access_keys:
+        for access_key_id in filter(None, api.connections.access_keys):  # A linked region has no access key.
             record = load_access_key(state, access_key_id)
             if record is None or not record.active or not still_stands(state, record):
                 found(CHECKER, f"{server.context.node}: {access_key_id} is withdrawn, and its connections still count")

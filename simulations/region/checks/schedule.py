@@ -33,7 +33,9 @@ def _due(key: KeyRecord) -> Iterator[tuple[DueKind, ClusterTime, KeyId]]:
     them."""
     if key.deletion_at is not None:
         yield DueKind.DELETION, key.deletion_at, key.key_id
-    if key.rotation_next is not None and key.state is KeyState.ENABLED:
+    shared = key.multi_region
+    waits = shared is not None and (not shared.is_primary or bool(shared.config.pending))  # For the other regions.
+    if key.rotation_next is not None and key.state is KeyState.ENABLED and not waits:
         yield DueKind.ROTATION, key.rotation_next, key.key_id
     if key.imported is not None and key.imported.valid_to is not None:
         yield DueKind.EXPIRY, key.imported.valid_to, key.key_id

@@ -80,6 +80,8 @@ class StateChecks:
         """Called when a node has exited, by itself or on request."""
         self.on_applied: Callable[[Sequence[Entry], Sequence[Outcome | None]], None] = _not_looked_at
         """Called when a node has applied entries."""
+        self.on_rows: Callable[[SimNode, Touched], None] = lambda _node, _touched: None
+        """Called with the rows that a node has written by applying entries."""
         self.on_settled: Callable[[LogIndex], None] = _not_noted
         """Called when the settled index rises: the index up to which every node that may serve has applied the log."""
         self.secrecy = SecrecyWatch(found=self.found)
@@ -176,6 +178,7 @@ class StateChecks:
         self, node: SimNode, entries: Sequence[Entry], outcomes: Sequence[Outcome | None], touched: Touched
     ) -> None:
         self.on_applied(entries, outcomes)
+        self.on_rows(node, touched)
         self.key_stores.applied(entries, outcomes)
         if node.running is not None:
             self.audit.applied(entries, outcomes, version=region_version(node.running.member.stores.state.view))

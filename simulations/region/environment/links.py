@@ -26,6 +26,8 @@ LATENCY_NEAR_NS = (100 * MICROSECOND, 300 * MICROSECOND)
 """The range of the one-way latency within a group."""
 LATENCY_FAR_NS = (300 * MICROSECOND, 900 * MICROSECOND)
 """The range of the one-way latency between groups. The round trip between AZs of a region takes about a millisecond."""
+LATENCY_REGIONS_NS = (20 * MILLISECOND, 40 * MILLISECOND)
+"""The range of the one-way latency between regions."""
 
 RETRANSMISSION_NS = 200 * MILLISECOND
 """Linux's minimum retransmission timeout (TCP_RTO_MIN). It doubles each time (RFC 6298, 5.5)."""
@@ -172,15 +174,17 @@ class Links:
         )  # The stream and arrival time of the last segment that was held back.
         self._links: dict[tuple[str, str], Link] = {}
         self._groups: dict[str, str] = {}
+        self._regions: dict[str, str] = {}
         self._conditions = FAIR
         self._down: dict[str, None] = {}
         self._connections: dict[tuple[str, str], dict[LinkedConnection, None]] = {}
 
     # Called by the nemesis
 
-    def place(self, name: str, group: str) -> None:
-        """Puts a name into a group (AZ). A name without a group is far from all others."""
-        self._groups[name] = group
+    def place(self, name: str, group: str, *, region: str = "") -> None:
+        """Puts a name into a group (AZ). A name without a group is far from all others. A name without a region is in
+        every region."""
+        self._groups[name], self._regions[name] = group, region
         for link in self._links.values():
             self._measure(link)
 
@@ -323,6 +327,9 @@ class Links:
         group = self._groups.get(link.source)
         near = group is not None and group == self._groups.get(link.target)
         shortest, longest = LATENCY_NEAR_NS if near else LATENCY_FAR_NS
+        source, target = self._regions.get(link.source), self._regions.get(link.target)
+        if source and target and source != target:
+            shortest, longest = LATENCY_REGIONS_NS
         link.latency_ns, link.spread_ns = shortest, longest - shortest
 
     def _set_down(self, name: str) -> None:

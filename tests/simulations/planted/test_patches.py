@@ -59,10 +59,10 @@ def test_patch_changes_what_its_head_says(bug: PlantedBug, original: Path, tmp_p
     assert set().union(*changed) == {f"{place.path} {place.definition}" for place in bug.places}
 
 
-def test_there_are_enough_of_both_simulators() -> None:
+def test_there_are_enough_for_all_simulators() -> None:
     """There are at least 30. Their names are unique because they are file names."""
     assert len(BUGS) >= 45
-    assert {bug.simulator.value for bug in BUGS} == {"core", "region"}
+    assert {bug.simulator.value for bug in BUGS} == {"core", "region", "linked"}
 
 
 def test_every_lease_rule_is_left_out_somewhere() -> None:

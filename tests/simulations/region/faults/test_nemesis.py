@@ -20,8 +20,15 @@ from keycluster.simulations.region.run import STRIKES, SUPPORTED
 from keycluster.simulations.trace import EventKind, Trace
 from tests.support.simulations.region.quiet_region import in_region
 
-NOT_HERE = {FaultKind.DUPLICATE, FaultKind.APPLY_HANG, FaultKind.CHANGE_ROLE}
-"""TCP doesn't duplicate, apply hangs only together with its disk, and the product can't change a role."""
+NOT_HERE = {
+    FaultKind.DUPLICATE,
+    FaultKind.APPLY_HANG,
+    FaultKind.CHANGE_ROLE,
+    FaultKind.LINK_CUT,
+    FaultKind.FORCED_PROMOTION,
+}
+"""TCP doesn't duplicate, apply hangs only together with its disk, the product can't change a role, and a single region
+has no link."""
 
 
 def fault(
