@@ -12,6 +12,7 @@ from keycluster.console.page import Page
 PLACE: Final = "PLACE"
 """Stands for the audit store in CLI commands. The console doesn't know its location."""
 EVENTS_PER_CALL: Final = 200
+POLL_S: Final = 1.0
 
 
 def node_of(page: Page, node: str = "") -> Operations:
@@ -21,6 +22,12 @@ def node_of(page: Page, node: str = "") -> Operations:
         return page.client.at(node) if node else page.client
     except ValueError:
         raise BadInput("The region has no such node.") from None
+
+
+async def pace(page: Page, *, is_pending: bool) -> None:
+    """Delays a fragment that only shows a report's progress, because the browser requests the next immediately."""
+    if is_pending and page.is_fragment:
+        await trio.sleep(POLL_S)
 
 
 async def collect_events(

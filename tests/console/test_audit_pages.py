@@ -72,7 +72,7 @@ def test_usage_and_verification(used):
     assert view.rows("Usage by key")[0][0] == key.key_id
     assert f"{key.key_id},Encrypt," in browser.get("/usage/export?by=key").response.text
     assert len(browser.get("/usage/export?by=month").response.text.splitlines()) == 13
-    wait_for(lambda: "The trail is sound" in browser.get("/audit/verification").text)
+    wait_for(lambda: "Problems 0" in browser.get("/audit/verification").text)
 
 
 @pytest.mark.parametrize(

@@ -18,7 +18,7 @@ from keycluster.console.failures import attempt
 from keycluster.console.formatting import cli, timestamp, url
 from keycluster.console.forms import BadInput, Fields
 from keycluster.console.page import Page, Section
-from keycluster.console.trail import PLACE, collect_events, node_of
+from keycluster.console.trail import PLACE, collect_events, node_of, pace
 
 SECTION = Section("Audit", "/audit", icon="audit", order=40)
 
@@ -73,7 +73,7 @@ class Search:
             refused=result == "error",
             error="" if result in ("success", "error") else result,
             from_=texts["from"],
-            to=texts["to"],
+            to=timestamp(self.end, f"{FIELD_TIME}:%S") if "T" in texts["to"] else texts["to"],
         )
 
 
@@ -217,6 +217,7 @@ def explanation_link(event: TrailEvent) -> str:
 async def verification(page: Page) -> Response:
     days = page.query.integer("days", VERIFIED_DAYS[0], least=1, most=max(VERIFIED_DAYS))
     outcome = await attempt(node_of(page).verify_trail(days=days))
+    await pace(page, is_pending=outcome.value is not None and outcome.value.verdict is None)
     since = timestamp(time.time() - (days - 1) * 86_400, "%Y-%m-%d")
     return page.render(
         "audit/verdict.html" if page.is_fragment else "audit/verification.html",

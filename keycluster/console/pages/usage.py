@@ -12,7 +12,7 @@ from keycluster.console.failures import attempt
 from keycluster.console.formatting import cli
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page, Section
-from keycluster.console.trail import PLACE, node_of
+from keycluster.console.trail import PLACE, node_of, pace
 
 SECTION = Section("Usage", "/usage", icon="chart", order=50)
 
@@ -25,6 +25,7 @@ async def usage(page: Page) -> Response:
     month, marker = page.query.text("month") or None, page.query.text("marker") or None
     outcome = await attempt(node_of(page).get_usage(month=month, limit=KEYS_SHOWN, marker=marker))
     report = outcome.value
+    await pace(page, is_pending=report is not None and report.status.computed_at is None)
     return page.render(
         "usage/report.html" if page.is_fragment else "usage/index.html",
         failure=outcome.failure,

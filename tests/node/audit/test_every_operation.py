@@ -164,6 +164,7 @@ def created_by(node, call: Call) -> list[str]:
 def check_form(name: str, prepared: Prepared, call: Call) -> None:
     operation = OPERATIONS[name]
     source = "keycluster" if operation.service is Service.KEYCLUSTER else f"{operation.service}.amazonaws.com"
+    source = "cloudtrail.amazonaws.com" if name == "LookupEvents" else source
     only_reads = READ_ONLY_AT_AWS.get(name, operation.plane in (Plane.DATA, Plane.READ) or name in OPERATORS_READS)
     secrets = list(secrets_in(prepared.request | ({} if call.code else call.response)))
     for record in (*call.records.values(), *call.from_journal.values()):
