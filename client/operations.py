@@ -74,6 +74,8 @@ _DISCONNECT_CUSTOM_KEY_STORE = changing("DisconnectCustomKeyStore", wire.Disconn
 _REGISTER_HSM_CLUSTER = changing("RegisterHsmCluster", hsm_clusters.RegisterHsmClusterResponse)
 _DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", hsm_clusters.DeregisterHsmClusterResponse)
 _LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResponse)
+_GET_KEY_ACCESS = reading("GetKeyAccess", access.GetKeyAccessResponse)
+_PREVIEW_KEY_POLICY = reading("PreviewKeyPolicy", access.PreviewKeyPolicyResponse)
 _SIMULATE_ACCESS = reading("SimulateAccess", access.SimulateAccessResponse)
 _LIST_NODES = reading("ListNodes", nodes.ListNodesResponse)
 _LOOKUP_EVENTS = reading("LookupEvents", trail.LookupEventsResponse)
@@ -967,6 +969,42 @@ class Operations(Calls):
         """Lists the account's HSM clusters."""
         request = hsm_clusters.ListHsmClustersRequest()
         return await self._call(_LIST_HSM_CLUSTERS, request, timeout)
+
+    async def get_key_access(
+        self,
+        *,
+        key_id: str,
+        action_names: Sequence[str] | None = None,
+        principal_filter: str | None = None,
+        include_denied: bool | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> access.GetKeyAccessResponse:
+        """Lists who can use a key, with the deciding statements and grants (paginated)."""
+        request = access.GetKeyAccessRequest(
+            key_id=key_id,
+            action_names=members(action_names),
+            principal_filter=principal_filter,
+            include_denied=include_denied,
+            marker=marker,
+        )
+        return await self._call(_GET_KEY_ACCESS, request, timeout)
+
+    async def preview_key_policy(
+        self,
+        *,
+        key_id: str,
+        policy: str,
+        principal_filter: str | None = None,
+        calls: Sequence[access.RecordedCall] | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> access.PreviewKeyPolicyResponse:
+        """Reports who would gain or lose access under a new key policy (paginated)."""
+        request = access.PreviewKeyPolicyRequest(
+            key_id=key_id, policy=policy, principal_filter=principal_filter, calls=members(calls), marker=marker
+        )
+        return await self._call(_PREVIEW_KEY_POLICY, request, timeout)
 
     async def simulate_access(
         self,

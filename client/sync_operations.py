@@ -923,6 +923,50 @@ class SyncOperations(BlockingMethods[Operations]):
         """Lists the account's HSM clusters."""
         return self._run(lambda client: client.list_hsm_clusters(timeout=timeout))
 
+    def get_key_access(
+        self,
+        *,
+        key_id: str,
+        action_names: Sequence[str] | None = None,
+        principal_filter: str | None = None,
+        include_denied: bool | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> access.GetKeyAccessResponse:
+        """Lists who can use a key, with the deciding statements and grants (paginated)."""
+        return self._run(
+            lambda client: client.get_key_access(
+                key_id=key_id,
+                action_names=action_names,
+                principal_filter=principal_filter,
+                include_denied=include_denied,
+                marker=marker,
+                timeout=timeout,
+            )
+        )
+
+    def preview_key_policy(
+        self,
+        *,
+        key_id: str,
+        policy: str,
+        principal_filter: str | None = None,
+        calls: Sequence[access.RecordedCall] | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> access.PreviewKeyPolicyResponse:
+        """Reports who would gain or lose access under a new key policy (paginated)."""
+        return self._run(
+            lambda client: client.preview_key_policy(
+                key_id=key_id,
+                policy=policy,
+                principal_filter=principal_filter,
+                calls=calls,
+                marker=marker,
+                timeout=timeout,
+            )
+        )
+
     def simulate_access(
         self,
         *,

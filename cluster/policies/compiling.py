@@ -5,6 +5,7 @@ selected when it is first requested, and then cached. The cache never affects a 
 """
 
 from collections.abc import Mapping
+from copy import copy
 from typing import Final
 
 from msgspec import Struct
@@ -94,10 +95,16 @@ class Policy:
         """Whether no statement has a condition or variable. If all relevant policies are static, a decision depends
         only on principal, action and resource, so it can be cached until the policies change."""
         by_action = _ByAction(statements)
-        self.rules: Final[Mapping[str, Rules]] = by_action
+        self.rules: Mapping[str, Rules] = by_action
         """The rules for each action, such as `kms:Encrypt`."""
         self.memory_bytes: Final = 8 * document.characters + document.read_steps // 5 + by_action.memory_bytes_max
         """An upper bound on the policy's memory use, including its text."""
+
+    def with_rules(self, rules: Mapping[str, Rules]) -> "Policy":
+        """Returns a copy that has other rules, for analyses that make assumptions about conditions."""
+        other = copy(self)
+        other.rules = rules
+        return other
 
     def __repr__(self) -> str:
         return f"Policy({self.kind.value} {self.name})"

@@ -172,6 +172,21 @@ class Resources(Struct, frozen=True, gc=False):
         return matcher.matches(question.resource) != self.are_excluded
 
 
+def keys_tested(test: Test) -> list[tuple[ConditionKey, Operator | None]]:
+    """Returns the condition keys that a test reads, each with the operator if it is compared with fixed values."""
+    if isinstance(test, _Absence):
+        return [(test.key, None)]
+    if not isinstance(test, (_Comparison, Resources)):
+        raise TypeError(test)
+    variable = test.operands.variable
+    keys: list[tuple[ConditionKey, Operator | None]] = [
+        (token.key, None) for template in variable for token in template if isinstance(token, Variable)
+    ]
+    if isinstance(test, _Comparison):
+        keys.append((test.key, None if variable else test.operands.operator))
+    return keys
+
+
 def _parse_operator(written: str) -> tuple[str, Operator | None, bool]:
     """Splits an operator's name into its quantifier, the operator itself (None if unknown), and `IfExists`."""
     quantifier = ALL if written.startswith(ALL) else ANY if written.startswith(ANY) else ""

@@ -238,6 +238,14 @@ _TRAIL_READS: Final = tuple(
     )
 )
 
+def _analysis(name: str, summary: str) -> Operation:
+    """Defines an analysis of a key's permissions. It shows the account's identities, so `kms:*` doesn't allow it."""
+    action, recorded, own = f"keycluster:{name}", ("key_id", "principal_filter", "marker"), Service.KEYCLUSTER
+    return Operation(
+        name, Plane.READ, KeyStates.ANY, KMSInternalException, summary, action, recorded=recorded, service=own
+    )
+
+
 _LIST_NODES: Final = Operation(
     "ListNodes",
     Plane.READ,
@@ -448,6 +456,8 @@ _CATALOGUE: Final = (
     _hsm("RegisterHsmCluster", _WRITE, "Registers an HSM cluster for the account, or updates its members."),
     _hsm("DeregisterHsmCluster", _WRITE, "Deregisters an HSM cluster that no custom key store uses."),
     _hsm("ListHsmClusters", _READ, "Lists the account's HSM clusters."),
+    _analysis("GetKeyAccess", "Lists who can use a key, with the deciding statements and grants (paginated)."),
+    _analysis("PreviewKeyPolicy", "Reports who would gain or lose access under a new key policy (paginated)."),
     _SIMULATE_ACCESS,
     _LIST_NODES,
     *_TRAIL_READS,

@@ -1,14 +1,15 @@
-"""Requests and responses for simulating access decisions, and for listing and revoking role sessions.
+"""Requests and responses for simulating and analysing access decisions, and for listing and revoking role sessions.
 
 They exist only in the native API. Fields are named and encoded like those in operations.py.
 """
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from keycluster.cluster.wire.constraints import Length, Pattern, Range
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 
 ReferenceText = Annotated[str, Length(1, 2_048)]
+ActionText = Annotated[str, Length(5, 128), Pattern(r"^[a-z]+:[A-Za-z]+$")]
 RoleNameText = Annotated[str, Length(1, 64), Pattern(r"^[A-Za-z0-9_+=,.@-]+$")]
 
 
@@ -26,7 +27,7 @@ class SimulateAccessRequest(Shape, frozen=True, kw_only=True):
     Or the access key id of an existing session, to use that session's policies and tags."""
     web_identity_token: Annotated[str, Length(4, 20_000)] | None = None
     """An identity token to simulate the request with, instead of `principal`."""
-    action_name: Annotated[str, Length(5, 128), Pattern(r"^[a-z]+:[A-Za-z]+$")]
+    action_name: ActionText
     """The action as written in policies, for example `kms:Encrypt`."""
     resource: ReferenceText | None = None
     """A key (in any form that requests accept), user, role or alias. Absent if the action has no resource."""
@@ -75,6 +76,120 @@ class SimulateAccessResponse(Shape, frozen=True, kw_only=True):
     """Statements that allow the action on another resource, or under conditions that aren't met."""
     denied_action: str | None = None
     """`sts:TagSession`, if the role could be assumed, but not with session tags."""
+
+
+ALLOWED: Final = "allowed"
+CONDITIONAL: Final = "conditional"
+DENIED: Final = "denied"
+
+
+class AccessCondition(Shape, frozen=True, kw_only=True):
+    """A condition on which access depends."""
+
+    effect: str
+    """`Allow` if meeting the condition can allow a request, `Deny` if it denies the request."""
+    text: str
+    statement: Statement | None = None
+    """The statement that has the condition, if it comes from a policy."""
+    grant_id: str | None = None
+
+
+class AccessDecision(Shape, frozen=True, kw_only=True):
+    access: str
+    """`allowed` or `denied` if that holds for every request, otherwise `conditional`."""
+    reason: str
+    statement: Statement | None = None
+    """The deciding statement. For conditional access, the one that allows a request that meets the conditions."""
+    grant_id: str | None = None
+    conditions: tuple[AccessCondition, ...] = ()
+    has_more_conditions: bool = False
+    """Whether further statements or grants may have conditions that aren't listed."""
+
+
+class ActionAccess(Shape, frozen=True, kw_only=True):
+    """The decision that several actions of one principal share."""
+
+    actions: tuple[str, ...]
+    decision: AccessDecision
+    previous: AccessDecision | None = None
+    """In a preview, the decision under the current key policy."""
+
+
+class PrincipalAccess(Shape, frozen=True, kw_only=True):
+    principal: str
+    """An ARN, or `*` for all accounts that have no entry of their own."""
+    type: str
+    """`root`, `user`, `role`, `service`, `session`, `external` (another account's user, role or session), `account`
+    (the rest of another account) or `anyone`. A role stands for its sessions that have no entry of their own."""
+    access: tuple[ActionAccess, ...]
+
+
+class GetKeyAccessRequest(Shape, frozen=True, kw_only=True):
+    key_id: ReferenceText
+    """The id or ARN of a key in the caller's account."""
+    action_names: Annotated[tuple[ActionText, ...], Length(1, 100)] | None = None
+    """The actions to analyse. The default is all that apply to the key."""
+    principal_filter: ReferenceText | None = None
+    """Selects the principals whose ARN contains this string, ignoring case."""
+    include_denied: bool | None = None
+    """Also lists denied actions, and principals without any access."""
+    marker: ReferenceText | None = None
+    """The previous response's `next_marker`."""
+
+
+class GetKeyAccessResponse(Shape, frozen=True, kw_only=True):
+    key_arn: str
+    actions: tuple[str, ...]
+    principals: tuple[PrincipalAccess, ...]
+    """A page may be empty and not be the last. Its last principal's actions may continue on the next page."""
+    next_marker: str | None = None
+
+
+class RecordedCall(Shape, frozen=True, kw_only=True):
+    """An earlier request, as its audit record describes it."""
+
+    account: Annotated[str, Pattern(r"^[0-9]{12}$")]
+    principal_id: Annotated[str, Length(1, 128), Pattern(r"^[A-Za-z0-9_+=,.@:-]+$")]
+    """The record's `userIdentity.principalId`."""
+    action_name: ActionText
+    encryption_context: dict[str, str] | None = None
+    """The request's encryption context. Absent if it is unknown, and empty if the request had none."""
+    conditions: Annotated[tuple[ConditionKeyValues, ...], Length(0, 20)] | None = None
+    """The known values of other condition keys."""
+
+
+class PreviewKeyPolicyRequest(Shape, frozen=True, kw_only=True):
+    key_id: ReferenceText
+    """The id or ARN of a key in the caller's account."""
+    policy: Annotated[str, Length(0, 131_072)]
+    principal_filter: ReferenceText | None = None
+    """Selects the principals whose ARN contains this string, ignoring case."""
+    calls: Annotated[tuple[RecordedCall, ...], Length(1, 100)] | None = None
+    """Requests to decide under both policies. The response then has `calls` instead of `changes`."""
+    marker: ReferenceText | None = None
+    """The previous response's `next_marker`."""
+
+
+class PolicyProblem(Shape, frozen=True, kw_only=True):
+    message: str
+    line: int
+    """The position in the policy's text. Lines and columns start at 1."""
+    column: int
+
+
+class PreviewKeyPolicyResponse(Shape, frozen=True, kw_only=True):
+    key_arn: str
+    error: PolicyProblem | None = None
+    """The reason why PutKeyPolicy would reject the document. The following fields are then empty."""
+    warnings: tuple[PolicyProblem, ...] = ()
+    """On the first page only."""
+    locks_out_caller: bool = False
+    """Whether the new policy would deny the caller PutKeyPolicy."""
+    changes: tuple[PrincipalAccess, ...] = ()
+    """The decisions that would change, paginated like `GetKeyAccessResponse.principals`."""
+    calls: tuple[ActionAccess, ...] = ()
+    """The decisions for the first of the request's `calls`, at least one. Send the others again."""
+    next_marker: str | None = None
 
 
 class ListRoleSessionsRequest(Shape, frozen=True, kw_only=True):

@@ -21,6 +21,7 @@ from keycluster.node.operations.handlers import (
     identity_reads,
     identity_writes,
     imports,
+    key_access,
     macs,
     oidc_providers,
     policy_reads,

@@ -1,0 +1,405 @@
+"""Decides whether a principal may perform an action on a key always, never, or only under conditions.
+
+A condition is *open* if its outcome depends on the request, or on facts about another account. A decision is monotonic
+in each statement: one more matching Allow never denies a request, and one more matching Deny never allows it. So two
+runs of the real `decide` bound the decisions of all possible requests:
+
+    best case     open Allows and constrained grants match, open Denies don't.  If it denies, every request is denied.
+    worst case    the opposite.                                                 If it allows, every request is allowed.
+
+Anything else is conditional. That includes conditions that contradict each other, since each is assumed separately.
+"""
+
+import json
+from collections.abc import Callable, Mapping
+from dataclasses import replace as replace_field
+from functools import cache, partial
+from typing import Any, Final, NamedTuple
+
+from msgspec.structs import replace
+
+from keycluster.cluster.authorisation.analysis.candidates import ANY_SESSION, Candidate
+from keycluster.cluster.authorisation.grants import GrantQuery, allowing_grant, grantee_in, grantee_names, use
+from keycluster.cluster.authorisation.policy import default_policy, policy_of
+from keycluster.cluster.authorisation.request_context import (
+    FACTS_OF_CALLER,
+    FACTS_OF_TIME,
+    NO_VALUES,
+    Sender,
+    Values,
+    context_of,
+    values_of_key,
+)
+from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.authorisation.sharing import names_account
+from keycluster.cluster.policies import (
+    BETWEEN_ACCOUNTS,
+    KEYS,
+    AccessRequest,
+    ConditionKey,
+    Decision,
+    Policy,
+    PolicyKind,
+    Reason,
+    Source,
+)
+from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBudget
+from keycluster.cluster.policies.compiling import Rule, Rules
+from keycluster.cluster.policies.conditions import Resources, Test, keys_tested
+from keycluster.cluster.policies.deciding import Limit
+from keycluster.cluster.policies.decision import LimitKind
+from keycluster.cluster.policies.operators import OPERATORS, Operator
+from keycluster.cluster.schema.grants import CREATE_GRANT, load_grant, load_grantee, operation_names, operations_of
+from keycluster.cluster.schema.grants import OPERATIONS as GRANT_OPERATIONS
+from keycluster.cluster.schema.operations import OPERATIONS, Service
+from keycluster.cluster.schema.records import AWS_KMS, KeyRecord, RegionRecord
+from keycluster.cluster.schema.services import ROLE_PREFIX
+from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, DENIED, AccessCondition, AccessDecision, Statement
+
+CONDITIONS_MAX: Final = 8
+TEXT_CHARACTERS_MAX: Final = 500
+ACTION_STEPS: Final = 1_500
+"""The cost of looking up one action's rules in one policy. Steps are those of `policies/budget.py`."""
+RUN_STEPS: Final = 10_000
+RULE_STEPS: Final = 1_000
+FORM_STEPS: Final = 4_000
+
+_NO_KEY_POLICY: Final = frozenset({"kms:ListAliases", "kms:RetireGrant"})
+_OF_IMPORTS: Final = frozenset({"kms:GetParametersForImport", "kms:ImportKeyMaterial", "kms:DeleteImportedKeyMaterial"})
+_OF_ACCOUNT: Final = frozenset({"kms:CallerAccount", "aws:PrincipalAccount"})
+_OF_FOREIGN_PRINCIPAL: Final = frozenset(
+    key.name for key in KEYS.values() if key.source is Source.QUESTION and not key.name.startswith("aws:Resource")
+) - {*_OF_ACCOUNT, "kms:TrailingDaysWithoutKeyUsage"}
+_OF_REQUEST: Final = frozenset({*FACTS_OF_CALLER, *FACTS_OF_TIME}) - {"aws:FederatedProvider"}
+_OF_SESSION: Final = frozenset({"aws:FederatedProvider", "aws:PrincipalTag"})
+_EXACT: Final = tuple(one for name, one in OPERATORS.items() if name.startswith("String") and "Equals" in name)
+_FOREIGN: Final = AccessCondition(effect="Allow", text="the principal's own account allows it")
+_ALIAS: Final = AccessCondition(effect="Allow", text="an identity policy allows it on the alias too")
+_TOO_COMPLEX: Final = AccessDecision(
+    access=CONDITIONAL, reason="the policies are too complex to analyse", has_more_conditions=True
+)
+_NO_ALLOWS: Final = frozenset[int]()
+
+
+def actions_on(key: KeyRecord) -> tuple[str, ...]:
+    """Returns the actions that the key's policy decides, except those that a key of its type can't perform."""
+    usable = operation_names(operations_of(key.spec, key.usage))
+    impossible = {f"kms:{name}" for name in GRANT_OPERATIONS if name not in usable} | _NO_KEY_POLICY
+    if key.origin == AWS_KMS:
+        impossible |= _OF_IMPORTS
+    on_keys = (one for one in OPERATIONS.values() if one.service is Service.KMS and one.key_states is not None)
+    actions = (action for one in on_keys for action in (one.action, one.destination_action) if action)
+    return tuple(action for action in dict.fromkeys(actions) if action not in impossible)
+
+
+@cache
+def _keys_of(action: str) -> frozenset[str]:
+    """Returns the condition keys whose values come from the parameters of this action's requests."""
+    return frozenset(key.name for key in KEYS.values() if action in key.actions and key.source is not Source.FIXED)
+
+
+class KnownRequest(NamedTuple):
+    """The known part of a request. Conditions on it aren't open."""
+
+    values: Values = NO_VALUES
+    names: frozenset[str] = frozenset()
+    """The known condition keys, including those known to be absent."""
+    encryption_context: Mapping[str, str] | None = None
+
+
+ANY_REQUEST: Final = KnownRequest()
+
+
+class _Deferred:
+    """Replaces the tests of a rule, and lets the analysis choose their outcome."""
+
+    __slots__ = ("ask", "keys", "policy", "rule")
+
+    def __init__(self, rule: Rule, policy: Policy, ask: Callable[["_Deferred", AccessRequest], bool]) -> None:
+        self.rule, self.policy, self.ask = rule, policy, ask
+        self.keys: list[list[tuple[ConditionKey, Operator | None]]] | None = None
+
+    def holds(self, question: AccessRequest, meter: Meter) -> bool:  # The analysis has its own.
+        return self.ask(self, question)
+
+
+class _DeferredRules(dict[str, Rules]):
+    """A policy's rules by action, with `_Deferred` in place of their tests."""
+
+    def __init__(self, policy: Policy, ask: Callable[[_Deferred, AccessRequest], bool]) -> None:
+        super().__init__()
+        self._policy, self._ask = policy, ask
+        self._rules: dict[int, Rule] = {}
+
+    def __missing__(self, action: str) -> Rules:
+        denies, allows = self._policy.rules[action]
+        rules = self[action] = tuple(map(self._deferred, denies)), tuple(map(self._deferred, allows))
+        return rules
+
+    def _deferred(self, rule: Rule) -> Rule:
+        if rule.tests and id(rule) not in self._rules:
+            self._rules[id(rule)] = replace(rule, tests=(_Deferred(rule, self._policy, self._ask),))
+        return self._rules.get(id(rule), rule)
+
+
+class KeyAnalysis:
+    """Analyses access to one key, for one principal at a time. It is valid for one view of the state."""
+
+    def __init__(self, region: RegionRecord, key: KeyRecord, sender: Sender, services: frozenset[str], work: Meter):
+        """`services` are the service principals that the key policy names. All steps are added to `work`."""
+        self.key, self.work, self.services = key, work, services
+        self.sender, self.values = sender, values_of_key(key)
+        self.arn = key_arn(region, key.account, key.key_id)
+        self.policy = policy_of(key, region.partition)
+        self.text = key.policy or default_policy(key.account, region.partition)
+        self.current: PrincipalAnalysis
+        """The analysis that is running `decide`."""
+        self._views: dict[Policy, Policy] = {}
+        self._statements: dict[str, list[dict[str, Any]]] = {}
+
+    def view(self, policy: Policy) -> Policy:
+        if policy not in self._views:
+            self._views[policy] = policy.with_rules(_DeferredRules(policy, self._holds))
+        return self._views[policy]
+
+    def _holds(self, deferred: _Deferred, question: AccessRequest) -> bool:
+        return self.current.assumed(deferred, question)
+
+    def statement(self, text: str, number: int) -> dict[str, Any]:
+        """Returns a statement of a policy as JSON."""
+        if text not in self._statements:
+            statements = json.loads(text, parse_int=str, parse_float=str)["Statement"]
+            self._statements[text] = statements if isinstance(statements, list) else [statements]
+        return self._statements[text][number - 1]
+
+    def statements_about(self, action: str) -> list[dict[str, Any]]:
+        rules = [rule for rules in self.policy.rules[action] for rule in rules]
+        self.work.spend(RULE_STEPS * len(rules))
+        return [self.statement(self.text, rule.verdict.statement) for rule in rules]
+
+
+class PrincipalAnalysis:
+    """Analyses one principal's access to a key."""
+
+    def __init__(self, of_key: KeyAnalysis, candidate: Candidate, known: KnownRequest = ANY_REQUEST) -> None:
+        self._of_key, self._candidate, self._known, self._work = of_key, candidate, known, of_key.work
+        subject, state, key = candidate.subject, of_key.sender.state, of_key.key
+        principal = subject.principal
+        self._is_foreign = principal.account != key.account
+        self._open_keys = set(_OF_REQUEST)
+        if self._is_foreign:
+            self._open_keys |= _OF_FOREIGN_PRINCIPAL | _OF_SESSION
+            # A service's role in that account may be the caller. Only the key's policy or a grant lets it find the key.
+            may_be_service = (
+                names_account(key, principal.account) if principal.is_root else ROLE_PREFIX in principal.arn
+            )
+            services = of_key.services if may_be_service else ()
+            # The most that its account can allow is what the root needs no identity policy for.
+            names = (*principal.itself, principal.account, *sorted(services))
+            principal = replace_field(principal, type="Account", itself=names)
+        elif principal.type == "AssumedRole":
+            self._open_keys |= _OF_SESSION | ({"aws:userid"} if principal.user_id.endswith(ANY_SESSION) else set())
+        limiting = [policy for limit in subject.limits for policy in limit.policies]
+        self._policies = (of_key.policy, *subject.policies, *limiting)
+        self._texts = dict(zip(self._policies[1:], (record.document for record in candidate.records), strict=False))
+        self._is_static = all(policy.is_static for policy in self._policies)
+        self._subject = replace_field(
+            subject,
+            principal=principal,
+            policies=tuple(map(of_key.view, subject.policies)),
+            limits=tuple(Limit(limit.kind, tuple(map(of_key.view, limit.policies))) for limit in subject.limits),
+        )
+        self._context = context_of(lambda: of_key.sender, of_request=known.values, of_key=of_key.values)
+        self._grantees = cache(partial(grantee_in, state))
+        records = (load_grantee(state, key.key_id, name) for name in grantee_names(candidate.subject.principal))
+        self._forms = [form for record in records if record is not None for form in record.forms]
+        self._testing = Meter(2 * DECISION_STEPS_MAX)
+        self._outcomes: dict[int, bool] = {}
+        self._decisions: dict[tuple[object, ...], tuple[AccessDecision, list[Rules]]] = {}
+        # The assumptions of the current run of `decide`, and the open rules that it has consulted.
+        self._denies_match = False
+        self._failing: frozenset[int] | None = None
+        self._consulted: dict[int, _Deferred] = {}
+
+    def decision(self, action: str) -> AccessDecision:
+        """Returns the same object for actions that the same statements and grants decide in the same way."""
+        rules = [policy.rules[action] for policy in self._policies]
+        self._work.spend(ACTION_STEPS * len(rules))
+        inputs = (
+            *map(id, rules),
+            self._is_foreign and action in BETWEEN_ACCOUNTS,
+            action.endswith("KeyPolicy"),  # `decide` has a special case for repairing a policy.
+            action.endswith("Alias"),
+            self._is_static or _keys_of(action),
+            bool(self._forms) and action,
+        )
+        if inputs not in self._decisions:
+            self._of_key.current, before = self, self._testing.used
+            decision = self._bounded(action, sum(len(denies) + len(allows) for denies, allows in rules))
+            self._work.spend(self._testing.used - before)
+            self._decisions[inputs] = decision, rules  # Keeps the rules alive, so that their ids aren't reused.
+        return self._decisions[inputs][0]
+
+    def _bounded(self, action: str, rules: int) -> AccessDecision:
+        question = self._subject.request(action, self._of_key.arn, self._of_key.key.account, self._context)
+        surely, possibly = self._grants(action)
+        run = partial(self._run, question, rules)
+        best, consulted = run(possibly, _NO_ALLOWS, denies_match=False)
+        if not best.allowed:
+            return _TOO_COMPLEX if best.reason is Reason.OVER_BUDGET else self._decided(DENIED, best)
+        worst = run(surely, None, denies_match=True)[0] if consulted or surely != possibly else best
+        further = [_FOREIGN] if self._is_foreign else []
+        if action.endswith("Alias") and not self._subject.principal.is_root:
+            further.append(_ALIAS)
+        if worst.allowed:
+            decision = self._decided(CONDITIONAL if further else ALLOWED, worst)
+            return replace(decision, conditions=tuple(further))
+        found = {id(one): one for one in consulted if not one.rule.verdict.allowed}
+        conditions, has_more = [], False
+        if not run(surely, None, denies_match=False)[0].allowed:
+            has_more = self._find_allows(partial(run, surely, denies_match=False), found)
+            if surely != possibly and run(possibly, _NO_ALLOWS, denies_match=False, only_grant=True)[0].allowed:
+                conditions.append(self._constraint(action, possibly))
+                wanted = CREATE_GRANT if action == "kms:CreateGrant" else use(action).operations
+                has_more |= sum(form.grants for form in self._forms if form.operations & wanted) > 1
+                found |= {id(one): one for one in self._consulted.values() if self._is_boundary(one.policy)}
+        listed = sorted(found.values(), key=lambda one: not one.rule.verdict.allowed)[:CONDITIONS_MAX]
+        conditions += [self._condition(one, action) for one in listed]
+        return replace(
+            self._decided(CONDITIONAL, best),
+            conditions=(*conditions, *further),
+            has_more_conditions=has_more or len(found) > CONDITIONS_MAX,
+        )
+
+    def _find_allows(
+        self, run: Callable[[frozenset[int]], tuple[Decision, list[_Deferred]]], found: dict[int, _Deferred]
+    ) -> bool:
+        """Adds the open Allows that can lead to access, by making those found so far fail. True if it gave up."""
+        queue, limit = [_NO_ALLOWS], self._work.used + DECISION_STEPS_MAX
+        for number, failing in enumerate(queue):
+            if number > 2 * CONDITIONS_MAX or self._work.used > limit:
+                return True
+            verdict, consulted = run(failing)
+            for one in consulted if verdict.allowed else ():
+                own = one.rule.verdict
+                is_bypassed = verdict.kind is not PolicyKind.IDENTITY and own is not verdict
+                if own.allowed and id(one) not in failing and not (is_bypassed and not self._is_boundary(one.policy)):
+                    found[id(one)] = one
+                    if failing | {id(one)} not in queue:
+                        queue.append(failing | {id(one)})
+        return False
+
+    def _run(
+        self,
+        question: AccessRequest,
+        rules: int,
+        grant: str,
+        failing: frozenset[int] | None,
+        *,
+        denies_match: bool,
+        only_grant: bool = False,
+    ) -> tuple[Decision, list[_Deferred]]:
+        """Runs `decide`, assuming that all open Allows match except `failing`. If that is None, none matches."""
+        self._work.spend(RUN_STEPS + RULE_STEPS * rules)
+        self._denies_match, self._failing, self._consulted = denies_match, failing, {}
+        subject = replace_field(self._subject, policies=()) if only_grant else self._subject
+        verdict = subject.decide(question, self._of_key.view(self._of_key.policy), lambda: grant)
+        return verdict, list(self._consulted.values())
+
+    def assumed(self, deferred: _Deferred, question: AccessRequest) -> bool:
+        """Returns whether a rule matches in the current run. Raises OverBudget."""
+        open_tests = self._open_tests(deferred, question.action)
+        for place, test in enumerate(deferred.rule.tests):
+            if place not in open_tests and not self._holds(test, question):
+                return False
+        if not open_tests:
+            return True
+        self._consulted[id(deferred)] = deferred
+        if not deferred.rule.verdict.allowed:
+            return self._denies_match
+        return self._failing is not None and id(deferred) not in self._failing
+
+    def _holds(self, test: Test, question: AccessRequest) -> bool:
+        # A test that isn't open has the same outcome for all actions.
+        if id(test) not in self._outcomes:
+            if self._testing.used > 2 * DECISION_STEPS_MAX:
+                raise OverBudget
+            self._outcomes[id(test)] = test.holds(question, self._testing)
+        return self._outcomes[id(test)]
+
+    def _open_tests(self, deferred: _Deferred, action: str) -> list[int]:
+        if deferred.keys is None:
+            deferred.keys = list(map(keys_tested, deferred.rule.tests))
+        self._work.spend(RULE_STEPS * len(deferred.keys))
+        return [place for place, keys in enumerate(deferred.keys) if any(self._is_open(*one, action) for one in keys)]
+
+    def _is_open(self, key: ConditionKey, operator: Operator | None, action: str) -> bool:
+        if key.name in _OF_ACCOUNT:  # Accounts that a condition lists are candidates of their own (`named_in`).
+            return self._candidate.type == "anyone" and not any(operator is exact for exact in _EXACT)
+        return key.name not in self._known.names and (key.name in self._open_keys or key.name in _keys_of(action))
+
+    def _grants(self, action: str) -> tuple[str, str]:
+        """Returns the ids of a grant that allows every request, and of one that allows some. Either may be empty."""
+        if not self._forms:
+            return "", ""
+        self._work.spend(RUN_STEPS + FORM_STEPS * len(self._forms))
+        find = partial(allowing_grant, self._grantees, self._of_key.key.key_id, self._candidate.subject.principal)
+        if action == "kms:CreateGrant":  # A grantee can only pass on its grant's operations.
+            return "", find(GrantQuery(CREATE_GRANT, None, exact=True))
+        wanted = use(action, self._known.encryption_context)
+        if wanted.context is None or self._known.encryption_context is not None:
+            return (found := find(wanted)), found
+        surely = find(GrantQuery(wanted.operations, (), exact=False))
+        return surely, surely or find(GrantQuery(wanted.operations, None, exact=True))
+
+    def _constraint(self, action: str, grant_id: str) -> AccessCondition:
+        grant = load_grant(self._of_key.sender.state, self._of_key.key.key_id, bytes.fromhex(grant_id))
+        parts = ["the new grant has only this grant's operations"] if action == "kms:CreateGrant" else []
+        if grant is not None and (grant.constraints.context or grant.constraints.exact):
+            pairs = json.dumps(dict(grant.constraints.context), ensure_ascii=False)
+            parts.append(f"the encryption context {'is' if grant.constraints.exact else 'includes'} {pairs}")
+        return AccessCondition(effect="Allow", text=" and ".join(parts), grant_id=grant_id)
+
+    def _condition(self, deferred: _Deferred, action: str) -> AccessCondition:
+        """Quotes a statement's open tests. They are in the order of the statement's text."""
+        verdict, tests = deferred.rule.verdict, deferred.rule.tests
+        text = self._of_key.text if verdict.kind is PolicyKind.KEY else self._texts[deferred.policy]
+        statement = self._of_key.statement(text, verdict.statement)
+        block = statement.get("Condition", {})
+        written = [(f"{key} {operator}", values) for operator, keys in block.items() for key, values in keys.items()]
+        if isinstance(tests[0], Resources):
+            element = "NotResource" if "NotResource" in statement else "Resource"
+            written.insert(0, (f"the key matches {element}", statement[element]))
+        quoted = " and ".join(
+            f"{written[place][0]} {json.dumps(written[place][1], ensure_ascii=False)}"
+            for place in self._open_tests(deferred, action)
+        )
+        self._work.spend(RUN_STEPS + 10 * len(quoted))
+        limit = LimitKind.BOUNDARY if self._is_boundary(deferred.policy) else None
+        return AccessCondition(
+            effect="Allow" if verdict.allowed else "Deny",
+            text=quoted if len(quoted) <= TEXT_CHARACTERS_MAX else quoted[:TEXT_CHARACTERS_MAX] + "…",
+            statement=self._statement(replace(verdict, limit=limit)),
+        )
+
+    def _is_boundary(self, policy: Policy) -> bool:
+        return bool(self._subject.limits) and policy is self._policies[-1]
+
+    def _decided(self, access: str, verdict: Decision) -> AccessDecision:
+        reason = verdict.reason.value.replace("the resource's policy", "the key policy")
+        if access == CONDITIONAL:
+            reason += " under conditions"
+        statement = self._statement(verdict)
+        return AccessDecision(access=access, reason=reason, statement=statement, grant_id=verdict.grant or None)
+
+    def _statement(self, verdict: Decision) -> Statement | None:
+        if verdict.kind is None:
+            return None
+        is_attached = verdict.kind is PolicyKind.IDENTITY and verdict.limit is None
+        return Statement(
+            policy_type=(verdict.limit or verdict.kind).value,
+            policy_name=verdict.policy,
+            number=verdict.statement,
+            sid=verdict.sid[:TEXT_CHARACTERS_MAX] or None,
+            group=dict(self._candidate.groups).get(verdict.policy) if is_attached else None,
+        )

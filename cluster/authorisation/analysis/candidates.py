@@ -1,0 +1,193 @@
+"""Lists every principal that might have access to a key, in an order that a pagination marker can resume.
+
+The order is: the account's root, the sessions and other accounts' principals that the policies name, the account's
+users, its roles, and the remaining grantees. Another account's users, roles and policies are never read.
+"""
+
+import json
+import re
+from collections.abc import Iterator, Sequence
+from dataclasses import dataclass, replace
+from typing import Final
+
+from keycluster.cluster.authorisation.principal_policies import load_identity_policies
+from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
+from keycluster.cluster.authorisation.sharing import EVERYBODY
+from keycluster.cluster.policies import Document, root, session, user
+from keycluster.cluster.schema.grants import grant_id_in, load_grant
+from keycluster.cluster.schema.groups import groups_of_user
+from keycluster.cluster.schema.identities import (
+    IdentityKind,
+    PolicyRecord,
+    RoleRecord,
+    UserRecord,
+    load_identity,
+    load_role,
+    load_user,
+    role_arn,
+    roles_of,
+    session_arn,
+    user_arn,
+    users_of,
+)
+from keycluster.cluster.schema.records import KeyRecord, StateReader, Table
+
+ANY_SESSION: Final = "*"
+"""The name of the session that stands for a role. It is no valid name, so no statement or grant names it."""
+_BATCH: Final = 16
+_ACCOUNT: Final = re.compile(r'"([0-9]{12})"')
+
+
+@dataclass(frozen=True, slots=True)
+class Candidate:
+    """A principal whose access is analysed."""
+
+    arn: str
+    type: str
+    """See `PrincipalAccess.type`."""
+    subject: Subject
+    """For another account's principal, it has no policies."""
+    records: tuple[PolicyRecord, ...] = ()
+    """The texts of `subject.policies`, followed by the boundary's."""
+    groups: tuple[tuple[str, str], ...] = ()
+    """The ARN of each managed policy that a user has only through a group, with the group's name."""
+
+
+@dataclass(frozen=True, slots=True)
+class Entry:
+    """A place in the list. Its policies are compiled only if it is selected (`Candidates.load`)."""
+
+    position: str
+    arn: str
+    """Empty if this place has no principal, or one that is listed elsewhere."""
+    identity: str
+
+
+class Candidates:
+    """The principals that might have access to one key, under any of the given policies."""
+
+    def __init__(self, state: StateReader, partition: str, key: KeyRecord, named: dict[str, str]) -> None:
+        """`named` comes from `named_in`."""
+        self._state, self._partition, self._key = state, partition, key
+        self._named = {
+            identity: arn
+            for identity, arn in named.items()
+            if identity != key.account and (":" in identity or _account_of(arn) != key.account)
+        }
+
+    def entries(self, start: str = "") -> Iterator[Entry]:
+        """Yields the entries after the position `start`. The first character of a position is its section."""
+        section, after = start[:1], start[1:]
+        if not section:
+            yield Entry("0", root(self._key.account, self._partition).arn, self._key.account)
+        for own, entries in (("1", self._by_policy), ("2", self._users), ("3", self._roles), ("4", self._grantees)):
+            if own >= section:
+                yield from entries(after if own == section else "")
+
+    def _by_policy(self, after: str) -> Iterator[Entry]:
+        for identity in sorted(self._named):
+            if identity > after:
+                yield Entry(f"1{identity}", self._named[identity], identity)
+
+    def _users(self, after: str) -> Iterator[Entry]:
+        while batch := list(users_of(self._state, self._key.account, after=after, limit=_BATCH)):
+            yield from (Entry(f"2{one.name}", user_arn(self._partition, one), one.unique_id) for one in batch)
+            after = batch[-1].name
+
+    def _roles(self, after: str) -> Iterator[Entry]:
+        while batch := list(roles_of(self._state, self._key.account, after=after, limit=_BATCH)):
+            yield from (Entry(f"3{one.name}", role_arn(self._partition, one), one.unique_id) for one in batch)
+            after = batch[-1].name
+
+    def _grantees(self, after: str) -> Iterator[Entry]:
+        """Reads one grant of each grantee, however many it has."""
+        state, key = self._state, self._key
+        prefix = key.key_id.encode()
+        last = prefix + bytes.fromhex(after) if after else None
+        while rows := state.scan(Table.GRANTEES, prefix=prefix, after=last, limit=_BATCH):
+            for row, _ in rows:
+                found = state.scan(Table.GRANTEE_GRANTS, prefix=row, limit=1)
+                grant = load_grant(state, key.key_id, grant_id_in(found[0][0])) if found else None
+                arn, identity = ("", "") if grant is None else (grant.grantee.name, grant.grantee.identity)
+                is_own = _account_of(arn) == key.account and ":" not in identity
+                # A service is listed as its role. An identity that is an ARN matches nobody (`principal_named`).
+                is_new = arn.startswith("arn:") and not is_own and identity != arn and identity not in self._named
+                yield Entry(f"4{row[len(prefix) :].hex()}", arn if is_new else "", identity)
+            last = rows[-1][0]
+
+    def load(self, entry: Entry) -> Candidate | None:
+        """Returns the entry's principal with its policies, or None if it has been deleted."""
+        if _account_of(entry.arn) == self._key.account:
+            return self._own(entry.identity)
+        return self._foreign(entry.arn, entry.identity)
+
+    def caller(self, account: str, principal_id: str) -> Candidate | None:
+        """Returns the principal that an audit record names, or None if it has been deleted."""
+        if account == self._key.account:
+            return self._own(principal_id)
+        if principal_id == account:
+            return self._foreign(root(account, self._partition).arn, account)
+        unique_id, _, name = principal_id.partition(":")
+        known = self._named.get(unique_id, "")
+        unknown = f"arn:{self._partition}:iam::{account}:{'role' if name else 'user'}/{unique_id}"
+        return self._foreign(known if _account_of(known) == account else unknown, principal_id)
+
+    def _own(self, identity: str) -> Candidate | None:
+        state, account, partition = self._state, self._key.account, self._partition
+        if identity == account:
+            principal = root(account, partition)
+            return Candidate(principal.arn, "root", Subject(principal))
+        unique_id, _, name = identity.partition(":")
+        known = load_identity(state, unique_id)
+        if known is None or known.account != account:
+            return None
+        owner: UserRecord | RoleRecord | None
+        owner = (load_user if unique_id.startswith(IdentityKind.USER.value) else load_role)(state, account, known.name)
+        if owner is None:
+            return None
+        principal = principal_for(owner, partition, name or ANY_SESSION)
+        groups: tuple[tuple[str, str], ...] = ()
+        if isinstance(owner, UserRecord):
+            arn, kind = principal.arn, "user"
+            attached = ((policy, group.name) for group in groups_of_user(state, owner) for policy in group.attached)
+            groups = tuple(pair for pair in attached if pair[0] not in owner.attached)
+        elif name:
+            arn, kind = session_arn(partition, owner, name), "session"
+        else:
+            arn, kind = principal.identity_arn, "service" if principal.service else "role"
+        policies = load_identity_policies(state, owner)
+        records = (*policies.inline, *policies.shared, *filter(None, [policies.boundary]))
+        return Candidate(arn, kind, compile_subject(principal, policies), records, groups)
+
+    def _foreign(self, arn: str, identity: str) -> Candidate:
+        if identity == EVERYBODY:
+            return Candidate(EVERYBODY, "anyone", Subject(root("unlisted", self._partition)))
+        account, (unique_id, _, name) = _account_of(arn), identity.partition(":")
+        if identity == account:
+            return Candidate(arn, "account", Subject(root(account, self._partition)))
+        if ":user/" in arn:
+            return Candidate(arn, "external", Subject(user(arn, unique_id)))
+        role = arn if ":iam:" in arn else f"arn:{self._partition}:iam::{account}:role/{arn.split('/')[1]}"
+        principal = replace(session(role, unique_id, name or ANY_SESSION), arn=arn)
+        return Candidate(arn, "external", Subject(principal))
+
+
+def named_in(text: str, document: Document, unique_ids: Sequence[tuple[str, str]], partition: str) -> dict[str, str]:
+    """Maps each principal that a key policy names, in the form of `Principal.itself`, to its ARN.
+
+    If the policy allows `*`, account numbers in conditions count too, so that `*` can stand for all other accounts.
+    """
+    ids, named = dict(unique_ids), {}
+    accounts = {account for statement in document.statements for account in statement.named.accounts}
+    for identity in document.names:
+        if identity.arn in ids:
+            named[ids[identity.arn] + (f":{identity.session}" if identity.session else "")] = identity.arn
+        accounts.add(identity.account)
+    if any(statement.named.everybody and not statement.is_deny for statement in document.statements):
+        named[EVERYBODY] = EVERYBODY
+        accounts.update(_ACCOUNT.findall(json.dumps(json.loads(text, parse_int=str, parse_float=str))))
+    return named | {account: f"arn:{partition}:iam::{account}:root" for account in accounts}
+
+
+def _account_of(arn: str) -> str:
+    return "".join(arn.split(":", 5)[4:5])
