@@ -60,7 +60,7 @@ def located(text: str, error: KmsError) -> PolicyProblem:
             names.add(token.path)
     place = _PLACE.search(error.reason) or _PLACE.search(error.message)
     if place is None:  # A principal that doesn't exist is named without its statement.
-        named = (token for token in tokens if token.text.startswith("arn:") and f"{token.text} " in error.reason)
+        named = (token for token in tokens if token.text.startswith("arn:") and f"{token.text} " in error.explained)
         offset = next((token.offset for token in named if {"Principal", "NotPrincipal"} & set(token.path)), 0)
     else:
         offset = _offset(tokens, int(place[1] or 0), place[2] or "", error.explained)
@@ -79,6 +79,13 @@ def warnings_of(text: str, document: Document) -> tuple[PolicyProblem, ...]:
         )
         for number, key in unknown[:WARNINGS_MAX]
     )
+
+
+def statement_lines(text: str) -> dict[int, int]:
+    """Maps the line on which each statement of a valid policy starts to the statement's number."""
+    starts = [one.offset for one in _tokens(text) if one.text == "{" and not one.is_name and 0 < len(one.path) <= 2]
+    is_list = text[: starts[0]].rstrip().endswith("[") if starts else False
+    return {text.count("\n", 0, start) + 1: number for number, start in enumerate(starts if is_list else starts[:1], 1)}
 
 
 def _offset(tokens: list[_Token], statement: int, element: str, message: str) -> int:

@@ -14,7 +14,7 @@ from keycluster.cli.common.key_kinds import add_kind_options, usage_for
 from keycluster.cli.common.key_names import KEY_HELP, all_aliases, store_id_of, with_key
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
-from keycluster.cli.keys import key_import, key_regions
+from keycluster.cli.keys import key_access, key_import, key_regions
 from keycluster.cli.keys.key_describe import describe
 from keycluster.cli.keys.key_list import list_keys
 
@@ -89,6 +89,7 @@ def _add_key_lookups(commands: "argparse._SubParsersAction[argparse.ArgumentPars
         "--brief", action="store_true", help="show only the key's metadata, which takes a single request"
     )
     _command(commands, "policy", "print a key's policy", _policy)
+    key_access.add_options(_command(commands, "access", "show who can use a key, and why", key_access.show_access))
 
 
 def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -129,6 +130,9 @@ def _add_key_changes(commands: "argparse._SubParsersAction[argparse.ArgumentPars
     )
     put_policy = _command(commands, "put-policy", "replace a key's policy", _put_policy)
     put_policy.add_argument("policy", type=Path, metavar="FILE", help="the key policy, in JSON")
+    put_policy.add_argument(
+        "--preview", action="store_true", help="change nothing; show who would gain or lose access, and affected calls"
+    )
     update = _command(
         commands,
         "update-description",
@@ -276,9 +280,15 @@ def _policy(options: argparse.Namespace, output: Output) -> None:
 
 def _put_policy(options: argparse.Namespace, output: Output) -> None:
     text = read_document(options.policy)
+    if options.preview:
+        key_access.show_preview(options, output, text)
+        return
 
     async def act(client: "KeyClient", key: str) -> str:
-        await client.put_key_policy(key_id=key, policy=text)
+        try:
+            await client.put_key_policy(key_id=key, policy=text)
+        except keycluster.errors.MalformedPolicyDocumentException as error:
+            raise key_access.malformed(options, text, error) from None
         return key
 
     key, name = with_key(options, act)

@@ -39,6 +39,7 @@ from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonic
 from keycluster.cluster.policies import Policy, PolicyKind, read_policy
 from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.schema.commands import PutKeyPolicy
+from keycluster.cluster.schema.operations import OPERATIONS, Service
 from keycluster.cluster.schema.records import KeyRecord, load_access_key
 from keycluster.cluster.state_machine.apply_identities import identities_behind
 from keycluster.cluster.wire import access
@@ -58,6 +59,12 @@ ENTRY_STEPS: Final = 20_000
 PRINCIPAL_STEPS: Final = 40_000
 CHARACTER_STEPS: Final = 50
 """The cost of one character in the response."""
+_KMS_ACTIONS: Final = {
+    action
+    for one in OPERATIONS.values()
+    if one.service is Service.KMS
+    for action in (one.action, one.destination_action)
+}
 _DELETED: Final = access.AccessDecision(access=access.DENIED, reason="the principal has been deleted")
 
 _Cell = tuple[access.AccessDecision, access.AccessDecision | None]
@@ -280,8 +287,8 @@ class _Pages:
 
 def _known(recorded: access.RecordedCall, analysis: KeyAnalysis) -> KnownRequest:
     """Validates a recorded call, and returns its condition values. Raises ValidationException."""
-    if recorded.action_name not in actions_on(analysis.key):
-        raise ValidationException(f"{recorded.action_name} doesn't apply to this key")
+    if recorded.action_name not in _KMS_ACTIONS:
+        raise ValidationException(f"{recorded.action_name} is not an action of KMS")
     conditions = Conditions.read((one.name, one.values) for one in recorded.conditions or ())
     values = dict(conditions.values_for(recorded.action_name, analysis.values))
     values |= {at: given for at, given in conditions.given.items() if at[0] in FACTS_OF_TIME}

@@ -16,6 +16,7 @@ from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.schema.records import KeyUseRecord, MemberState, Table, load_members, member_row, store
 from keycluster.cluster.types import SECOND, ClusterTime, KeyId, NodeId
 from keycluster.cluster.versions import KNOWN
+from keycluster.cluster.wire import access
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
@@ -246,6 +247,8 @@ ON_A_KEY = {
     "GetKeyLastUsage": wire.GetKeyLastUsageRequest,
     "ListAliases": wire.ListAliasesRequest,
     "ListGrants": wire.ListGrantsRequest,
+    "GetKeyAccess": access.GetKeyAccessRequest,
+    "PreviewKeyPolicy": partial(access.PreviewKeyPolicyRequest, policy="{}"),
 }
 
 

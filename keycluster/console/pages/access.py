@@ -1,0 +1,218 @@
+"""The pages "Who can use this key" and "Key policy"."""
+
+import hashlib
+from collections import Counter
+from dataclasses import dataclass
+from typing import Final
+
+from starlette.responses import Response
+
+from keycluster.client import access_reports
+from keycluster.cluster.authorisation.policy_problems import located, statement_lines
+from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, AccessDecision, PrincipalAccess, Statement
+from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
+from keycluster.console.failures import Failure, Outcome, attempt, failure_of
+from keycluster.console.formatting import cli, pretty_json, resource, url
+from keycluster.console.page import Page, Section
+
+SECTION = Section("Access", "/keys")
+
+ROWS_PER_PAGE: Final = 50
+CHANGES_SHOWN_MAX: Final = 200
+VIEWS: Final = {"main": "Main actions", "use": "Cryptographic actions", "all": "All actions"}
+_MAIN: Final = (
+    "Encrypt",
+    "Decrypt",
+    "GenerateDataKey",
+    "Sign",
+    "Verify",
+    "GenerateMac",
+    "VerifyMac",
+    "Decapsulate",
+    "DeriveSharedSecret",
+    "DescribeKey",
+    "CreateGrant",
+    "PutKeyPolicy",
+    "DisableKey",
+    "ScheduleKeyDeletion",
+)
+_USE: Final = (
+    "Encrypt",
+    "Decrypt",
+    "ReEncrypt",
+    "Generate",
+    "Sign",
+    "Verify",
+    "Derive",
+    "Encaps",
+    "Decaps",
+    "GetPublic",
+)
+_TYPES: Final = {
+    "root": "Account root",
+    "user": "User",
+    "role": "Role",
+    "service": "Service",
+    "session": "Role session",
+    "external": "In another account",
+    "account": "Another account",
+    "anyone": "Any account that isn't listed",
+}
+
+
+@dataclass(frozen=True, slots=True)
+class Links:
+    """Names principals, statements and grants, and finds their pages."""
+
+    key_id: str
+
+    def name(self, row: PrincipalAccess) -> str:
+        if row.type == "anyone":
+            return "Anyone"
+        return row.principal.split(":")[4] if row.type == "account" else resource(row.principal)
+
+    def kind(self, row: PrincipalAccess) -> str:
+        return f"In account {row.principal.split(':')[4]}" if row.type == "external" else _TYPES[row.type]
+
+    def principal(self, row: PrincipalAccess) -> str:
+        """Returns the URL of a user or role of the key's account, or ""."""
+        path = row.principal.split("/")
+        if row.type == "session":
+            return url("/identities/roles", path[1])
+        section = {"user": "users", "role": "roles", "service": "roles"}.get(row.type)
+        return url("/identities", section, path[-1]) if section else ""
+
+    def source(self, row: PrincipalAccess | None, statement: Statement | None, grant: str | None) -> tuple[str, str]:
+        """Returns the label and the URL of a statement or grant. Both are empty if there is neither."""
+        if statement is None:
+            href = f"{url('/keys', self.key_id, 'grants', grant_id=grant)}#grant-{grant}"
+            return (f"grant {grant[:12]}…", href) if grant else ("", "")
+        place = f"statement {statement.number}" + (f" ({statement.sid})" if statement.sid else "")
+        name = statement.policy_name
+        if statement.policy_type == "key policy":
+            return f"key policy, {place}", f"{url('/keys', self.key_id, 'policy')}#statement-{statement.number}"
+        inline, _, group = name.partition(" of group ")
+        if name.startswith("arn:"):
+            href = url("/identities/policies/view", arn=name)
+            name = name.rpartition("/")[2] + (f" of group {statement.group}" if statement.group else "")
+        else:
+            owner = url("/identities/groups", group) if group else "" if row is None else self.principal(row)
+            href = owner and f"{owner}#policy-{inline}"
+        return f"{statement.policy_type} {name}, {place}", href
+
+
+@dataclass(frozen=True, slots=True)
+class Row:
+    entry: PrincipalAccess
+    cells: dict[str, tuple[AccessDecision, int]]
+    """Each action's decision, with its index in `entry.access`."""
+
+
+@SECTION.get("/keys/{key_id}/access")
+async def who_can_use(page: Page) -> Response:
+    key_id, view = page.path["key_id"], page.query.choice("view", VIEWS, "main")
+    if not page.is_fragment and "part" not in page.query:
+        return page.render("access/matrix.html", key_id=key_id, views=list(VIEWS.items()), view=view)
+    search, everybody = page.query.text("principal"), "all" in page.query
+    report = await access_reports.key_access(page.client, key_id, principal_filter=search or None, include_denied=True)
+    columns = [action for action in report.actions if _is_shown(action.removeprefix("kms:"), view)]
+    rows = [
+        Row(entry, {action: (one.decision, place) for place, one in enumerate(entry.access) for action in one.actions})
+        for entry in report.principals
+    ]
+    rows = [row for row in rows if len(row.cells) == len(report.actions)]  # Unless deleted between two pages.
+    best = [_best(row.entry) for row in rows]
+    listed = [row for row, access in zip(rows, best, strict=True) if everybody or access]
+    start = page.query.integer("start", 0)
+    return page.render(
+        "access/matrix_table.html" if page.is_fragment else "access/matrix_page.html",
+        key_id=key_id,
+        links=Links(key_id),
+        columns=columns,
+        rows=listed[start : start + ROWS_PER_PAGE],
+        counts=Counter(best),
+        outside=sum(row.entry.type in ("account", "external", "anyone") and bool(_best(row.entry)) for row in rows),
+        next_start=start + ROWS_PER_PAGE if start + ROWS_PER_PAGE < len(listed) else None,
+        command=cli("key", "access", key_id, principal=search, all=everybody),
+    )
+
+
+def _is_shown(action: str, view: str) -> bool:
+    return view == "all" or (action in _MAIN if view == "main" else action.startswith(_USE))
+
+
+def _best(entry: PrincipalAccess) -> str:
+    """Returns the principal's highest level of access, or "" if it has none."""
+    levels = {one.decision.access for one in entry.access}
+    return ALLOWED if ALLOWED in levels else CONDITIONAL if CONDITIONAL in levels else ""
+
+
+@SECTION.get("/keys/{key_id}/policy")
+async def show_policy(page: Page) -> Response:
+    current = await attempt(_current_policy(page))
+    if current.failure is not None and not current.failure.is_denied:
+        return page.render("error.html", failure=current.failure)
+    text = current.value or ""
+    return _editor(page, current, text if "\n" in text else pretty_json(text), _digest(text), failure=current.failure)
+
+
+@SECTION.post("/keys/{key_id}/policy")
+async def edit_policy(page: Page) -> Response:
+    """Previews or saves the form's policy. After any failure the page shows the user's text again."""
+    key_id, text = page.path["key_id"], page.form.raw("policy")
+    current = await attempt(_current_policy(page))
+    base = page.form.text("base") if current.value is None else _digest(current.value)
+    is_stale = page.form.text("base") != base
+    # The text must be saved as it was previewed, and over the policy that it was compared with.
+    if page.form.text("intent") == "save" and page.form.text("previewed") == _digest(text) and not is_stale:
+        saved = await attempt(_save(page, text))
+        if saved.failure is None and saved.value is None:
+            command = cli("key", "put-policy", key_id, "policy.json")
+            return page.redirect(url("/keys", key_id, "policy"), "The key policy is saved.", command)
+        failure = saved.failure or failure_of(saved.value or Exception())
+        problem = None if saved.value is None else located(text, saved.value)
+        return _editor(page, current, text, base, failure=failure, problem=problem, is_previewed=True)
+    preview = await attempt(access_reports.policy_preview(page.client, key_id, text))
+    problem = None if preview.value is None else preview.value.error
+    calls = None
+    if preview.value is not None and problem is None:
+        calls = await attempt(access_reports.recent_calls(page.client, preview.value.key_arn, text))
+    values = {"preview": preview, "problem": problem, "calls": calls, "is_stale": is_stale}
+    return _editor(page, current, text, base, failure=None, is_previewed=problem is None, **values)
+
+
+async def _current_policy(page: Page) -> str:
+    return (await page.client.get_key_policy(key_id=page.path["key_id"])).policy or ""
+
+
+async def _save(page: Page, text: str) -> MalformedPolicyDocumentException | None:
+    try:
+        await page.client.put_key_policy(key_id=page.path["key_id"], policy=text)
+    except MalformedPolicyDocumentException as error:
+        return error
+    return None
+
+
+def _editor(
+    page: Page, current: Outcome[str], text: str, base: str, *, failure: Failure | None, **values: object
+) -> Response:
+    key_id, stored = page.path["key_id"], pretty_json(current.value or "")
+    defaults = {"preview": None, "problem": None, "calls": None, "is_stale": False, "is_previewed": False}
+    return page.render(
+        "access/policy.html",
+        failure=failure,
+        key_id=key_id,
+        links=Links(key_id),
+        text=text,
+        digest=_digest(text),
+        base=base,
+        stored=stored.split("\n") if stored else [],
+        statements=statement_lines(stored),
+        direction=access_reports.direction,
+        changes_max=CHANGES_SHOWN_MAX,
+        **(defaults | values),
+    )
+
+
+def _digest(text: str) -> str:
+    return hashlib.sha256(text.encode()).hexdigest()

@@ -1,0 +1,52 @@
+"""The access matrix and the policy editor."""
+
+import json
+
+import pytest
+
+from tests.support.policy_region import allow, policy
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def scene(site):
+    account = site.new_account()
+    alice = account.user("alice")
+    root, user = allow("kms:*", account.id), allow("kms:Encrypt", f"arn:aws:iam::{account.id}:user/alice", Sid="<b>")
+    key = account.client.create_key(policy=policy(root, user)).key_metadata.key_id
+    return account, alice, key, root
+
+
+def test_a_cell_links_to_its_statement(site, scene):
+    account, _, key, _ = scene
+    browser = site.log_in(account.root)
+    view = browser.fragment(f"/keys/{key}/access")
+    assert view.rows("Access matrix")[1][1:3] == ["Yes", "No"]
+    assert "statement 2 (<b>)" in view.text
+    assert any(link.attributes["href"] == f"/keys/{key}/policy#statement-2" for link in view.dom.all("a"))
+    assert browser.get(f"/keys/{key}/policy").dom.all("span", id="statement-2")
+
+
+def test_a_user_without_the_permission_sees_no_principals(site, scene):
+    _, alice, key, _ = scene
+    view = site.log_in(alice).fragment(f"/keys/{key}/access")
+    assert "keycluster:GetKeyAccess" in view.text
+    assert not view.rows()
+
+
+def test_the_editor_saves_only_a_previewed_text_over_an_unchanged_policy(site, scene):
+    account, _, key, root = scene
+    view = site.log_in(account.root).get(f"/keys/{key}/policy").submit("Preview changes", policy='{\n"Statement": x}')
+    assert "Line 2, column 14" in view.text
+    view = view.submit("Preview changes", policy=policy(root))
+    assert view.rows("Changes")[0][1:3] == ["Loses", "Encrypt"]
+    other = policy(root | {"Sid": "Other"})
+    assert "nothing is saved yet" in view.submit("Save policy", policy=other).text
+    assert "alice" in account.client.get_key_policy(key_id=key).policy
+    account.client.put_key_policy(key_id=key, policy=other)
+    view = view.submit("Save policy")
+    assert "has changed since you opened it" in view.text
+    assert account.client.get_key_policy(key_id=key).policy == other
+    assert "is saved" in view.submit("Save policy").text
+    assert json.loads(account.client.get_key_policy(key_id=key).policy)["Statement"] == [root]
