@@ -15,6 +15,7 @@ WITH_ALIAS = {
     "key describe KEY": "key describe {aes}",
     "key policy KEY": "key policy {aes} > policy.json",
     "key put-policy KEY": "key put-policy {aes} policy.json",
+    "key access KEY": "key access {aes}",
     "key disable KEY": "key disable {aes}",
     "key schedule-deletion KEY": "key schedule-deletion {aes}",
     "key cancel-deletion KEY": "key cancel-deletion {aes}",
