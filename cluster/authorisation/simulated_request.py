@@ -254,6 +254,8 @@ class SimulatedRequest:
         operation = _ACTIONS.get(action)
         if operation is None or action == "kms:RetireGrant":
             raise ValidationException(f"{action} can't be simulated: it isn't decided by policies alone")
+        if operation.service is Service.KEYCLUSTER and operation.key_states is not None and resource not in (None, "*"):
+            return self._on_own_key(resource or "")
         is_on_key = operation.service is Service.KMS and operation.key_states is not None
         if not is_on_key or action in _NO_KEY_POLICY:
             return self._on(self._resource())
@@ -277,13 +279,21 @@ class SimulatedRequest:
             raise ValidationException(f"{action} needs a user, role, group or policy as its resource")
         return find_principal(self.state, self.region, self.who.caller, resource)[0]
 
-    def _on(self, resource: str) -> SimulationResult:
+    def _on(self, resource: str, of_key: Values = NO_VALUES) -> SimulationResult:
         """Simulates an action on a resource that has no policy of its own."""
         subject, action = self.who.subject, self.asked.action
         of_request = {**values_of_command(_PLAIN.get(action)), **self.asked.conditions.values_for(action, NO_VALUES)}
-        of_target = NO_VALUES if self.asked.target is None else self.asked.target[1]
+        of_target = of_key if self.asked.target is None else self.asked.target[1]
         question, verdict = judge_on(subject, action, resource, self._context(of_request, of_target))
         return SimulationResult(question, verdict, subject.policies, subject.limits)
+
+    def _on_own_key(self, reference: str) -> SimulationResult:
+        """Simulates an action on a key that only identity policies decide."""
+        try:
+            key = resolve(self.state, reference, self.who.caller, self.region, action=self.asked.action, aliases=True)
+        except HiddenKeyDenied:
+            return self._hidden(reference)
+        return self._on(key_arn(self.region, key.account, key.key_id), values_of_key(key))
 
     def _on_role(self, reference: str) -> SimulationResult:
         """Simulates assuming a role, which depends on its trust policy and on the principal's identity policies."""

@@ -238,6 +238,7 @@ _TRAIL_READS: Final = tuple(
     )
 )
 
+
 def _analysis(name: str, summary: str) -> Operation:
     """Defines an analysis of a key's permissions. It shows the account's identities, so `kms:*` doesn't allow it."""
     action, recorded, own = f"keycluster:{name}", ("key_id", "principal_filter", "marker"), Service.KEYCLUSTER

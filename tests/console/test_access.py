@@ -1,10 +1,13 @@
-"""The access matrix and the policy editor."""
+"""The access matrix and the policy editor, and their CLI commands."""
 
 import json
+import subprocess
+import sys
 
 import pytest
 
 from tests.support.policy_region import allow, policy
+from tests.support.region.delivered_events import delivered
 
 pytestmark = pytest.mark.slow
 
@@ -50,3 +53,37 @@ def test_the_editor_saves_only_a_previewed_text_over_an_unchanged_policy(site, s
     assert account.client.get_key_policy(key_id=key).policy == other
     assert "is saved" in view.submit("Save policy").text
     assert json.loads(account.client.get_key_policy(key_id=key).policy)["Statement"] == [root]
+
+
+def test_the_cli_previews_changes_and_recent_calls(site, scene, tmp_path):
+    account, alice, key, root = scene
+    previewer = account.user("previewer", allow(["keycluster:PreviewKeyPolicy", "kms:GetKeyPolicy", "kms:ListGrants"]))
+
+    def run(credentials, *arguments):
+        endpoints = site.region.read() | {
+            "access_key_id": credentials.access_key_id,
+            "secret_access_key": credentials.secret_access_key,
+        }
+        file = site.region.endpoints_file.with_name(f"{account.id}.json")
+        file.write_text(json.dumps(endpoints))
+        command = [sys.executable, "-m", "keycluster", "key", *arguments, "--endpoints", str(file)]
+        done = subprocess.run(command, capture_output=True, text=True, timeout=120, cwd=tmp_path, check=False)
+        print(done.stdout, done.stderr)
+        return done.stdout + done.stderr
+
+    for team in ("red", "blue", "blue"):
+        site.client(alice).encrypt(key_id=key, plaintext=b"x", encryption_context={"team": team})
+    delivered(site.operator.client, account.client, 3, key=key, operation="Encrypt")
+    red = {"StringEquals": {"kms:EncryptionContext:team": "red"}}
+    text = policy(root, allow("kms:Encrypt", f"arn:aws:iam::{account.id}:user/alice", Condition=red))
+    (tmp_path / "new.json").write_text(text)
+    (tmp_path / "bad.json").write_text(json.dumps(json.loads(text), indent=2).replace("Allow", "allow"))
+    shown = run(account.root, "put-policy", key, "new.json", "--preview")
+    assert 'if kms:EncryptionContext:team StringEquals "red"' in shown
+    assert "would be denied: 2 x kms:Encrypt" in shown
+    shown = run(previewer, "put-policy", key, "new.json", "--preview")
+    assert all(part in shown for part in ("loses", "locks you out", "recent calls were not checked"))
+    assert "line 5, column 7" in run(account.root, "put-policy", key, "bad.json")
+    assert 'by key policy, statement 2 "<b>"' in run(account.root, "access", key, "--action", "Encrypt")
+    view = site.log_in(account.root).get(f"/keys/{key}/policy").submit("Preview changes", policy=text)
+    assert view.rows("Affected calls")[0][:3] == ["user/alice", "Encrypt", "2"]

@@ -144,6 +144,7 @@ _REQUESTS: dict[str, Callable[[Ask, str], Members]] = {
     "GenerateMac": _with(Message=MESSAGE, MacAlgorithm="HMAC_SHA_256"),
     "GetParametersForImport": _with(**WRAPPING),
     "ImportKeyMaterial": lambda ask, key: import_request(ask, key, material_of(SYMMETRIC)) | FOR_EVER,
+    "PreviewKeyPolicy": lambda _, key: {"KeyId": key, "Policy": policy(allow("kms:*", _root(key)))},
     "PutKeyPolicy": lambda _, key: {"KeyId": key, "Policy": policy(allow("kms:*", _root(key)))},
     "ReEncrypt": lambda ask, key: {"SourceKeyId": key, "DestinationKeyId": new_key(ask), **_blob(ask, key)},
     "ReplicateKey": _with(ReplicaRegion="eu-west-1"),

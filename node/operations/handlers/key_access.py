@@ -44,6 +44,7 @@ from keycluster.cluster.schema.records import KeyRecord, load_access_key
 from keycluster.cluster.state_machine.apply_identities import identities_behind
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.errors import (
+    AccessDeniedException,
     InvalidMarkerException,
     KmsError,
     KMSInternalException,
@@ -143,7 +144,11 @@ def _is_abridged(decision: access.AccessDecision) -> bool:
 
 
 def _authorised_key(call: Invocation, reference: str) -> KeyRecord:
-    key = call.own_record(reference)
+    try:
+        key = call.own_record(reference)
+    except AccessDeniedException:  # It is another account's key, whose owner gets a copy of the audit record.
+        call.details.denied_reference = reference
+        raise
     arn = key_arn(call.node.region_record, key.account, key.key_id)
     call.authorise_on(arn, values_of_key(key))
     for action in ("kms:GetKeyPolicy", "kms:ListGrants"):

@@ -69,7 +69,7 @@ NEED_EARLIER_USE = ("Decrypt", "ReEncrypt", "RetireGrant", "RevokeGrant", "Verif
 
 def test_table_has_every_operation_on_a_key() -> None:
     """No operation is without a rule, and none has a rule that the table lacks."""
-    on_key = {name for name, operation in OPERATIONS.items() if operation.key_states is not None}
+    on_key = {name for name, operation in OPERATIONS.items() if operation.key_states is not None and operation.is_aws}
     assert {cell[0] for cell in CELLS} == on_key
     assert (len(on_key), len(CELLS)) == (46, 314)
 

@@ -83,7 +83,7 @@ CELLS = [
 
 
 def test_table_has_every_operation_on_a_key():
-    assert {cell[0] for cell in CELLS} == {name for name, one in OPERATIONS.items() if one.key_states is not None}
+    assert {cell[0] for cell in CELLS} == {name for name, one in OPERATIONS.items() if one.key_states and one.is_aws}
 
 
 @pytest.mark.slow

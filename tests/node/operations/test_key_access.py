@@ -14,7 +14,8 @@ from tests.support.policy_region import allow, deny, policy
 
 pytestmark = pytest.mark.slow
 
-POLICY_SETS = 200 if FULL else 6
+BATCHES, BATCH_SIZE = (20, 10) if FULL else (1, 6)
+"""Each batch of policy sets gets a new node, because `audited_node` has a time limit."""
 DENIED = "AccessDeniedException"
 ADMIN = allow(["kms:PutKeyPolicy", "kms:GetKeyPolicy", "kms:ListGrants", "kms:CreateGrant"], OWNER)
 ACTIONS = ("Encrypt", "GenerateDataKey", "DescribeKey", "ListResourceTags", "EnableKey")
@@ -141,10 +142,16 @@ def random_statement(draw, names=()):
     return statement
 
 
-@pytest.mark.timeout(1800)
-def test_the_matrix_and_the_preview_agree_with_real_calls(world):
-    counts = Counter()
-    for seed in range(POLICY_SETS):
+@pytest.fixture
+def new_world(tmp_path):
+    with audited_node(tmp_path) as node:
+        yield World(node)
+
+
+@pytest.mark.parametrize("batch", range(BATCHES))
+def test_the_matrix_and_the_preview_agree_with_real_calls(new_world, batch):
+    world, counts = new_world, Counter()
+    for seed in range(batch * BATCH_SIZE, (batch + 1) * BATCH_SIZE):
         draw = random.Random(seed)
         world.set_policies(lambda draw=draw: policy(*(random_statement(draw) for _ in range(draw.randint(1, 3)))))
         first, second = ([random_statement(draw, world.names) for _ in range(draw.randint(2, 6))] for _ in range(2))
@@ -173,7 +180,7 @@ def test_the_matrix_and_the_preview_agree_with_real_calls(world):
                     allowed = world.may(caller, action, key, context, source)
                     counts[cell, allowed] += 1
                     assert cell != ("denied" if allowed else "allowed"), (seed, caller.principal, action, context)
-    print(f"\n{POLICY_SETS} policy sets, {counts.total()} calls by cell and outcome: {dict(counts)}")
+    print(f"\n{BATCH_SIZE} policy sets, {counts.total()} calls by cell and outcome: {dict(counts)}")
     assert len(counts) == 4
     assert counts["conditional", True] + counts["conditional", False] < counts.total() / 2
 
@@ -223,11 +230,12 @@ def test_only_an_identity_policy_gives_the_permission(world, operation):
     world.clear()
     key, closed = world.key(allow("*", {"AWS": [world.bob.principal, GUEST]})), world.key()
     fields = {"Policy": policy(ADMIN)} if operation == "PreviewKeyPolicy" else {}
-    own = allow(f"keycluster:{operation}")
+    own = allow(f"keycluster:{operation}", Resource=[key, closed])
     world.set_policies(lambda: policy(allow(["kms:*", "iam:*"])))
     assert world.node.call(world.bob, operation, KeyId=key, **fields).code == DENIED
     world.set_policies(lambda: policy(own))
     assert not world.node.call(world.bob, operation, KeyId=key, **fields).code
+    assert world.ask("SimulateAccess", Principal="user/bob", ActionName=own["Action"], Resource=key)["Allowed"]
     assert world.node.call(world.bob, operation, KeyId=closed, **fields).code == DENIED
     assert world.node.call(world.node.root(GUEST), operation, KeyId=key, **fields).code == DENIED
 
