@@ -4,5 +4,6 @@
 - `pages`: searches one page of an account's events, newest first, with bounded work
 - `matching`: the filters of `LookupEvents`
 - `summaries`: a cache of each file's times and terms, with which a search skips files
+- `file_cache`: a cache of the large files that were searched last
 - `usage_report`, `verification`: the reports of `GetUsage` and `VerifyTrail`
 """

@@ -7,20 +7,21 @@ the state of the search, so any node with the same store can continue it.
 
 import heapq
 import time
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
-from datetime import date, datetime
+from collections import Counter
+from collections.abc import Iterable, Iterator, Sequence
+from datetime import date
 from typing import Final, NamedTuple
 
 import msgspec
-from msgspec import Raw, Struct
+from msgspec import Struct
 
 from keycluster.cluster.wire.trail import EventCount, LookupEventsRequest, LookupEventsResponse
 from keycluster.node.audit.lookup_messages import SearchPage
+from keycluster.node.audit_tools.lookup.file_cache import FileCache, SplitFile
 from keycluster.node.audit_tools.lookup.matching import NEVER, EventFilter, describe, moment_of
-from keycluster.node.audit_tools.lookup.summaries import Summaries, second_of
+from keycluster.node.audit_tools.lookup.summaries import Summaries
 from keycluster.node.audit_tools.reading.catalogue import UNLOGGED_WRITES, WRITES
-from keycluster.node.audit_tools.reading.events import Event, Time, decode_event, is_plain, split_records
+from keycluster.node.audit_tools.reading.events import Event, decode_event, is_plain
 from keycluster.node.audit_tools.reading.files import FILE_SPAN, DamagedFile, TrailFile, newest_in
 from keycluster.node.audit_tools.reading.sources import RECORDS, ROOT, FileTooLarge, Source, Span
 
@@ -87,23 +88,25 @@ class _Match(NamedTuple):
     text: bytes
 
 
-class _Dated(Struct, frozen=True, gc=False):
-    time: Time = msgspec.field(name="eventTime")
-
-
-class _DatedFile(Struct, frozen=True, gc=False):
-    records: list[_Dated] = msgspec.field(name="Records")
-
-
-_DATED_FILE: Final = msgspec.json.Decoder(_DatedFile)
-
-
 def search_page(
-    files: AccountFiles, summaries: Summaries, request: LookupEventsRequest, cursor: str, *, seconds: float
+    files: AccountFiles,
+    summaries: Summaries,
+    request: LookupEventsRequest,
+    cursor: str,
+    *,
+    seconds: float,
+    cache: FileCache | None = None,
 ) -> SearchPage:
     """Returns the page after `cursor`. Raises `NeverMatches`, OSError and `SourceFailed`."""
     previous = msgspec.json.decode(cursor, type=Cursor) if cursor else Cursor()
-    page = _Page(files, summaries, EventFilter(request), previous, time.monotonic() + seconds)
+    page = _Page(
+        files,
+        summaries,
+        EventFilter(request),
+        previous,
+        deadline=time.monotonic() + seconds,
+        cache=cache or FileCache(),
+    )
     try:
         if request.interval_seconds:
             return page.counts(request.interval_seconds)
@@ -114,13 +117,21 @@ def search_page(
 
 class _Page:
     def __init__(
-        self, files: AccountFiles, summaries: Summaries, wanted: EventFilter, cursor: Cursor, deadline: float
+        self,
+        files: AccountFiles,
+        summaries: Summaries,
+        wanted: EventFilter,
+        cursor: Cursor,
+        *,
+        deadline: float,
+        cache: FileCache,
     ) -> None:
         self._files = files
         self._summaries = summaries
         self._wanted = wanted
         self._cursor = cursor
         self._deadline = deadline
+        self._cache = cache
         self._work = 0
         self._unreadable = 0
         self._listed = cursor.listed
@@ -231,41 +242,33 @@ class _Page:
     def _matches(self, file: TrailFile) -> Iterator[tuple[int, list[_Match]]]:
         """Yields the file's matches second by second, newest first, and decodes them only then. Raises OSError."""
         wanted = self._wanted
+        last = min(wanted.last, self._cursor.returned[0])
         try:
-            by_second = self._candidates(file)
-            for second in sorted(by_second, reverse=True):
-                if wanted.first <= second <= min(wanted.last, self._cursor.returned[0]):
-                    decoded = [(decode_event(text), text) for text in map(bytes, by_second[second])]
-                    if matches := [(event, text) for event, text in decoded if wanted.matches(event)]:
-                        yield second, [_Match(_position(event, second), event, text) for event, text in matches]
+            if (split := self._split(file)) is None:
+                return
+            for second in sorted((one for one in split.by_second if wanted.first <= one <= last), reverse=True):
+                texts: Iterable[bytes] = map(bytes, records := split.by_second[second])
+                if wanted.has_words and split.is_plain:
+                    texts = filter(wanted.may_match, texts) if wanted.may_match(b"".join(records)) else ()
+                decoded = [(decode_event(text), text) for text in texts]
+                if matches := [(event, text) for event, text in decoded if wanted.matches(event)]:
+                    yield second, [_Match(_position(event, second), event, text) for event, text in matches]
         except FileNotFoundError:  # Retention has deleted it.
             return
         except (DamagedFile, FileTooLarge):
             self._unreadable += 1
 
-    def _candidates(self, file: TrailFile) -> dict[int, list[Raw]]:
-        """Returns the JSON of the records that may match, by second. Raises OSError and `DamagedFile`."""
+    def _split(self, file: TrailFile) -> SplitFile | None:
+        """Returns the file's records, or None if none can match. Raises OSError and `DamagedFile`."""
         self._work += FILE_WORK
+        if (cached := self._cache.get(file)) is not None:
+            self._work += cached.size
+            return cached
         content = file.read()
         self._work += len(content)
-        has_words = self._wanted.has_words and is_plain(content)
-        if has_words and not self._wanted.may_match(content):
-            return {}
-        texts = split_records(content)
-        if has_words:
-            texts = [text for text in texts if self._wanted.may_match(bytes(text))]
-            content = b'{"Records":[' + b",".join(texts) + b"]}"
-        try:
-            dated = _DATED_FILE.decode(content).records
-        except msgspec.MsgspecError as error:
-            raise DamagedFile(str(error)) from None
-        by_time = defaultdict[datetime, list[Raw]](list)
-        for record, text in zip(dated, texts, strict=True):
-            by_time[record.time].append(text)
-        by_second = defaultdict[int, list[Raw]](list)
-        for moment, group in by_time.items():
-            by_second[second_of(file, moment)] += group
-        return by_second
+        if self._wanted.has_words and is_plain(content) and not self._wanted.may_match(content):
+            return None
+        return self._cache.split(file, content)
 
 
 def _position(event: Event, second: int) -> Position:

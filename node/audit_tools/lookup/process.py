@@ -34,6 +34,7 @@ from keycluster.node.audit.lookup_messages import (
     Task,
     Verify,
 )
+from keycluster.node.audit_tools.lookup.file_cache import FileCache
 from keycluster.node.audit_tools.lookup.pages import AccountFiles, search_page
 from keycluster.node.audit_tools.lookup.summaries import Summaries
 from keycluster.node.audit_tools.reading.events import decode_events
@@ -45,6 +46,8 @@ from keycluster.node.system.helper_process import has_message, receive_message, 
 MEMORY_BYTES_MAX: Final = 2 << 30
 QUIET_S: Final = 0.2
 """Summarising begins this long after a search, so that it doesn't delay the request for the next page."""
+CACHED_S: Final = 120.0
+"""The idle time after which the process frees its cached files."""
 SUMMARISED_RECORDS_MAX: Final = 2_000_000
 SUMMARISED_FILES_MAX: Final = 30_000
 """Only an account's newest files are summarised, up to either limit."""
@@ -88,6 +91,7 @@ class Worker:
         self._resources = resources
         self._source: Source | None = None
         self._summaries = Summaries()
+        self.cache = FileCache()
         self._summarising = deque[tuple[str, Iterator[None]]]()
         """The accounts whose files are being summarised. They take turns, file by file."""
 
@@ -120,7 +124,9 @@ class Worker:
 
     def _search(self, task: Task, search: Search) -> Reply:
         files = AccountFiles(self._open(task.store), task.region, search.account)
-        page = search_page(files, self._summaries, search.request, search.cursor, seconds=task.seconds)
+        page = search_page(
+            files, self._summaries, search.request, search.cursor, seconds=task.seconds, cache=self.cache
+        )
         if all(account != search.account for account, _ in self._summarising):
             self._summarising.append((search.account, self._summarise(files)))
         return page
@@ -204,6 +210,8 @@ def main() -> None:
             if not has_message(QUIET_S):
                 while worker.summarise_next() and not has_message(0):
                     pass
+            if not has_message(CACHED_S):
+                worker.cache.clear()
 
 
 if __name__ == "__main__":

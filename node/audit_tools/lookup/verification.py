@@ -36,8 +36,10 @@ def verification_report(
     removed = check_notes(list(notes_in(source)), keys).signed_until(region, account)
     if removed > since:
         since = _midnight(removed) + timedelta(days=1)
-    noted = newest and NotedDigest(account, newest.name, "", newest.sha256.hex(), newest.signature.hex())
-    head = None if noted is None else TrailHead(region, "", (noted,))
+    head = None
+    if newest is not None:
+        noted = NotedDigest(account, newest.name, "", newest.sha256.hex(), newest.signature.hex())
+        head = TrailHead(region, "", (noted,))
     files = TrailFiles([source], since=since.date(), accounts={account, REGION_ACCOUNT})
     report = check_trail(files, keys=keys, head=head, since=since, progress=progress, region=region)
     digests, logs = f"{ROOT}{account}/{DIGESTS}/{region}/", f"{ROOT}{account}/{RECORDS}/{region}/"

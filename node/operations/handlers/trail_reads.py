@@ -160,13 +160,15 @@ def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsag
 def verify_trail(call: Invocation, request: trail.VerifyTrailRequest) -> trail.VerifyTrailResponse:
     call.authorise()
     account, key = call.caller.account, load_digest_key(call.node.view)
-    digest = load_audit_chain(call.node.view, account).newest
+    newest = None
+    if (digest := load_audit_chain(call.node.view, account).newest) is not None:
+        newest = NewestDigest(digest_name(call.node.region, account, digest), digest.sha256, digest.signature)
     question = Verify(
         account,
         call.node.now() / SECOND,
         request.days or DAYS_DEFAULT,
         None if key is None else key.public_key,
-        digest and NewestDigest(digest_name(call.node.region, account, digest), digest.sha256, digest.signature),
+        newest,
     )
     report = _ask(call, question, ReportParts)
     result = report.part(VERIFICATION, trail.VerifyTrailResponse)

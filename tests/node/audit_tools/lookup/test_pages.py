@@ -6,7 +6,7 @@ import random
 import pytest
 
 from keycluster.cluster.wire.trail import LookupAttribute, LookupEventsRequest
-from keycluster.node.audit_tools.lookup import pages
+from keycluster.node.audit_tools.lookup import file_cache, pages
 from keycluster.node.audit_tools.lookup.matching import EventFilter
 from keycluster.node.audit_tools.lookup.summaries import Summaries
 from keycluster.node.audit_tools.reading.events import decode_events
@@ -115,6 +115,16 @@ def test_summaries_spare_reading_files_without_a_match(trail, monkeypatch):
     summaries = summarised(source)
     monkeypatch.setattr(DirectorySource, "read", lambda *_: pytest.fail("a file was read"))
     assert [page.events for page in all_pages(source, summaries, max_results=5, key=arn(9))] == [()]
+
+
+def test_the_file_cache_keeps_the_files_that_were_used_last(trail, monkeypatch):
+    monkeypatch.setattr(file_cache, "FILE_BYTES_MIN", 0)
+    first, second, third = list_files([trail[0]])[:3]
+    cache = file_cache.FileCache(bytes_max=sum(len(file.read()) for file in (first, second, third)) - 1)
+    for file in (first, second, third):
+        cache.get(first)
+        cache.split(file, file.read())
+    assert [cache.get(file) is not None for file in (first, second, third)] == [True, False, True]
 
 
 def test_the_summary_cache_is_bounded(trail):
