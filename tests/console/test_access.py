@@ -66,6 +66,7 @@ def test_the_cli_previews_changes_and_recent_calls(site, scene, tmp_path):
         }
         file = site.region.endpoints_file.with_name(f"{account.id}.json")
         file.write_text(json.dumps(endpoints))
+        file.chmod(0o600)
         command = [sys.executable, "-m", "keycluster", "key", *arguments, "--endpoints", str(file)]
         done = subprocess.run(command, capture_output=True, text=True, timeout=120, cwd=tmp_path, check=False)
         print(done.stdout, done.stderr)
