@@ -58,7 +58,7 @@ def located(text: str, error: KmsError) -> PolicyProblem:
             if token.path in names:
                 return _at(text, token.offset, f"The name {token.text[:100]} appears twice in one object")
             names.add(token.path)
-    place = _PLACE.search(error.reason) or _PLACE.search(error.message)
+    place = max(_PLACE.finditer(error.explained), key=lambda found: found[2] is not None, default=None)
     if place is None:  # A principal that doesn't exist is named without its statement.
         named = (token for token in tokens if token.text.startswith("arn:") and f"{token.text} " in error.explained)
         offset = next((token.offset for token in named if {"Principal", "NotPrincipal"} & set(token.path)), 0)
