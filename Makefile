@@ -93,7 +93,12 @@ lock: $(INSTALLED)
 		--no-emit-index-url --no-emit-find-links --constraint requirements.lock --output-file deploy/extras.lock pyproject.toml
 
 # Installs the programs of `make test-integrations` from conda-forge. Needs micromamba.
-programs: .programs/.installed
+programs: .programs/.installed .programs/node_modules/.installed
+
+# The console's browser tests need axe-core and an OpenID Connect provider. Needs npm.
+.programs/node_modules/.installed: .programs/.installed
+	npm install --silent --ignore-scripts --no-audit --no-fund --no-save --prefix .programs axe-core@4.14.1 oidc-provider@8.8.1
+	@touch $@
 
 .programs/.installed: tests/integrations/programs.txt
 	@command -v micromamba >/dev/null || { echo "Install micromamba: https://mamba.readthedocs.io"; exit 1; }

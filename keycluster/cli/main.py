@@ -13,7 +13,7 @@ import sys
 from collections.abc import Sequence
 from typing import Any, Final, NoReturn
 
-from keycluster.cli import completion_command
+from keycluster.cli import completion_command, console_command
 from keycluster.cli.access import (
     account_commands,
     grant_commands,
@@ -62,6 +62,7 @@ GROUPS: Final = (
             env_command,
         ),
     ),
+    ("web console", (console_command,)),
     ("backups", (backup_commands, confirm_restore)),
     ("keys and data", (key_commands, data_commands, signature_commands)),
     ("access control", (account_commands, organisation_commands, iam_commands, grant_commands, service_commands)),

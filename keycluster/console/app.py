@@ -55,6 +55,8 @@ def build_app(settings: Settings, sessions: Sessions, login: Login) -> ASGIApp:
     routes = [
         Route("/static/{name}", _static),
         *login.routes(),
+        Route("/logout", partial(dispatcher.dispatch, login.log_out), methods=["POST"]),
+        Route("/region", partial(dispatcher.dispatch, login.switch_region), methods=["POST"]),
         *(Route(each.path, partial(dispatcher.dispatch, each.handler), methods=[each.method]) for each in page_routes),
         Route("/{path:path}", partial(dispatcher.dispatch, _no_such_page)),
     ]

@@ -1,45 +1,214 @@
-"""Login and logout."""
+"""Login by access key, one-time link or OpenID Connect; logout; and switching regions."""
 
+import math
+import re
 import secrets
+from collections.abc import Awaitable, Callable
+from functools import partial
+from typing import Final
 
-from starlette.requests import Request
+import structlog
+import trio
+from starlette.requests import ClientDisconnect, Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
 from starlette.routing import Route
 
-from keycluster.client import errors
+from keycluster.client import errors, system
 from keycluster.client.endpoints import Credentials
 from keycluster.console.failures import Failure, failure_of
-from keycluster.console.forms import read_form
+from keycluster.console.formatting import url
+from keycluster.console.forms import BadInput, Fields, parse_fields, read_form
+from keycluster.console.login_limit import LoginLimit
+from keycluster.console.oidc import CALLBACK_PATH, LOGIN_S_MAX, OidcClient, OidcFailed
+from keycluster.console.page import Page
 from keycluster.console.security import set_cookie, tokens_match
-from keycluster.console.sessions import Sessions
-from keycluster.console.settings import Settings
+from keycluster.console.sessions import Sessions, TooManySessions, digest
+from keycluster.console.settings import RegionAddress, Settings
 from keycluster.console.templating import templates
+
+FORM_BYTES_MAX: Final = 16 * 1024
+FORM_COOKIE_S: Final = 24 * 3600
+ATTEMPT_S_MAX: Final = 60.0
+LOCAL_PATH: Final = re.compile(r"/(?!/)[!-\[\]-~]{0,2000}")
+"""Printable ASCII without backslashes. Browsers read `//host` and `/\\host` as another site."""
+
+WRONG_KEY: Final = Failure(401, "Login failed", "The access key ID or its secret is wrong, or the key is inactive.")
+STALE_FORM: Final = Failure(400, "The form has expired", "Try again. The console needs cookies.")
+SPENT_LINK: Final = Failure(401, "This link was already used", "A login link works once. Log in with an access key.")
+TOO_MANY_ATTEMPTS: Final = Failure(429, "Too many failed logins", "Wait a minute, then try again.")
+TOO_SLOW: Final = Failure(504, "The login took too long", "Try again.")
+
+Attempt = Callable[[Request, Fields], Awaitable[Response | Failure]]
+_log = structlog.get_logger()
+
+
+def local_path(wanted: str) -> str:
+    """Returns the page to show after a login. It is never on another site."""
+    return wanted if LOCAL_PATH.fullmatch(wanted) else "/"
 
 
 class Login:
     def __init__(self, settings: Settings, sessions: Sessions) -> None:
         self._settings = settings
         self._sessions = sessions
+        self._limit = LoginLimit()
+        self._links: dict[bytes, Credentials] = {}
+        self._oidc = None if settings.oidc is None else OidcClient(settings.oidc, settings.url)
 
     def routes(self) -> list[Route]:
-        return [Route("/login", self._show), Route("/login", self._with_access_key, methods=["POST"])]
+        routes = [
+            Route("/login", self._show),
+            Route("/login", partial(self._attempt, self._with_access_key), methods=["POST"]),
+            Route("/login/link", partial(self._attempt, self._with_link)),
+        ]
+        if self._oidc is not None:
+            routes.append(Route("/login/oidc", partial(self._attempt, partial(self._to_provider, self._oidc))))
+            routes.append(Route(CALLBACK_PATH, partial(self._attempt, partial(self._from_provider, self._oidc))))
+        return routes
 
-    async def _show(self, request: Request, failure: Failure | None = None) -> Response:
-        token = request.cookies.get(self._settings.cookie_name("login")) or secrets.token_urlsafe()
-        content = templates().get_template("login.html").render(csrf_token=token, failure=failure)
+    def add_link(self, code: str, credentials: Credentials) -> str:
+        """Lets the first visitor with this secret code log in with the credentials. Returns the link."""
+        self._links[digest(code)] = credentials
+        return self._settings.url + url("/login/link", code=code)
+
+    async def _show(self, request: Request) -> Response:
+        try:
+            return self._form(request, parse_fields(request.scope["query_string"]))
+        except BadInput as error:
+            return self._form(request, Fields(), failure_of(error))
+
+    def _form(self, request: Request, fields: Fields, failure: Failure | None = None) -> Response:
+        # There is no session yet, so the CSRF token is compared with a cookie.
+        token = self._cookie(request, "login") or secrets.token_urlsafe()
+        content = (
+            templates()
+            .get_template("login.html")
+            .render(
+                settings=self._settings,
+                csrf_token=token,
+                failure=failure,
+                next=local_path(fields.text("next")),
+                region=fields.text("region"),
+                has_ended="ended" in fields,
+            )
+        )
         response = HTMLResponse(content, 200 if failure is None else failure.status)
-        set_cookie(response, self._settings, "login", token, 3600)
+        set_cookie(response, self._settings, "login", token, FORM_COOKIE_S)
         return response
 
-    async def _with_access_key(self, request: Request) -> Response:
-        form = await read_form(request)
-        if not tokens_match(form.text("csrf_token"), request.cookies.get(self._settings.cookie_name("login"), "")):
-            return await self._show(request, Failure(403, "The form has expired", "Try again."))
-        credentials = Credentials(form.text("access_key_id"), form.text("secret_access_key"))
+    async def _attempt(self, attempt: Attempt, request: Request) -> Response:
+        """Runs a login step under the rate limit. If it fails, shows the form with the reason."""
+        if request.method == "HEAD":  # A link checker must not use up a link.
+            return Response()
+        source, fields = request.client.host if request.client else "", Fields()
+        if not self._limit.admit(source, system.machine_seconds()):
+            return self._form(request, fields, TOO_MANY_ATTEMPTS)
+        result: Response | Failure = TOO_SLOW
         try:
-            token = await self._sessions.open(self._settings.regions[0], credentials)
-        except errors.KeyclusterError as error:
-            return await self._show(request, failure_of(error))
-        response = RedirectResponse("/", 303)
+            with trio.move_on_after(ATTEMPT_S_MAX):
+                is_form = request.method == "POST"
+                fields = (
+                    await read_form(request, FORM_BYTES_MAX) if is_form else parse_fields(request.scope["query_string"])
+                )
+                result = await attempt(request, fields)
+        except (errors.UnrecognizedClientException, errors.InvalidSignatureException):
+            result = WRONG_KEY
+        except (errors.KeyclusterError, BadInput) as error:
+            result = failure_of(error)
+        except OidcFailed as error:
+            result = Failure(401, "Login failed", str(error))
+        except TooManySessions as error:
+            result = Failure(503, "Too many sessions", str(error))
+        except ClientDisconnect:
+            return Response(status_code=400)
+        if isinstance(result, Failure):
+            _log.warning("login failed", source=source, reason=result.message)
+            return self._form(request, fields, result)
+        self._limit.refund(source)
+        return result
+
+    async def _with_access_key(self, request: Request, form: Fields) -> Response | Failure:
+        if not tokens_match(form.text("csrf_token"), self._cookie(request, "login")):
+            return STALE_FORM
+        credentials = Credentials(form.text("access_key_id"), form.text("secret_access_key"))
+        if not re.fullmatch(r"[!-~]{1,128}", credentials.access_key_id):
+            return WRONG_KEY
+        response = RedirectResponse(local_path(form.text("next")), 303)
+        return await self._start_session(request, response, self._region(form), credentials)
+
+    async def _with_link(self, request: Request, query: Fields) -> Response | Failure:
+        if (credentials := self._links.pop(digest(query.text("code")), None)) is None:
+            return SPENT_LINK
+        return await self._start_session(request, _continue_to("/"), self._region(query), credentials)
+
+    async def _to_provider(self, oidc: OidcClient, request: Request, query: Fields) -> Response:
+        roles = self._settings.oidc.roles if self._settings.oidc else ()
+        location, cookie = await oidc.begin(
+            role=query.choice("role", roles, roles[0]),
+            region=self._region(query).name,
+            next_path=local_path(query.text("next")),
+        )
+        response = RedirectResponse(location, 303)
+        set_cookie(response, self._settings, "oidc", cookie, LOGIN_S_MAX, cross_site=True)
+        return response
+
+    async def _from_provider(self, oidc: OidcClient, request: Request, query: Fields) -> Response:
+        cookie = self._cookie(request, "oidc")
+        pending = oidc.check_callback(query, cookie)
+        region = self._region(Fields([("region", pending.region)]))
+        assumed = await oidc.finish(query.text("code"), cookie, pending.role, region)
+        response = _continue_to(pending.next)
+        set_cookie(response, self._settings, "oidc", "", 0, cross_site=True)
+        return await self._start_session(request, response, region, assumed.credentials, until=assumed.expires)
+
+    async def _start_session(
+        self,
+        request: Request,
+        response: Response,
+        region: RegionAddress,
+        credentials: Credentials,
+        *,
+        until: float = math.inf,
+    ) -> Response:
+        """Replaces the browser's session, if it has one, with a new one."""
+        token = await self._sessions.open(region, credentials, until=until)
+        await self._sessions.close(self._cookie(request, "session"))
+        # The audit trail has the console's address as the source, so this line links it to the browser's.
+        source = request.client.host if request.client else ""
+        _log.info("login", source=source, region=region.name, access_key_id=credentials.access_key_id)
         set_cookie(response, self._settings, "session", token, self._settings.session_s)
         return response
+
+    async def log_out(self, page: Page) -> Response:
+        await self._sessions.close(self._cookie(page.request, "session"))
+        response = RedirectResponse("/login", 303)
+        set_cookie(response, self._settings, "session", "", 0)
+        return response
+
+    async def switch_region(self, page: Page) -> Response:
+        """Logs in to another region with the same access key, or asks for one if that region doesn't know it.
+
+        The new session has another CSRF token, so a form from the old region can't act on the new one.
+        """
+        region = self._region(page.form)
+        until = page.session.expires_unix
+        try:
+            response = RedirectResponse("/", 303)
+            return await self._start_session(page.request, response, region, page.session.credentials, until=until)
+        except (errors.KmsError, TooManySessions):
+            return RedirectResponse(url("/login", region=region.name), 303)
+
+    def _region(self, fields: Fields) -> RegionAddress:
+        regions = {region.name: region for region in self._settings.regions}
+        return regions[fields.choice("region", regions, self._settings.regions[0].name)]
+
+    def _cookie(self, request: Request, purpose: str) -> str:
+        return request.cookies.get(self._settings.cookie_name(purpose), "")
+
+
+def _continue_to(path: str) -> Response:
+    """Returns a page that goes on to `path`.
+
+    A redirect wouldn't do: after a navigation from another site, browsers withhold SameSite=Strict cookies from it.
+    """
+    return HTMLResponse(templates().get_template("logged_in.html").render(path=path))

@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from keycluster.client import system
+from keycluster.client import errors, system
 from keycluster.client.endpoints import Credentials, Endpoints
 from keycluster.client.key_client import KeyClient
 from keycluster.console.settings import RegionAddress, Settings
@@ -21,6 +21,8 @@ PRINCIPAL_SESSIONS_MAX: Final = 10
 """A further login ends the principal's least recently used session."""
 CALL_S_MAX: Final = 10.0
 SWEEP_S: Final = 5.0
+OUTAGE_SESSION_S: Final = 600.0
+"""The lifetime of an operator's session that began while no node served, and whose account is therefore unknown."""
 
 
 class TooManySessions(Exception):
@@ -29,6 +31,8 @@ class TooManySessions(Exception):
 
 @dataclass(frozen=True, slots=True)
 class Caller:
+    """If an operator's key can't call GetCallerIdentity, `arn` is its id and `account` is empty."""
+
     arn: str
     account: str
 
@@ -53,10 +57,30 @@ class Session:
     csrf_token: str = field(default_factory=secrets.token_urlsafe)
     notice: Notice | None = None
 
+    @property
+    def expires_unix(self) -> float:
+        return time.time() + self.expires - system.machine_seconds()
+
 
 def digest(token: str) -> bytes:
     """Hashes a secret token for use as a dictionary key, so that the time of a lookup reveals nothing about it."""
     return hashlib.sha256(token.encode()).digest()
+
+
+async def _identify(client: KeyClient, credentials: Credentials) -> tuple[Caller, float]:
+    """Returns the caller, and the longest time for which this answer holds."""
+    try:
+        identity = await client.sts.get_caller_identity()
+    except errors.KmsError as error:
+        if not error.retryable and not isinstance(error, errors.AccessDeniedException):
+            raise
+        # Operators can see the overview with a key of limited scope, and in a region without a quorum.
+        try:
+            await client.node_status()
+        except errors.KeyclusterError:
+            raise error from None
+        return Caller(credentials.access_key_id, account=""), OUTAGE_SESSION_S if error.retryable else math.inf
+    return Caller(identity.arn, identity.account), math.inf
 
 
 class Sessions:
@@ -75,14 +99,13 @@ class Sessions:
         client = KeyClient(Endpoints(region.name, region.nodes, credentials, region.ca_file), timeout=CALL_S_MAX)
         await client.open()
         try:
-            identity = await client.sts.get_caller_identity()
-            caller = Caller(identity.arn, identity.account)
+            caller, lifetime_s = await _identify(client, credentials)
             replaced = self._make_space(caller)
         except BaseException:
             await client.aclose()
             raise
         token, now = secrets.token_urlsafe(), system.machine_seconds()
-        expires = now + min(self._settings.session_s, until - time.time())
+        expires = now + min(self._settings.session_s, lifetime_s, until - time.time())
         self._sessions[digest(token)] = Session(client, credentials, region, caller, expires, last_used=now)
         if replaced is not None:
             await replaced.client.aclose()

@@ -1,10 +1,15 @@
 """The console's configuration."""
 
+import ipaddress
 from dataclasses import dataclass, field
 from pathlib import Path
 from urllib.parse import urlsplit
 
-from keycluster.client.endpoints import NodeAddress
+import msgspec
+
+from keycluster.client.endpoints import NodeAddress, split_address
+from keycluster.cluster.text import read_text
+from keycluster.cluster.types import NodeId
 
 
 @dataclass(frozen=True, slots=True)
@@ -51,3 +56,53 @@ class Settings:
     def cookie_name(self, purpose: str) -> str:
         """Includes the port, because browsers share cookies between the ports of a host."""
         return f"{'__Host-' if self.is_https else ''}keycluster-{purpose}-{urlsplit(self.url).port or 0}"
+
+
+def is_loopback(host: str) -> bool:
+    try:
+        return ipaddress.ip_address(host).is_loopback
+    except ValueError:
+        return host == "localhost"
+
+
+def is_protected(url: str) -> bool:
+    """Whether a secret may be sent to this URL: over TLS, or within this machine."""
+    try:
+        parts = urlsplit(url)
+    except ValueError:
+        return False
+    host = parts.hostname or ""
+    return bool(host) and (parts.scheme == "https" or (parts.scheme == "http" and is_loopback(host)))
+
+
+class _Node(msgspec.Struct):
+    id: NodeId
+    az: str
+    native: str
+    aws: str = ""
+
+
+class _Region(msgspec.Struct):
+    nodes: list[_Node]
+
+
+class _EndpointsFile(msgspec.Struct):
+    regions: dict[str, _Region]
+    ca_file: str
+
+
+def read_regions(path: Path) -> tuple[RegionAddress, ...]:
+    """Reads the addresses in an endpoints file, which needn't contain credentials. Raises OSError and ValueError."""
+    content = msgspec.json.decode(read_text(path.read_bytes()), type=_EndpointsFile)
+    if not content.regions or not all(region.nodes for region in content.regions.values()):
+        raise ValueError("the file must list a region, and each region a node")
+    beside = path.parent / content.ca_file
+    return tuple(
+        RegionAddress(
+            name,
+            tuple(NodeAddress(node.id, node.az, *split_address(node.native)) for node in region.nodes),
+            str(beside) if beside.is_file() else content.ca_file,
+            tuple(node.aws for node in region.nodes if node.aws),
+        )
+        for name, region in content.regions.items()
+    )

@@ -89,6 +89,9 @@ OTHERS = {
         "hsm restore FILE", "hsm quorum new-key FILE", "hsm quorum set --officer", "hsm quorum approve REQUEST",
         "hsm quorum approve --key", "hsm quorum approve --out",
     },
+    "PEM files that OpenSSL reads (tests/console/test_command.py)": {
+        "console --tls-certificate", "console --tls-key", "console --oidc-ca",
+    },
     "a library, which a worker process loads (tests/node/hsm/token/test_probe.py)": {"hsm probe --module"},
     "a directory in which Keycluster names the files": {
         "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",

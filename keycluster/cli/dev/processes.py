@@ -7,7 +7,7 @@ import os
 import signal
 import subprocess
 import sys
-from collections.abc import Iterator
+from collections.abc import Iterator, Mapping, Sequence
 from pathlib import Path
 
 import trio
@@ -30,15 +30,28 @@ class Processes:
 
     def start(self, name: str, *command: str, config: Path) -> int:
         """Starts `keycluster COMMAND --config CONFIG`, logging to `node.log` next to CONFIG. Returns its pid."""
-        self._logs[name] = config.with_name("node.log")
-        with self._logs[name].open("ab") as node_log:
+        return self.spawn(name, [*command, "--config", str(config)], log=config.with_name("node.log"), variables={})
+
+    def spawn(
+        self,
+        name: str,
+        command: Sequence[str],
+        *,
+        log: Path,
+        variables: Mapping[str, str],
+        pass_fds: Sequence[int] = (),
+    ) -> int:
+        """Starts `keycluster COMMAND` with additional environment variables. Returns its pid."""
+        self._logs[name] = log
+        with log.open("ab") as node_log:
             # Don't use trio: it starts processes in a worker thread, and PDEATHSIG fires when that thread exits.
             child = subprocess.Popen(
-                [sys.executable, "-m", "keycluster", *command, "--config", str(config), "--parent", str(os.getpid())],
+                [sys.executable, "-m", "keycluster", *command, "--parent", str(os.getpid())],
                 stdin=subprocess.DEVNULL,
                 stdout=node_log,
                 stderr=node_log,
-                env=dict(child_environment()),
+                env={**child_environment(), **variables},
+                pass_fds=pass_fds,
             )
         self._children[name] = child
         return child.pid

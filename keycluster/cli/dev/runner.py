@@ -9,6 +9,7 @@ previous run was interrupted during setup.
     DIR/endpoints.json      written once all nodes serve, and removed on exit
     DIR/ca.pem              the CA certificates that clients trust
     DIR/dev.log             the log of nodes inside this process
+    DIR/console.log         the log of the web console, once it has been opened
     DIR/objects/            the audit trail of all nodes, unless --objects names another location
     DIR/prices.toml         the user's price file for usage reports, if there is one
     DIR/REGION/NODE/        node.toml, seal.key, data/, node.log
@@ -36,6 +37,7 @@ from keycluster.cli.common.endpoints_file import EndpointNode, Endpoints, write_
 from keycluster.cli.common.node_process import failure_of, open_node
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.server_process import Logging, set_up_logging, spare_collector, stop_on_signal
+from keycluster.cli.dev.console import DevConsole
 from keycluster.cli.dev.directory import (
     CA_FILE,
     ENDPOINTS,
@@ -251,8 +253,10 @@ class Dev:
         await self._link_regions()
         if self._hsms is not None:
             await self._connect_store(self._hsms)
-        self._announce()
+        console = DevConsole()
+        self._announce(console)
         async with trio.open_nursery() as watchers:
+            watchers.start_soon(console.run, self._processes, self._folder / ENDPOINTS)
             kms_nodes = {self._name(region, node) for region, node in self._pids}
             for name in set(self._processes) - kms_nodes:
                 watchers.start_soon(self._watch, name)
@@ -504,7 +508,7 @@ class Dev:
 
     # Running and stopping.
 
-    def _announce(self) -> None:
+    def _announce(self, console: DevConsole) -> None:
         endpoints = self._endpoints()
         path = self._folder / ENDPOINTS
         write_endpoints(path, endpoints)
@@ -517,7 +521,7 @@ class Dev:
             ]
         if self._hsms is not None:
             lines += self._hsms.lines(self._store)
-        lines += [f"endpoints and credentials: {path}", "stop with Ctrl-C"]
+        lines += [f"endpoints and credentials: {path}", console.line, "stop with Ctrl-C"]
         if self._hosts.is_exposed and not self._settings.tls:
             print(PLAIN_HTTP_WARNING.format(host=self._hosts.listen), file=sys.stderr, flush=True)
         self._output.result({"Endpoints": str(path)}, lines=lines)

@@ -1,12 +1,42 @@
-"""The overview page."""
+"""The overview: the region's health for operators, and the account's keys and HSM clusters for everybody."""
+
+from contextlib import suppress
+from typing import Final
 
 from starlette.responses import Response
 
+from keycluster.client.errors import AccessDeniedException
+from keycluster.console.failures import attempt_all
 from keycluster.console.page import Page, Section
+from keycluster.console.region_health import region_health
 
 SECTION = Section("Overview", "/", icon="overview", order=10)
+
+COUNTED_MAX: Final = 100
 
 
 @SECTION.get("/")
 async def overview(page: Page) -> Response:
-    return page.render("overview/index.html")
+    health = None
+    # A user or a role is never an operator. Asking anyway would put a denial into the audit trail at each visit.
+    if not any(kind in page.caller.arn for kind in (":user/", ":assumed-role/")):
+        with suppress(AccessDeniedException):
+            health = await region_health(page.client)
+    return page.render("overview/index.html", health=health)
+
+
+@SECTION.get("/overview/region")
+async def region(page: Page) -> Response:
+    return page.render("overview/region.html", health=await region_health(page.client))
+
+
+@SECTION.get("/overview/account")
+async def account(page: Page) -> Response:
+    client = page.client
+    keys, aliases, stores, clusters = await attempt_all(
+        client.list_keys(limit=COUNTED_MAX),
+        client.list_aliases(limit=COUNTED_MAX),
+        client.describe_custom_key_stores(),
+        client.list_hsm_clusters(),
+    )
+    return page.render("overview/account.html", keys=keys, aliases=aliases, stores=stores, clusters=clusters)

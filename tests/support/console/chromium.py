@@ -8,7 +8,7 @@ from playwright.sync_api import Browser, Page
 from keycluster import Credentials
 from tests.support.programs import INSTALLED
 
-AXE = INSTALLED.parent / "axe-core" / "axe.min.js"
+AXE = INSTALLED.parent / "node_modules" / "axe-core" / "axe.min.js"
 WIDE, NARROW = {"width": 1280, "height": 800}, {"width": 400, "height": 800}
 WAIT_MS_MAX = 60_000
 ARGUMENTS = [

@@ -1,0 +1,79 @@
+"""Login through an OpenID Connect provider. tests/integrations/console/test_login.py uses a third party's."""
+
+import re
+
+import httpx
+import pytest
+
+from keycluster.console.settings import OidcSettings
+from tests.support.console.provider import CLIENT_ID, running_provider, trusting_role
+from tests.support.console.site import console_site
+from tests.support.token_issuer import TokenIssuer, key_set
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def provider():
+    with running_provider() as provider:
+        yield provider
+
+
+@pytest.fixture(scope="module")
+def sso(site, provider, tmp_path_factory):
+    role = trusting_role(site.operator, provider.url, key_set(provider.signer), "officer")
+    ca_file = tmp_path_factory.mktemp("provider") / "ca.pem"
+    ca_file.write_text(provider.ca_pem)
+    with console_site(site.region, oidc=OidcSettings(provider.url, CLIENT_ID, (role,), ca_file=ca_file)) as it:
+        yield it
+
+
+def callback_url(browser):
+    to_provider = browser.http.get("/login/oidc", follow_redirects=False)
+    return browser.http.get(to_provider.headers["location"], follow_redirects=False).headers["location"]
+
+
+def test_the_token_assumes_the_role_and_the_session_ends_with_its_credentials(sso):
+    browser = sso.browser()
+    arrived = browser.get("/overview/account").follow("Continue as role/officer")
+    assert not arrived.response.history[-1].url.path.endswith("callback"), "a redirect would lose the Strict cookie"
+    text = arrived.follow("Continue").text
+    assert "assumed-role/officer/alice@example.com" in text
+    assert re.search(r"Session expires in (1 hour|\d+ minutes)", text)
+
+
+@pytest.mark.parametrize(
+    ("claims", "reason"),
+    [
+        ({"nonce": "other"}, "belongs to another login"),
+        ({"nonce": None}, "belongs to another login"),
+        ({"aud": "other"}, "another issuer or audience"),
+        ({"iss": "https://other.example"}, "another issuer or audience"),
+        ({"sub": "bob"}, "The region refused the role"),
+        ({"exp": 1_000_000_000}, "The region refused the role"),
+    ],
+)
+def test_a_token_for_something_else_is_refused(sso, provider, monkeypatch, claims, reason):
+    monkeypatch.setattr(provider, "claims", claims)
+    browser = sso.browser()
+    assert reason in browser.get("/login/oidc").text
+    assert browser.get("/").path == "/login"
+
+
+def test_a_token_with_a_wrong_signature_is_refused(sso, provider, monkeypatch):
+    monkeypatch.setattr(provider, "signer", TokenIssuer(number=1))
+    assert "The region refused the role" in sso.browser().get("/login/oidc").text
+
+
+def test_a_callback_works_only_in_the_browser_that_started_the_login(sso):
+    first, second = sso.browser(), sso.browser()
+    url = httpx.URL(callback_url(first))
+    assert "started in another browser" in second.get(str(url)).text
+    own = httpx.URL(callback_url(second))
+    assert "started in another browser" in second.get(str(url)).text
+    assert "invalid_grant" in second.get(str(own.copy_set_param("code", url.params["code"]))).text  # PKCE.
+    assert second.get("/").path == "/login"
+
+
+def test_only_a_configured_role_can_be_chosen(sso):
+    assert "Role must be one of" in sso.browser().get("/login/oidc", role="arn:aws:iam::123456789012:role/admin").text
