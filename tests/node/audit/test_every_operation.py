@@ -19,8 +19,7 @@ WEB_IDENTITY = "sts:AssumeRoleWithWebIdentity"
 FAILS_ANYWAY = {
     "ReplicateKey": "UnsupportedOperationException",
     "UpdatePrimaryRegion": "UnsupportedOperationException",
-    "PromoteReplica": "NotFoundException",  # These four succeed in tests/node/multi_region/test_replication.py.
-    "DropReplica": "NotFoundException",
+    "DropReplica": "NotFoundException",  # These three need a linked region: tests/runbook/test_lost_region.py.
     "iam:GetLoginProfile": "NoSuchEntityException",
     "iam:DeleteLoginProfile": "NoSuchEntityException",
     "TransferLeadership": "ValidationException",  # The region has one voter.

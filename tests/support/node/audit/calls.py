@@ -267,6 +267,11 @@ def _registered_issuer(scene: Scene) -> Prepared:
     return Prepared({"Url": scene.operate("RegisterIssuer", **_issuer(scene).request)["Url"]})
 
 
+def _on_primary(scene: Scene, **fields: Any) -> Prepared:
+    key = scene.ask("CreateKey", MultiRegion=True)["KeyMetadata"]
+    return Prepared({"KeyId": key["KeyId"], **fields}, (key["Arn"],))
+
+
 def _access_key(scene: Scene) -> Prepared:
     return Prepared({"AccessKeyId": scene.operate("CreateAccessKey", Account=OWNER)["AccessKeyId"]})
 
@@ -336,8 +341,8 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "UpdateRegionLink": partial(_on_link, AddAccounts=[OWNER]),
     "ConfirmRegionLink": _on_link,
     "RemoveRegionLink": _on_link,
-    "PromoteReplica": _fixed(KeyId=f"mrk-{0:032}"),
-    "DropReplica": _fixed(KeyId=f"mrk-{0:032}", ReplicaRegion="near"),
+    "PromoteReplica": _on_primary,
+    "DropReplica": partial(_on_primary, ReplicaRegion="near"),
     "ListRelatedKeys": _fixed(RelatedRegion="near"),
     "RegisterService": lambda scene: Prepared({"Name": scene.node.name()}),
     "iam:CreateOpenIDConnectProvider": _new_provider,
