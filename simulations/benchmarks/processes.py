@@ -58,7 +58,7 @@ def _serve_bare(signing_key: bytes, ready: Connection) -> None:
 
 
 async def _serve_bare_forever(signing_key: bytes, ready: Connection) -> None:
-    network, identity = RealNetwork(), _identity()
+    network, identity = RealNetwork(), new_tls_identity()[0]
 
     async def native(*, task_status: trio.TaskStatus[str]) -> None:
         await network.serve_native(f"{HOST}:0", bare_native.serve, identity=identity, task_status=task_status)
@@ -70,7 +70,8 @@ async def _serve_bare_forever(signing_key: bytes, ready: Connection) -> None:
         ready.send((await nursery.start(native), await nursery.start(aws)))
 
 
-def _identity() -> TlsIdentity:
+def new_tls_identity() -> tuple[TlsIdentity, bytes]:
+    """Returns a server's certificate and key for the loopback address, and the certificate of their new CA."""
     entropy, now = RealEntropy(), RealClock().wall()
     authority = pki.new_authority(pki.AuthorityName.CLIENT, REGION, entropy=entropy, now=now)
     private_key = pki.new_private_key(entropy)
@@ -82,20 +83,28 @@ def _identity() -> TlsIdentity:
         entropy=entropy,
         now=now,
     )
-    return TlsIdentity(certificate=certificate, private_key=private_key)
+    return TlsIdentity(certificate=certificate, private_key=private_key), authority.certificate
 
 
 class Region:
     """A `keycluster dev` region in a directory. It can be stopped and started again."""
 
     def __init__(
-        self, folder: Path, *, nodes: int, hsms: int = 0, processes: int = 1, module: str = "keycluster"
+        self,
+        folder: Path,
+        *,
+        nodes: int,
+        hsms: int = 0,
+        processes: int = 1,
+        module: str = "keycluster",
+        tls: bool = False,
     ) -> None:
         """`hsms` is the number of HSM nodes, which come with a custom key store. `processes` is the number per node.
-        `module` is the module that runs the command line."""
+        `module` is the module that runs the command line. `tls` is for the AWS API."""
         self.folder = folder
         self._options = ["--nodes", str(nodes), *(["--hsm", str(hsms)] if hsms else [])]
         self._options += ["--processes", str(processes)] if processes > 1 else []
+        self._options += ["--tls"] if tls else []
         self._module = module
         self._process: subprocess.Popen[bytes] | None = None
 
@@ -152,10 +161,10 @@ class Region:
 
 @contextmanager
 def region(
-    folder: Path, *, nodes: int, hsms: int = 0, processes: int = 1, module: str = "keycluster"
+    folder: Path, *, nodes: int, hsms: int = 0, processes: int = 1, module: str = "keycluster", tls: bool = False
 ) -> Iterator[Region]:
     """Runs a region for the duration of the block."""
-    running = Region(folder, nodes=nodes, hsms=hsms, processes=processes, module=module)
+    running = Region(folder, nodes=nodes, hsms=hsms, processes=processes, module=module, tls=tls)
     try:
         running.start()
         yield running

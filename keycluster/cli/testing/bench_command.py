@@ -39,6 +39,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         action="store_true",
         help="instead compare the AWS API with moto, local-kms and fakecloud, if installed",
     )
+    parser.add_argument(
+        "--peers",
+        action="store_true",
+        help="instead compare with Vault's transit engine under six loads, and with the emulators, if installed",
+    )
     load = parser.add_argument_group("load on an existing region")
     load.add_argument("--rate", type=float, metavar="N", help="requests per second, spread over the region's AZs")
     load.add_argument(
@@ -53,13 +58,14 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _bench(options: argparse.Namespace, output: Output) -> int | None:
-    if options.rate is not None and options.emulators:
-        raise CommandFailed("--emulators starts its own servers, so it can't be combined with --rate", status=2)
+    compares = "--peers" if options.peers else "--emulators" if options.emulators else None
+    if options.rate is not None and compares:
+        raise CommandFailed(f"{compares} starts its own servers, so it can't be combined with --rate", status=2)
     if options.rate is not None:
         return _load(options, output)
     if options.endpoints is not None or options.dir is not None:
         raise CommandFailed("a benchmark of an existing region needs a request rate", hint="give --rate N", status=2)
-    (_compare if options.emulators else _measure)(options, output)
+    (_compare if compares else _measure)(options, output)
     return None
 
 
@@ -104,12 +110,14 @@ def _tell(text: str) -> None:
 
 
 def _compare(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.simulations.benchmarks.emulators import ServerFailed, measure_emulators
+    from keycluster.simulations.benchmarks.emulators import measure_emulators
+    from keycluster.simulations.benchmarks.servers import ServerFailed
 
     seconds = MEASURED_SECONDS if options.seconds is None else options.seconds
     if options.rounds < 1 or not 0 < seconds <= ROUND_SECONDS_MAX:
         raise CommandFailed(f"--rounds must be at least 1, and --seconds at most {ROUND_SECONDS_MAX:.0f}", status=2)
     try:
+        result = {"vault": _compare_with_vault(seconds, options.rounds, output)} if options.peers else {}
         rows = measure_emulators(seconds=seconds, rounds=options.rounds, tell=_tell)
     except ServerFailed as failure:
         raise CommandFailed(str(failure)) from None
@@ -119,8 +127,34 @@ def _compare(options: argparse.Namespace, output: Output) -> None:
             [row.server, f"{row.per_s:,.0f}", f"{row.processor_us:,.0f}", f"{row.load_us:,.0f}", f"{row.ratio:.2f}"]
             for row in rows
         ],
-        value={"rows": [asdict(row) for row in rows]},
+        value={"rows": [asdict(row) for row in rows], **result},
     )
+
+
+def _compare_with_vault(seconds: float, rounds: int, output: Output) -> list[dict[str, Any]]:
+    """Prints the table unless the output is JSON, and returns its rows. There are none if Vault isn't installed."""
+    from keycluster.simulations.benchmarks import vault
+    from keycluster.simulations.benchmarks.peers import compare_with_vault
+
+    program = vault.find_vault()
+    if program is None:
+        _tell(f"{vault.NAME} isn't installed: {vault.INSTALL}")
+        return []
+    rows = compare_with_vault(program, seconds=seconds, rounds=rounds, tell=_tell)
+    if not output.json:
+        cells = [
+            [
+                row.load,
+                f"{row.keycluster.per_s:,.0f}",
+                f"{row.vault.per_s:,.0f}",
+                f"{row.ratio:.2f}",
+                f"{row.keycluster.processor_us:,.0f} and {row.vault.processor_us:,.0f}",
+            ]
+            for row in rows
+        ]
+        output.table(["LOAD", "KEYCLUSTER/S", "VAULT/S", "RATIO", "PROCESSOR, µs"], cells, value=None)
+        print()
+    return [asdict(row) for row in rows]
 
 
 def _measure(options: argparse.Namespace, output: Output) -> None:

@@ -1,0 +1,126 @@
+"""A closed-loop HTTP load generator: each connection sends its next request when the previous response has arrived."""
+
+import selectors
+import socket
+import ssl
+import time
+from collections.abc import Callable
+from dataclasses import dataclass
+from typing import Final
+
+import httptools
+
+from keycluster.simulations.benchmarks.light import READ_BYTES
+
+RESPONSE_S_MAX: Final = 30.0
+
+
+@dataclass(frozen=True, slots=True)
+class HttpLoad:
+    """The requests to send to one server, and their concurrency."""
+
+    address: str
+    next_request: Callable[[], bytes]
+    connections: int = 1
+    tls: ssl.SSLContext | None = None
+    reconnects: bool = False
+    """Whether each request gets a new connection, with a full TLS handshake."""
+
+
+class _Connection:
+    """A non-blocking connection with one request in flight. The `on_` methods are llhttp's callbacks."""
+
+    def __init__(self, load: HttpLoad) -> None:
+        host, _, port = load.address.rpartition(":")
+        plain = socket.create_connection((host, int(port)), RESPONSE_S_MAX)
+        plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
+        plain.setblocking(False)
+        self.socket = (
+            plain
+            if load.tls is None
+            else load.tls.wrap_socket(plain, server_hostname=host, do_handshake_on_connect=False)
+        )
+        self._parser = httptools.HttpResponseParser(self)
+        self._unsent = self.body = b""
+        self.is_complete = self.stays_open = False
+
+    def send(self, request: bytes) -> None:
+        self._unsent, self.body, self.is_complete = request, b"", False
+        self._flush()
+
+    def receive(self) -> None:
+        """Continues the handshake or reads the response. Raises ValueError for an error response."""
+        if self._unsent:
+            self._flush()
+            return
+        try:
+            content = self.socket.recv(READ_BYTES)
+        except (BlockingIOError, ssl.SSLWantReadError):
+            return
+        if not content:
+            raise ConnectionError("the connection was closed")
+        try:
+            self._parser.feed_data(content)
+        except httptools.HttpParserError as error:
+            raise ValueError(f"not HTTP: {error}") from None
+        if self.is_complete and (status := self._parser.get_status_code()) >= 300:
+            raise ValueError(f"HTTP {status}: {self.body.decode('latin-1')}")
+
+    def _flush(self) -> None:
+        try:
+            self.socket.sendall(self._unsent)  # A request is far smaller than the socket's buffer, which is empty.
+        except ssl.SSLWantReadError:
+            return  # The handshake waits for the server.
+        self._unsent = b""
+
+    def on_body(self, body: bytes) -> None:
+        self.body += body
+
+    def on_message_complete(self) -> None:
+        self.is_complete, self.stays_open = True, self._parser.should_keep_alive()
+
+
+def call(address: str, request: bytes, tls: ssl.SSLContext | None = None) -> bytes:
+    """Sends one request and returns the response's body. Raises OSError, or ValueError for an error response."""
+    return _run(HttpLoad(address, lambda: request, tls=tls), 0.0)[1]
+
+
+def send_for(load: HttpLoad, seconds: float) -> int:
+    """Sends requests for `seconds`, waits for the outstanding responses, and returns their total. Raises as `call`."""
+    return _run(load, time.perf_counter() + seconds)[0]
+
+
+def _run(load: HttpLoad, end: float) -> tuple[int, bytes]:
+    """Returns the number of responses and the last one's body."""
+    responses, body = 0, b""
+    with selectors.DefaultSelector() as selector:
+
+        def connect() -> None:
+            connection = _Connection(load)
+            selector.register(connection.socket, selectors.EVENT_READ, connection)
+            connection.send(load.next_request())
+
+        try:
+            for _ in range(load.connections):
+                connect()
+            while selector.get_map():
+                ready = selector.select(RESPONSE_S_MAX)
+                if not ready:
+                    raise TimeoutError(f"no response in {RESPONSE_S_MAX:.0f} s")
+                for key, _ in ready:
+                    connection: _Connection = key.data
+                    connection.receive()
+                    if not connection.is_complete:
+                        continue
+                    responses, body, continues = responses + 1, connection.body, time.perf_counter() < end
+                    if continues and connection.stays_open and not load.reconnects:
+                        connection.send(load.next_request())
+                        continue
+                    selector.unregister(connection.socket)
+                    connection.socket.close()
+                    if continues:
+                        connect()
+        finally:
+            for key in selector.get_map().values():
+                key.data.socket.close()
+    return responses, body

@@ -1,0 +1,109 @@
+"""`keycluster bench --peers`: compares one Keycluster node with one Vault node under six loads.
+
+Both have TLS, authorisation, Raft storage and an audit log. They take turns in each round, so that noise affects both.
+"""
+
+import itertools
+import statistics
+import tempfile
+from collections.abc import Callable, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+from keycluster.simulations.benchmarks.http_load import HttpLoad
+from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
+from keycluster.simulations.benchmarks.servers import (
+    CONNECTIONS,
+    KmsServer,
+    Round,
+    Server,
+    default_processes,
+    keycluster_node,
+)
+from keycluster.simulations.benchmarks.vault import Vault, vault_node
+
+WARM_UP_S: Final = 0.2
+MESSAGE: Final = PLAINTEXT[:32]
+
+Requests = Callable[[str], Callable[[], bytes]]
+"""Takes an operation's name, and returns the function that builds its next request."""
+
+
+@dataclass(frozen=True, slots=True)
+class PeerLoad:
+    name: str
+    operation: str
+    connections: int = CONNECTIONS
+    reconnects: bool = False
+
+
+LOADS: Final = (
+    PeerLoad("Encrypt 1 KiB, 16 connections", "Encrypt"),
+    PeerLoad("GenerateDataKey, 16 connections", "GenerateDataKey"),
+    PeerLoad("Sign P-256, 16 connections", "Sign"),
+    PeerLoad("Encrypt, 1 connection", "Encrypt", connections=1),
+    PeerLoad("Encrypt, a new TLS connection each time", "Encrypt", reconnects=True),
+    PeerLoad("CreateKey, 16 connections", "CreateKey"),
+)
+
+
+@dataclass(frozen=True, slots=True)
+class Comparison:
+    """The results of one load, as medians over all rounds."""
+
+    load: str
+    keycluster: Round
+    vault: Round
+    ratio: float
+    """Keycluster's rate divided by Vault's in the same round."""
+
+
+def compare_with_vault(
+    program: str, *, seconds: float, rounds: int, tell: Callable[[str], None], loads: Sequence[PeerLoad] = LOADS
+) -> list[Comparison]:
+    """Runs each load on both servers in turn. Raises `ServerFailed`."""
+    with (
+        tempfile.TemporaryDirectory(prefix="keycluster-bench-") as folder,
+        keycluster_node("Keycluster", Path(folder, "region"), processes=default_processes(), tls=True) as ours,
+        vault_node(program, Path(folder, "vault")) as vault,
+    ):
+        servers = ((ours, _kms_requests(ours)), (vault, _vault_requests(vault)))
+        comparisons = []
+        for load in loads:
+            tell(load.name)
+            for server, requests in servers:
+                _measure(server, requests, load, WARM_UP_S)
+            pairs = [[_measure(server, requests, load, seconds) for server, requests in servers] for _ in range(rounds)]
+            medians = (Round.median(taken) for taken in zip(*pairs, strict=True))
+            ratio = statistics.median(first.per_s / second.per_s for first, second in pairs)
+            comparisons.append(Comparison(load.name, next(medians), next(medians), ratio))
+        return comparisons
+
+
+def _measure(server: Server, requests: Requests, load: PeerLoad, seconds: float) -> Round:
+    http = HttpLoad(server.address, requests(load.operation), load.connections, server.tls, load.reconnects)
+    return server.measure(http, seconds)
+
+
+def _kms_requests(server: KmsServer) -> Requests:
+    key, pair = server.create_key(), server.create_key(KeySpec="ECC_NIST_P256", KeyUsage="SIGN_VERIFY")
+    members: dict[str, dict[str, object]] = {
+        "Encrypt": {"KeyId": key, "Plaintext": PLAINTEXT},
+        "GenerateDataKey": {"KeyId": key, "KeySpec": "AES_256"},
+        "Sign": {"KeyId": pair, "Message": MESSAGE, "SigningAlgorithm": "ECDSA_SHA_256"},
+        "CreateKey": {},
+    }
+    return lambda operation: itertools.repeat(server.request(operation, **members[operation])).__next__
+
+
+def _vault_requests(vault: Vault) -> Requests:
+    vault.post("transit/keys/key")
+    vault.post("transit/keys/pair", type="ecdsa-p256")
+    requests = {
+        "Encrypt": itertools.repeat(vault.request("transit/encrypt/key", plaintext=PLAINTEXT)),
+        "GenerateDataKey": itertools.repeat(vault.request("transit/datakey/plaintext/key")),
+        "Sign": itertools.repeat(vault.request("transit/sign/pair", input=MESSAGE)),
+        "CreateKey": (vault.request(f"transit/keys/new-{number}") for number in itertools.count()),
+    }
+    return lambda operation: iter(requests[operation]).__next__

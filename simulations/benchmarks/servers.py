@@ -1,0 +1,141 @@
+"""Starts the HTTP servers that a benchmark compares, and measures one round of load on one of them."""
+
+import socket
+import ssl
+import statistics
+import subprocess
+import time
+from collections.abc import Iterator, Mapping, Sequence
+from contextlib import contextmanager, suppress
+from dataclasses import astuple, dataclass
+from pathlib import Path
+from typing import Any, Final
+
+import msgspec
+
+from keycluster.client.endpoints import Credentials
+from keycluster.node.system.resources import usable_cores
+from keycluster.simulations.benchmarks.http_load import HttpLoad, call, send_for
+from keycluster.simulations.benchmarks.light import connect
+from keycluster.simulations.benchmarks.processes import HOST, START_S_MAX, processor_seconds, region
+from keycluster.simulations.benchmarks.ready_made import aws_request
+
+CONNECTIONS: Final = 16
+PROCESSES_MAX: Final = 4
+
+
+class ServerFailed(Exception):
+    """A server didn't start or respond. The message names it."""
+
+
+@dataclass(frozen=True, slots=True)
+class Round:
+    """One server's results in one round."""
+
+    per_s: float
+    processor_us: float
+    """The CPU time per request, over all of the server's processes and threads."""
+    load_us: float
+    """The CPU time per request of the load generator, which shares the machine."""
+
+    @staticmethod
+    def median(rounds: Sequence["Round"]) -> "Round":
+        return Round(*map(statistics.median, zip(*map(astuple, rounds), strict=True)))
+
+
+@dataclass(frozen=True, slots=True)
+class Server:
+    """A running HTTP server."""
+
+    name: str
+    pids: Sequence[int]
+    address: str
+    tls: ssl.SSLContext | None
+
+    def call(self, request: bytes) -> Any:
+        """Sends one request and returns the JSON of its response. Raises `ServerFailed`."""
+        with self._named_in_errors():
+            return msgspec.json.decode(call(self.address, request, self.tls) or b"{}")
+
+    def measure(self, load: HttpLoad, seconds: float) -> Round:
+        """Runs one round of the load. Raises `ServerFailed`."""
+        used, own, began = self._processor_seconds(), time.process_time(), time.perf_counter()
+        with self._named_in_errors():
+            responses = send_for(load, seconds)
+        return Round(
+            responses / (time.perf_counter() - began),
+            (self._processor_seconds() - used) / responses * 1e6,
+            (time.process_time() - own) / responses * 1e6,
+        )
+
+    def _processor_seconds(self) -> float:
+        return sum(map(processor_seconds, self.pids))
+
+    @contextmanager
+    def _named_in_errors(self) -> Iterator[None]:
+        try:
+            yield
+        except (OSError, ValueError) as error:
+            raise ServerFailed(f"a request to {self.name} failed: {str(error)[:200]!r}") from None
+
+
+@dataclass(frozen=True, slots=True)
+class KmsServer(Server):
+    """A server of the AWS KMS API."""
+
+    credentials: Credentials
+
+    def request(self, operation: str, **members: object) -> bytes:
+        """Returns a signed request, which is valid for five minutes."""
+        return aws_request(self.address, operation, msgspec.json.encode(members), self.credentials)
+
+    def create_key(self, **members: object) -> str:
+        return str(self.call(self.request("CreateKey", **members))["KeyMetadata"]["KeyId"])
+
+
+def default_processes() -> int:
+    """The number of request servers for a benchmarked node: one per core, up to four."""
+    return min(usable_cores(), PROCESSES_MAX)
+
+
+@contextmanager
+def keycluster_node(name: str, folder: Path, *, processes: int, tls: bool = False) -> Iterator[KmsServer]:
+    """Runs a region of one node."""
+    with region(folder, nodes=1, processes=processes, tls=tls) as ours:
+        endpoints = ours.endpoints()
+        yield KmsServer(
+            name,
+            ours.server_pids(),
+            ours.first_node()["aws"].partition("://")[2],
+            ssl.create_default_context(cafile=folder / "ca.pem") if tls else None,
+            Credentials(endpoints["access_key_id"], endpoints["secret_access_key"]),
+        )
+
+
+def free_port() -> int:
+    with socket.create_server((HOST, 0)) as probe:
+        return int(probe.getsockname()[1])
+
+
+@contextmanager
+def listening(name: str, command: Sequence[str], variables: Mapping[str, str], address: str) -> Iterator[int]:
+    """Runs a program, and yields its process id once it listens on `address`. Raises `ServerFailed`."""
+    process = subprocess.Popen(  # noqa: S603  # Runs our own command.
+        command, env=variables, stdin=subprocess.DEVNULL, stdout=subprocess.DEVNULL, stderr=subprocess.DEVNULL
+    )
+    try:
+        deadline = time.monotonic() + START_S_MAX
+        while not _listens(address):
+            if process.poll() is not None or time.monotonic() > deadline:
+                raise ServerFailed(f"{name} doesn't start")
+            time.sleep(0.05)
+        yield process.pid
+    finally:
+        process.kill()
+        process.wait()
+
+
+def _listens(address: str) -> bool:
+    with suppress(OSError), connect(address, tls=False):
+        return True
+    return False
