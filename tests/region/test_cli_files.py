@@ -92,6 +92,7 @@ OTHERS = {
     "PEM files that OpenSSL reads (tests/console/test_command.py)": {
         "console --tls-certificate", "console --tls-key", "console --oidc-ca",
     },
+    "a benchmark's report (tests/region/test_bench_load.py)": {"bench --report"},
     "a library, which a worker process loads (tests/node/hsm/token/test_probe.py)": {"hsm probe --module"},
     "a directory in which Keycluster names the files": {
         "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",

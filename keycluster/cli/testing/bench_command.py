@@ -1,34 +1,31 @@
 """`keycluster bench`: benchmarks nodes and the client against baselines, or measures an existing region's latency."""
 
 import argparse
-import gc
 import sys
 from dataclasses import asdict
 from typing import Any, Final
 
-from keycluster.cli.common.connection import add_connection_options, client_for, endpoints_file, read_region, run_calls
+from keycluster.cli.common.connection import add_connection_options
 from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.testing.bench_load import LOADED_SECONDS, add_load_options, load_region
 
-OPERATIONS: Final = ("encrypt", "decrypt", "generate-data-key", "describe-key")
-RATE_MAX: Final = 100_000.0
-SECONDS_MAX: Final = 86_400.0
 MEASURED_SECONDS: Final = 2.0
 ROUND_SECONDS_MAX: Final = 240.0  # A pre-signed request is valid for five minutes.
-LOADED_SECONDS: Final = 10.0
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "benchmark this machine, or with --rate measure a region's latency"
     description = (
-        "Without --rate, starts its own nodes and compares them and the client with minimal baseline servers. With "
-        "--rate, sends requests to an existing region at that fixed rate (open loop) and reports their latency."
+        "By default, starts its own nodes and compares them and the client with minimal baseline servers. With "
+        "--rate, sends requests to an existing region at that fixed rate (open loop) and reports their latency. With "
+        "--ramp, finds the highest rate that the region serves within a latency limit."
     )
     parser = commands.add_parser("bench", help=help_text, description=description)
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument(
         "--seconds",
         type=float,
-        help=f"duration of each measurement (default: {MEASURED_SECONDS:.0f}, or {LOADED_SECONDS:.0f} with --rate)",
+        help=f"duration of a measurement (default: {MEASURED_SECONDS:.0f}, or {LOADED_SECONDS:.0f} per rate)",
     )
     parser.add_argument("--rounds", type=int, default=3, help="rounds per comparison (default: 3)")
     parser.add_argument(
@@ -44,65 +41,24 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         action="store_true",
         help="instead compare with Vault's transit engine under six loads, and with the emulators, if installed",
     )
-    load = parser.add_argument_group("load on an existing region")
-    load.add_argument("--rate", type=float, metavar="N", help="requests per second, spread over the region's AZs")
-    load.add_argument(
-        "--operation",
-        choices=OPERATIONS,
-        default=OPERATIONS[0],
-        help=f"the operation to call (default: {OPERATIONS[0]})",
-    )
-    load.add_argument("--key", help="the key to use (default: a new key, scheduled for deletion afterwards)")
+    add_load_options(parser)
     add_connection_options(parser)
     parser.set_defaults(run=_bench)
 
 
 def _bench(options: argparse.Namespace, output: Output) -> int | None:
     compares = "--peers" if options.peers else "--emulators" if options.emulators else None
-    if options.rate is not None and compares:
-        raise CommandFailed(f"{compares} starts its own servers, so it can't be combined with --rate", status=2)
-    if options.rate is not None:
-        return _load(options, output)
-    if options.endpoints is not None or options.dir is not None:
-        raise CommandFailed("a benchmark of an existing region needs a request rate", hint="give --rate N", status=2)
+    loads = "--ramp" if options.ramp is not None else "--rate" if options.rate is not None else None
+    if loads and compares:
+        raise CommandFailed(f"{compares} starts its own servers, so it can't be combined with {loads}", status=2)
+    if loads:
+        return load_region(options, output)
+    if any(given is not None for given in (options.endpoints, options.dir, options.mix, options.report)):
+        raise CommandFailed(
+            "a benchmark of an existing region needs a request rate", hint="give --rate N or --ramp MS", status=2
+        )
     (_compare if compares else _measure)(options, output)
     return None
-
-
-def _load(options: argparse.Namespace, output: Output) -> int:
-    """Sends a steady load to an existing region (--rate). Returns exit status 1 if a call failed."""
-    from keycluster.simulations.benchmarks.steady_rate import SteadyOptions, load_steadily
-
-    seconds = LOADED_SECONDS if options.seconds is None else options.seconds
-    if not 0 < options.rate <= RATE_MAX or not 0 < seconds <= SECONDS_MAX or options.rate * seconds < 1:
-        raise CommandFailed(
-            f"--rate must be at most {RATE_MAX:,.0f} and --seconds at most {SECONDS_MAX:,.0f}, for at least one call "
-            "in total",
-            status=2,
-        )
-    region = read_region(endpoints_file(options), options.region)
-    clients = [client_for(region, options.timeout, az=az) for az in sorted({node.az for node in region.nodes})]
-    load = SteadyOptions(options.rate, seconds, options.operation, options.key)
-    gc.freeze()  # A full collection would stop the load for tens of milliseconds, and count as the region's pause.
-    result = run_calls(lambda: load_steadily(clients, load))
-    percentiles = result.percentiles()
-    output.table(
-        ["ANSWERED", "FAILED", *(f"{name}, ms" for name in percentiles)],
-        [[f"{result.answered:,}", f"{result.failed.total():,}", *(f"{value:g}" for value in percentiles.values())]],
-        value={
-            "operation": options.operation,
-            "rate": options.rate,
-            "seconds": seconds,
-            "answered": result.answered,
-            "failed": dict(result.failed),
-            "latency_ms": percentiles,
-        },
-    )
-    for error, count in result.failed.most_common():
-        print(f"failed: {count:,} times {error}", file=sys.stderr)
-    if result.key_left:
-        print(f"left behind, since its deletion couldn't be scheduled: key {result.key_left}", file=sys.stderr)
-    return 1 if result.failed else 0
 
 
 def _tell(text: str) -> None:
