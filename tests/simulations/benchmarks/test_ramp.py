@@ -30,9 +30,12 @@ async def test_the_search_ends_at_the_highest_allowed_rate() -> None:
 
 
 async def test_one_pause_does_not_end_the_search() -> None:
-    regions = iter([slow_above(0)])
-    steps = await RAMP.run(lambda rate: next(regions, slow_above(800))(rate), 100)
-    assert RAMP.best(steps).rate == 800
+    capacities = iter([0])
+
+    async def measure(rate: float) -> SteadyResult:
+        return await slow_above(next(capacities, 800))(rate)
+
+    assert RAMP.best(await RAMP.run(measure, 100)).rate == 800
 
 
 async def test_a_rate_with_a_failed_call_does_not_count() -> None:
