@@ -71,6 +71,7 @@ _UPDATE_CUSTOM_KEY_STORE = changing("UpdateCustomKeyStore", wire.UpdateCustomKey
 _DELETE_CUSTOM_KEY_STORE = changing("DeleteCustomKeyStore", wire.DeleteCustomKeyStoreResponse)
 _CONNECT_CUSTOM_KEY_STORE = changing("ConnectCustomKeyStore", wire.ConnectCustomKeyStoreResponse)
 _DISCONNECT_CUSTOM_KEY_STORE = changing("DisconnectCustomKeyStore", wire.DisconnectCustomKeyStoreResponse)
+_SEARCH_KEYS = reading("SearchKeys", access.SearchKeysResponse)
 _REGISTER_HSM_CLUSTER = changing("RegisterHsmCluster", hsm_clusters.RegisterHsmClusterResponse)
 _DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", hsm_clusters.DeregisterHsmClusterResponse)
 _LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResponse)
@@ -942,6 +943,36 @@ class Operations(Calls):
         """Disconnects a custom key store. On return, no node of the region uses its HSMs."""
         request = wire.DisconnectCustomKeyStoreRequest(custom_key_store_id=custom_key_store_id)
         return await self._call(_DISCONNECT_CUSTOM_KEY_STORE, request, timeout)
+
+    async def search_keys(
+        self,
+        *,
+        text: str | None = None,
+        tag_key: str | None = None,
+        tag_value: str | None = None,
+        key_state: str | None = None,
+        key_manager: str | None = None,
+        origin: str | None = None,
+        custom_key_store_id: str | None = None,
+        brief: bool | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> access.SearchKeysResponse:
+        """Finds the account's keys by alias, id, tag, state or origin, and describes them (paginated)."""
+        request = access.SearchKeysRequest(
+            text=text,
+            tag_key=tag_key,
+            tag_value=tag_value,
+            key_state=key_state,
+            key_manager=key_manager,
+            origin=origin,
+            custom_key_store_id=custom_key_store_id,
+            brief=brief,
+            limit=limit,
+            marker=marker,
+        )
+        return await self._call(_SEARCH_KEYS, request, timeout)
 
     async def register_hsm_cluster(
         self,

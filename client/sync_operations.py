@@ -893,6 +893,38 @@ class SyncOperations(BlockingMethods[Operations]):
             lambda client: client.disconnect_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout)
         )
 
+    def search_keys(
+        self,
+        *,
+        text: str | None = None,
+        tag_key: str | None = None,
+        tag_value: str | None = None,
+        key_state: str | None = None,
+        key_manager: str | None = None,
+        origin: str | None = None,
+        custom_key_store_id: str | None = None,
+        brief: bool | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> access.SearchKeysResponse:
+        """Finds the account's keys by alias, id, tag, state or origin, and describes them (paginated)."""
+        return self._run(
+            lambda client: client.search_keys(
+                text=text,
+                tag_key=tag_key,
+                tag_value=tag_value,
+                key_state=key_state,
+                key_manager=key_manager,
+                origin=origin,
+                custom_key_store_id=custom_key_store_id,
+                brief=brief,
+                limit=limit,
+                marker=marker,
+                timeout=timeout,
+            )
+        )
+
     def register_hsm_cluster(
         self,
         *,

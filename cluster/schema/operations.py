@@ -247,6 +247,18 @@ def _analysis(name: str, summary: str) -> Operation:
     )
 
 
+_SEARCH_KEYS: Final = Operation(
+    "SearchKeys",
+    Plane.READ,
+    None,
+    DependencyTimeoutException,
+    "Finds the account's keys by alias, id, tag, state or origin, and describes them (paginated).",
+    "kms:ListKeys",  # Each key's details need the permissions of the operations that return them.
+    recorded=("text", "tag_key", "tag_value", "key_state", "key_manager", "origin", "custom_key_store_id", "marker"),
+    service=Service.KEYCLUSTER,
+    hides_its_time=True,
+)
+
 _LIST_NODES: Final = Operation(
     "ListNodes",
     Plane.READ,
@@ -341,6 +353,7 @@ _CATALOGUE: Final = (
     _kms("GenerateRandom", _DATA, None, _TIMEOUT, "Returns up to 1,024 random bytes."),
     _kms("DescribeKey", _READ, _ANY, _TIMEOUT, "Describes a key, given its id, ARN, alias or alias ARN.", aliases=True),
     _kms("ListKeys", _READ, None, _TIMEOUT, "Lists the account's keys (paginated)."),
+    _SEARCH_KEYS,
     _kms("ListAliases", _READ, _ANY, _TIMEOUT, "Lists the aliases of the account or of one key (paginated)."),
     _kms("ListResourceTags", _READ, _ANY, _INTERNAL, "Lists a key's tags (paginated)."),
     _kms("GetKeyPolicy", _READ, _ANY, _TIMEOUT, "Returns a key's policy as a JSON string."),

@@ -45,6 +45,11 @@ _GET = "SELECT record FROM rows WHERE tab = ? AND key = ?"
 _ALL_FROM = "SELECT tab, key, record FROM rows WHERE (tab, key) >= (?, ?) ORDER BY tab, key LIMIT ?"
 _SCAN = "SELECT key, record FROM rows WHERE tab = ? AND key >= ? ORDER BY key LIMIT ?"
 _SCAN_BELOW = "SELECT key, record FROM rows WHERE tab = ? AND key >= ? AND key < ? ORDER BY key LIMIT ?"
+_PEEK = (
+    "SELECT listed.key, listed.record FROM rows AS entry"
+    " CROSS JOIN rows AS listed ON listed.tab = ? AND listed.key = substr(entry.key, ?)"
+    " WHERE entry.tab = ? AND entry.key > ? AND entry.key < ? ORDER BY entry.key LIMIT ?"
+)
 
 
 class StateMeta(msgspec.Struct, frozen=True, array_like=True):
@@ -107,6 +112,28 @@ class RowReader:
         else:
             found = self._select(_SCAN_BELOW, (table, start, end, limit))
         return [(key, self._open(table, key, record)) for key, record in found]
+
+    def peek(
+        self, table: int, *, index: int, prefix: bytes, after: bytes, limit: int, bytes_max: int
+    ) -> list[tuple[bytes, bytes]]:
+        """Returns (key, stored bytes) of the rows of `table` that have a row `prefix` ‖ key in the table `index`.
+
+        The keys follow `after`, in byte order. The list ends at `limit` rows, or with the row that reaches `bytes_max`.
+        The stored bytes end with the row's value, and are NOT authenticated, which makes this several times as fast as
+        `get`. Use them only to rule rows out, as if they were missing, and read the others with `get`.
+        """
+        values = (table, len(prefix) + 1, index, prefix + after, prefix + b"\xff", limit)
+        found = []
+        try:
+            for row in self._cursor.execute(_PEEK, values):
+                found.append(row)
+                bytes_max -= len(row[1])
+                if bytes_max <= 0:
+                    break
+            self._cursor.execute("")  # Resets the statement, which would otherwise keep its snapshot.
+        except READ_ERRORS as error:
+            raise translated(error, self._path) from error
+        return found
 
     def count(self, table: int) -> int:
         """Returns the number of rows in the table, in linear time."""

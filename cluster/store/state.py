@@ -125,6 +125,13 @@ class StateView:
         with self._lock:
             return self._rows.scan(table, prefix=prefix, after=after, limit=limit)
 
+    def peek(
+        self, table: int, *, index: int, prefix: bytes, after: bytes, limit: int, bytes_max: int
+    ) -> list[tuple[bytes, bytes]]:
+        """Reads rows through an index without authenticating them: see `RowReader.peek`."""
+        with self._lock:
+            return self._rows.peek(table, index=index, prefix=prefix, after=after, limit=limit, bytes_max=bytes_max)
+
     def count(self, table: int) -> int:
         """Returns the number of rows in the table, in linear time."""
         with self._lock:

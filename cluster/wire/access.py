@@ -1,16 +1,26 @@
-"""Requests and responses for simulating and analysing access decisions, and for listing and revoking role sessions.
+"""Requests and responses for simulating and analysing access decisions, searching keys, and managing role sessions.
 
 They exist only in the native API. Fields are named and encoded like those in operations.py.
 """
 
 from typing import Annotated, Final
 
-from keycluster.cluster.wire.constraints import Length, Pattern, Range
+from keycluster.cluster.wire.constraints import Length, OneOf, Pattern, Range
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 
 ReferenceText = Annotated[str, Length(1, 2_048)]
 ActionText = Annotated[str, Length(5, 128), Pattern(r"^[a-z]+:[A-Za-z]+$")]
 RoleNameText = Annotated[str, Length(1, 64), Pattern(r"^[A-Za-z0-9_+=,.@-]+$")]
+KEY_STATES: Final = (
+    "Enabled",
+    "Disabled",
+    "PendingDeletion",
+    "PendingImport",
+    "Unavailable",
+    "Creating",
+    "Updating",
+    "PendingReplicaDeletion",
+)
 
 
 class ConditionKeyValues(Shape, frozen=True, kw_only=True):
@@ -190,6 +200,63 @@ class PreviewKeyPolicyResponse(Shape, frozen=True, kw_only=True):
     calls: tuple[ActionAccess, ...] = ()
     """The decisions for the first of the request's `calls`, at least one. Send the others again."""
     next_marker: str | None = None
+
+
+class SearchKeysRequest(Shape, frozen=True, kw_only=True):
+    """Finds the keys that match all given filters. A filter matches only on data that the caller may read."""
+
+    text: Annotated[str, Length(1, 256)] | None = None
+    """Part of an alias name, or at least four characters from the start of a key id. Case is ignored. If it begins with
+    `alias/`, it matches the start of an alias name."""
+    tag_key: Annotated[str, Length(1, 128)] | None = None
+    """The exact key of a tag."""
+    tag_value: Annotated[str, Length(0, 256)] | None = None
+    """The exact value of the tag `tag_key`."""
+    key_state: Annotated[str, OneOf(*KEY_STATES)] | None = None
+    key_manager: Annotated[str, OneOf("CUSTOMER", "AWS")] | None = None
+    origin: Annotated[str, OneOf("AWS_KMS", "EXTERNAL", "AWS_CLOUDHSM")] | None = None
+    custom_key_store_id: Annotated[str, Length(1, 64)] | None = None
+    brief: bool | None = None
+    """Leaves out each key's summary and tags."""
+    limit: Annotated[int, Range(1, 1000)] | None = None
+    """The default is 100. A page covers at most 10,000 keys, so it may have fewer matches than `limit`, or none, and
+    still not be the last."""
+    marker: Annotated[str, Length(1, 1_024)] | None = None
+    """The previous response's `next_marker`."""
+
+
+class KeySummary(Shape, frozen=True, kw_only=True):
+    """The main fields of DescribeKey's `KeyMetadata`."""
+
+    key_state: str
+    key_spec: str
+    key_usage: str
+    key_manager: str
+    origin: str
+    description: str
+    creation_date: UnixSeconds
+    multi_region: bool
+    custom_key_store_id: str | None = None
+
+
+class FoundKey(Shape, frozen=True, kw_only=True):
+    key_id: str
+    key_arn: str
+    aliases: tuple[str, ...] | None = None
+    """Absent without the permission `kms:ListAliases`."""
+    summary: KeySummary | None = None
+    """Absent without the permission `kms:DescribeKey` on this key."""
+    tags: dict[str, str] | None = None
+    """Absent without the permission `kms:ListResourceTags` on this key."""
+
+
+class SearchKeysResponse(Shape, frozen=True, kw_only=True):
+    keys: tuple[FoundKey, ...]
+    """In the order of their ids."""
+    searched: int
+    """The number of keys that this page covers, matching or not."""
+    next_marker: str | None = None
+    """Absent on the last page."""
 
 
 class ListRoleSessionsRequest(Shape, frozen=True, kw_only=True):

@@ -74,7 +74,7 @@ from keycluster.node.operations.framework.invocation import Invocation, carry_ou
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.framework.refusal_reasons import EXPLAINABLE, reason_for
-from keycluster.node.operations.framework.slow import NotComputedYet
+from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone
 from keycluster.node.operations.handlers.admin import OperatorCall
 from keycluster.node.operations.handlers.identity_writes import caller_answered, caller_of, with_secret
 from keycluster.node.operations.handlers.multi_region import wait_for_other_region
@@ -355,6 +355,8 @@ class Dispatch:
                 return await self.scheduler.run(account, handler)
             except NotComputedYet as needed:
                 waiting.computed[needed.name] = await self._slow.run(account, needed)
+            except SliceDone:
+                await trio.lowlevel.checkpoint()
             await trio.lowlevel.checkpoint_if_cancelled()  # A thread can outlast the deadline; the request must not.
 
     def _use_now(self, waiting: PendingRequest) -> msgspec.Struct:

@@ -22,6 +22,7 @@ from keycluster.node.operations.handlers import (
     identity_writes,
     imports,
     key_access,
+    key_search,
     macs,
     oidc_providers,
     policy_reads,
@@ -37,7 +38,7 @@ from keycluster.node.operations.handlers import (
 _IDENTITY: Final = {Service.IAM: iam, Service.STS: sts}
 _MODULES: Final = {
     Plane.DATA: (data, asymmetric, macs),
-    Plane.READ: (reads, trail_reads, grants, key_access, simulated_access, role_sessions),
+    Plane.READ: (reads, key_search, trail_reads, grants, key_access, simulated_access, role_sessions),
     Plane.WRITE: (writes, store_writes, grants, imports, role_sessions),
 }
 IDENTITY_HANDLERS: Final[dict[str, Handler]] = {

@@ -128,7 +128,7 @@ def test_operations_that_change_something_are_told_from_those_that_do_not() -> N
         if isinstance(operation, Operation)
     }
     reads = re.compile(
-        r"CreateBackup|ReadBackup|Describe|List|Lookup|Encrypt|Decrypt|ReEncrypt|Generate|NodeStatus|Simulate"
+        r"CreateBackup|ReadBackup|Describe|List|Lookup|Encrypt|Decrypt|ReEncrypt|Generate|NodeStatus|Simulate|Search"
         r"|Sign|Verify|DeriveSharedSecret|Encapsulate|Decapsulate|Preview"
         r"|Get(?!ParametersForImport)"  # That operation stores a secret in the key's row.
     )

@@ -164,6 +164,22 @@ def test_list_and_describe_show_what_the_caller_may_see(cli: CommandLine) -> Non
     assert all(entry.keys() == {"KeyId", "KeyArn"} for entry in cli.json(f"key list {user}")["Keys"])
 
 
+def test_list_filters_keys(cli: CommandLine) -> None:
+    wanted = cli.ok("key create --alias alias/Filtered-1 --tag filter=a")
+    other = cli.ok("key create --alias alias/filtered-2 --tag filter=b --origin external")
+    for filters, expected in {
+        "--search filtered": {wanted, other},
+        f"--search {wanted[:8]}": {wanted},
+        "--tag filter --manager customer": {wanted, other},
+        "--tag filter=a": {wanted},
+        "--tag filter=": set(),
+        "--search filtered --state pending-import": {other},
+        "--search filtered --origin aws_kms": {wanted},
+    }.items():
+        assert {key["KeyId"] for key in cli.json(f"key list {filters}")["Keys"]} == expected, filters
+    assert "is not KEY or KEY=VALUE" in cli.fails("key list --tag =a")
+
+
 def test_a_key_stores_life(cli: CommandLine, region: DevRegion) -> None:
     """Includes a password that the HSMs have changed in between."""
     hsm = region.read()["hsm"]

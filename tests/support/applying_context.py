@@ -19,7 +19,7 @@ from keycluster.cluster.types import ClusterTime, NodeId, RunningTime
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.operations.framework.invocation import Invocation, carry_out
 from keycluster.node.operations.framework.node_context import NodeContext
-from keycluster.node.operations.framework.slow import NotComputedYet
+from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone
 from keycluster.node.operations.registry import HANDLERS, response_type
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.context_on_memory import REGION, SeededEntropy, StillConsensus
@@ -59,6 +59,8 @@ def with_slow_work(handler: Callable[[dict], Any]) -> Any:
     while True:
         try:
             return handler(computed)
+        except SliceDone:
+            continue
         except NotComputedYet as needed:
             computed[needed.name] = trio.run(
                 needed.work, SimHelpers(), clock=trio.testing.MockClock(autojump_threshold=0)

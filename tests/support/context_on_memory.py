@@ -75,6 +75,16 @@ class MemoryState(StateView):
         rows = sorted(self.tables.get(table, {}).items())
         return [row for row in rows if row[0].startswith(prefix) and (after is None or row[0] > after)][:limit]
 
+    def peek(self, table, *, index, prefix, after, limit, bytes_max):
+        found = []
+        for entry, _ in self.scan(index, prefix=prefix, after=prefix + after, limit=limit):
+            key = entry.removeprefix(prefix)
+            found.append((key, self.tables[table][key]))
+            bytes_max -= len(found[-1][1])
+            if bytes_max <= 0:
+                break
+        return found
+
     def count(self, table: int) -> int:
         return len(self.tables.get(table, {}))
 

@@ -16,7 +16,7 @@ from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
 from keycluster.cli.keys import key_access, key_import, key_regions
 from keycluster.cli.keys.key_describe import describe
-from keycluster.cli.keys.key_list import list_keys
+from keycluster.cli.keys.key_list import add_filters, list_keys
 
 if TYPE_CHECKING:
     from keycluster import KeyClient, Tag
@@ -77,7 +77,8 @@ def _positive(text: str) -> int:
 
 
 def _add_key_lookups(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = _command(commands, "list", "list the account's keys with their aliases", list_keys, key=False)
+    parser = _command(commands, "list", "list or search the account's keys", list_keys, key=False)
+    add_filters(parser)
     parser.add_argument("--limit", type=_positive, default=1000, help="maximum number of keys (default: 1000)")
     parser.add_argument(
         "-l", "--long", action="store_true", help="also show each key's state, spec, usage, origin and expiry"

@@ -1,7 +1,6 @@
-"""`keycluster key list`.
+"""`keycluster key list`: lists or searches the account's keys with SearchKeys.
 
-ListKeys gives ids and ARNs, and ListAliases the aliases. Everything else takes one DescribeKey for each key, with its
-own permission and its own audit record, so it is requested only with --long.
+A key's whole metadata takes one DescribeKey, with its own audit record, so it is requested only with --long.
 """
 
 import argparse
@@ -11,47 +10,115 @@ from typing import TYPE_CHECKING, Any, Final
 
 import keycluster
 from keycluster.cli.common.connection import with_client
-from keycluster.cli.common.key_kinds import expiry_of
-from keycluster.cli.common.key_names import all_aliases
-from keycluster.cli.common.output import Output
+from keycluster.cli.common.key_kinds import expiry_of, one_of
+from keycluster.cli.common.key_names import all_aliases, store_id_of
+from keycluster.cli.common.output import CommandFailed, Output
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.wire.operations import KeyListEntry, KeyMetadata
+    from keycluster.cluster.wire.access import FoundKey
+    from keycluster.cluster.wire.operations import KeyMetadata
 
-KEYS_PER_PAGE: Final = 1000  # The maximum page size of ListKeys.
+KEYS_PER_PAGE: Final = 1000  # The maximum page size of SearchKeys and ListKeys.
 DESCRIBED_AT_ONCE: Final = 32
 COLUMNS: Final = ("KEY", "ARN", "ALIASES")
 LONG_COLUMNS: Final = ("KEY", "STATE", "SPEC", "USAGE", "ORIGIN", "EXPIRES", "ALIASES", "DESCRIPTION")
+ORIGINS: Final = ("AWS_KMS", "EXTERNAL", "AWS_CLOUDHSM")
+STATES: Final = (
+    "Enabled",
+    "Disabled",
+    "PendingDeletion",
+    "PendingImport",
+    "Unavailable",
+    "Creating",
+    "Updating",
+    "PendingReplicaDeletion",
+)
+"""A copy of `KEY_STATES`: building the parser must not import the wire types."""
+
+
+def add_filters(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument("--search", metavar="TEXT", help="only keys with TEXT in an alias, or at the start of their id")
+    parser.add_argument("--tag", metavar="KEY[=VALUE]", help="only keys with this tag")
+    parser.add_argument("--state", type=one_of(STATES), help=f"only keys in this state: {', '.join(STATES)}")
+    parser.add_argument("--manager", type=one_of(("CUSTOMER", "AWS")), help="only keys managed by: CUSTOMER, AWS")
+    parser.add_argument("--origin", type=one_of(ORIGINS), help=f"only keys of this origin: {', '.join(ORIGINS)}")
+    parser.add_argument("--key-store", metavar="STORE", help="only keys in the custom key store with this name or id")
 
 
 def list_keys(options: argparse.Namespace, output: Output) -> None:
-
-    async def act(client: "KeyClient") -> "tuple[list[KeyListEntry], bool, dict[str, list[str]] | None]":
-        return *await _listed(client, options.limit), await _aliases_by_key(client)
-
-    keys, more, aliases = with_client(options, act)
-    if more:
+    keys = with_client(options, lambda client: _search(client, options))
+    if len(keys) > options.limit:
         print(f"keycluster: there are more than {options.limit:,} keys; see --limit", file=sys.stderr)
-    key_ids = [key.key_id or "" for key in keys]
+    key_ids = [key.key_id for key in keys[: options.limit]]
     described = with_client(options, lambda client: _described(client, key_ids)) if options.long else {}
     rows: list[list[str]] = []
     entries: list[dict[str, Any]] = []
-    for key_id, key in zip(key_ids, keys, strict=True):
-        entry: dict[str, Any] = {"KeyId": key_id, "KeyArn": key.key_arn}
+    for key in keys[: options.limit]:
+        entry: dict[str, Any] = {"KeyId": key.key_id, "KeyArn": key.key_arn}
         names = "?"
-        if aliases is not None:
-            entry["Aliases"] = aliases.get(key_id, [])
-            names = ",".join(entry["Aliases"]) or "-"
+        if key.aliases is not None:
+            entry["Aliases"] = key.aliases
+            names = ",".join(key.aliases) or "-"
         if options.long:
-            found = described[key_id]
+            found = described[key.key_id]
             *cells, description = _cells(found)
-            rows.append([key_id, *cells, names, description])
+            rows.append([key.key_id, *cells, names, description])
             entry["Error" if isinstance(found, str) else "KeyMetadata"] = found
         else:
-            rows.append([key_id, key.key_arn or "", names])
+            rows.append([key.key_id, key.key_arn, names])
         entries.append(entry)
     output.table(LONG_COLUMNS if options.long else COLUMNS, rows, value={"Keys": entries})
+
+
+async def _search(client: "KeyClient", options: argparse.Namespace) -> "list[FoundKey]":
+    """Returns the matching keys, and one more than the limit if there are more."""
+    tag_key, equals, tag_value = (options.tag or "").partition("=")
+    if options.tag is not None and not tag_key:
+        raise CommandFailed(f"'{options.tag}' is not KEY or KEY=VALUE")
+    filters: dict[str, Any] = {
+        "text": options.search or None,
+        "tag_key": tag_key or None,
+        "tag_value": tag_value if equals else None,
+        "key_state": options.state,
+        "key_manager": options.manager,
+        "origin": options.origin,
+        "custom_key_store_id": await store_id_of(client, options.key_store) if options.key_store else None,
+    }
+    keys: list[FoundKey] = []
+    marker, more = None, True
+    while more and len(keys) <= options.limit:
+        limit = min(KEYS_PER_PAGE, options.limit + 1 - len(keys))
+        try:
+            page = await client.search_keys(**filters, brief=True, limit=limit, marker=marker)
+        except keycluster.errors.UnknownOperationException:
+            if any(filters.values()):
+                raise CommandFailed("searching keys requires all nodes of the region to be upgraded") from None
+            return await _list_without_search(client, options)
+        keys += page.keys
+        marker, more = page.next_marker, page.next_marker is not None
+    return keys
+
+
+async def _list_without_search(client: "KeyClient", options: argparse.Namespace) -> "list[FoundKey]":
+    """Lists keys with AWS's operations, for nodes of release 0.2.0."""
+    from keycluster.cluster.wire.access import FoundKey
+
+    arns: dict[str, str] = {}
+    marker, more = None, True
+    while more and len(arns) <= options.limit:
+        page = await client.list_keys(limit=min(KEYS_PER_PAGE, options.limit + 1 - len(arns)), marker=marker)
+        arns |= {key.key_id or "": key.key_arn or "" for key in page.keys}
+        marker, more = page.next_marker, bool(page.truncated)
+    aliases = await _aliases_by_key(client)
+    return [
+        FoundKey(
+            key_id=key_id,
+            key_arn=arn,
+            aliases=None if aliases is None else tuple(aliases.get(key_id, ())),
+        )
+        for key_id, arn in arns.items()
+    ]
 
 
 async def _aliases_by_key(client: "KeyClient") -> dict[str, list[str]] | None:
@@ -64,16 +131,6 @@ async def _aliases_by_key(client: "KeyClient") -> dict[str, list[str]] | None:
     for alias in aliases:
         by_key.setdefault(alias.target_key_id or "", []).append(alias.alias_name)
     return by_key
-
-
-async def _listed(client: "KeyClient", limit: int) -> "tuple[list[KeyListEntry], bool]":
-    keys: list[KeyListEntry] = []
-    marker, more = None, True
-    while more and len(keys) < limit:
-        page = await client.list_keys(limit=min(KEYS_PER_PAGE, limit - len(keys)), marker=marker)
-        keys += page.keys
-        marker, more = page.next_marker, bool(page.truncated)
-    return keys, more
 
 
 async def _described(client: "KeyClient", key_ids: list[str]) -> "dict[str, KeyMetadata | str]":

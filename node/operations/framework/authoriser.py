@@ -12,7 +12,13 @@ from contextlib import suppress
 from functools import partial
 from typing import Any, Final, NamedTuple, Protocol
 
-from keycluster.cluster.authorisation.authorise import authorise_on, authorise_on_key, check_end, further_actions
+from keycluster.cluster.authorisation.authorise import (
+    authorise_on,
+    authorise_on_key,
+    check_end,
+    further_actions,
+    judge_on_key,
+)
 from keycluster.cluster.authorisation.principal_policies import NO_SESSION_POLICIES
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.request_context import (
@@ -135,6 +141,20 @@ class Authoriser:
         if size := kept.keep(asked, caller, request, self._now, allowed=verdict.reason is not Reason.GRANTED):
             self._kept[permission] = kept
             self._verdict_bytes += size
+
+    def allows(self, caller: Caller, action: str, key: CachedKey) -> bool:
+        """Whether the caller may perform `action` on `key`, in a request that names the key by its id and has no other
+        parameters. The decision isn't cached, so a search through many keys doesn't displace those in use."""
+        _, decision = judge_on_key(
+            self._subject(caller),
+            action,
+            key.record,
+            arn=key.arn,
+            policy=key.policy,
+            context=self._context(caller, action, None, key),
+            grant=lambda: self._granted(caller, action, key, None),
+        )
+        return decision.allowed
 
     def _find_numbers(self, caller: Caller) -> tuple[int, int]:
         """Returns the numbers of the caller's identity and of its session's terms. Each is 0 if there is none."""

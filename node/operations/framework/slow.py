@@ -38,6 +38,14 @@ class NotComputedYet(Exception):
         self.work = work
 
 
+class SliceDone(Exception):
+    """Asks the dispatcher to let the event loop turn, and then to rerun the handler.
+
+    A long read raises this after each slice of its work, and keeps its progress in `Invocation.computed`. The state may
+    change between two slices.
+    """
+
+
 def result_of(call: Invocation, name: Hashable, cost: Cost, work: Callable[[Helpers], Awaitable[T]]) -> T:
     """Returns the result of `work` if an earlier run of the handler requested it, and otherwise raises
     `NotComputedYet`.

@@ -54,6 +54,25 @@ def test_state_new_is_empty_with_its_membership(store: StateStore) -> None:
     assert store.installed_index == 0
 
 
+def test_state_peek_follows_an_index_within_its_limits(store: StateStore, apply: Applier) -> None:
+    """A peek that stops early doesn't keep the view from advancing."""
+    index = TABLE + 1
+    for owner, key in ((b"1", b"a"), (b"2", b"b"), (b"1", b"c"), (b"1", b"d")):
+        apply(put(key, key * 100))
+        apply(lambda tx, entry=owner + key: tx.put(index, entry, b""))
+    store.refresh()
+
+    def peek(after: bytes = b"", limit: int = 9, bytes_max: int = 999) -> bytes:
+        rows = store.view.peek(TABLE, index=index, prefix=b"1", after=after, limit=limit, bytes_max=bytes_max)
+        assert all(stored.endswith(key * 100) for key, stored in rows)
+        return b"".join(key for key, _ in rows)
+
+    assert (peek(), peek(after=b"a"), peek(limit=2), peek(bytes_max=1)) == (b"acd", b"cd", b"ac", b"a")
+    apply(delete(b"1c", index))
+    store.refresh()
+    assert peek() == b"ad"
+
+
 def test_state_view_stays_until_it_is_refreshed(store: StateStore, apply: Applier) -> None:
     """All reads show one index, whatever is committed meanwhile: values, scans, counts, index and digest."""
     apply(put(b"k", b"old"))

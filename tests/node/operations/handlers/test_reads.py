@@ -279,6 +279,7 @@ def test_reads_but_describe_take_no_aliases() -> None:
                 region.read(operation, ON_A_KEY[operation](key_id=alias))
     reads = {name for name, one in OPERATIONS.items() if one.plane is Plane.READ and ":" not in name}
     on_none = {"ListKeys", "ListRetirableGrants", "DescribeCustomKeyStores", "ListHsmClusters", "SimulateAccess"}
+    on_none.add("SearchKeys")
     on_none.add("ListRoleSessions")
     on_none.add("ListNodes")
     on_none |= {"LookupEvents", "GetUsage", "VerifyTrail"}

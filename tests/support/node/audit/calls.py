@@ -311,6 +311,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "GenerateRandom": _fixed(NumberOfBytes=8),
     "CreateKey": _fixed(Description="d", Tags=[{"TagKey": "a", "TagValue": "b"}], Policy=key_policy(OWNER)),
     "ListRetirableGrants": _fixed(RetiringPrincipal=f"arn:aws:iam::{OWNER}:root"),
+    "SearchKeys": _fixed(Text="app", TagKey="team", KeyState="Enabled"),
     "SimulateAccess": _fixed(Principal="user/admin", ActionName="kms:ListKeys"),
     "RegisterHsmCluster": _new_cluster,
     "DeregisterHsmCluster": _cluster,
