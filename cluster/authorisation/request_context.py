@@ -150,8 +150,6 @@ _MEMBERS: Final = {
     "kms:KeyAgreementAlgorithm": "key_agreement_algorithm",
     "kms:MacAlgorithm": "mac_algorithm",
     "kms:MessageType": "message_type",
-    "kms:PrimaryRegion": "primary_region",
-    "kms:ReplicaRegion": "replica_region",
     "kms:SigningAlgorithm": "signing_algorithm",
 }
 FACTS_OF_REQUEST: Final = {**_MEMBERS, "kms:EncryptionAlgorithm": "encryption_algorithm", "kms:RequestAlias": "key_id"}
