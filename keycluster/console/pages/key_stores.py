@@ -1,0 +1,75 @@
+"""Custom key stores: their state, HSMs and keys."""
+
+from typing import Final
+
+from starlette.responses import Response
+
+from keycluster.cluster.wire.operations import CustomKeyStoresListEntry
+from keycluster.console.commands import command
+from keycluster.console.failures import attempt, attempt_all
+from keycluster.console.formatting import url
+from keycluster.console.page import Page, Section
+
+SECTION = Section("Custom key stores", "/key-stores", icon="store", order=60)
+
+KEYS_SHOWN: Final = 20
+CAUSES: Final = {
+    "INVALID_CREDENTIALS": "The password is not kmsuser's. Set it with keycluster key-store update --password.",
+    "USER_NOT_FOUND": "The HSM cluster has no kmsuser. Create it with keycluster hsm users set kmsuser.",
+    "USER_LOCKED_OUT": "kmsuser is locked after wrong passwords. Unlock it with keycluster hsm users set kmsuser.",
+    "USER_LOGGED_IN": "Another client is logged in as kmsuser.",
+    "CLUSTER_NOT_FOUND": "The HSM cluster isn't registered. See keycluster hsm register.",
+    "INSUFFICIENT_CLOUDHSM_HSMS": "The HSM cluster has too few members.",
+    "NETWORK_ERRORS": "The region's nodes can't reach a member of the HSM cluster.",
+}
+
+
+@SECTION.get("/key-stores")
+async def list_stores(page: Page) -> Response:
+    stores = await attempt(page.client.describe_custom_key_stores())
+    return page.render("key_stores/list.html", failure=stores.failure, stores=stores.value)
+
+
+async def _store(page: Page) -> CustomKeyStoresListEntry:
+    found = await page.client.describe_custom_key_stores(custom_key_store_id=page.path["store_id"])
+    return found.custom_key_stores[0]
+
+
+@SECTION.get("/key-stores/{store_id}")
+async def show_store(page: Page) -> Response:
+    store = await _store(page)
+    clusters, keys = await attempt_all(
+        page.client.list_hsm_clusters(),
+        page.client.search_keys(custom_key_store_id=store.custom_key_store_id, limit=KEYS_SHOWN),
+    )
+    return page.render("key_stores/store.html", store=store, clusters=clusters, keys=keys, causes=CAUSES)
+
+
+@SECTION.get("/key-stores/{store_id}/state")
+async def show_state(page: Page) -> Response:
+    return page.render("key_stores/state.html", store=await _store(page), causes=CAUSES)
+
+
+@SECTION.post("/key-stores/{store_id}/connect")
+async def connect(page: Page) -> Response:
+    store_id = page.path["store_id"]
+    await page.client.connect_custom_key_store(custom_key_store_id=store_id)
+    shown = command("key-store connect", store_id)
+    return page.redirect(url("/key-stores", store_id), "The region has started to connect the key store.", shown)
+
+
+@SECTION.get("/key-stores/{store_id}/disconnect")
+async def confirm_disconnection(page: Page) -> Response:
+    store = await _store(page)
+    keys = await attempt(page.client.search_keys(custom_key_store_id=store.custom_key_store_id, limit=KEYS_SHOWN))
+    found = keys.value.keys if keys.value else ()
+    uses = await attempt_all(*(page.client.get_key_last_usage(key_id=key.key_id) for key in found))
+    return page.render("key_stores/disconnect.html", store=store, keys=keys, uses=uses)
+
+
+@SECTION.post("/key-stores/{store_id}/disconnect")
+async def disconnect(page: Page) -> Response:
+    store_id = page.path["store_id"]
+    await page.client.disconnect_custom_key_store(custom_key_store_id=store_id)
+    shown = command("key-store disconnect", store_id)
+    return page.redirect(url("/key-stores", store_id), "The key store is disconnected.", shown)

@@ -1,0 +1,36 @@
+"""Custom key stores, with the real HSM nodes of `keycluster dev`."""
+
+import time
+
+import pytest
+
+from tests.support.console.commands import checked
+from tests.support.console.site import WAIT_S_MAX, console_site
+from tests.support.region.dev_region import dev_region
+
+pytestmark = pytest.mark.slow
+
+
+def wait_for(view, state):
+    deadline = time.monotonic() + WAIT_S_MAX
+    while f"State {state} " not in view.browser.fragment(f"{view.path}/state").text:
+        assert time.monotonic() < deadline, view
+        time.sleep(0.1)
+    return checked(view.browser.get(view.path))
+
+
+def test_a_store_is_disconnected_and_connected(tmp_path):
+    with dev_region(tmp_path / "region", "--nodes", "1", "--hsm", "2") as region, console_site(region) as site:
+        assert "No custom key stores" in checked(site.log_in(site.new_account().root).get("/key-stores")).text
+        stores = checked(site.log_in(site.operator.root).get("/key-stores"))
+        store = wait_for(stores.follow(stores.rows()[0][0]), "Connected")
+        assert len(store.rows("HSMs")) >= 2
+        key = checked(store.follow("Create key").submit("Create key", alias="in-hsm"))
+        checked(key.follow("Try").submit("Encrypt", message="x"))
+        confirmation = checked(store.follow("Disconnect"))
+        assert dict(confirmation.rows("Keys"))["alias/in-hsm"].startswith("Encrypt")
+        store = wait_for(checked(confirmation.submit("Disconnect")), "Disconnected")
+        assert ["alias/in-hsm", "Unavailable", ""] in store.rows("Keys")
+        assert "alias/in-hsm" in checked(store.follow("Search all").submit("Search", state="Unavailable")).text
+        store = wait_for(checked(store.submit("Connect")), "Connected")
+        assert ["alias/in-hsm", "Enabled", ""] in store.rows("Keys")

@@ -1,0 +1,146 @@
+"""The list of keys, and the pages of one key."""
+
+import pytest
+
+from keycluster import Tag
+from keycluster.console.pages import keys
+from tests.support.console.commands import checked
+from tests.support.policy_region import allow
+from tests.support.region.delivered_events import delivered
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture
+def account(site):
+    return site.new_account()
+
+
+@pytest.fixture
+def browser(site, account):
+    return site.log_in(account.root)
+
+
+def create(browser, **fields):
+    return checked(browser.get("/keys/new").submit("Create key", **fields))
+
+
+def test_a_keys_life(site, account, browser):
+    assert "No keys yet" in checked(browser.get("/keys")).text
+    view = create(browser, alias="app", description="-x <b>", tags="team=shop\n")
+    assert view.commands[0] == "keycluster key create --alias alias/app --description='-x <b>' --tag team=shop"
+    key_id, here = view.path.rpartition("/")[2], view.path
+
+    def state():
+        return account.client.describe_key(key_id="alias/app").key_metadata.key_state
+
+    view = checked(view.submit("Add tag", tag_key="-a", tag_value="b"))
+    view = checked(view.submit("Remove tag team"))
+    view = checked(view.submit("Save description", description="-new"))
+    view = checked(view.submit("Add alias", alias="alias/second"))
+    assert (view.rows("Tags"), len(view.rows("Aliases"))) == ([["-a", "b", "Remove"]], 2)
+    view = checked(checked(browser.get(f"{here}/delete-alias", alias="alias/second")).submit("Delete alias"))
+    assert len(view.rows("Aliases")) == 1
+    assert browser.post(create(browser).path + "/delete-alias", alias="alias/app").status == 400
+
+    view = checked(view.follow("Key material").submit("Turn on", days="90"))
+    assert "Every 90 days" in view.text
+    view = checked(checked(checked(view.submit("Turn off")).follow("Rotate now")).submit("Rotate key"))
+    assert [row[1] for row in view.rows("Rotation history")] == ["Non current", "Current"]
+
+    assert "None since" in view.follow("Disable").text
+    account.client.encrypt(key_id=key_id, plaintext=b"x")
+    confirmation = checked(view.follow("Disable"))
+    assert "This key is in use" in confirmation.text
+    assert "Last use Encrypt" in confirmation.text
+    assert state() == "Enabled"
+    view = checked(confirmation.submit("Disable key"))
+    assert state() == "Disabled"
+    confirmation = checked(checked(view.submit("Enable")).follow("Schedule deletion"))
+    assert confirmation.submit("Schedule deletion", days="1").status == 400
+    view = checked(confirmation.submit("Schedule deletion", days="7"))
+    assert "will be deleted in 7 days" in view.text
+    checked(view.submit("Cancel deletion"))
+    assert state() == "Disabled"
+    delivered(site.operator.client, account.client, 1, key=key_id, operation="kms:CancelKeyDeletion")
+    assert "CancelKeyDeletion" in browser.fragment(f"{here}/calls").text
+
+
+@pytest.mark.parametrize(
+    "fields", [{"alias": "taken"}, {"alias": "a b"}, {"alias": "aws/s3"}, {"tags": "team"}], ids=str
+)
+def test_a_mistake_in_the_form_creates_nothing_and_keeps_the_input(account, browser, fields):
+    create(browser, alias="taken")
+    view = checked(browser.get("/keys/new").submit("Create key", description="kept", **fields), 400)
+    assert view.dom.all("input", name="description")[0].attributes["value"] == "kept"
+    assert len(account.client.list_keys().keys) == 1
+
+
+def test_imported_and_multi_region_keys(browser):
+    view = create(browser, material="EXTERNAL")
+    assert "has no key material" in view.text
+    checked(view.follow("Key material"))
+    view = create(browser, multi_region="on")
+    assert [row[1] for row in view.rows("Regions")] == ["Primary"]
+    assert "link" in checked(view.submit("Replicate", replica_region="eu-west-1"), 400).text
+
+
+def test_searches_and_pages(account, browser, monkeypatch):
+    monkeypatch.setattr(keys, "KEYS_PER_PAGE", 2)
+    arns = []
+    for name in ("pay-1", "pay-2", "other"):
+        key = account.client.create_key(tags=[Tag(tag_key="team", tag_value=name)]).key_metadata
+        account.client.create_alias(alias_name=f"alias/{name}", target_key_id=key.key_id)
+        arns.append(key.arn)
+    account.client.disable_key(key_id=arns[1])
+
+    def found(**query):
+        return sorted(row[0].split()[0] for row in checked(browser.get("/keys").submit("Search", **query)).rows("Keys"))
+
+    assert found(q="PAY") == ["alias/pay-1", "alias/pay-2"]
+    assert found(q=arns[2]) == found(tag="team=other") == ["alias/other"]
+    assert found(state="Disabled") == ["alias/pay-2"]
+    assert found(origin="EXTERNAL") == checked(browser.get("/keys").follow("AWS managed")).rows() == []
+    assert len(browser.get("/keys").follow("Next page").rows("Keys")) == 1
+
+
+def test_a_user_sees_only_the_parts_that_they_may_read(site, account, browser):
+    here = create(browser, alias="hidden-alias", description="hidden-text", tags="hidden-tag=1").path
+    user = site.log_in(account.user("few", allow(["kms:ListKeys", "kms:Encrypt"])))
+    for path in ("/keys", here, f"{here}/grants", f"{here}/material", f"{here}/disable", f"{here}/try"):
+        assert "hidden-" not in checked(user.get(path)).text
+    assert user.get("/keys", q="hidden").rows() == user.get("/keys", tag="hidden-tag").rows() == []
+    assert "Ciphertext" in checked(user.get(f"{here}/try").submit("Encrypt", message="x")).text
+    assert site.log_in(account.user("none")).get("/keys").submit("Open", key=here.rpartition("/")[2]).path == here
+    assert site.log_in(site.new_account().root).get(here).status == 404
+
+
+def test_encryption_is_tried_without_plaintext_in_a_url_or_command(browser):
+    view = checked(create(browser).follow("Try").submit("Encrypt", message="top secret", context="a=b"))
+    assert "secret" not in f"{view.response.url} {view.commands}"
+    assert "Plaintext top secret" in checked(view.submit("Decrypt", message="")).text
+    assert "encryption context" in checked(view.submit("Decrypt", context=""), 400).text
+    assert "not valid Base64" in checked(view.submit("Decrypt", ciphertext="é"), 400).text
+
+
+@pytest.mark.parametrize(
+    ("kind", "button"), [("ECC_NIST_P256 SIGN_VERIFY", "Sign"), ("HMAC_256 GENERATE_VERIFY_MAC", "Generate MAC")]
+)
+def test_signatures_and_macs_are_tried(browser, kind, button):
+    view = checked(create(browser, type=kind).follow("Try").submit(button, message="release"))
+    assert "is valid" in checked(view.submit("Verify")).text
+    assert "is not valid" in checked(view.submit("Verify", message="forged")).text
+    assert "never changes" in view.follow("Key material").text
+
+
+def test_a_grant_gives_access_until_it_is_revoked(site, account, browser):
+    user = site.log_in(account.user("alice"))
+    key = create(browser)
+    assert (
+        "at least one" in checked(key.follow("Grants").submit("Create grant", grantee="alice", operation=[]), 400).text
+    )
+    view = checked(key.follow("Grants").submit("Create grant", grantee="user/alice", context="a=b"))
+    assert user.post(f"{key.path}/try", message="x", context="a=b").status == 200
+    assert user.post(f"{key.path}/try", message="x").status == 403
+    assert "No grants" in checked(checked(view.follow("Revoke")).submit("Revoke grant")).text
+    assert user.post(f"{key.path}/try", message="x", context="a=b").status == 403
