@@ -54,6 +54,7 @@ from keycluster.cluster.schema.grants import OPERATIONS as GRANT_OPERATIONS
 from keycluster.cluster.schema.operations import OPERATIONS, Service
 from keycluster.cluster.schema.records import AWS_KMS, KeyRecord, RegionRecord
 from keycluster.cluster.schema.services import ROLE_PREFIX
+from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, DENIED, AccessCondition, AccessDecision, Statement
 
 CONDITIONS_MAX: Final = 8
@@ -191,7 +192,7 @@ class PrincipalAnalysis:
             self._open_keys |= _OF_FOREIGN_PRINCIPAL | _OF_SESSION
             # A service's role in that account may be the caller. Only the key's policy or a grant lets it find the key.
             may_be_service = (
-                names_account(key, principal.account) if principal.is_root else ROLE_PREFIX in principal.arn
+                names_account(key, AccountId(principal.account)) if principal.is_root else ROLE_PREFIX in principal.arn
             )
             services = of_key.services if may_be_service else ()
             # The most that its account can allow is what the root needs no identity policy for.
