@@ -92,8 +92,8 @@ class Worker:
         self._source: Source | None = None
         self._summaries = Summaries()
         self.cache = FileCache()
-        self._summarising = deque[tuple[str, Iterator[None]]]()
-        """The accounts whose files are being summarised. They take turns, file by file."""
+        self._summarising = deque[tuple[str, Iterator[bool | None]]]()
+        """The accounts whose files are being summarised. They take turns file by file, so only one is in memory."""
 
     def run(self, task: Task) -> Reply:
         """Returns the task's last reply."""
@@ -131,29 +131,30 @@ class Worker:
             self._summarising.append((search.account, self._summarise(files)))
         return page
 
-    def _summarise(self, files: AccountFiles) -> Iterator[None]:
-        """Summarises an account's newest files, and yields after each step. Searches report the errors."""
+    def _summarise(self, files: AccountFiles) -> Iterator[bool | None]:
+        """Summarises an account's newest files in short steps. Yields True between files. Searches report errors."""
         records = count = 0
         with suppress(OSError, SourceFailed):
             for day in files.by_day(date(1970, 1, 1), date.max):
                 for file in day:
-                    if (summary := self._summaries.get(file)) is None:
+                    if self._summaries.get(file) is None:
                         with suppress(DamagedFile, FileNotFoundError, MemoryError):
-                            summary = self._summaries.add(file, decode_events(file.read()))
-                        yield
+                            yield from self._summaries.add(file, decode_events(file.read()))
+                    summary = self._summaries.get(file)
                     records, count = records + (0 if summary is None else summary.records), count + 1
                     if records >= SUMMARISED_RECORDS_MAX or count >= SUMMARISED_FILES_MAX:
                         return
-                yield
+                    yield True
 
     def summarise_next(self) -> bool:
         """Does one step of summarising. Returns False if there is nothing to do."""
         if not self._summarising:
             return False
-        account, steps = self._summarising.popleft()
-        with suppress(StopIteration):
-            next(steps)
-            self._summarising.append((account, steps))
+        try:
+            if next(self._summarising[0][1]):
+                self._summarising.rotate(-1)
+        except StopIteration:
+            self._summarising.popleft()
         return True
 
     # The reports import their modules on demand, so that a search process starts sooner.

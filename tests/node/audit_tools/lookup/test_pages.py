@@ -83,7 +83,7 @@ def all_pages(source, summaries, **fields):
 def summarised(source):
     summaries = Summaries()
     for file in list_files([source]):
-        summaries.add(file, decode_events(file.read()))
+        list(summaries.add(file, decode_events(file.read())))
     return summaries
 
 
@@ -130,7 +130,7 @@ def test_the_file_cache_keeps_the_files_that_were_used_last(trail, monkeypatch):
 def test_the_summary_cache_is_bounded(trail):
     summaries, files = Summaries(bytes_max=3_000), list_files([trail[0]])
     for file in files:
-        summaries.add(file, decode_events(file.read()))
+        list(summaries.add(file, decode_events(file.read())))
     assert 0 < sum(summary.size for summary in map(summaries.get, files) if summary) <= 3_000
 
 
