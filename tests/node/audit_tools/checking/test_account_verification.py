@@ -1,0 +1,37 @@
+"""`VerifyTrail`'s report detects tampering with the store, using the key and the newest digest in the region's state."""
+
+import pytest
+
+from keycluster.cluster.types import SECOND
+from keycluster.node.audit.lookup_messages import NewestDigest, Verify
+from keycluster.node.audit_tools.lookup.verification import verification_report
+from keycluster.node.audit_tools.reading.sources import DirectorySource
+from tests.support.node.audit_tools.checking.small_trail import digests, logs
+
+pytestmark = pytest.mark.slow
+
+
+def report_of(made, folder, *, other_account=""):
+    head = made.head()
+    (noted,) = head.digests
+    newest = NewestDigest(noted.name, bytes.fromhex(noted.sha256), bytes.fromhex(noted.signature))
+    now = made.region.machine.time / SECOND
+    asked = Verify(other_account or noted.account, now, 7, made.key.public_key, None if other_account else newest)
+    return verification_report(DirectorySource(folder), head.region, asked, lambda done, total: None)
+
+
+def test_an_intact_trail_is_sound(made, copy):
+    report = report_of(made, copy)
+    assert (report.verdict, report.files, report.unsigned_files) == ("sound", 7, 1)
+    assert report.digests == len(digests(copy))
+
+
+@pytest.mark.parametrize("files", [logs, lambda folder: digests(folder)[::-1]], ids=["a file", "the newest digest"])
+def test_a_deleted_file_is_reported_to_its_account_only(made, copy, files):
+    deleted = files(copy)[0]
+    deleted.unlink()
+    report = report_of(made, copy)
+    assert report.verdict == "broken"
+    assert any(finding.file.endswith(deleted.name) for finding in report.findings)
+    other = report_of(made, copy, other_account="999999999999")
+    assert (other.verdict, other.files, other.digests) == ("sound", 0, 0)
