@@ -1,4 +1,4 @@
-"""`VerifyTrail`'s report detects tampering with the store, using the key and the newest digest in the region's state."""
+"""`VerifyTrail` detects tampering with the store, using the key and the newest digest in the replicated state."""
 
 import pytest
 
