@@ -1,4 +1,4 @@
-"""The backup and certificate alerts, evaluated by Prometheus' own rule tester."""
+"""The backup, link and certificate alerts, evaluated by Prometheus' own rule tester."""
 
 import json
 import subprocess
@@ -17,9 +17,19 @@ CASES = [
     ({"link_connected": 1, "link_lag_seconds": 20}, None),
     ({"link_connected": 0}, "KeyclusterLinkDown"),
     ({"link_connected": 1, "link_lag_seconds": 400}, "KeyclusterLinkLagging"),
+    ({'link_state{state="held"}': 1, 'link_state{state="active"}': 0}, "KeyclusterLinkInactive"),
+    ({'link_state{state="syncing"}': 1}, "KeyclusterLinkInactive"),
+    ({'link_state{state="held"}': 0, 'link_state{state="active"}': 1}, None),
+    ({'link_state{state="offered"}': 1}, None),
     ({"aws_certificate_remaining_seconds": 8 * 24 * HOUR_S}, None),
     ({"aws_certificate_remaining_seconds": 6 * 24 * HOUR_S}, "KeyclusterCertificateExpires"),
 ]
+
+
+def series(metric: str, node: str) -> str:
+    """Adds the labels of a scrape to a metric, which may have labels of its own."""
+    name, _, labels = metric.removesuffix("}").partition("{")
+    return f'keycluster_{name}{{job="keycluster",instance="{node}",{labels}}}'
 
 
 def test_each_unprotected_state_fires_exactly_its_alert(tmp_path: Path) -> None:
@@ -27,7 +37,7 @@ def test_each_unprotected_state_fires_exactly_its_alert(tmp_path: Path) -> None:
         {
             "interval": "1m",
             "input_series": [
-                {"series": f'keycluster_{name}{{job="keycluster",instance="{node}"}}', "values": f"{value}+0x90"}
+                {"series": series(name, node), "values": f"{value}+0x90"}
                 for name, value in values.items()
                 for node in "abc"
             ],
