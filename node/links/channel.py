@@ -124,7 +124,7 @@ class LinkChannel:
             raise ValidationException(f"A link's payload has at most {PAYLOAD_BYTES_MAX:,} bytes.")
         response = await self._with_failover(partial(self._send_payload, payload))
         if isinstance(response, Failed):
-            raise error_of(response.code, _printable(response.message))
+            raise error_of(response.code, printable(response.message))
         return response.content
 
     async def ping(self) -> None:
@@ -238,10 +238,10 @@ async def _exchange(
         raise _AttemptFailed(closed)
     response = decode_server_greeting(body)
     if isinstance(response, Refused):
-        raise _AttemptFailed(_printable(response.message or response.code), is_refusal=not response.retryable)
+        raise _AttemptFailed(printable(response.message or response.code), is_refusal=not response.retryable)
     return response
 
 
-def _printable(text: str) -> str:
+def printable(text: str) -> str:
     """Makes a message from outside this region safe for logs and terminals."""
     return "".join(character if character.isprintable() else "?" for character in text[:FOREIGN_CHARACTERS_MAX])

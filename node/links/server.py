@@ -184,6 +184,11 @@ class LinkServer:
                 raise refusal from None
             response = Failed(refusal.code, refusal.message)
         await self._consensus.settled(self._consensus.view.applied_index)
+        # The response may have key material, and permission for it may have been revoked while it was prepared.
+        latest = self._current(region, session)
+        check_incarnation(latest, incarnation)
+        if not {*link.record.accounts} <= {*latest.record.accounts}:
+            raise self._changed(region)
         return response
 
     async def _run_responder(self, link: OpenLink, request: Payload) -> Payload:
@@ -203,7 +208,7 @@ class LinkServer:
         if link is None:
             raise self._unknown(region)
         if not session.belongs_to(link):
-            raise KeyUnavailableException(f"Region {self._region} has changed its link to {region}: connect again.")
+            raise self._changed(region)
         if not link.record.is_open:
             raise ConflictException(
                 f"Region {self._region} was restored or recovered, and its operator hasn't confirmed the link yet."
@@ -215,6 +220,9 @@ class LinkServer:
         return UnrecognizedClientException(
             f"Region {self._region} hasn't accepted this offer of {region}, or has removed the link."
         )
+
+    def _changed(self, region: str) -> KmsError:
+        return KeyUnavailableException(f"Region {self._region} has changed its link to {region}: connect again.")
 
     def _no_lease(self) -> KmsError:
         return KeyUnavailableException(f"Node {self._node} of {self._region} can't serve at the moment.")

@@ -169,6 +169,25 @@ async def test_wrong_messages_are_refused_and_reach_no_responder(tmp_path):
         assert (received.count(b"once"), received.count(b"wrong")) == (1, 0)
 
 
+async def test_no_response_is_sent_after_a_revocation(tmp_path):
+    """The operator removes the account, and then the link, while a response is being prepared."""
+    async with linked_regions(tmp_path) as (east, west), operator_of(west) as operator:
+
+        async def revoke(link, payload):
+            if payload == b"account":
+                await operator.update_region_link(peer_region=EAST, add_accounts=[OTHER], remove_accounts=[ACCOUNT])
+                await west.until(lambda: not load_link(view(west), EAST).allows(ACCOUNT))
+            elif payload == b"link":
+                await operator.remove_region_link(peer_region=EAST)
+                await west.until(lambda: load_link(view(west), EAST) is None)
+            return b"material"
+
+        respond_with(west, revoke)
+        for payload, reason in ((b"account", "has changed its link"), (b"link", "has removed the link")):
+            client = await Client().open(east, west)
+            await client.is_refused(client.session.sign(Payload(payload)), reason)
+
+
 async def test_link_follows_leaders_and_addresses(tmp_path):
     """WEST grows, and loses the only node that was in its offer. Its new leader then connects too."""
     async with linked_regions(tmp_path) as (east, west):
