@@ -50,7 +50,7 @@ class ListKeys(Part, frozen=True, tag=2):
 
 
 class KeyList(Part, frozen=True, tag=3):
-    key_ids: tuple[KeyId, ...]
+    keys: tuple[tuple[KeyId, bytes], ...]  # Each key's id and lineage.
     next: str  # The next request's `after`. Empty on the last page.
 
 
@@ -70,6 +70,8 @@ def decode(payload: bytes) -> Message:
         len(message.keys) > KEYS_MAX or any(len(one.materials) > MATERIALS_PER_KEY for one in message.keys)
     ):
         raise ValidationException("The message about multi-Region keys is too large")
+    if isinstance(message, KeyList) and len(message.keys) > LISTED_MAX:
+        raise ValidationException("The list of multi-Region keys is too long")
     return message
 
 

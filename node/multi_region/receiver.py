@@ -99,7 +99,7 @@ class KeyReceiver:
         view = self._consensus.view
         page = related_keys(view, link.region, after=after, limit=messages.LISTED_MAX)
         keys = (load_key(view, key_id) for key_id in page)
-        allowed = tuple(key.key_id for key in keys if key is not None and link.record.allows(key.account))
+        allowed = tuple((key.key_id, shared_of(key).lineage) for key in keys if key and link.record.allows(key.account))
         return KeyList(allowed, page[-1] if len(page) == messages.LISTED_MAX else "")
 
     def _wrap(self, link: OpenLink, key: KeyRecord, backing: BackingKey) -> bytes:

@@ -1,6 +1,7 @@
 """Sends the queued multi-Region keys over a link, and fetches the writes that a restored region has missed."""
 
 from collections.abc import Iterable
+from hmac import compare_digest
 from itertools import chain, zip_longest
 from typing import Final, TypeVar
 
@@ -24,7 +25,7 @@ from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, No
 from keycluster.cluster.wire.errors import KmsError, ValidationException, error_of
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.table_watcher import TableWatcher
-from keycluster.node.links.channel import LinkChannel
+from keycluster.node.links.channel import LinkChannel, printable
 from keycluster.node.multi_region import messages
 from keycluster.node.multi_region.messages import KEYS_MAX, Exchange, KeyList, KeyMessage, ListKeys
 from keycluster.node.multi_region.receiver import KeyReceiver
@@ -115,7 +116,8 @@ class KeyReplicator:
         refused = [
             (one, one.refusal) for one in responses.keys if one.refusal is not None and one.key_id not in offered
         ]
-        return [*zip(merged, errors, strict=True), *((one, error_of(why.code, why.message)) for one, why in refused)]
+        refusals = [(one, error_of(printable(why.code), printable(why.message))) for one, why in refused]
+        return [*zip(merged, errors, strict=True), *refusals]
 
     async def _call(self, channel: LinkChannel, request: messages.Message, expected: type[T]) -> T:
         response = messages.decode(await channel.call(messages.encode(request)))
@@ -132,14 +134,22 @@ class KeyReplicator:
         after = ""
         while True:
             listed = await self._call(channel, ListKeys(after), KeyList)
-            view = self._consensus.view
-            forgotten = [
-                one for one in listed.key_ids if view.get(Table.RELATED_KEYS, region_key_row(region, one)) is None
-            ]
+            forgotten = [key_id for key_id, lineage in listed.keys if self._is_forgotten(region, key_id, lineage)]
             await self._fetch(channel, forgotten)
             if listed.next <= after:
                 return
             after = listed.next
+
+    def _is_forgotten(self, region: str, key_id: KeyId, lineage: bytes) -> bool:
+        """Whether the key doesn't list `region`, although that region has been offered a replica of it.
+
+        A request reveals the lineage, which admits a region while its link is syncing. So it must know it already.
+        """
+        view = self._consensus.view
+        key = load_key(view, key_id)
+        if key is None or key.multi_region is None or not compare_digest(key.multi_region.lineage, lineage):
+            return False
+        return view.get(Table.RELATED_KEYS, region_key_row(region, key_id)) is None
 
     async def _fetch(self, channel: LinkChannel, key_ids: list[KeyId]) -> None:
         """Exchanges those of the keys that this region has, until it has all of the other region's material."""
