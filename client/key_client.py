@@ -2,7 +2,9 @@
 
 import math
 import os
-from collections.abc import Awaitable, Mapping
+import weakref
+from collections.abc import Awaitable, Mapping, Sequence
+from contextlib import AsyncExitStack
 from types import TracebackType
 from typing import Self
 
@@ -13,6 +15,7 @@ from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimit
 from keycluster.client.envelope.decryptor import FRAME_BYTES_MAX_DEFAULT
 from keycluster.client.envelope.files import AsyncSink, AsyncSource, Sink, Source
 from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, Suite
+from keycluster.client.envelope.regions import RegionList
 from keycluster.client.envelope.streams import EnvelopeResult, Progress
 from keycluster.client.environment import REAL, ClientEnvironment
 from keycluster.client.iam import IamOperations
@@ -73,6 +76,7 @@ class KeyClient(RegionOperations):
         environment: ClientEnvironment = REAL,
         follows: bool = True,
         surroundings: ClientEnvironment = REAL,
+        fallback_regions: Sequence[Endpoints] = (),
     ) -> None:
         """Checks the arguments and reads the CA certificate. Opens no connection.
 
@@ -83,8 +87,11 @@ class KeyClient(RegionOperations):
         - `discover_nodes`: whether to ask the region for its current nodes. If False, only `endpoints` is used.
         - `environment`: replaces the network, randomness and clock, for simulations and tests.
         - `follows`, `surroundings`: aliases of `discover_nodes` and `environment`.
+        - `fallback_regions`: more regions in which `decrypt_stream` and `decrypt_text` try a message's key, in order.
+          With these, opening the client doesn't connect, so that it can start while its own region is down.
 
-        Raises OSError or ssl.SSLError if `ca_file` can't be read, ValueError if there are no nodes or `timeout` is NaN.
+        Raises OSError or ssl.SSLError if `ca_file` can't be read, ValueError if there are no nodes, a region is listed
+        twice or `timeout` is NaN.
         """
         if not endpoints.nodes:
             raise ValueError(f"no nodes of {endpoints.region} are listed in the endpoints")
@@ -102,6 +109,21 @@ class KeyClient(RegionOperations):
         self._data_keys: DataKeyCache | None = None
         if data_key_cache is not None:
             self._data_keys = DataKeyCache(data_key_cache, now=environment.machine_seconds)
+        # A proxy, because a reference cycle would delay the finalisation of a client that wasn't closed.
+        clients: dict[str, streams.DataKeys] = {endpoints.region: weakref.proxy(self)}
+        self._fallbacks: list[KeyClient] = []
+        for other in fallback_regions:
+            if other.region in clients:
+                raise ValueError(f"region {other.region} is listed twice")
+            clients[other.region] = fallback = KeyClient(
+                other,
+                timeout=timeout,
+                in_flight_max=in_flight_max,
+                discover_nodes=discover_nodes and follows,
+                environment=environment,
+            )
+            self._fallbacks.append(fallback)
+        self._regions = RegionList(clients, now=environment.machine_seconds)
 
     @classmethod
     def from_endpoints(
@@ -134,20 +156,28 @@ class KeyClient(RegionOperations):
         await self._open(connect=True)
 
     async def _open(self, *, connect: bool) -> None:
-        await self._region.open(self._timeout if connect else None)
+        await self._region.open(self._timeout if connect and not self._fallbacks else None)
         if self._data_keys is not None:
             self._region.start_soon(self._data_keys.drop_expired)
+        try:
+            for fallback in self._fallbacks:
+                await fallback._open(connect=False)
+        except BaseException:
+            await self.aclose()
+            raise
 
     async def _connect(self) -> None:
-        await self._region.connect(self._timeout)
+        if not self._fallbacks:
+            await self._region.connect(self._timeout)
 
     async def aclose(self) -> None:
         """Closes all connections. Any task on the client's event loop may call it. Idempotent."""
         self._region.check_event_loop()
-        try:
-            await self._region.aclose()
-        finally:
-            self._forget_data_keys()
+        async with AsyncExitStack() as closing:
+            closing.callback(self._forget_data_keys)
+            closing.push_async_callback(self._region.aclose)
+            for fallback in self._fallbacks:
+                closing.push_async_callback(fallback.aclose)
 
     def _forget_data_keys(self) -> None:
         if self._data_keys is not None:
@@ -227,7 +257,7 @@ class KeyClient(RegionOperations):
         Only authenticated plaintext is written, but the signature is verified last. With `key_id`, only a data key
         encrypted under that key is used. The message must have been encrypted with all pairs of `encryption_context`. A
         frame is held in memory, so frames longer than `frame_bytes_max` are rejected. Raises `EnvelopeError`, and the
-        errors of `decrypt` and of the files.
+        errors of `decrypt` and of the files. A multi-Region key stands for its related keys in all regions.
         """
         return await streams.decrypt_stream(
             self,
@@ -238,6 +268,7 @@ class KeyClient(RegionOperations):
             frame_bytes_max=frame_bytes_max,
             progress=progress,
             cache=self._cache(),
+            regions=self._regions,
         )
 
     async def encrypt_text(
@@ -264,5 +295,5 @@ class KeyClient(RegionOperations):
     ) -> bytes:
         """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
         return await streams.decrypt_text(
-            self, text, key_id=key_id, encryption_context=encryption_context, cache=self._cache()
+            self, text, key_id=key_id, encryption_context=encryption_context, cache=self._cache(), regions=self._regions
         )

@@ -1,7 +1,7 @@
 """`SyncKeyClient`, the blocking client for Django, Flask and scripts."""
 
 import os
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from dataclasses import replace
 from functools import partial
 from typing import Self
@@ -49,10 +49,11 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
         data_key_cache: DataKeyCacheLimits | None = None,
         discover_nodes: bool = True,
         environment: ClientEnvironment = REAL,
+        fallback_regions: Sequence[Endpoints] = (),
     ) -> None:
         """Takes the arguments of `KeyClient` and raises the same errors. Opens no connection and starts no thread."""
         # Read once: a forked worker may have changed its user or its working directory.
-        connect = environment.connect_by(endpoints.ca_file)
+        connect = {one.ca_file: environment.connect_by(one.ca_file) for one in (endpoints, *fallback_regions)}
         new_client = partial(
             KeyClient,
             endpoints,
@@ -61,7 +62,8 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
             in_flight_max=in_flight_max,
             data_key_cache=data_key_cache,
             discover_nodes=discover_nodes,
-            environment=replace(environment, connect_by=lambda _: connect),
+            environment=replace(environment, connect_by=connect.__getitem__),
+            fallback_regions=tuple(fallback_regions),
         )
         new_client()  # Checks the arguments.
         super().__init__(BlockingRunner(new_client), lambda client: client)

@@ -28,7 +28,7 @@ from keycluster.cluster.schema.commands import (
     encode_command,
     region_caller,
 )
-from keycluster.cluster.schema.import_commands import DeleteExpiredKeyMaterial, ForgetImportTokens
+from keycluster.cluster.schema.import_commands import ForgetImportTokens
 from keycluster.cluster.schema.multi_region import is_restoring
 from keycluster.cluster.schema.records import (
     DueKind,
@@ -39,8 +39,10 @@ from keycluster.cluster.schema.records import (
     load_key,
     load_region,
     parse_due_row,
+    region_version,
 )
 from keycluster.cluster.state_machine import row_charges
+from keycluster.cluster.state_machine.apply_imports import expiry_commands
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
 from keycluster.cluster.state_machine.requests import has_expired
@@ -135,7 +137,7 @@ class Maintenance:
         for at, key in self._due_keys(DueKind.DELETION, now):
             yield CompleteKeyDeletion(key.key_id, at)
         for _, key in self._due_keys(DueKind.EXPIRY, now):
-            yield DeleteExpiredKeyMaterial(key.key_id)
+            yield from expiry_commands(key, now, region_version(self._consensus.view))
 
     def _rotations(self, now: ClusterTime) -> Iterator[CommandBody]:
         region = load_region(self._consensus.view)

@@ -7,6 +7,7 @@ keys.py        key derivation, key commitment, header authentication and signatu
 encryptor.py   incremental encryption, without I/O
 decryptor.py   incremental decryption, without I/O
 data_keys.py   the optional data key cache
+regions.py     multi-Region keys, and the order in which regions are asked to decrypt
 files.py       one interface for blocking and async files
 streams.py     encryption and decryption of files with a region's keys, for `KeyClient`
 """

@@ -26,8 +26,9 @@ from keycluster.client.envelope.format import (
     Suite,
 )
 from keycluster.client.envelope.keys import DATA_KEY_BYTES, Signer
+from keycluster.client.envelope.regions import RegionList, are_related
 from keycluster.client.environment import REAL, ClientEnvironment
-from keycluster.client.errors import EnvelopeError, InvalidCiphertextException, KmsError
+from keycluster.client.errors import DeadlineExceeded, EnvelopeError, InvalidCiphertextException, KmsError, NodeNotTrusted, NodesUnreachable
 from keycluster.cluster.wire.operations import DecryptResponse, GenerateDataKeyResponse
 
 PORTION_BYTES = 1024 * 1024  # A thread hop costs 0.1 ms; a portion takes 1.5 ms, or 0.3 ms without a signature.
@@ -57,7 +58,7 @@ class EnvelopeResult:
     """Describes a message that has been completely encrypted, or decrypted and verified."""
 
     key_id: str
-    """The ARN of the KMS key that wraps the message's data key."""
+    """The ARN of the KMS key that wraps the message's data key, in the region that encrypted or decrypted it."""
     encryption_context: Mapping[str, str]
     """The caller's pairs, without the public key that the format adds."""
     suite: Suite
@@ -122,13 +123,14 @@ async def decrypt_stream(
     frame_bytes_max: int = FRAME_BYTES_MAX_DEFAULT,
     progress: Progress | None = None,
     cache: DataKeyCache | None = None,
+    regions: RegionList[DataKeys] | None = None,
 ) -> EnvelopeResult:
     """Reads one message from `source`, and writes each frame's plaintext once it is authenticated.
 
     If this raises, discard the output: the signature comes last, and an attacker may have truncated the message. With
     `key_id`, only a data key under that key is used. The message must have been encrypted with all pairs of
     `encryption_context`, whether or not it stores them. Raises `EnvelopeError` if the message is incomplete or fails
-    verification, and the `KmsError` of `decrypt`.
+    verification, and the `KmsError` of `decrypt`. `regions` are asked in place of `keys`, each for its own related key.
     """
     copy = _StreamCopier(FileAdapter(source, "read"), FileAdapter(sink, "write"), progress)
     reader = HeaderReader()
@@ -136,7 +138,7 @@ async def decrypt_stream(
         if not portion:
             reader.finish()
     unwritten = _unwritten(header, encryption_context)
-    data_key, key_arn = await _unwrap(keys, header, key_id, unwritten, cache)
+    data_key, key_arn = await _unwrap(keys, header, key_id, unwritten, cache, regions)
     body = await in_thread(lambda: reader.unlock(data_key, frame_bytes_max=frame_bytes_max, unwritten=unwritten))
     await copy.write(await in_thread(lambda: body.feed(b"")))
     await copy.run(body.feed)
@@ -178,6 +180,7 @@ async def decrypt_text(
     key_id: str | None = None,
     encryption_context: Mapping[str, str] | None = None,
     cache: DataKeyCache | None = None,
+    regions: RegionList[DataKeys] | None = None,
 ) -> bytes:
     """Decrypts a string from `encrypt_text`. Arguments and errors are those of `decrypt_stream`."""
     try:
@@ -191,7 +194,7 @@ async def decrypt_text(
     if header is None:
         raise EnvelopeError("the message ends too early")
     unwritten = _unwritten(header, encryption_context)
-    data_key, _ = await _unwrap(keys, header, key_id, unwritten, cache)
+    data_key, _ = await _unwrap(keys, header, key_id, unwritten, cache, regions)
     frame_bytes_max = max(len(message), header.frame_bytes)
     body: BodyReader = reader.unlock(data_key, frame_bytes_max=frame_bytes_max, unwritten=unwritten)
     plaintext = body.feed(b"")
@@ -337,28 +340,41 @@ async def _unwrap(
     key_id: str | None,
     unwritten: Mapping[str, str],
     cache: DataKeyCache | None,
+    regions: RegionList[DataKeys] | None,
 ) -> tuple[bytes, str]:
-    """Returns the first data key that the region decrypts, with its KMS key's ARN, or raises the first error.
+    """Returns the first data key that a region decrypts, with its KMS key's ARN there, or raises the first error.
 
-    Each encrypted data key must decrypt under the KMS key that the message names for it.
+    Each encrypted data key must decrypt under the KMS key that the message names for it, or under a related key.
     """
-    refusals: list[KmsError] = []
-    context = {**header.context, **unwritten}
-    for arn, blob in _candidates(header, key_id):
-        ask = partial(_open_data_key, keys, arn, blob, context)
-        try:
-            if cache is None:
-                return await ask(), arn
-            return await cache.to_decrypt(ask, key_arn=arn, ciphertext=blob, context=context), arn
-        except KmsError as refusal:
-            refusals.append(refusal)
-    if refusals:
-        for other in refusals[1:]:
-            refusals[0].add_note(f"another data key of the message: {other!r}")
-        if unwritten and isinstance(refusals[0], InvalidCiphertextException):
-            raise _lacks(next(iter(unwritten))) from refusals[0]
-        raise refusals[0]
-    raise EnvelopeError(f"no data key of the message is from {key_id or 'a KMS key'}")
+    regions = regions or RegionList({"": keys})
+    failures: list[tuple[str, Exception]] = []
+    context, candidates = {**header.context, **unwritten}, _candidates(header, key_id)
+    for region, client in regions.in_order():
+        for named, blob in candidates:
+            arn = regions.arn_to_ask(region, named)
+            if arn is None:
+                continue
+            ask = partial(_open_data_key, client, arn, blob, context)
+            try:
+                if cache is None:
+                    return await ask(), arn
+                return await cache.to_decrypt(ask, key_arn=arn, ciphertext=blob, context=context), arn
+            except KmsError as refusal:
+                failures.append((arn, refusal))
+            except (DeadlineExceeded, NodesUnreachable, NodeNotTrusted) as error:
+                if not regions.has_fallback:
+                    raise
+                regions.note_outage(region)
+                failures.append((arn, error))
+                break
+    if not failures:
+        raise EnvelopeError(f"no data key of the message is from {key_id or 'a KMS key'}")
+    first = failures[0][1]
+    for arn, other in failures[1:]:
+        first.add_note(f"with {arn}: {other!r}" if regions.has_fallback else f"another data key of the message: {other!r}")
+    if unwritten and isinstance(first, InvalidCiphertextException):
+        raise _lacks(next(iter(unwritten))) from first
+    raise first
 
 
 async def _open_data_key(keys: DataKeys, arn: str, blob: bytes, context: dict[str, str]) -> bytes:
@@ -377,6 +393,6 @@ def _candidates(header: Header, key_id: str | None) -> list[tuple[str, bytes]]:
             arn = key.provider_info.decode()
         except UnicodeDecodeError:
             continue
-        if key_id is None or key_id in (arn, arn.rpartition(":key/")[2]):
+        if key_id is None or key_id in (arn, arn.rpartition(":key/")[2]) or are_related(key_id, arn):
             found.append((arn, key.ciphertext))
     return found

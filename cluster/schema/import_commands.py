@@ -1,12 +1,15 @@
 """The commands on imported key material, with tags from 190 on."""
 
 from enum import IntEnum
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from keycluster.cluster.key_specs import SINCE
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, Body, NewBackingKey, Part
 from keycluster.cluster.types import SECOND, ClusterTime, KeyId
+from keycluster.cluster.versions import Since
 
+SEVERAL_SINCE: Final = 3
+"""The region version from which a key can have several imported materials."""
 EXPIRES: Final = "KEY_MATERIAL_EXPIRES"
 DOES_NOT_EXPIRE: Final = "KEY_MATERIAL_DOES_NOT_EXPIRE"
 NEW_KEY_MATERIAL: Final = "NEW_KEY_MATERIAL"
@@ -91,6 +94,7 @@ class DeleteExpiredKeyMaterial(Body, frozen=True, tag=193):
     since: ClassVar[int] = SINCE
 
     key_id: KeyId
+    key_material_id: Annotated[str | None, Since(SEVERAL_SINCE)] = None  # None: the key's first material.
 
 
 class ForgetImportTokens(Body, frozen=True, tag=194):

@@ -415,7 +415,7 @@ _CATALOGUE: Final = (
         _WRITE,
         _NOT_PENDING,
         _TIMEOUT,
-        "Imports key material into a key with origin EXTERNAL, or reimports the same material.",
+        "Imports new key material into a key with origin EXTERNAL, or reimports material that it has had.",
     ),
     _kms(
         "DeleteImportedKeyMaterial",
@@ -570,8 +570,8 @@ _ALSO_REFUSED: Final = {
 
 _ROTATING: Final = ("EnableKeyRotation", "DisableKeyRotation", "RotateKeyOnDemand")
 _ORIGINS: Final[dict[str, tuple[str, ...]]] = {
-    **dict.fromkeys((*_ROTATING, "GetKeyRotationStatus"), (AWS_KMS,)),
-    "ListKeyRotations": (AWS_KMS, EXTERNAL),
+    **dict.fromkeys(("EnableKeyRotation", "DisableKeyRotation"), (AWS_KMS,)),
+    **dict.fromkeys(("RotateKeyOnDemand", "GetKeyRotationStatus", "ListKeyRotations"), (AWS_KMS, EXTERNAL)),
     **dict.fromkeys(("GetParametersForImport", "ImportKeyMaterial", "DeleteImportedKeyMaterial"), (EXTERNAL,)),
 }
 """The operations that are restricted to keys of certain origins."""
@@ -584,7 +584,8 @@ def check_key(
     `key` now."""
     if operation.name == "RotateKeyOnDemand" and version >= 3 and not key.custom_key_store_id:
         check_key_state(operation, state_of(state, key), arn)  # Here AWS reports the state before the spec and origin.
-    if operation.name in _ORIGINS and key.origin not in _ORIGINS[operation.name]:
+    origins = (AWS_KMS,) if operation.name == "RotateKeyOnDemand" and version < 3 else _ORIGINS.get(operation.name)
+    if origins is not None and key.origin not in origins:
         raise UnsupportedOperationException(f"{arn} origin is {key.origin} which is not valid for this operation.")
     if operation.name in _ROTATING and key.spec != SYMMETRIC_DEFAULT:
         raise UnsupportedOperationException(f"{arn} key spec is {key.spec} which is not valid for this operation.")

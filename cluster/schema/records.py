@@ -188,6 +188,10 @@ class BackingKey(Record, frozen=True):
         """Whether it is a permanent part of its key. Held material is not, until a rotation to it is requested."""
         return not self.held or self.rotation is not RotationType.INITIAL
 
+    def is_usable(self, now: ClusterTime) -> bool:
+        """Whether imported material, from `KeyRecord.materials`, is present and hasn't expired."""
+        return bool(self.token) and (self.valid_to is None or now < self.valid_to)
+
     def __repr__(self) -> str:
         return f"BackingKey(id={self.id.hex()}, created={self.created}, rotation={self.rotation.name})"
 
@@ -204,11 +208,11 @@ class ImportSecret(Record, frozen=True):
 
 
 class Imported(Record, frozen=True):
-    """The import state of a key with origin EXTERNAL."""
+    """The import state of a key with origin EXTERNAL. The first three fields describe its first material."""
 
-    fingerprint: bytes = b""  # Identifies the first material, even after its deletion. No other is ever accepted.
+    fingerprint: bytes = b""  # Identifies the first material, even after its deletion.
     description: str | None = None
-    valid_to: ClusterTime | None = None  # Set while there is material that expires.
+    valid_to: ClusterTime | None = None  # Set while the material is present and expires.
     secrets: tuple[ImportSecret, ...] = ()
 
     def secret(self, secret_id: bytes) -> ImportSecret | None:
@@ -363,10 +367,7 @@ class KeyRecord(Record, frozen=True):
         valid_to = self.imported.valid_to
         if not self.backing_keys or (valid_to is not None and valid_to <= now):
             return True
-        for one in self.backing_keys:
-            if (not one.token or (one.valid_to is not None and one.valid_to <= now)) and one.is_bound:
-                return True
-        return False
+        return not all(one.is_usable(now) or not one.is_bound for one in self.backing_keys)
 
     def state_at(self, now: ClusterTime) -> KeyState:
         """Returns the key state that callers see, for a key outside custom key stores."""

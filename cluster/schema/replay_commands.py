@@ -14,8 +14,8 @@ class Revocation(StrEnum):
     DISABLE_KEY = "DisableKey"  # key id
     SCHEDULE_KEY_DELETION = "ScheduleKeyDeletion"  # key id; `time` is the deletion date
     CANCEL_KEY_DELETION = "CancelKeyDeletion"  # key id
-    DELETE_KEY_MATERIAL = "DeleteKeyMaterial"  # key id
-    EXPIRE_KEY_MATERIAL = "ExpireKeyMaterial"  # key id; `time` is the expiry
+    DELETE_KEY_MATERIAL = "DeleteKeyMaterial"  # key id, material id or - for the first, `ROTATED_TO` or None
+    EXPIRE_KEY_MATERIAL = "ExpireKeyMaterial"  # key id, material id or - for the first; `time` is the expiry
     REVOKE_GRANT = "RevokeGrant"  # key id, grant id
     SET_TAG = "SetTag"  # key id, tag key, tag value or None
     SET_ALIAS = "SetAlias"  # alias, -, key id or None
@@ -51,6 +51,8 @@ class Revocation(StrEnum):
     LIMIT_SESSIONS = "LimitSessions"  # holder; `time` is the longest session, in seconds
 
 
+ROTATED_TO: Final = "rotated-to"
+"""Marks material that its key may have been rotated to after the backup. Deleting it made the whole key unusable."""
 BY_ID: Final = "id:"
 """This prefix and a unique id can stand in place of the name of a user, role or group. No name has a colon."""
 NOUNS: Final = {

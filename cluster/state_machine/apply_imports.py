@@ -1,6 +1,8 @@
 """Applies the commands on imported key material.
 
-A key is permanently bound to the first material imported into it, which may be deleted and imported again.
+A key is permanently bound to its first material, and to each one that it has been rotated to. Bound material may be
+deleted and imported again, and the key works only while it has all of it. From version 3 on, a symmetric encryption key
+can hold one more material, which is pending rotation and not bound yet.
 """
 
 from typing import Final
@@ -15,9 +17,19 @@ from keycluster.cluster.schema import limits
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, NewBackingKey
 from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.import_commands import EXISTING_KEY_MATERIAL, NEW_KEY_MATERIAL, Flaw, Material
-from keycluster.cluster.schema.records import Imported, ImportSecret, KeyRecord, KeyState, RotationType, load_key
+from keycluster.cluster.schema.multi_region import check_not_restoring, is_replica, replicas_have
+from keycluster.cluster.schema.records import (
+    BackingKey,
+    Imported,
+    ImportSecret,
+    KeyRecord,
+    KeyState,
+    RotationType,
+    load_key,
+)
 from keycluster.cluster.schema.rotation import change_rotation
-from keycluster.cluster.state_machine.describe import current_material_id, days_from, unix_seconds
+from keycluster.cluster.state_machine.describe import current_material_id, days_from, key_material_id, unix_seconds
+from keycluster.cluster.state_machine.key_material import drop_pending, hold, make_current, put_material
 from keycluster.cluster.state_machine.timekeeping import destruction_held
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Transition, check_public_key
 from keycluster.cluster.types import ClusterTime
@@ -93,19 +105,31 @@ def import_key_material(
     imply permission to enable."""
     key, now = transition.key(body.key), transition.now
     _check_members(key, body, now)
-    material, before = _material(key, body, now), imported_of(key)
-    _check_same(key, body, material)
-    backing = NewBackingKey(material.fingerprint[:BACKING_KEY_ID_BYTES], material.token)
-    description = before.description if body.key_material_description is None else body.key_material_description
-    filled = replace(
-        key,
-        state=KeyState.ENABLED if key.lacks_material(now) else key.state,
-        backing_keys=(transition.accept(backing, RotationType.INITIAL, key.spec),),
-        public_key=material.public_key,
-        imported=Imported(material.fingerprint, description, body.expires, before.secrets),
-    )
+    material = _material(key, body, now)
+    backing_id = material.fingerprint[:BACKING_KEY_ID_BYTES]
+    known = next((one for one in key.materials if one.id == backing_id), None)
+    default_type = EXISTING_KEY_MATERIAL if key.backing_keys or is_replica(key) else NEW_KEY_MATERIAL
+    if (body.import_type or default_type) == NEW_KEY_MATERIAL:
+        _check_new(transition, key, material)
+    elif known is None:
+        raise _unknown_material(key)
+    if body.key_material_id is not None and (known is None or body.key_material_id != material_id_of(key, known)):
+        raise IncorrectKeyMaterialException("The key material is not the one that KeyMaterialId names.")
+    new = transition.accept(NewBackingKey(backing_id, material.token), RotationType.INITIAL, key.spec)
+    if known is not None and transition.version >= commands.SEVERAL_SINCE:
+        new = replace(known, token=new.token, index=new.index)
+    description = body.key_material_description
+    if description is None and known is not None:
+        description = known.description
+    new = replace(new, description=description, valid_to=body.expires)
+    filled = hold(key, new) if known is None and key.backing_keys else put_material(key, new)
+    if filled.backing_keys[0].id == backing_id:
+        imported = replace(imported_of(filled), fingerprint=material.fingerprint)
+        filled = replace(filled, public_key=material.public_key, imported=imported)
+    if key.state is KeyState.DISABLED and key.lacks_material(now) and not filled.lacks_material(now):
+        filled = replace(filled, state=KeyState.ENABLED)
     transition.put_key(filled, replacing=key)
-    return operations.ImportKeyMaterialResponse(key_id=transition.arn(key), key_material_id=current_material_id(filled))
+    return operations.ImportKeyMaterialResponse(key_id=transition.arn(key), key_material_id=material_id_of(filled, new))
 
 
 def _check_members(key: KeyRecord, body: commands.ImportKeyMaterial, now: ClusterTime) -> None:
@@ -137,42 +161,92 @@ def _material(key: KeyRecord, body: commands.ImportKeyMaterial, now: ClusterTime
     return material
 
 
-def _check_same(key: KeyRecord, body: commands.ImportKeyMaterial, material: Material) -> None:
-    first = imported_of(key).fingerprint
-    if first and body.import_type == NEW_KEY_MATERIAL:
-        if material.fingerprint == first:
-            raise IncorrectKeyMaterialException("The key material is not new: it was imported into this key before.")
+def _check_new(transition: Transition, key: KeyRecord, material: Material) -> None:
+    backing_id = material.fingerprint[:BACKING_KEY_ID_BYTES]
+    if is_replica(key):
+        raise UnsupportedOperationException(
+            f"{transition.arn(key)} is not a multi-region primary key. Import new key material into the primary key, "
+            f"and then into this replica with ImportType {EXISTING_KEY_MATERIAL}."
+        )
+    check_not_restoring(transition.state, key)
+    if key.backing_key(backing_id) is not None:
+        raise IncorrectKeyMaterialException("The key material is not new: it was imported into this key before.")
+    if key.backing_keys and transition.version < commands.SEVERAL_SINCE:
         raise UnsupportedOperationException("More than one imported key material in a key is not supported")
-    if (first or body.import_type == EXISTING_KEY_MATERIAL) and material.fingerprint != first:
-        raise IncorrectKeyMaterialException("The key material is not the one that was imported into this key before.")
-    if body.key_material_id not in (None, current_material_id(key)):
-        raise IncorrectKeyMaterialException("The key material is not the one that KeyMaterialId names.")
+    if key.held:
+        raise KMSInvalidStateException(
+            f"New key material (id: {key_material_id(key.key_id, backing_id)}) cannot be imported into KMS key "
+            f"{transition.arn(key)}, because another key material (id: {material_id_of(key, key.held[0])}) is pending "
+            "rotation."
+        )
+
+
+def _unknown_material(key: KeyRecord) -> KmsError:
+    if is_replica(key):
+        return IncorrectKeyMaterialException(
+            "The key material is not one that this replica knows from its primary key. Import it there first, and "
+            "allow a few seconds for replication."
+        )
+    text = "The key material is not the one that was imported into this key before."
+    if key.spec != SYMMETRIC_DEFAULT:
+        return IncorrectKeyMaterialException(text)
+    return IncorrectKeyMaterialException(
+        f"The key material was not imported into this key before. New material needs ImportType {NEW_KEY_MATERIAL}.",
+        until=(commands.SEVERAL_SINCE, text),
+    )
+
+
+def rotate_to_pending(transition: Transition, key: KeyRecord) -> KeyRecord:
+    """Returns the key encrypting with its pending material.
+
+    Raises KMSInvalidStateException if there is none, or if a replica hasn't reported that it has it.
+    """
+    now = transition.now
+    for one in key.materials:
+        if not one.is_bound and one.is_usable(now) and replicas_have(key, one.id):
+            return make_current(key, one.id, rotation=RotationType.ON_DEMAND, created=now)
+    raise KMSInvalidStateException(f"No available key material pending rotation for the key: {transition.arn(key)}.")
 
 
 def delete_imported_key_material(
     transition: Transition, body: commands.DeleteImportedKeyMaterial
 ) -> operations.DeleteImportedKeyMaterialResponse:
     key = transition.key(body.key)
-    arn, material_id = transition.arn(key), current_material_id(key)
-    if body.key_material_id not in (None, material_id):
+    arn, material_id = transition.arn(key), body.key_material_id
+    if material_id is None:
+        material_id = current_material_id(key)
+    material = find_material(key, material_id)
+    if material is None and body.key_material_id is not None:
         raise NotFoundException(f"{arn} has no key material {body.key_material_id}")
-    if key.backing_keys and key.current.token:
-        erase_material(transition, key)
+    if material is not None and not material.is_bound and not is_replica(key):
+        check_not_restoring(transition.state, key)  # The key may have been rotated to it after the backup.
+    if material is not None and (material.token or material.held):
+        erase_material(transition, key, material)
     return operations.DeleteImportedKeyMaterialResponse(key_id=arn, key_material_id=material_id)
 
 
 def delete_expired_key_material(transition: Transition, body: commands.DeleteExpiredKeyMaterial) -> None:
     """Erases expired key material, unless it has been imported again since the command was proposed.
 
-    The material has been unusable since the moment it expired (`KeyRecord.lacks_material`).
+    The material has been unusable since the moment it expired (`BackingKey.is_usable`).
     """
     key = load_key(transition.state, body.key_id)
-    valid_to = None if key is None else imported_of(key).valid_to
-    if key is None or valid_to is None or valid_to > transition.now:
+    material = None if key is None else find_material(key, body.key_material_id)
+    if key is None or material is None or material.valid_to is None or material.valid_to > transition.now:
         raise KMSInvalidStateException("The key has no material that has expired")
     if destruction_held(transition.clock):
         raise KMSInvalidStateException("Time has leapt: nothing is destroyed until it is confirmed")
-    erase_material(transition, key)
+    erase_material(transition, key, material)
+
+
+def expiry_commands(key: KeyRecord, now: ClusterTime, version: int) -> list[commands.DeleteExpiredKeyMaterial]:
+    """Returns a command for each of the key's expired materials."""
+    is_named = version >= commands.SEVERAL_SINCE
+    return [
+        commands.DeleteExpiredKeyMaterial(key.key_id, material_id_of(key, one) if is_named else None)
+        for one in key.materials
+        if one.valid_to is not None and one.valid_to <= now
+    ]
 
 
 def forget_import_tokens(transition: Transition, body: commands.ForgetImportTokens) -> None:
@@ -192,7 +266,18 @@ def _valid_secrets(key: KeyRecord, now: ClusterTime) -> tuple[ImportSecret, ...]
     return tuple(secret for secret in imported_of(key).secrets if secret.valid_to > now)
 
 
-def erase_material(transition: Transition, key: KeyRecord) -> None:
-    emptied = replace(key.current, token=b"")
-    transition.change_key(key, backing_keys=(emptied,), imported=replace(imported_of(key), valid_to=None))
+def material_id_of(key: KeyRecord, material: BackingKey) -> str | None:
+    """Returns the `KeyMaterialId`, which only the materials of symmetric encryption keys have."""
+    return key_material_id(key.key_id, material.id) if key.spec == SYMMETRIC_DEFAULT else None
+
+
+def find_material(key: KeyRecord, material_id: str | None) -> BackingKey | None:
+    """Returns the material with this `KeyMaterialId`, or the key's first material if `material_id` is None."""
+    return next((one for one in key.materials if material_id in (None, material_id_of(key, one))), None)
+
+
+def erase_material(transition: Transition, key: KeyRecord, material: BackingKey) -> None:
+    """Erases one material. The key remembers it for a reimport if it is bound, or if the key is a replica."""
+    erased = put_material(key, replace(material, token=b"", valid_to=None))
+    transition.put_key(erased if is_replica(key) else drop_pending(erased, material.id), replacing=key)
     change_rotation(transition.state, erased_at=transition.index)

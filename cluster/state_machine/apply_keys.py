@@ -38,6 +38,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.schema.rotation import change_rotation
 from keycluster.cluster.state_machine.apply_grants import leave_grants
+from keycluster.cluster.state_machine.apply_imports import rotate_to_pending
 from keycluster.cluster.state_machine.apply_key_stores import accept_store_key, release_store_key
 from keycluster.cluster.state_machine.apply_policies import policy_fields
 from keycluster.cluster.state_machine.describe import days_from, key_metadata, unix_seconds
@@ -232,9 +233,12 @@ def rotate_key_on_demand(
             f"performed for this key: {arn}",
             until=(2, f"{arn} has been rotated on demand {ON_DEMAND_ROTATIONS_MAX} times, which is the limit"),
         )
-    if body.backing is None:
+    if key.imported is not None:
+        rotated = rotate_to_pending(transition, key)
+    elif body.backing is None:
         raise DependencyTimeoutException("The node that was asked had not heard of the key yet: try again")
-    rotated = _rotated(transition, key, body.backing, RotationType.ON_DEMAND)
+    else:
+        rotated = _rotated(transition, key, body.backing, RotationType.ON_DEMAND)
     transition.put_key(rotated, replacing=key)
     return operations.RotateKeyOnDemandResponse(key_id=key.key_id if transition.version < 2 else transition.arn(key))
 

@@ -40,6 +40,7 @@ from keycluster.cluster.schema.organisations import MembershipRecord, load_membe
 from keycluster.cluster.schema.records import (
     DELETION_STATES,
     AliasRecord,
+    BackingKey,
     KeyRecord,
     KeyState,
     RegionRecord,
@@ -53,7 +54,7 @@ from keycluster.cluster.schema.records import (
     load_key,
     store,
 )
-from keycluster.cluster.schema.replay_commands import NOUNS, ReplayRevocation, Revocation
+from keycluster.cluster.schema.replay_commands import NOUNS, ROTATED_TO, ReplayRevocation, Revocation
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_rotation
 from keycluster.cluster.state_machine import apply_grants, apply_identities, apply_imports, replay_issuers
 from keycluster.cluster.state_machine.apply_links import put_link
@@ -62,6 +63,7 @@ from keycluster.cluster.state_machine.apply_organisations import check_membershi
 from keycluster.cluster.state_machine.apply_region import deactivate_access_key
 from keycluster.cluster.state_machine.describe import days_from
 from keycluster.cluster.state_machine.iam_targets import Holder, holder_arn
+from keycluster.cluster.state_machine.key_material import put_material
 from keycluster.cluster.state_machine.policy_holders import delete_holder, put_holder
 from keycluster.cluster.state_machine.replay_iam import IAM_FINDERS, Change, IamReplay, find_holder
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Transition
@@ -181,20 +183,42 @@ class _Replay:
             return None
         return self._changing(key, state=KeyState.DISABLED, deletion_at=None)
 
-    def delete_key_material(self) -> Change | None:
-        key = self._key
-        if key is None or not _has_imported_material(key):
+    def _material(self, key: KeyRecord | None) -> BackingKey | None:
+        """Returns the imported material that the revocation names, if the key has it."""
+        if key is None or key.imported is None:
             return None
-        return Change(self._arn(key), lambda transition: apply_imports.erase_material(transition, key))
+        found = apply_imports.find_material(key, self.body.name or None)
+        return found if found is not None and found.token else None
+
+    def delete_key_material(self) -> Change | None:
+        """Erases the material. If the key was rotated to it only after the backup, erasing it wouldn't make the key
+        unusable again, so the key is disabled too."""
+        key = self._key
+        if key is None:
+            return None
+        named = apply_imports.find_material(key, self.body.name or None)
+        is_bound = named is not None and named.is_bound
+        disables = self.body.value == ROTATED_TO and not is_bound and key.state is KeyState.ENABLED
+        material = self._material(key)
+        if material is None:
+            return self.disable_key() if disables else None
+
+        def erase(transition: Transition) -> None:
+            apply_imports.erase_material(transition, key, material)
+            if disables and (erased := load_key(transition.state, key.key_id)) is not None:
+                transition.change_key(erased, state=KeyState.DISABLED)
+
+        return Change(self._arn(key), erase)
 
     def expire_key_material(self) -> Change | None:
         key, expiry = self._key, self._time
-        if key is None or not _has_imported_material(key):
+        material = self._material(key)
+        if key is None or material is None:
             return None
-        imported = apply_imports.imported_of(key)
-        if imported.valid_to is not None and imported.valid_to <= expiry + SECOND:  # Audit records have whole seconds.
+        if material.valid_to is not None and material.valid_to <= expiry + SECOND:  # Audit records have whole seconds.
             return None
-        return self._changing(key, imported=replace(imported, valid_to=expiry))
+        expiring = put_material(key, replace(material, valid_to=expiry))
+        return Change(self._arn(key), lambda transition: transition.put_key(expiring, replacing=key))
 
     def revoke_grant(self) -> Change | None:
         key, grant_id = self._key, apply_grants.parse_grant_id(self.body.name)
@@ -410,10 +434,6 @@ _FINDERS: Final[dict[Revocation, Callable[[_Replay], Change | None]]] = {
     Revocation.REMOVE_LINK: _Replay.remove_link,
     Revocation.REMOVE_LINK_ACCOUNT: _Replay.remove_link_account,
 }
-
-
-def _has_imported_material(key: KeyRecord) -> bool:
-    return key.imported is not None and bool(key.backing_keys) and bool(key.current.token)
 
 
 def _put_identity(owner: Holder, transition: Transition) -> None:

@@ -43,7 +43,7 @@ def expiry_of(key: KeyRecord, state: StateReader, now: ClusterTime | None) -> tu
     """AWS's ExpirationModel and ValidTo. Both are None unless the key has imported material."""
     if key.imported is None or key.lacks_material(now or applied_time(state)):
         return None, None
-    valid_to = key.imported.valid_to
+    valid_to = min((one.valid_to for one in key.materials if one.is_bound and one.valid_to is not None), default=None)
     return expiration_model(valid_to), None if valid_to is None else unix_seconds(valid_to)
 
 

@@ -10,6 +10,7 @@ from collections.abc import Iterable
 from msgspec.structs import replace
 
 from keycluster.cluster.invariant import require
+from keycluster.cluster.schema.multi_region import is_primary, replicas_have
 from keycluster.cluster.schema.records import BackingKey, KeyRecord
 
 
@@ -57,6 +58,8 @@ def drop_pending(key: KeyRecord, backing_key_id: bytes) -> KeyRecord:
 
 def material_state(key: KeyRecord, material: BackingKey) -> str:
     """Returns AWS's `KeyMaterialState`."""
+    if not material.is_bound and is_primary(key) and not replicas_have(key, material.id):
+        return "PENDING_MULTI_REGION_IMPORT_AND_ROTATION"
     if material.held:
         return "PENDING_ROTATION"
     return "CURRENT" if material.id == key.current.id else "NON_CURRENT"

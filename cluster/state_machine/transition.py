@@ -278,8 +278,8 @@ def _index_rows(key: KeyRecord) -> set[tuple[Table, bytes]]:
     if key.multi_region is not None:
         rows.update((Table.RELATED_KEYS, region_key_row(region, key.key_id)) for region in key.multi_region.others)
     if key.imported is not None:
-        if key.imported.valid_to is not None:
-            rows.add((Table.DUE, due_row(DueKind.EXPIRY, key.imported.valid_to, key.key_id)))
+        if expiries := [one.valid_to for one in key.materials if one.valid_to is not None]:
+            rows.add((Table.DUE, due_row(DueKind.EXPIRY, min(expiries), key.key_id)))
         if key.imported.secrets:
             first = min(secret.valid_to for secret in key.imported.secrets)
             rows.add((Table.DUE, due_row(DueKind.IMPORT_TOKEN, first, key.key_id)))

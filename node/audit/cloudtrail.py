@@ -234,7 +234,7 @@ def _arn(text: str) -> str:
 def _response(record: AuditRecord) -> Any:
     """Returns `responseElements`: the fields of a write's response, with dates in AWS's format."""
     if record.is_region and record.resource:
-        return {"keyId": record.resource}
+        return {"keyId": record.resource} | _shown("", record.shown or {})
     return (record.shown and _shown("", record.shown)) or None
 
 

@@ -15,6 +15,7 @@ from keycluster.cluster.schema import (
     commands,
     iam_commands,
     identity_commands,
+    import_commands,
     issuer_commands,
     key_store_commands,
     link_commands,
@@ -223,6 +224,10 @@ def _recovery_key(public_key: bytes) -> dict[str, Any]:
     return {"PublicKeySha256": sha256(public_key).hexdigest()}
 
 
+def _expired_material(body: import_commands.DeleteExpiredKeyMaterial) -> dict[str, Any]:
+    return {} if body.key_material_id is None else {"KeyMaterialId": body.key_material_id}
+
+
 def _hsms(body: key_store_commands.RegisterHsmCluster) -> dict[str, Any]:
     return {"Hsms": [{"NodeId": hsm.node, "Az": hsm.az, "Address": hsm.address} for hsm in body.members]}
 
@@ -239,6 +244,7 @@ _EFFECTS: Final[dict[type[CommandBody], Callable[[Any], dict[str, Any]]]] = {
     iam_commands.SetDefaultPolicyVersion: lambda body: {"PolicyDocument": body.document},
     iam_commands.UpdateUser: lambda body: {"UserId": body.unique_id},
     iam_commands.UpdateGroup: lambda body: {"GroupId": body.unique_id},
+    import_commands.DeleteExpiredKeyMaterial: _expired_material,
     identity_commands.RegisterIssuer: _registered_issuer,
     issuer_commands.UpdateIssuerKeys: _fetched_keys,
     link_commands.ActivateRegionLink: lambda body: {"PeerRegion": body.peer_region},

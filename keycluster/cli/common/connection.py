@@ -2,7 +2,7 @@
 
 import argparse
 import os
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
@@ -124,7 +124,7 @@ def region_names(path: Path) -> list[str]:
 
 
 def client_for(
-    endpoints: "Endpoints", seconds_max: float, *, az: str | None = None, discover_nodes: bool = False
+    endpoints: "Endpoints", seconds_max: float, *, az: str | None = None, discover_nodes: bool = False, fallback_regions: "Sequence[Endpoints]" = ()
 ) -> "KeyClient":
     """Returns an unopened client that prefers nodes in `az`. Raises CommandFailed if the CA file is unusable.
 
@@ -133,8 +133,10 @@ def client_for(
     """
     import ssl
 
+    for other in fallback_regions:
+        client_for(other, seconds_max)  # Names the right file if its CA certificate is unusable.
     try:
-        return keycluster.KeyClient(endpoints, az=az, timeout=seconds_max, discover_nodes=discover_nodes)
+        return keycluster.KeyClient(endpoints, az=az, timeout=seconds_max, discover_nodes=discover_nodes, fallback_regions=fallback_regions)
     except FileNotFoundError:
         raise CommandFailed(
             f"{endpoints.ca_file} does not exist: it is the CA certificate that verifies the region's nodes",
@@ -148,13 +150,22 @@ def client_for(
 
 def with_client(options: argparse.Namespace, act: "Callable[[KeyClient], Awaitable[T]]") -> T:
     """Runs `act` with a connected client. Raises CommandFailed for all expected errors."""
-    region = client_for(read_region(endpoints_file(options), options.region), options.timeout)
+    own = read_region(endpoints_file(options), options.region)
+    region = client_for(own, options.timeout, fallback_regions=_fallback_regions(options, own.region))
 
     async def run() -> T:
         async with region as client:
             return await act(client)
 
     return run_calls(run)
+
+
+def _fallback_regions(options: argparse.Namespace, own: str) -> "list[Endpoints]":
+    """Reads the regions that --fallback-region and --fallback-endpoints name, each once and without `own`."""
+    named = [read_region(endpoints_file(options), name) for name in getattr(options, "fallback_region", ())]
+    for path in getattr(options, "fallback_endpoints", ()):
+        named += [read_region(path, name) for name in region_names(path)]
+    return list({one.region: one for one in named if one.region != own}.values())
 
 
 def run_calls(run: "Callable[[], Awaitable[T]]") -> T:

@@ -100,6 +100,21 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
                 metavar="BYTES",
                 help="the largest frame to hold in memory (default: 32 MiB)",
             )
+            parser.add_argument(
+                "--fallback-region",
+                action="append",
+                default=[],
+                metavar="NAME",
+                help="another region of the endpoints file, to try if this one can't decrypt (repeatable)",
+            )
+            parser.add_argument(
+                "--fallback-endpoints",
+                action="append",
+                default=[],
+                type=Path,
+                metavar="FILE",
+                help="an endpoints file with more regions to try, and their credentials (repeatable)",
+            )
 
 
 def _command(

@@ -323,9 +323,14 @@ def _rotations(options: argparse.Namespace, output: Output) -> None:
         [when(rotation.rotation_date), rotation.rotation_type or "-", rotation.key_material_id or "-"]
         for rotation in done.rotations
     ]
+    columns = ["DATE", "TYPE", "MATERIAL"]
+    if any(rotation.import_state for rotation in done.rotations):
+        columns += ["STATE", "IMPORT", "EXPIRES", "DESCRIPTION"]
+        for row, one in zip(rows, done.rotations, strict=True):
+            row += [one.key_material_state, one.import_state, when(one.valid_to), one.key_material_description or "-"]
     if not output.json:
         print(f"automatic rotation: {period}")
-    output.table(["DATE", "TYPE", "MATERIAL"], rows, value={"Status": status, "Rotations": done.rotations})
+    output.table(columns, rows, value={"Status": status, "Rotations": done.rotations})
 
 
 def _list_tags(options: argparse.Namespace, output: Output) -> None:

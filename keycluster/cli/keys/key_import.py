@@ -13,12 +13,14 @@ from keycluster.cli.common.key_names import KEY_HELP, with_key
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.text_files import read_bytes
 from keycluster.cluster.key_specs import KEY_SPECS
+from keycluster.cluster.wire.errors import IncorrectKeyMaterialException
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.wire.operations import ImportKeyMaterialResponse
+    from keycluster.cluster.wire.operations import ImportKeyMaterialResponse, KeyMetadata
 
 FILE_BYTES_MAX: Final = 65_536  # An RSA-4096 key in PEM is 3,300 bytes, and may come with certificates.
+_NEW: Final = "NEW_KEY_MATERIAL"
 WRAPPING_KEY_SPECS: Final = ("RSA_2048", "RSA_3072", "RSA_4096")
 
 
@@ -30,7 +32,8 @@ def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         _import,
         description="Wraps a secret or a private key on this machine, and imports it into a key that was created "
         "with --origin external. The key is permanently bound to this material. Keep a copy: if the material expires "
-        "or is deleted, only the same material can be imported again.",
+        "or is deleted, the key works again only once the same material is imported. To rotate a symmetric key, "
+        "import more material with --new, and run `keycluster key rotate`.",
     )
     parser.add_argument("key", metavar="KEY", help=KEY_HELP)
     parser.add_argument(
@@ -53,6 +56,14 @@ def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "ahead (default: never)",
     )
     parser.add_argument(
+        "--new",
+        action="store_true",
+        help="add new material to a symmetric key; it encrypts only after `keycluster key rotate`",
+    )
+    parser.add_argument(
+        "--description", metavar="TEXT", help="a description of a symmetric key's material (default: keep it)"
+    )
+    parser.add_argument(
         "--wrapping-key-spec",
         type=one_of(WRAPPING_KEY_SPECS),
         default="RSA_4096",
@@ -66,6 +77,12 @@ def add_to(key_commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         _delete_material,
     )
     parser.add_argument("key", metavar="KEY", help=KEY_HELP)
+    parser.add_argument(
+        "--material",
+        metavar="ID",
+        help="the material's id, from `keycluster key rotations` (default: the current material). Deleting material "
+        "that is pending rotation leaves the key usable",
+    )
 
 
 def _expiry(text: str) -> datetime:
@@ -83,7 +100,7 @@ def _import(options: argparse.Namespace, output: Output) -> None:
     content = read_bytes(options.file, "key material", bytes_max=FILE_BYTES_MAX)
     valid_to = None if options.expires is None else options.expires.timestamp()
 
-    async def act(client: "KeyClient") -> "ImportKeyMaterialResponse":
+    async def act(client: "KeyClient") -> "tuple[ImportKeyMaterialResponse, KeyMetadata]":
         key = (await client.describe_key(key_id=options.key)).key_metadata
         if key.origin != EXTERNAL:
             hint = "`keycluster key create --origin external` creates a key for imported material"
@@ -94,19 +111,41 @@ def _import(options: argparse.Namespace, output: Output) -> None:
         parameters = await client.get_parameters_for_import(
             key_id=key.arn, wrapping_algorithm=WRAPPING_ALGORITHM, wrapping_key_spec=options.wrapping_key_spec
         )
-        return await client.import_key_material(
-            key_id=key.arn,
-            import_token=parameters.import_token,
-            encrypted_key_material=wrap(material, parameters.public_key),
-            expiration_model="KEY_MATERIAL_DOES_NOT_EXPIRE" if valid_to is None else "KEY_MATERIAL_EXPIRES",
-            valid_to=valid_to,
-        )
+        try:
+            imported = await client.import_key_material(
+                key_id=key.arn,
+                import_token=parameters.import_token,
+                encrypted_key_material=wrap(material, parameters.public_key),
+                expiration_model="KEY_MATERIAL_DOES_NOT_EXPIRE" if valid_to is None else "KEY_MATERIAL_EXPIRES",
+                valid_to=valid_to,
+                import_type=_NEW if options.new else None,
+                key_material_description=options.description,
+            )
+        except IncorrectKeyMaterialException as error:
+            if _NEW not in error.message:
+                raise
+            hint = "check the file, or add --new to import new material for a rotation"
+            raise CommandFailed(f"{error.code}: {options.key} has never had this material", hint=hint) from None
+        return imported, (await client.describe_key(key_id=key.arn)).key_metadata
 
-    answer = with_client(options, act)
+    answer, key = with_client(options, act)
     ending = "doesn't expire" if valid_to is None else f"expires at {when(valid_to)}"
-    output.result(answer, lines=[f"{options.key} has its material, which {ending}"])
+    if answer.key_material_id == key.current_key_material_id:
+        lines = [f"{options.key} has its material, which {ending}"]
+    else:
+        lines = [f"{options.key} has material {answer.key_material_id}, which {ending}"]
+        if options.new:
+            lines.append(f"it encrypts after `keycluster key rotate {options.key}`")
+    if key.key_state == "PendingImport":
+        lines.append(f"the key still lacks other material: see `keycluster key rotations {options.key}`")
+    output.result(answer, lines=lines)
 
 
 def _delete_material(options: argparse.Namespace, output: Output) -> None:
-    answer, name = with_key(options, lambda client, key: client.delete_imported_key_material(key_id=key))
-    output.result(answer, lines=[f"{name} has no material until the same is imported again"])
+    answer, name = with_key(
+        options, lambda client, key: client.delete_imported_key_material(key_id=key, key_material_id=options.material)
+    )
+    if options.material is None:
+        output.result(answer, lines=[f"{name} has no material until the same is imported again"])
+    else:
+        output.result(answer, lines=[f"material {options.material} of {name} is deleted"])

@@ -145,16 +145,26 @@ def _cancel_deletion(record: WriteRecord) -> Iterable[Step]:
     return [Step(Revocation.CANCEL_KEY_DELETION, _key(record)), Step(Revocation.DISABLE_KEY, _key(record))]
 
 
+def _material(record: WriteRecord) -> str:
+    """Returns the id of the write's material. Records of keys that could have only one material may lack it."""
+    material_id = record.response.get("keyMaterialId") or record.parameters.get("keyMaterialId")
+    return material_id if isinstance(material_id, str) else ""
+
+
+def _delete_material(record: WriteRecord) -> Iterable[Step]:
+    return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), _material(record))]
+
+
 def _import_material(record: WriteRecord) -> Iterable[Step]:
     """Returns the steps for ImportKeyMaterial, which supersedes an earlier deletion of the material or sets its expiry.
     Reimporting can shorten the expiry, which counts as a revocation."""
     if record.parameters.get("validTo") is None:
-        return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), is_undo=True)]
+        return [Step(Revocation.DELETE_KEY_MATERIAL, _key(record), _material(record), is_undo=True)]
     try:
         expiry = datetime.strptime(_text(record.parameters, "validTo"), AWS_DATE).replace(tzinfo=UTC)
     except ValueError:
         raise Incomplete("validTo") from None
-    return [Step(Revocation.EXPIRE_KEY_MATERIAL, _key(record), time=_seconds(expiry))]
+    return [Step(Revocation.EXPIRE_KEY_MATERIAL, _key(record), _material(record), time=_seconds(expiry))]
 
 
 def _put_key_policy(record: WriteRecord) -> Iterable[Step]:
@@ -446,8 +456,8 @@ RULES: Final[dict[str, Rule]] = {
     "DropReplica": Rule(_BOTH, advice="if the key lists the replica again, run `keycluster key drop-replica`"),
     "GetParametersForImport": Rule(_NEITHER),
     "ImportKeyMaterial": Rule(_BOTH, _import_material),
-    "DeleteImportedKeyMaterial": Rule(_REVOKES, _on_key(Revocation.DELETE_KEY_MATERIAL)),
-    "DeleteExpiredKeyMaterial": Rule(_REVOKES, _on_key(Revocation.DELETE_KEY_MATERIAL)),
+    "DeleteImportedKeyMaterial": Rule(_REVOKES, _delete_material),
+    "DeleteExpiredKeyMaterial": Rule(_REVOKES, _delete_material),
     "CreateGrant": Rule(_GRANTS, _create_grant),
     "RetireGrant": Rule(_REVOKES, _revoke_grant),
     "RevokeGrant": Rule(_REVOKES, _revoke_grant),

@@ -12,6 +12,7 @@ from typing import Final
 from keycluster.cluster.schema.replay_commands import BY_ID, Revocation
 from keycluster.node.audit_tools.reading.events import CALL
 from keycluster.node.audit_tools.replay.effects import RULES, Effect, Incomplete, Rule, Step
+from keycluster.node.audit_tools.replay.materials import follow_materials
 from keycluster.node.audit_tools.replay.renames import Entry, follow_renames
 from keycluster.node.audit_tools.replay.writes import Moment, WriteRecord
 
@@ -150,7 +151,7 @@ def plan_replay(
         Entry(one.record, one.steps, one.is_signed or (accepts_unsigned and not one.is_ignored), one.is_ignored)
         for one in recent
     ]
-    for write, steps in zip(recent, follow_renames(history), strict=True):
+    for write, steps in zip(recent, follow_renames(follow_materials(history)), strict=True):
         for step in () if write.is_ignored else steps:
             slots.setdefault(step.slot, []).append((write, step))
     for entries in slots.values():

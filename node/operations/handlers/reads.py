@@ -16,6 +16,7 @@ from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.schema import limits
+from keycluster.cluster.schema.import_commands import expiration_model
 from keycluster.cluster.schema.key_stores import (
     AWS_CLOUDHSM,
     KEY_STORES_MAX,
@@ -40,7 +41,7 @@ from keycluster.cluster.schema.records import (
     load_key_use,
     load_members,
 )
-from keycluster.cluster.state_machine.describe import expiry_of, key_material_id, key_metadata, unix_seconds
+from keycluster.cluster.state_machine.describe import key_material_id, key_metadata, unix_seconds
 from keycluster.cluster.state_machine.key_material import material_state
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import hsm_clusters, nodes
@@ -205,7 +206,7 @@ def list_key_rotations(call: Invocation, request: wire.ListKeyRotationsRequest) 
     limit = _page_size(request.limit, limits.ROTATIONS_PAGE_DEFAULT, limits.ROTATIONS_PAGE_MAX)
     shown = [
         backing
-        for backing in key.backing_keys
+        for backing in key.materials
         if scope == "ALL_KEY_MATERIAL" or not (backing.held or backing.rotation is RotationType.INITIAL)
     ]
     left = shown if after is None else shown[_index_after(shown, after) :]
@@ -233,13 +234,12 @@ def _rotation_entry(call: Invocation, key: KeyRecord, backing: BackingKey) -> wi
     )
     if key.imported is None:
         return entry
-    model, valid_to = expiry_of(key, call.node.view, call.node.consensus.cluster_time())
+    entry = replace(entry, key_material_description=backing.description)
+    if not backing.is_usable(call.node.now()):
+        return replace(entry, import_state="PENDING_IMPORT")
+    valid_to = None if backing.valid_to is None else unix_seconds(backing.valid_to)
     return replace(
-        entry,
-        key_material_description=key.imported.description,
-        import_state="PENDING_IMPORT" if model is None else "IMPORTED",
-        expiration_model=model,
-        valid_to=valid_to,
+        entry, import_state="IMPORTED", expiration_model=expiration_model(backing.valid_to), valid_to=valid_to
     )
 
 

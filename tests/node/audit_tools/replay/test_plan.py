@@ -163,3 +163,33 @@ def test_an_unsigned_cancellation_of_a_signed_deletion_is_left_open(plan):
 )
 def test_a_record_that_cannot_be_replayed_is_left_open(plan, record):
     assert [one.status for one in plan(record)] == [Status.INCOMPLETE]
+
+
+def on_material(seconds, operation, material, **parameters):
+    return write(seconds, operation, KEY | parameters, responseElements={"keyMaterialId": material})
+
+
+def material_steps(writes):
+    return [(task.step.name, task.step.value) for one in writes for task in one.tasks if task.status is Status.TO_REPLAY]
+
+
+def test_an_import_supersedes_only_the_deletion_of_the_same_material(plan):
+    deletions = on_material(1, "DeleteImportedKeyMaterial", "a"), on_material(2, "DeleteImportedKeyMaterial", "b")
+    assert material_steps(plan(*deletions, on_material(3, "ImportKeyMaterial", "a"))) == [("b", None)]
+
+
+def test_a_record_without_a_material_id_is_about_the_first_material(plan):
+    records = write(1, "DeleteExpiredKeyMaterial"), on_material(2, "ImportKeyMaterial", "a")
+    new = on_material(3, "ImportKeyMaterial", "b", importType="NEW_KEY_MATERIAL")
+    assert material_steps(plan(*records, new, on_material(4, "DeleteImportedKeyMaterial", "b"))) == [("b", None)]
+
+
+def test_a_deletion_after_a_rotation_is_marked_unless_the_material_is_pending(plan):
+    records = (
+        on_material(1, "ImportKeyMaterial", "b", importType="NEW_KEY_MATERIAL"),
+        write(2, "RotateKeyOnDemand"),
+        on_material(3, "ImportKeyMaterial", "c", importType="NEW_KEY_MATERIAL"),
+        on_material(4, "DeleteImportedKeyMaterial", "c"),
+        on_material(5, "DeleteImportedKeyMaterial", "b"),
+    )
+    assert material_steps(plan(*records)) == [("c", None), ("b", "rotated-to")]

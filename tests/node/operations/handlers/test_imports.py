@@ -102,7 +102,6 @@ def test_only_the_first_material_brings_a_key_back_and_old_blobs_open_again(regi
     with pytest.raises(errors.KMSInvalidStateException, match="pending import"):
         region.ask("Decrypt", ciphertext_blob=blob)
     refuses(region, errors.IncorrectKeyMaterialException, key, bytes(32))
-    refuses(region, errors.UnsupportedOperationException, key, bytes(32), import_type="NEW_KEY_MATERIAL")
     refuses(region, errors.IncorrectKeyMaterialException, key, SECRET, import_type="NEW_KEY_MATERIAL")
     refuses(region, errors.IncorrectKeyMaterialException, key, SECRET, key_material_id="0" * 64)
 

@@ -1,0 +1,64 @@
+"""Follows imported key materials through rotations, so that a replay deletes the right ones.
+
+Records from region version 2 may not name their material: it is the key's first. And deleting material that a key was
+rotated to after the backup made the key unusable, although the restored key doesn't depend on that material.
+"""
+
+from collections import defaultdict
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from typing import Final
+
+from keycluster.cluster.schema.import_commands import NEW_KEY_MATERIAL
+from keycluster.cluster.schema.replay_commands import ROTATED_TO, Revocation
+from keycluster.node.audit_tools.replay.effects import Step
+from keycluster.node.audit_tools.replay.renames import Entry
+
+_KINDS: Final = (Revocation.DELETE_KEY_MATERIAL, Revocation.EXPIRE_KEY_MATERIAL)
+
+
+@dataclass(slots=True)
+class _History:
+    """The writes on one key's material so far."""
+
+    has_unnamed: bool = False
+    """Whether a trusted record didn't name its material, so that the key had only one at the time."""
+    added: set[str] = field(default_factory=set)
+    """The materials that were imported as new after that record."""
+    is_rotated: bool = False
+    pending: str = ""
+
+
+def follow_materials(entries: Sequence[Entry]) -> list[Entry]:
+    """Returns the entries, in which steps on the same material have the same name. They must be in time order."""
+    histories: defaultdict[str, _History] = defaultdict(_History)
+    marked = [entry._replace(steps=_follow(entry, histories)) for entry in entries]
+
+    def renamed(step: Step) -> Step:
+        history = histories.get(step.target) if step.kind in _KINDS else None
+        is_first = history is not None and history.has_unnamed and step.name not in history.added
+        return step._replace(name="") if is_first else step
+
+    return [entry._replace(steps=tuple(map(renamed, entry.steps))) for entry in marked]
+
+
+def _follow(entry: Entry, histories: defaultdict[str, _History]) -> tuple[Step, ...]:
+    """Adds a trusted write to its key's history. Returns the write's steps, with `ROTATED_TO` where it applies."""
+    record = entry.record
+    if record.event.operation == "RotateKeyOnDemand" and entry.is_trusted:
+        history = histories[str(record.parameters.get("keyId") or record.event.key).rpartition("/")[2]]
+        history.is_rotated, history.pending = True, ""
+    if not entry.steps or entry.steps[0].kind not in _KINDS:
+        return entry.steps
+    (step,) = entry.steps
+    history = histories[step.target]
+    if entry.is_trusted and not step.name:
+        history.has_unnamed = True
+    elif entry.is_trusted and record.parameters.get("importType") == NEW_KEY_MATERIAL:
+        history.pending = step.name
+        if history.has_unnamed:
+            history.added.add(step.name)
+    is_deletion = step.kind is Revocation.DELETE_KEY_MATERIAL and not step.is_undo
+    if is_deletion and history.is_rotated and step.name not in ("", history.pending):
+        return (step._replace(value=ROTATED_TO),)
+    return entry.steps
