@@ -28,7 +28,14 @@ from keycluster.client.envelope.format import (
 from keycluster.client.envelope.keys import DATA_KEY_BYTES, Signer
 from keycluster.client.envelope.regions import RegionList, are_related
 from keycluster.client.environment import REAL, ClientEnvironment
-from keycluster.client.errors import DeadlineExceeded, EnvelopeError, InvalidCiphertextException, KmsError, NodeNotTrusted, NodesUnreachable
+from keycluster.client.errors import (
+    DeadlineExceeded,
+    EnvelopeError,
+    InvalidCiphertextException,
+    KmsError,
+    NodeNotTrusted,
+    NodesUnreachable,
+)
 from keycluster.cluster.wire.operations import DecryptResponse, GenerateDataKeyResponse
 
 PORTION_BYTES = 1024 * 1024  # A thread hop costs 0.1 ms; a portion takes 1.5 ms, or 0.3 ms without a signature.
@@ -138,7 +145,7 @@ async def decrypt_stream(
         if not portion:
             reader.finish()
     unwritten = _unwritten(header, encryption_context)
-    data_key, key_arn = await _unwrap(keys, header, key_id, unwritten, cache, regions)
+    data_key, key_arn = await _unwrap(regions or RegionList({"": keys}), header, key_id, unwritten, cache)
     body = await in_thread(lambda: reader.unlock(data_key, frame_bytes_max=frame_bytes_max, unwritten=unwritten))
     await copy.write(await in_thread(lambda: body.feed(b"")))
     await copy.run(body.feed)
@@ -194,7 +201,7 @@ async def decrypt_text(
     if header is None:
         raise EnvelopeError("the message ends too early")
     unwritten = _unwritten(header, encryption_context)
-    data_key, _ = await _unwrap(keys, header, key_id, unwritten, cache, regions)
+    data_key, _ = await _unwrap(regions or RegionList({"": keys}), header, key_id, unwritten, cache)
     frame_bytes_max = max(len(message), header.frame_bytes)
     body: BodyReader = reader.unlock(data_key, frame_bytes_max=frame_bytes_max, unwritten=unwritten)
     plaintext = body.feed(b"")
@@ -335,18 +342,16 @@ def _lacks(name: str) -> EnvelopeError:
 
 
 async def _unwrap(
-    keys: DataKeys,
+    regions: RegionList[DataKeys],
     header: Header,
     key_id: str | None,
     unwritten: Mapping[str, str],
     cache: DataKeyCache | None,
-    regions: RegionList[DataKeys] | None,
 ) -> tuple[bytes, str]:
     """Returns the first data key that a region decrypts, with its KMS key's ARN there, or raises the first error.
 
     Each encrypted data key must decrypt under the KMS key that the message names for it, or under a related key.
     """
-    regions = regions or RegionList({"": keys})
     failures: list[tuple[str, Exception]] = []
     context, candidates = {**header.context, **unwritten}, _candidates(header, key_id)
     for region, client in regions.in_order():
@@ -371,7 +376,9 @@ async def _unwrap(
         raise EnvelopeError(f"no data key of the message is from {key_id or 'a KMS key'}")
     first = failures[0][1]
     for arn, other in failures[1:]:
-        first.add_note(f"with {arn}: {other!r}" if regions.has_fallback else f"another data key of the message: {other!r}")
+        first.add_note(
+            f"with {arn}: {other!r}" if regions.has_fallback else f"another data key of the message: {other!r}"
+        )
     if unwritten and isinstance(first, InvalidCiphertextException):
         raise _lacks(next(iter(unwritten))) from first
     raise first

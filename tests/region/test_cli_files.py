@@ -108,7 +108,16 @@ OTHERS = {
         "key replicate --policy",
     },
 }  # fmt: skip
-SHARED = {"--config", "--dir", "--endpoints", "--fallback-endpoints", "--passphrase-file", "--password-file", "--public-key", "--shares-file"}
+SHARED = {
+    "--config",
+    "--dir",
+    "--endpoints",
+    "--fallback-endpoints",
+    "--passphrase-file",
+    "--password-file",
+    "--public-key",
+    "--shares-file",
+}
 SHARED |= {"--approvals", "--credentials", "--so-pin-file", "--tenant", "--user-pin-file"}
 """Options that many commands read with the same code."""
 

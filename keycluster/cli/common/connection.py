@@ -124,7 +124,12 @@ def region_names(path: Path) -> list[str]:
 
 
 def client_for(
-    endpoints: "Endpoints", seconds_max: float, *, az: str | None = None, discover_nodes: bool = False, fallback_regions: "Sequence[Endpoints]" = ()
+    endpoints: "Endpoints",
+    seconds_max: float,
+    *,
+    az: str | None = None,
+    discover_nodes: bool = False,
+    fallback_regions: "Sequence[Endpoints]" = (),
 ) -> "KeyClient":
     """Returns an unopened client that prefers nodes in `az`. Raises CommandFailed if the CA file is unusable.
 
@@ -136,7 +141,9 @@ def client_for(
     for other in fallback_regions:
         client_for(other, seconds_max)  # Names the right file if its CA certificate is unusable.
     try:
-        return keycluster.KeyClient(endpoints, az=az, timeout=seconds_max, discover_nodes=discover_nodes, fallback_regions=fallback_regions)
+        return keycluster.KeyClient(
+            endpoints, az=az, timeout=seconds_max, discover_nodes=discover_nodes, fallback_regions=fallback_regions
+        )
     except FileNotFoundError:
         raise CommandFailed(
             f"{endpoints.ca_file} does not exist: it is the CA certificate that verifies the region's nodes",

@@ -18,7 +18,9 @@ AWAITED = ("PENDING_MULTI_REGION_IMPORT_AND_ROTATION", "IMPORTED")
 
 
 async def put(client, key_id, material, import_type=None):
-    given = await client.get_parameters_for_import(key_id=key_id, wrapping_algorithm=RSA_AES, wrapping_key_spec="RSA_2048")
+    given = await client.get_parameters_for_import(
+        key_id=key_id, wrapping_algorithm=RSA_AES, wrapping_key_spec="RSA_2048"
+    )
     response = await client.import_key_material(
         key_id=key_id,
         import_token=given.import_token,

@@ -170,7 +170,9 @@ def on_material(seconds, operation, material, **parameters):
 
 
 def material_steps(writes):
-    return [(task.step.name, task.step.value) for one in writes for task in one.tasks if task.status is Status.TO_REPLAY]
+    return [
+        (task.step.name, task.step.value) for one in writes for task in one.tasks if task.status is Status.TO_REPLAY
+    ]
 
 
 def test_an_import_supersedes_only_the_deletion_of_the_same_material(plan):

@@ -2,9 +2,7 @@
 
 import pytest
 
-from keycluster.cluster.raft.messages import EntryKind
-from keycluster.cluster.raft.messages import encode_version
-
+from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema import limits
 from keycluster.cluster.schema.records import KeyState, Table
 from keycluster.cluster.schema.replay_commands import ROTATED_TO, Revocation
