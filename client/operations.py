@@ -704,7 +704,7 @@ class Operations(Calls):
         key_material_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.ImportKeyMaterialResponse:
-        """Imports key material into a key with origin EXTERNAL, or reimports the same material."""
+        """Imports new key material into a key with origin EXTERNAL, or reimports material that it has had."""
         request = wire.ImportKeyMaterialRequest(
             key_id=key_id,
             import_token=import_token,

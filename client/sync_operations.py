@@ -626,7 +626,7 @@ class SyncOperations(BlockingMethods[Operations]):
         key_material_id: str | None = None,
         timeout: float | None = None,
     ) -> wire.ImportKeyMaterialResponse:
-        """Imports key material into a key with origin EXTERNAL, or reimports the same material."""
+        """Imports new key material into a key with origin EXTERNAL, or reimports material that it has had."""
         return self._run(
             lambda client: client.import_key_material(
                 key_id=key_id,
@@ -2478,7 +2478,7 @@ class SyncEnvelopeMethods:
         Only authenticated plaintext is written, but the signature is verified last. With `key_id`, only a data key
         encrypted under that key is used. The message must have been encrypted with all pairs of `encryption_context`. A
         frame is held in memory, so frames longer than `frame_bytes_max` are rejected. Raises `EnvelopeError`, and the
-        errors of `decrypt` and of the files.
+        errors of `decrypt` and of the files. A multi-Region key stands for its related keys in all regions.
         """
         call = BlockingCall()
         return self._runner.run(

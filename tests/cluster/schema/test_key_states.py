@@ -97,6 +97,8 @@ def test_request_meets_the_cell_of_its_key(operation: str, origin: str, state: K
     if operation in IMPORTING and origin == AWS_KMS:
         key = new_key(ask)
         request = naming(request, key)
+    if operation == "RotateKeyOnDemand" and origin == EXTERNAL:
+        region.put(key, b"pending".ljust(32), import_type="NEW_KEY_MATERIAL")
     if state in LEADS_TO:
         ask(LEADS_TO[state], KeyId=key)
     assert region.describe(key).key_state == state

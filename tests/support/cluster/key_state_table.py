@@ -31,7 +31,7 @@ GenerateDataKeyWithoutPlaintext      · D P   · D P I
 GenerateMac                          · D P   · D P I
 GetKeyLastUsage                      · · ·   · · · ·
 GetKeyPolicy                         · · ·   · · · ·
-GetKeyRotationStatus                 · · ·   O O O O
+GetKeyRotationStatus                 · · ·   · · · ·
 GetParametersForImport               O O O   · · P ·
 GetPublicKey                         · D P   · D P I
 ImportKeyMaterial                    O O O   · · P ·
@@ -45,7 +45,7 @@ ReEncrypt                            · D P   · D P I
 ReplicateKey                         M D P   M D P I
 RetireGrant                          · · ·   · · · ·
 RevokeGrant                          · · ·   · · · ·
-RotateKeyOnDemand                    · D P   O D P I
+RotateKeyOnDemand                    · D P   · D P I
 ScheduleKeyDeletion                  · · P   · · P ·
 Sign                                 · D P   · D P I
 TagResource                          · · P   · · P ·
