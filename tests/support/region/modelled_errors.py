@@ -123,7 +123,7 @@ def _unsupported(scene: Scene, operation: str) -> Members:
     request = _usual(scene, operation)
     if operation in (*IMPORTING, "GetPublicKey", *MULTI_REGION):
         return naming(request, scene.shared)
-    if operation == "ListKeyRotations":
+    if operation in ("ListKeyRotations", "GetKeyRotationStatus"):
         return naming(request, new_key(scene.ask, **_in_store(scene)))
     if operation == "RotateKeyOnDemand":
         return naming(request, new_key(scene.ask, **kind_for("Sign")))
