@@ -106,7 +106,7 @@ programs: .programs/.installed .programs/node_modules/.installed
 	micromamba create --yes --prefix $(CURDIR)/.programs --override-channels --channel conda-forge --file $<
 	for version in 0.25.3 0.26.5; do micromamba create --yes --prefix $(CURDIR)/.programs/p11-kit-$$version \
 		--override-channels --channel conda-forge p11-kit=$$version || exit 1; done
-	python3 -m venv .programs/mpl && .programs/mpl/bin/pip install --quiet 'aws-encryption-sdk[MPL]==4.0.7'
+	python3 -m venv .programs/mpl && .programs/mpl/bin/pip install --quiet 'aws-encryption-sdk[MPL]==4.0.7' six
 	@touch $@
 
 # Unpacks SoftHSM2, a PKCS #11 module, and pkcs11-tool from Debian's packages, where apt knows them. Needs no root.
