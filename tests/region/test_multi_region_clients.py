@@ -54,6 +54,9 @@ def test_messages_are_read_in_the_other_region_also_once_the_first_is_gone(tmp_p
         dev.kill_node(dev.nodes(EAST)[0].id, EAST)
         (tmp_path / "message").write_bytes(base64.b64decode(text))
         files = str(tmp_path / "message"), str(tmp_path / "plain")
-        options = "--region", EAST, "--fallback-endpoints", str(dev.endpoints_file), "--timeout", "3"
-        wait_for(lambda: dev.operate("decrypt-file", *files, *options).returncode == 0)
+        options = "--region", EAST, "--fallback-endpoints", str(dev.endpoints_file), "--timeout", "5"
+        for _ in range(5):  # The timeout also applies to the living region, which a busy machine may delay.
+            if (done := dev.operate("decrypt-file", *files, *options)).returncode == 0:
+                break
+        assert done.returncode == 0, done.stderr
         assert (tmp_path / "plain").read_bytes() == b"ours"
