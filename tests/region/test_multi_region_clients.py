@@ -2,6 +2,8 @@
 
 import base64
 import io
+import json
+import socket
 
 import aws_encryption_sdk
 import pytest
@@ -15,7 +17,7 @@ from tests.support.region.waiting import wait_for
 EAST, WEST = "us-east-1", "eu-west-1"
 
 
-def test_messages_are_read_in_the_other_region_also_once_the_first_is_gone(tmp_path):
+def test_messages_are_read_in_the_other_region_also_while_the_first_is_unreachable(tmp_path):
     with dev_region(tmp_path / "dev", "--regions", f"{EAST},{WEST}", "--nodes", "1") as dev:
         first, second = (read_endpoints(dev.endpoints_file, name) for name in (EAST, WEST))
         with (
@@ -51,12 +53,17 @@ def test_messages_are_read_in_the_other_region_also_once_the_first_is_gone(tmp_p
             assert EAST in refusal.value.__notes__[0]
             west.enable_key(key_id=replica)
 
-        dev.kill_node(dev.nodes(EAST)[0].id, EAST)
         (tmp_path / "message").write_bytes(base64.b64decode(text))
         files = str(tmp_path / "message"), str(tmp_path / "plain")
-        options = "--region", EAST, "--fallback-endpoints", str(dev.endpoints_file), "--timeout", "5"
-        for _ in range(5):  # The timeout also applies to the living region, which a busy machine may delay.
-            if (done := dev.operate("decrypt-file", *files, *options)).returncode == 0:
-                break
+        with socket.socket() as closed:  # Both regions run in one process, so a port that refuses stands for an outage.
+            closed.bind(("127.0.0.1", 0))
+            content = dev.read()
+            content["regions"][EAST]["nodes"][0]["native"] = f"127.0.0.1:{closed.getsockname()[1]}"
+            (tmp_path / "down.json").write_text(json.dumps(content))
+            options = "--endpoints", str(tmp_path / "down.json"), "--fallback-endpoints", str(dev.endpoints_file)
+            for seconds in ("2", "10", "30"):  # The timeout also applies to the other region, which may be slow.
+                done = dev.command("decrypt-file", *files, *options, "--region", EAST, "--timeout", seconds)
+                if done.returncode == 0:
+                    break
         assert done.returncode == 0, done.stderr
         assert (tmp_path / "plain").read_bytes() == b"ours"
