@@ -31,6 +31,7 @@ def used(site):
     """An account whose root has encrypted five times, and its key's ARN."""
     account = site.new_account()
     key = account.client.create_key().key_metadata.arn
+    account.client.generate_random(number_of_bytes=1)  # A call without a key.
     for _ in range(5):
         account.client.encrypt(key_id=key, plaintext=b"x")
     delivered(site.operator.client, account.client, 5, operation="Encrypt", result="success")
@@ -98,9 +99,8 @@ def test_each_operation_needs_its_own_permission(site, used):
 
 def test_usage_counts_the_accounts_calls_and_pages_its_keys(used):
     account, key = used
-    account.client.generate_random(number_of_bytes=1)
-    usage = wait_for(lambda: (found := account.client.get_usage(limit=1)).key_count == 2 and found)
-    assert len(usage.months) == 12
+    usage = wait_for(lambda: (found := account.client.get_usage(limit=1)).months and found)
+    assert (len(usage.months), usage.key_count) == (12, 2)
     assert usage.keys[0].key_id == key.rpartition("/")[2]
     assert {one.operation: one.calls - one.refused for one in usage.keys[0].operations}["Encrypt"] == 5
     rest = account.client.get_usage(marker=usage.next_marker)
