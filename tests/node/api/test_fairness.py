@@ -99,7 +99,7 @@ async def test_other_account_is_served_while_one_floods() -> None:
             await flood.replies(256)
 
 
-async def test_answers_that_piled_up_are_encoded_a_few_at_a_time() -> None:
+async def test_answers_that_piled_up_are_encoded_a_few_at_a_time(mock_clock: trio.testing.MockClock) -> None:
     """Responses pile up while a client doesn't read or another node's lease runs, then all become ready."""
     spool = KeptByHand()
     region = Region(spool=spool)
@@ -114,7 +114,7 @@ async def test_answers_that_piled_up_are_encoded_a_few_at_a_time() -> None:
     assert max(after - before for before, after in pairwise(passed)) == SENT_AT_ONCE
 
 
-async def test_answers_that_nobody_reads_count_as_in_flight() -> None:
+async def test_answers_that_nobody_reads_count_as_in_flight(mock_clock: trio.testing.MockClock) -> None:
     """An account's unread responses are bounded across all of its connections."""
     spool = KeptByHand()
     region = Region(limits=ServerLimits(requests_in_flight_max=200, connection_requests_max=100), spool=spool)

@@ -258,8 +258,8 @@ async def test_encrypt_and_decrypt_go_round() -> None:
     assert region.gate.passed == 2
 
 
-async def test_answers_of_one_receive_leave_in_one_frame() -> None:
-    """One send, and later one sync of the audit spool, for all."""
+async def test_answers_of_one_receive_leave_in_one_frame(mock_clock: MockClock) -> None:
+    """One send, and later one sync of the audit spool, for all. The clock stands still: a pause ends a batch."""
     region = Region()
     key = region.add_key()
     async with region.native() as client:

@@ -6,6 +6,7 @@ from uuid import UUID
 
 import pytest
 import trio
+import trio.testing
 from msgspec.structs import replace
 
 from keycluster.cluster.wire.frames import Reply, decode_failure, encode_requests
@@ -91,11 +92,11 @@ class Load:
         await self.client.send(encode_requests(requests))
         return is_in_store
 
-    async def round(self, *, fails_at_once: bool = False, **fields: Any) -> tuple[float, float, set[str]]:
+    async def round(self, *, store_waits: bool = False, **fields: Any) -> tuple[float, float, set[str]]:
         """Returns the time taken by regular keys and by the store's keys, and the errors of the latter.
 
-        Regular keys get their responses first, except that immediate failures may come in between: a busy node splits
-        the batch.
+        If `store_waits`, regular keys must get their responses first. Otherwise a busy node, which splits the batch,
+        may send others in between.
         """
         began = trio.current_time()
         is_in_store = await self.send(**fields)
@@ -104,7 +105,7 @@ class Load:
             for number, reply in (await self.client.replies(1)).items():
                 (of_store if is_in_store[number] else own)[number] = reply
         assert not errors_of(own)
-        assert fails_at_once or not of_store
+        assert not (store_waits and of_store)
         own_s = trio.current_time() - began
         errors = errors_of(of_store | await self.client.replies(48 - len(of_store)))
         return own_s, trio.current_time() - began, errors
@@ -137,8 +138,8 @@ async def test_hsms_die_and_hang_under_load(tmp_path: Path, capsys: pytest.Captu
         figures["one has hung"] = await load.round()
 
         region.relays[1].stall()
-        figures["both hang"] = await load.round()
-        figures["both have hung"] = await load.round(fails_at_once=True)
+        figures["both hang"] = await load.round(store_waits=True)
+        figures["both have hung"] = await load.round()
         assert [hsm.asked for hsm in region.key_stores.statistics()] == [0, 0]
         region.relays[0].go_on()
         await region.until_ready(1)
@@ -174,6 +175,7 @@ async def test_nothing_leaves_once_the_store_is_disconnected(tmp_path: Path) -> 
             relay.stall()
         await load.send()
         await client.replies(16)
+        await trio.testing.wait_all_tasks_blocked()  # A pause may have left some requests for a later batch.
         region.disconnect()
         [error] = errors_of(await client.replies(48))
         assert error.endswith(f"{region.key.key_id} is unavailable.")
