@@ -25,7 +25,8 @@ from tests.support.region.dev_region import HOST, DevRegion, dev_region
 REGIONS = ("us-east-1", "eu-west-1")
 FAULTS_S = 600
 CONVERGE_S_MAX = 180
-CUT_S = (0.5, 15)  # Some cuts outlast all of a link's timeouts.
+REPORTED_S_MAX = 120
+CUT_S = (0.5, 15)
 HEALED_S = (5, 20)
 DOWN_S = (0.1, 4)
 BETWEEN_KILLS_S = (10, 30)
@@ -51,13 +52,18 @@ class Faults:
             await self._clients[source].update_region_link(peer_region=target, addresses=tuple(addresses))
 
     async def cut_link(self, *, until: float) -> None:
+        """The first cut lasts until a region reports it, which proves that the link goes through the proxies."""
+        self._links.stop(permutations(REGIONS))
+        with trio.fail_after(REPORTED_S_MAX):
+            while all([await self._is_connected(region) for region in REGIONS]):
+                await trio.sleep(1)
+        self._links.go_on(permutations(REGIONS))
         while trio.current_time() < until:
             await trio.sleep(self._rng.uniform(*HEALED_S))
             cut = self._rng.sample(list(permutations(REGIONS)), self._rng.choice((1, 2, 2)))
             self._links.stop(cut)
             await trio.sleep(self._rng.uniform(*CUT_S))
             self.counts["cuts" if len(cut) == 2 else "one-way cuts"] += 1
-            self.counts["cuts that a region reported"] += not all([await self._is_connected(one) for one in REGIONS])
             if self._rng.random() < 0.5:
                 self._links.reset(*REGIONS)
             self._links.go_on(cut)
@@ -122,5 +128,4 @@ async def test_every_ciphertext_decrypts_in_both_regions(tmp_path: Path) -> None
     assert not findings, findings[:10]
     assert decrypted == len(work.ciphertexts) > 1_000
     assert min(calls["RotateKeyOnDemand ok"], calls["UpdatePrimaryRegion ok"]) >= 20
-    assert len(faults.counts) == 5
-    assert all(faults.counts.values())
+    assert len(faults.counts) == 4  # Both kinds of cut, and kills in both regions.
