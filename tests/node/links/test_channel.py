@@ -1,13 +1,14 @@
 """Requests between linked regions of complete nodes, and the errors for wrong ones."""
 
 import os
+from contextlib import suppress
 
 import pytest
 import trio
 from msgspec.structs import replace
 
 from keycluster import errors
-from keycluster.cluster.schema.links import LinkState, check_link, load_link
+from keycluster.cluster.schema.links import ACCOUNTS_MAX, ADDRESSES_MAX, LinkState, check_link, load_link
 from keycluster.cluster.wire.frames import (
     FRAME_BYTES_MAX,
     Join,
@@ -17,7 +18,8 @@ from keycluster.cluster.wire.frames import (
     decode_server_greeting,
     encode_greeting,
 )
-from keycluster.node.links.channel import LinkDown
+from keycluster.node.links import server
+from keycluster.node.links.channel import LinkDown, printable
 from keycluster.node.links.peer_reports import own_report
 from keycluster.node.links.protocol import PAYLOAD_BYTES_MAX, FrameReader, Open, Payload, Session
 from keycluster.node.system.environment import real_environment
@@ -130,6 +132,11 @@ class Client:
         await self.stream.send_all(message if isinstance(message, bytes) else encode_greeting(message))
         return decode_server_greeting(await self.reader.read())
 
+    async def is_closed(self):
+        with trio.fail_after(UNTIL_S), suppress(trio.BrokenResourceError):
+            assert await self.reader.read() is None
+        await self.stream.aclose()
+
     async def is_refused(self, message, reason):
         assert reason in (await self.send(message)).message
         await self.stream.aclose()
@@ -167,6 +174,47 @@ async def test_wrong_messages_are_refused_and_reach_no_responder(tmp_path):
             await client.stream.aclose()
         assert set(received) >= {b"once"}
         assert (received.count(b"once"), received.count(b"wrong")) == (1, 0)
+
+
+async def test_connections_and_messages_are_limited(tmp_path, monkeypatch):
+    async def respond(link, payload):
+        if payload == b"hang":
+            await trio.sleep_forever()
+        return bytes(PAYLOAD_BYTES_MAX + 1)
+
+    async with linked_regions(tmp_path) as (east, west):
+        respond_with(west, respond)
+        # EAST's leader would reconnect, and so close the test's connections. Only the test can reach WEST from here on.
+        async with operator_of(east) as operator:
+            await operator.update_region_link(peer_region=WEST, addresses=[east.config("n0").native.advertised])
+        await until_described(east, lambda link: f"not in {WEST}" in (link.error or ""))
+
+        monkeypatch.setattr(server, "IDLE_S_MAX", 3_600)
+        oldest, *kept = [await Client().open(east, west) for _ in range(server.CONNECTIONS_MAX + 1)]
+        await oldest.is_closed()
+        for client in kept:
+            response = client.session.verify(await client.send(client.session.sign(Payload(b"large"))))
+            assert "exceeds 1,000,000 bytes" in response.message
+
+        too_long = ({"accounts": (ACCOUNT,) * (ACCOUNTS_MAX + 1)}, {"addresses": ("a:1",) * (ADDRESSES_MAX + 1)})
+        for fields in too_long:
+            client = kept.pop()
+            await client.is_refused(client.session.sign(replace(client.report, **fields)), "is malformed")
+        monkeypatch.setattr(server, "RESPOND_S_MAX", 0.01)
+        client = kept.pop()
+        await client.is_refused(client.session.sign(Payload(b"hang")), "timed out")
+        monkeypatch.setattr(server, "IDLE_S_MAX", 0.01)
+        await client.connect(east, west)
+        await client.stream.send_all(encode_greeting(client.session.sign(Open())))
+        with trio.fail_after(UNTIL_S), suppress(trio.BrokenResourceError):
+            while await client.reader.read() is not None:
+                pass
+        for idle in (client, *kept):
+            await idle.stream.aclose()
+
+
+def test_foreign_messages_are_short_and_printable():
+    assert printable("\x1b[2J\n" + "ü" * 1_000) == "?[2J?" + "ü" * 395
 
 
 async def test_no_response_is_sent_after_a_revocation(tmp_path):
