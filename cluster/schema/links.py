@@ -108,5 +108,8 @@ def check_link(state: StateReader, region: str, account: str) -> LinkRecord:
     if account not in link.peer.accounts:
         raise ValidationException(f"The operators of region {region} haven't listed account {account} for the link.")
     if link.state is not LinkState.ACTIVE:
-        raise ValidationException(f"The link to region {region} isn't active: it is {link.state}.")
+        raise ValidationException(
+            f"The link to region {region} isn't active: it is {link.state}. An operator can see why with "
+            "`keycluster region link list`."
+        )
     return link

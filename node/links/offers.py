@@ -70,6 +70,14 @@ def read_offer(text: str, *, own: RegionRecord, peer_region: str, expected_finge
     return LinkPeer(offer.region_id, offer.keys, offer.accounts, offer.addresses), actual
 
 
+def check_not_own_fingerprint(own: RegionRecord, link: LinkRecord | None, given: str) -> None:
+    """Raises ValidationException for this side's fingerprint, a mistake that would look like a replaced offer."""
+    if link is not None and _digits(given) == _digits(fingerprint(own.region, own.region_id, link.region, link.keys)):
+        raise ValidationException(
+            f"This is the fingerprint of this region's own offer. Give the offer and the fingerprint of {link.region}"
+        )
+
+
 def _parse(text: str) -> Offer:
     text = "".join(text.split())  # Mail programs wrap long lines.
     if not text.startswith(PREFIX):

@@ -35,7 +35,7 @@ def test_operators_replace_a_link_and_dev_links_a_third_region(tmp_path):
             fingerprints[here] = offered.stderr.split()[1]
         wrong = ("accept", WEST, "--offer", str(tmp_path / WEST), "--fingerprint", fingerprints[EAST])
         [line] = link(dev, EAST, *wrong, status=1).stderr.splitlines()
-        assert "fingerprint doesn't match" in line
+        assert "fingerprint of this region's own offer" in line
         for here, there in ((EAST, WEST), (WEST, EAST)):
             link(dev, here, "accept", there, "--offer", str(tmp_path / there), "--fingerprint", fingerprints[there])
         wait_for(lambda: f"link to {WEST}: active, connected, lag 0 s" in link(dev, EAST, "list").stdout)

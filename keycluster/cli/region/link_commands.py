@@ -88,7 +88,8 @@ def _offer(options: argparse.Namespace, output: Output) -> None:
     output.result(made, lines=[made.offer])
     if not output.json:
         print(f"fingerprint: {made.fingerprint}", file=sys.stderr)
-        print(f"Send the offer to the operator of {options.peer}, and this by another route.", file=sys.stderr)
+        advice = "Tell them the fingerprint by another route, such as a call."
+        print(f"Send the offer to the operator of {options.peer}. {advice}", file=sys.stderr)
 
 
 def _accept(options: argparse.Namespace, output: Output) -> None:
@@ -143,6 +144,8 @@ def _list(options: argparse.Namespace, output: Output) -> None:
     lines = []
     for link in links:
         lines += [link_line(link), *_details(link), *([f"  error: {printable(link.error)}"] if link.error else [])]
+        if link.state == "offered":
+            lines.append("  next: accept the other region's offer with `keycluster region link accept`")
     output.result({"Links": links}, lines=lines or ["this region has no links"])
 
 
@@ -167,7 +170,8 @@ async def _find(client: "KeyClient", region: str) -> "RegionLink":
 
 
 def _details(link: "RegionLink") -> list[str]:
-    here, there = link.accounts, link.peer_accounts
+    here = link.accounts
+    there = here if link.state == "offered" else link.peer_accounts  # The other region's list isn't known yet.
     fields = {
         "accounts": " ".join(account for account in here if account in there) or "none in both regions",
         "listed only here": " ".join(account for account in here if account not in there),

@@ -13,7 +13,7 @@ from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import NotFoundException, ValidationException
 from keycluster.node.addresses import AddressMalformed, split_address
 from keycluster.node.links.keys import new_link_keys
-from keycluster.node.links.offers import fingerprint, read_offer, write_offer
+from keycluster.node.links.offers import check_not_own_fingerprint, fingerprint, read_offer, write_offer
 from keycluster.node.links.peer_reports import own_addresses
 from keycluster.node.operations.framework.node_context import NodeContext
 
@@ -37,6 +37,7 @@ def offer_response(region: str, node: NodeContext) -> admin.OfferRegionLinkRespo
 def accept_command(request: admin.AcceptRegionLinkRequest, node: NodeContext) -> AcceptRegionLink:
     own, region = node.region_record, request.peer_region
     check_version(RemoveRegionLink(region), own.version)  # Comes first: an older region has no id to compare.
+    check_not_own_fingerprint(own, load_link(node.consensus.view, region), request.fingerprint)
     peer, verified = read_offer(request.offer, own=own, peer_region=region, expected_fingerprint=request.fingerprint)
     return AcceptRegionLink(region, verified, peer, _addresses(request.addresses or ()))
 
