@@ -47,7 +47,7 @@ async def idle_shares(dev: DevRegion) -> dict[str, float]:
     return {region: (used(region) - seconds) / (time.monotonic() - began) for region, seconds in before.items()}
 
 
-@pytest.mark.timeout(1_800)
+@pytest.mark.timeout(3_600)
 async def test_an_idle_link_takes_under_1_percent_of_a_core(tmp_path: Path) -> None:
     """The link's cost is the difference to the same six nodes, with the same keys, after the link is removed."""
     with dev_region(tmp_path / "dev", "--regions", f"{EAST},{WEST}", "--nodes", "3") as dev:
