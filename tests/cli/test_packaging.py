@@ -3,17 +3,20 @@
 import shutil
 import subprocess
 import sys
+import sysconfig
 import tarfile
 import tomllib
 import zipfile
 from pathlib import Path
 
+import httpx
 import pytest
 
 from tests.support.cli.packaging import ROOT, SOURCES
 from tests.support.full import FULL
+from tests.support.region.dev_region import dev_region
 
-LAYERS = {"cli", "client", "cluster", "node", "simulations"}
+LAYERS = {"cli", "client", "cluster", "console", "node", "simulations"}
 
 
 @pytest.fixture(scope="module")
@@ -57,6 +60,33 @@ def test_the_wheel_holds_keycluster_alone(built: Path) -> None:
     assert not any(name.endswith(".so") for name in names)
 
 
+@pytest.mark.slow
+def test_the_console_runs_from_the_installed_wheel(built: Path, tmp_path: Path) -> None:
+    """The wheel has every template and static file, and serves pages outside the checkout."""
+    installed, wheel = tmp_path / "installed", next(built.glob("*.whl"))
+    pip = [sys.executable, "-m", "pip", "--disable-pip-version-check", "install", "--quiet", "--no-index", "--no-deps"]
+    subprocess.run([*pip, "--no-compile", "--target", installed, wheel], check=True)
+
+    def files(root: Path) -> set[Path]:
+        return {path.relative_to(root) for path in root.glob("keycluster/console/**/*.*") if path.suffix != ".pyc"}
+
+    assert files(installed) == files(ROOT)
+    # With -S, the editable installation of the checkout isn't importable.
+    environment = {"PYTHONPATH": f"{installed}:{sysconfig.get_path('purelib')}"}
+    with dev_region(tmp_path / "region", "--nodes", "1") as region:
+        command = [sys.executable, "-S", "-m", "keycluster", "console", "--listen=127.0.0.1:0", "--login-link"]
+        command += ["--endpoints", str(region.endpoints_file)]
+        with subprocess.Popen(command, cwd=tmp_path, env=environment, stdout=subprocess.PIPE, text=True) as console:
+            try:
+                url, link = (console.stdout.readline().split()[-1] for _ in range(2))
+                with httpx.Client(base_url=url, trust_env=False, timeout=60) as http:
+                    http.get(link)
+                    assert "Replicated log" in http.get("/").text
+                    assert http.get("/keys").status_code == http.get("/static/console.css").status_code == 200
+            finally:
+                console.terminate()
+
+
 def test_the_source_distribution_is_whole(built: Path) -> None:
     """It has regular files where the checkout has symbolic links, which some systems lack."""
     with tarfile.open(next(built.glob("*.tar.gz"))) as archive:
@@ -72,7 +102,7 @@ def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
     for name in ("setup.py", "pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, tmp_path)
     (tmp_path / "keycluster").mkdir()
-    for layer in LAYERS - {"cli"}:
+    for layer in LAYERS - {"cli", "console"}:
         (tmp_path / "keycluster" / layer).write_text(f"../{layer}")
     build = [sys.executable, "-c", "from setuptools import build_meta as b; b.build_wheel('.')"]
     done = subprocess.run(build, cwd=tmp_path, capture_output=True, text=True, check=False)

@@ -1,0 +1,91 @@
+"""Promises that hold for all registered routes. A new page is covered as soon as another page links to it."""
+
+import csv
+import io
+import re
+import shlex
+
+import pytest
+
+from keycluster.cli.main import build_parser
+from tests.support.console.crawler import HOSTILE, MARK, ROUTES, crawl, fill_account, route_of
+from tests.support.console.site import console_site
+from tests.support.policy_region import allow
+from tests.support.region.dev_region import DevRegion
+
+pytestmark = [pytest.mark.slow, pytest.mark.timeout(600)]
+
+
+@pytest.fixture(scope="module")
+def full(tmp_path_factory):
+    """A console whose operator's account has everything, a custom key store included."""
+    region = DevRegion(tmp_path_factory.mktemp("pages") / "region", "--nodes", "1", "--hsm", "2").with_software_tokens()
+    try:
+        with console_site(region.start()) as site:
+            client = site.operator.client
+            store = client.describe_custom_key_stores().custom_key_stores[0].custom_key_store_id
+            client.update_custom_key_store(custom_key_store_id=store, new_custom_key_store_name=HOSTILE)
+            fill_account(site, site.operator)
+            yield site
+    finally:
+        region.stop()
+
+
+@pytest.fixture(scope="module")
+def read_views(full):
+    return list(crawl(full.log_in(full.operator.root), write=False))
+
+
+def requests_of(view):
+    return [response.request for response in (*view.response.history, view.response)]
+
+
+def check_reveals_nothing(browser, read_views, secrets):
+    """Opens the owner's URLs. A page may repeat what its own URL says."""
+    urls = {requests_of(view)[0].url for view in read_views}
+    for url in sorted(urls, key=str):
+        view = browser.get(str(url))
+        assert view.status != 500, view
+        assert view.path != "/login", view
+        for secret in secrets:
+            assert secret in str(url) or secret not in view.response.text, (secret, view)
+
+
+def test_a_user_with_few_permissions_sees_nothing_that_the_api_refuses(full, read_views):
+    assert sum(MARK in view.response.text for view in read_views) > 20
+    browser = full.log_in(full.operator.user("clerk", allow("kms:ListKeys")))
+    check_reveals_nothing(browser, read_views, [MARK, "Replicated log"])
+
+
+def test_another_accounts_data_appears_nowhere(full, read_views):
+    keys = [key.key_id for key in full.operator.client.list_keys().keys]
+    browser = full.log_in(full.new_account().root)
+    check_reveals_nothing(browser, read_views, [MARK, full.operator.root.access_key_id, *keys])
+
+
+def test_hostile_strings_stay_text_on_every_page(full):
+    """Runs last, because it submits every form, also those that delete."""
+    visited, shown, parser = set(), set(), build_parser()
+    for view in crawl(full.log_in(full.operator.root), write=True):
+        assert view.status != 500, view
+        assert view.path != "/login", view
+        assert full.operator.root.secret_access_key not in view.response.text
+        visited |= {route_of(request.method, request.url.path) for request in requests_of(view)}
+        kind = view.response.headers["content-type"]
+        if "csv" in kind:
+            for cell in (cell for row in csv.reader(io.StringIO(view.response.text)) for cell in row):
+                assert not re.match(r"\s*[-=+@]", cell), view.response.url
+        elif "html" in kind:
+            for element in view.dom.walk():
+                assert element.tag != "x-injected", view
+                assert element.tag != "script" or element.attributes.get("src", "").startswith("/static/"), view
+                assert not [name for name in element.attributes if name.startswith("on") or name == "style"], view
+            for command in view.commands:
+                if command.startswith("keycluster "):
+                    words = shlex.split(command)
+                    assert not any(word.startswith("<script") for word in words), command
+                    assert parser.parse_known_args(words[1:])[0].run
+            if HOSTILE in view.dom.raw_text:
+                shown.add(view.path.split("/")[1])
+    assert set(ROUTES) - visited == set()
+    assert shown >= {"keys", "audit", "key-stores"}
