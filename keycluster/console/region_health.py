@@ -101,9 +101,11 @@ class RegionHealth:
 
     def _node_problems(self, node: NodeHealth) -> Iterator[Problem]:
         if node.status is None:
-            if self.newest is not None:
-                advice = "Check its machine and its log, and restart it. If it is lost permanently, remove it:"
-                yield Problem("bad", f"{node.id} doesn't respond", advice, cli("remove", node.id))
+            title, advice = f"{node.id} doesn't respond", "Check its machine and its log, and restart it."
+            if self.leader is not None and self.serving:
+                yield Problem("bad", title, f"{advice} If it is lost permanently, remove it:", cli("remove", node.id))
+            elif self.newest is not None:
+                yield Problem("bad", title, advice)
             return
         if not node.status.serving and self.leader is not None:
             advice = "It serves again once it reaches the leader and has caught up. If this lasts, check its log."

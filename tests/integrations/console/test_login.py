@@ -24,7 +24,9 @@ def test_a_user_logs_in_with_the_keyboard_alone(site, tab):
     page.goto("/")
     tab.check("login")
     expect(page.get_by_label("Access key ID")).to_be_focused()
-    page.keyboard.type(f"{credentials.access_key_id}\t{credentials.secret_access_key}\n")
+    for text, key in ((credentials.access_key_id, "Tab"), (credentials.secret_access_key, "Enter")):
+        page.keyboard.type(text)
+        page.keyboard.press(key)
     expect(page.get_by_role("banner")).to_contain_text("user/alice")
     assert page.evaluate("document.cookie") == ""
     tab.check("overview-user")

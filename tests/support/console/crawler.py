@@ -19,8 +19,8 @@ MARKUP = "=1+1\"'></textarea></title><script>alert(1)</script><x-injected onclic
 MARK = "zqx"
 """Is in every string that `fill_account` stores, also where the API's rules don't allow markup."""
 HOSTILE = MARKUP + MARK
-STARTS = ("/", "/audit/more")
-"""Only a very long trail links to the second."""
+STARTS = ("/", "/audit/more", "/keys/open?key=alias/-zqx")
+"""The others are linked only from a very long trail, and for a user who may not list keys."""
 VISITS_MAX = 3
 """Visits of one route with the same query parameters."""
 
@@ -52,6 +52,7 @@ def fill_account(site: Site, account: Account) -> None:
     key_policy = policy(allow("kms:*") | {"Principal": root}, statement | {"Sid": HOSTILE, "Principal": {"AWS": user}})
     tags = [Tag(tag_key=name, tag_value=name)]
     key = client.create_key(description=HOSTILE, tags=tags, policy=key_policy).key_metadata.key_id
+    client.enable_key_rotation(key_id=client.create_key(description=HOSTILE).key_metadata.key_id)
     client.create_alias(alias_name=f"alias/-{MARK}", target_key_id=key)
     context = GrantConstraints(encryption_context_subset={HOSTILE: HOSTILE})
     client.create_grant(key_id=key, grantee_principal=user, operations=["Decrypt"], constraints=context, name=MARK)
@@ -86,7 +87,7 @@ def crawl(browser: Browser, *, write: bool) -> Iterator[View]:
         if links:
             url = links.popleft()
             kind = (route_of("GET", url.path), frozenset(url.params))
-            if url in seen or visits[kind] >= (VISITS_MAX if url.params else 2 * VISITS_MAX):
+            if url in seen or visits[kind] >= (VISITS_MAX if url.params else 3 * VISITS_MAX):
                 continue
             seen.add(url)
             visits[kind] += 1
