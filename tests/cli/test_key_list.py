@@ -44,5 +44,10 @@ async def test_an_old_node_lists_the_same_keys_but_cannot_filter():
         await key_list._search(OldNode(region), options("--state", "enabled"))
 
 
+def test_a_multi_region_key_shows_its_role():
+    key = PolicyRegion().ask(wire.CreateKeyRequest(multi_region=True)).key_metadata
+    assert "AWS_KMS (primary)" in key_list._cells(key)
+
+
 def test_the_command_offers_every_state():
     assert key_list.STATES == KEY_STATES

@@ -163,4 +163,8 @@ async def _described(client: "KeyClient", key_ids: list[str]) -> "dict[str, KeyM
 def _cells(key: "KeyMetadata | str") -> list[str]:
     if isinstance(key, str):
         return ["?", "?", "?", "?", "?", f"({key})"]
-    return [key.key_state, key.key_spec, key.key_usage, key.origin, expiry_of(key), key.description or "-"]
+    origin, related = key.origin, key.multi_region_configuration
+    if related is not None and related.primary_key is not None:
+        is_primary = related.multi_region_key_type == "PRIMARY"
+        origin = f"{origin} ({'primary' if is_primary else f'replica of {related.primary_key.region}'})"
+    return [key.key_state, key.key_spec, key.key_usage, origin, expiry_of(key), key.description or "-"]

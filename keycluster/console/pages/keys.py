@@ -21,7 +21,7 @@ SECTION = Section("Keys", "/keys", icon="key", order=20)
 
 KEYS_PER_PAGE: Final = 50
 SEARCH_S: Final = 0.8
-"""After this long, a search shows the keys that it has found, and a link that continues it."""
+"""A search that would take longer shows the keys that it has found, and a link that continues it."""
 MANAGERS: Final = {"CUSTOMER": "Customer managed", "AWS": "AWS managed"}
 ORIGINS: Final = {"AWS_KMS": "Generated here", "EXTERNAL": "Imported", "AWS_CLOUDHSM": "Custom key store"}
 USAGES: Final = {
@@ -94,11 +94,13 @@ def _filters(query: Fields) -> dict[str, Any]:
 async def _search(page: Page, filters: dict[str, Any]) -> Results:
     results, deadline = Results(page.query.text("marker") or None), trio.current_time() + SEARCH_S
     while True:
+        begun = trio.current_time()
         found = await page.client.search_keys(**filters, limit=KEYS_PER_PAGE - len(results.keys), marker=results.marker)
         results.keys += found.keys
         results.searched += found.searched
         results.marker = found.next_marker
-        if results.marker is None or len(results.keys) == KEYS_PER_PAGE or trio.current_time() >= deadline:
+        next_end = 2 * trio.current_time() - begun  # If the next request takes as long as this one.
+        if results.marker is None or len(results.keys) == KEYS_PER_PAGE or next_end >= deadline:
             return results
 
 
