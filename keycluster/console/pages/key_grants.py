@@ -35,7 +35,11 @@ def usual_operations(key: KeyMetadata | None) -> tuple[str, ...]:
 
 
 @SECTION.get("/keys/{key_id}/grants")
-async def grants(page: Page, failure: Failure | None = None) -> Response:
+async def grants(page: Page) -> Response:
+    return await _render(page, None)
+
+
+async def _render(page: Page, failure: Failure | None) -> Response:
     header, client, query = await load_key_header(page), page.client, page.query
     listed, users, roles = await attempt_all(
         client.list_grants(
@@ -59,7 +63,7 @@ async def grants(page: Page, failure: Failure | None = None) -> Response:
 @SECTION.post("/keys/{key_id}/grants")
 async def create_grant(page: Page) -> Response:
     created = await attempt(_create(page))
-    return created.value or await grants(page, created.failure)
+    return created.value or await _render(page, created.failure)
 
 
 async def _create(page: Page) -> Response:
