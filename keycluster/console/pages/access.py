@@ -13,6 +13,7 @@ from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, AccessDecision,
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 from keycluster.console.failures import Failure, Outcome, attempt, failure_of
 from keycluster.console.formatting import cli, pretty_json, resource, url
+from keycluster.console.key_header import KeyHeader, load_key_header
 from keycluster.console.page import Page, Section
 
 SECTION = Section("Access", "/keys")
@@ -111,8 +112,9 @@ class Row:
 @SECTION.get("/keys/{key_id}/access")
 async def who_can_use(page: Page) -> Response:
     key_id, view = page.path["key_id"], page.query.choice("view", VIEWS, "main")
+    header = None if page.is_fragment else await load_key_header(page)
     if not page.is_fragment and "part" not in page.query:
-        return page.render("access/matrix.html", key_id=key_id, views=list(VIEWS.items()), view=view)
+        return page.render("access/matrix.html", header=header, tab="Access", views=list(VIEWS.items()), view=view)
     search, everybody = page.query.text("principal"), "all" in page.query
     report = await access_reports.key_access(page.client, key_id, principal_filter=search or None, include_denied=True)
     columns = [action for action in report.actions if _is_shown(action.removeprefix("kms:"), view)]
@@ -126,7 +128,8 @@ async def who_can_use(page: Page) -> Response:
     start = page.query.integer("start", 0)
     return page.render(
         "access/matrix_table.html" if page.is_fragment else "access/matrix_page.html",
-        key_id=key_id,
+        header=header,
+        tab="Access",
         links=Links(key_id),
         columns=columns,
         rows=listed[start : start + ROWS_PER_PAGE],
@@ -153,7 +156,9 @@ async def show_policy(page: Page) -> Response:
     if current.failure is not None and not current.failure.is_denied:
         return page.render("error.html", failure=current.failure)
     text = current.value or ""
-    return _editor(page, current, text if "\n" in text else pretty_json(text), _digest(text), failure=current.failure)
+    return await _editor(
+        page, current, text if "\n" in text else pretty_json(text), _digest(text), failure=current.failure
+    )
 
 
 @SECTION.post("/keys/{key_id}/policy")
@@ -171,14 +176,14 @@ async def edit_policy(page: Page) -> Response:
             return page.redirect(url("/keys", key_id, "policy"), "The key policy is saved.", command)
         failure = saved.failure or failure_of(saved.value or Exception())
         problem = None if saved.value is None else located(text, saved.value)
-        return _editor(page, current, text, base, failure=failure, problem=problem, is_previewed=True)
+        return await _editor(page, current, text, base, failure=failure, problem=problem, is_previewed=True)
     preview = await attempt(access_reports.policy_preview(page.client, key_id, text))
     problem = None if preview.value is None else preview.value.error
     calls = None
     if preview.value is not None and problem is None:
         calls = await attempt(access_reports.recent_calls(page.client, preview.value.key_arn, text))
     values = {"preview": preview, "problem": problem, "calls": calls, "is_stale": is_stale}
-    return _editor(page, current, text, base, failure=None, is_previewed=problem is None, **values)
+    return await _editor(page, current, text, base, failure=None, is_previewed=problem is None, **values)
 
 
 async def _current_policy(page: Page) -> str:
@@ -193,14 +198,17 @@ async def _save(page: Page, text: str) -> MalformedPolicyDocumentException | Non
     return None
 
 
-def _editor(
+async def _editor(
     page: Page, current: Outcome[str], text: str, base: str, *, failure: Failure | None, **values: object
 ) -> Response:
     key_id, stored = page.path["key_id"], pretty_json(current.value or "")
+    header = await attempt(load_key_header(page))  # The user's text is shown even if the key is gone.
     defaults = {"preview": None, "problem": None, "calls": None, "is_stale": False, "is_previewed": False}
     return page.render(
         "access/policy.html",
         failure=failure,
+        header=header.value or KeyHeader(key_id, None, header.failure, (), None),
+        tab="Policy",
         key_id=key_id,
         links=Links(key_id),
         text=text,

@@ -55,7 +55,7 @@ from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.handlers.pagination import Listing, give, take
 
 PAGE_STEPS: Final = 10_000_000
-"""The work after which a page ends: about 10 ms. It also keeps a response far below the size of a frame."""
+"""The work after which a page ends: 10 to 25 ms. It also keeps a response far below the size of a frame."""
 ENTRY_STEPS: Final = 20_000
 PRINCIPAL_STEPS: Final = 40_000
 CHARACTER_STEPS: Final = 50
