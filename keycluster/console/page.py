@@ -14,6 +14,7 @@ A handler runs only for a logged-in user, and for a POST only with the session's
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from dataclasses import dataclass, field
+from typing import TypeVar
 
 from starlette.requests import Request
 from starlette.responses import HTMLResponse, RedirectResponse, Response
@@ -27,6 +28,7 @@ from keycluster.console.settings import Settings
 from keycluster.console.templating import templates
 
 Handler = Callable[["Page"], Awaitable[Response]]
+H = TypeVar("H", bound=Handler)
 
 
 @dataclass(frozen=True, slots=True)
@@ -48,14 +50,14 @@ class Section:
     order: int = 100
     routes: list[PageRoute] = field(default_factory=list)
 
-    def get(self, path: str) -> Callable[[Handler], Handler]:
+    def get(self, path: str) -> Callable[[H], H]:
         return self._route("GET", path)
 
-    def post(self, path: str) -> Callable[[Handler], Handler]:
+    def post(self, path: str) -> Callable[[H], H]:
         return self._route("POST", path)
 
-    def _route(self, method: str, path: str) -> Callable[[Handler], Handler]:
-        def register(handler: Handler) -> Handler:
+    def _route(self, method: str, path: str) -> Callable[[H], H]:
+        def register(handler: H) -> H:
             self.routes.append(PageRoute(method, path, handler))
             return handler
 
