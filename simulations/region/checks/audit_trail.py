@@ -14,6 +14,7 @@ import msgspec
 from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, CommandMalformed, Outcome, decode_payload
+from keycluster.cluster.schema.multi_region_commands import ReceiveKeyReport
 from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.state_machine.journal import REGIONS_CHANGES, SINCE, event_at, event_of
 from keycluster.node.audit.call_result import CallResult
@@ -107,6 +108,8 @@ class AuditWatch:
             caller = command.caller
             if caller.is_region and not isinstance(command.body, REGIONS_CHANGES):
                 continue
+            if isinstance(command.body, ReceiveKeyReport) and outcome.ok == msgspec.msgpack.encode(None):
+                continue  # An acknowledgement, which changes nothing that a user can see.
             has_id = command.request_id != NO_REQUEST_ID
             event = _text(event_of(caller.requester, command.request_id) if has_id else event_at(entry.index))
             if outcome.receipt is not None:
