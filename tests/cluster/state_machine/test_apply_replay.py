@@ -11,37 +11,18 @@ from keycluster.cluster.schema import commands, iam_commands
 from keycluster.cluster.schema.identities import load_user
 from keycluster.cluster.schema.organisations import AddAccountToOrganisation, load_membership
 from keycluster.cluster.schema.records import KeyState, Table, alias_row, load_access_key
-from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
+from keycluster.cluster.schema.replay_commands import Revocation
 from keycluster.cluster.schema.rotation import Renewal, load_rotation
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.wire.admin import ReplayRevocationResponse
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.iam_machine import IamMachine
 from tests.support.identity_machine import IdentityMachine
-from tests.support.key_machine import caller_of, new_access_key, new_member
+from tests.support.key_machine import caller_of, new_access_key
 from tests.support.policy_region import allow, policy
+from tests.support.replay_steps import changes, restore, revocation
 
 OPERATOR, NEW_ROOT = "AKIANEWOPERATOR00000", "AKIANEWROOT000000000"
 DAY_S = 86_400
-
-
-def restore(machine):
-    machine.pass_time(1)
-    access_key = new_access_key(OPERATOR, ACCOUNT, operator=True)
-    body = commands.RestoreRegion(machine.entries[-1].index, new_member("node-a", "az-1"), access_key)
-    machine.ok(body, caller=machine.region_speaks)
-    machine.caller = caller_of(ACCOUNT, OPERATOR)
-
-
-def revocation(kind, target="", **fields):
-    return replace(ReplayRevocation(kind, "", target, "", None, 0, "event"), **fields)
-
-
-def changes(machine, body):
-    """Whether it changes anything. Repeating it never does."""
-    changed = machine.ok(body, ReplayRevocationResponse).changed
-    assert not machine.ok(body, ReplayRevocationResponse).changed
-    return changed
 
 
 def test_only_an_operator_replays_and_only_before_the_confirmation():

@@ -4,7 +4,6 @@ import pytest
 import trio
 
 from keycluster import errors
-from tests.node.multi_region.test_replication import described
 from tests.support.key_material import RSA_AES, wrap
 from tests.support.node.linked_regions import WEST, linked_regions, operator_of
 from tests.support.node.region_in_process import UNTIL_S
@@ -31,6 +30,13 @@ async def put(client, key_id, material, import_type=None):
     return response.key_material_id
 
 
+async def state_of(client, key_id):
+    try:
+        return (await client.describe_key(key_id=key_id)).key_metadata.key_state
+    except errors.NotFoundException:
+        return None
+
+
 async def until_states(client, key_id, *expected):
     with trio.fail_after(UNTIL_S):
         while True:
@@ -45,7 +51,9 @@ async def test_the_primary_rotates_once_the_replica_has_the_same_bytes(tmp_path)
         key_id = (await east.create_key(multi_region=True, origin="EXTERNAL")).key_metadata.key_id
         await put(east, key_id, A)
         await east.replicate_key(key_id=key_id, replica_region=WEST)
-        await described(west, key_id, lambda key: key.key_state == "PendingImport")
+        with trio.fail_after(UNTIL_S):
+            while await state_of(west, key_id) != "PendingImport":  # noqa: ASYNC110
+                await trio.sleep(0.01)
         with pytest.raises(errors.IncorrectKeyMaterialException, match="Import it there first"):
             await put(west, key_id, B)
         with pytest.raises(errors.UnsupportedOperationException, match="not a multi-region primary key"):

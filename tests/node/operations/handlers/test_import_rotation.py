@@ -8,10 +8,10 @@ from keycluster.cluster.schema.records import KeyState, Table
 from keycluster.cluster.schema.replay_commands import ROTATED_TO, Revocation
 from keycluster.cluster.schema.rotation import load_rotation
 from keycluster.cluster.wire import errors
-from tests.cluster.state_machine.test_apply_replay import changes, restore, revocation
-from tests.node.operations.handlers.test_imports import maintain, now, refuses
 from tests.support.identity_machine import IdentityMachine
+from tests.support.import_steps import maintain, now, refuses
 from tests.support.kinds_region import KindsRegion
+from tests.support.replay_steps import changes, restore, revocation
 
 A, B, C = (bytes([number]) * 32 for number in (1, 2, 3))
 NEW = {"import_type": "NEW_KEY_MATERIAL"}

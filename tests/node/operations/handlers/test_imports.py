@@ -13,17 +13,15 @@ from keycluster.cluster.crypto.import_token import WRAPPING_ALGORITHMS, parse_im
 from keycluster.cluster.crypto.key_pairs import PrivateKey, pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.schema import limits
-from keycluster.cluster.schema.commands import ConfirmTime, Tick
+from keycluster.cluster.schema.commands import ConfirmTime
 from keycluster.cluster.schema.import_commands import DeleteExpiredKeyMaterial, Flaw
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.rotation import load_rotation
-from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import errors
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.maintenance import Maintenance
 from keycluster.node.operations import private_key_check
 from keycluster.node.system.helpers import RealHelpers
-from tests.support.applying_context import NODE
+from tests.support.import_steps import maintain, now, refuses
 from tests.support.key_material import RSA_AES, material_of, wrap
 from tests.support.kinds_region import KindsRegion
 from tests.support.policy_region import allow, deny, policy
@@ -41,31 +39,6 @@ def region() -> KindsRegion:
 @pytest.fixture
 def key(region) -> str:
     return region.key(origin="EXTERNAL")
-
-
-def now(region) -> float:
-    return region.machine.time / SECOND
-
-
-def maintain(region) -> None:
-    machine = region.machine
-    machine.ok(Tick(), caller=machine.region_speaks)
-    maintenance = Maintenance(
-        node=NODE, consensus=region.consensus, keyring=region.keyring, entropy=region.context.entropy
-    )
-    for body in maintenance.due():
-        machine.ok(body, caller=machine.region_speaks)
-    assert maintenance.due() == []
-    region.context.clear()
-
-
-def refuses(region, error, key, material, parameters=None, **members) -> None:
-    """Asserts that the import fails with this error and leaves the key unchanged."""
-    parameters = parameters or region.parameters(key)
-    before = region.machine.key(key)
-    with pytest.raises(error):
-        region.put(key, material, parameters, **members)
-    assert region.machine.key(key) == before
 
 
 @pytest.mark.slow
