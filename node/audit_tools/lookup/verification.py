@@ -44,6 +44,8 @@ def verification_report(
     report = check_trail(files, keys=keys, head=head, since=since, progress=progress, region=region)
     digests, logs = f"{ROOT}{account}/{DIGESTS}/{region}/", f"{ROOT}{account}/{RECORDS}/{region}/"
     findings = [finding for finding in report.findings if finding.file.startswith((digests, logs))]
+    if asked.public_key is None:  # Nothing had been signed, so any digest and its key are newer than the request.
+        findings.clear()
     findings += (
         Finding("", f"gap: {lost.node} was removed at {lost.removed:%Y-%m-%d %H:%M} without draining its spool", False)
         for lost in report.lost

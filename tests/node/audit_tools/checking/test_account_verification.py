@@ -35,3 +35,10 @@ def test_a_deleted_file_is_reported_to_its_account_only(made, copy, files):
     assert any(finding.file.endswith(deleted.name) for finding in report.findings)
     other = report_of(made, copy, other_account="999999999999")
     assert (other.verdict, other.files, other.digests) == ("sound", 0, 0)
+
+
+def test_digests_of_a_key_that_is_newer_than_the_request_are_no_damage(made, copy):
+    head = made.head()
+    asked = Verify(head.digests[0].account, made.region.machine.time / SECOND, 7, None, None)
+    report = verification_report(DirectorySource(copy), head.region, asked, lambda done, total: None)
+    assert (report.findings, report.fingerprint) == ((), None)
