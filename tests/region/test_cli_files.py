@@ -69,6 +69,7 @@ TEXTS = {
 }
 """Maps each text file argument to a command line that succeeds, and the file."""
 OTHERS = {
+    "read like --endpoints (tests/region/test_multi_region_clients.py)": {"--fallback-endpoints"},
     "the user's bytes, which are read unchanged": {
         "encrypt --in", "encrypt-file FROM", "decrypt-file FROM", "sign --in", "verify --in", "mac --in",
     },
