@@ -106,7 +106,7 @@ OTHERS = {
         "audit verify --head", "usage --prices", "simulate --replay", "hsm kmip-client --csr", "--so-pin-file",
         "--user-pin-file", "dev --seed", "iam assume-role --policy", "iam simulate --policy",
         "iam issuer register --issuer-ca", "iam issuer register --bearer-token-file", "region link accept --offer",
-        "key replicate --policy",
+        "key replicate --policy", "--fallback-endpoints",
     },
 }  # fmt: skip
 SHARED = {
