@@ -29,7 +29,7 @@ from keycluster.cluster.schema.commands import (
     region_caller,
 )
 from keycluster.cluster.schema.import_commands import ForgetImportTokens
-from keycluster.cluster.schema.multi_region import is_restoring
+from keycluster.cluster.schema.multi_region import is_primary, is_restoring
 from keycluster.cluster.schema.records import (
     DueKind,
     KeyRecord,
@@ -71,6 +71,7 @@ class Maintenance:
         self._keyring = keyring
         self._entropy = entropy
         self._caller = region_caller(node)
+        self._resume_after: dict[DueKind, bytes] = {}
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Checks for due work every `LOOK_EVERY_S` until cancelled."""
@@ -144,8 +145,6 @@ class Maintenance:
         if region is None:
             return
         for _, key in self._due_keys(DueKind.ROTATION, now):
-            if key.multi_region is not None and is_restoring(self._consensus.view, key.account):
-                continue
             backing = new_backing_key(
                 keyring=self._keyring,
                 generation=region.generation,
@@ -159,14 +158,26 @@ class Maintenance:
             yield RotateKeyAutomatically(key.key_id, key.current.id, backing)
 
     def _due_keys(self, kind: DueKind, now: ClusterTime) -> Iterator[tuple[ClusterTime, KeyRecord]]:
-        view = self._consensus.view
-        for row, _ in view.scan(Table.DUE, prefix=due_prefix(kind), limit=BATCH):
+        """Yields a batch of due keys, except primaries whose work must wait until a restored region has caught up.
+
+        Those stay first in the queue, so the next batch starts behind them. Otherwise they would block all other keys.
+        """
+        view, has_skipped = self._consensus.view, False
+        after = self._resume_after.pop(kind, None)
+        rows = view.scan(Table.DUE, prefix=due_prefix(kind), after=after, limit=BATCH)
+        for row, _ in rows:
             at, key_id = parse_due_row(row)
             if at > now:
                 return
             key = load_key(view, key_id)
-            if key is not None:
+            if key is None:
+                continue
+            if kind in (DueKind.ROTATION, DueKind.DELETION) and is_primary(key) and is_restoring(view, key.account):
+                has_skipped = True
+            else:
                 yield at, key
+        if len(rows) == BATCH and (has_skipped or after is not None):
+            self._resume_after[kind] = rows[-1][0]
 
     async def _carry_out(self, commands: list[CommandBody]) -> bool:
         """Proposes the commands concurrently. Returns whether all succeeded; if not, the next check retries."""

@@ -156,3 +156,26 @@ async def test_rows_from_before_version_3_are_surveyed() -> None:
         region.machine.create_user(f"user{number}")
     await maintenance_of(region).look()
     assert is_surveyed(region.machine.state)
+
+
+async def test_primaries_that_wait_for_a_link_do_not_block_other_keys(monkeypatch: pytest.MonkeyPatch) -> None:
+    """The waiting keys are more than a batch, and more overdue than the others."""
+    monkeypatch.setattr(maintenance, "BATCH", 2)
+    monkeypatch.setattr(maintenance, "is_restoring", lambda view, account: True)
+    region = ApplyingContext(IdentityMachine())
+    other = region.create_key()
+    primaries = [
+        region.write("CreateKey", wire.CreateKeyRequest(multi_region=True)).key_metadata.key_id for _ in "12345"
+    ]
+    for key, days in (*((primary, 7) for primary in primaries), (other, 8)):
+        region.write("ScheduleKeyDeletion", wire.ScheduleKeyDeletionRequest(key_id=key, pending_window_in_days=days))
+    region.machine.pass_time(8 * DAY_S)
+    work = maintenance_of(region)
+    for _ in range(3):
+        await work.look()
+    assert [key for key in (*primaries, other) if load_key(region.machine.state, KeyId(key))] == primaries
+
+    monkeypatch.undo()
+    for _ in range(2):
+        await work.look()
+    assert not any(load_key(region.machine.state, KeyId(key)) for key in primaries)
