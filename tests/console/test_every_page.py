@@ -66,6 +66,7 @@ def test_another_accounts_data_appears_nowhere(full, read_views):
 def test_hostile_strings_stay_text_on_every_page(full):
     """Runs last, because it submits every form, also those that delete."""
     visited, shown, parser = set(), set(), build_parser()
+    full.operator.client.deliver_audit_records()  # So that the trail doesn't depend on the machine's speed.
     for view in crawl(full.log_in(full.operator.root), write=True):
         assert view.status != 500, view
         assert view.path != "/login", view

@@ -19,8 +19,12 @@ MARKUP = "=1+1\"'></textarea></title><script>alert(1)</script><x-injected onclic
 MARK = "zqx"
 """Is in every string that `fill_account` stores, also where the API's rules don't allow markup."""
 HOSTILE = MARKUP + MARK
-STARTS = ("/", "/audit/more", "/keys/open?key=alias/-zqx")
-"""The others are linked only from a very long trail, and for a user who may not list keys."""
+STARTS = (
+    "/",
+    "/audit?operation=Encrypt",  # The crawl's own calls push the hostile records off the unfiltered first page.
+    "/audit/more",  # Linked only from a very long trail.
+    "/keys/open?key=alias/-zqx",  # Linked only for a user who may not list keys.
+)
 VISITS_MAX = 3
 """Visits of one route with the same query parameters."""
 
