@@ -90,6 +90,9 @@ NOT_SERVING_TEXT: Final = "This node can't serve at the moment. Try another node
 DEADLINE_TEXT: Final = "The request could not be completed in time. It can be retried with the same request id."
 EMPTY_RESPONSE: Final = b"\x80"  # msgpack's empty map.
 TOO_LARGE_TEXT: Final = f"The request is too large: it results in a write of more than {COMMAND_BYTES_MAX:,} bytes."
+SLICES_PER_PAUSE: Final = 2
+SLICE_PAUSE_SECONDS: Final = 0.001
+"""A long read pauses about half of the time. A busy event loop would delay the thread that syncs audit records."""
 NOT_ACTIVE_TEXT: Final = "The access key is not known, or no longer active."
 NOT_OFFERED_TEXT: Final = "This operation is not known, or not offered here."
 FAULT_TEXT: Final = "An internal failure occurred."
@@ -349,14 +352,15 @@ class Dispatch:
     async def _handle(self, waiting: PendingRequest, handler: Callable[[], T]) -> T:
         """Runs a handler through the scheduler. Whenever the handler requests a slow computation, runs that in a worker
         thread and then reruns the handler."""
-        account = waiting.caller.account
+        account, slices = waiting.caller.account, 0
         while True:
             try:
                 return await self.scheduler.run(account, handler)
             except NotComputedYet as needed:
                 waiting.computed[needed.name] = await self._slow.run(account, needed)
             except SliceDone:
-                await trio.lowlevel.checkpoint()
+                slices += 1
+                await trio.sleep(0 if slices % SLICES_PER_PAUSE else SLICE_PAUSE_SECONDS)
             await trio.lowlevel.checkpoint_if_cancelled()  # A thread can outlast the deadline; the request must not.
 
     def _use_now(self, waiting: PendingRequest) -> msgspec.Struct:
