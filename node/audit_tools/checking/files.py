@@ -25,6 +25,7 @@ class TrailFiles:
         since: date | None = None,
         listed: Callable[[int], object] = lambda _: None,
         accounts: Iterable[str] = (),
+        kinds: Sequence[str] = (DIGESTS, RECORDS),
     ) -> None:
         """Lists the files; with `since`, only those from that day on. Raises OSError.
 
@@ -37,7 +38,7 @@ class TrailFiles:
         owners = sorted(accounts) or [""]
         for source in sources:
             only = (source,)  # Shared by all names, because there may be millions.
-            for kind in (DIGESTS, RECORDS):
+            for kind in kinds:
                 spans = [span for one in owners for span in spans_of(source, kind, account=one, first=since)]
                 for name in source.names(spans):
                     before = self._sources.get(name)

@@ -40,12 +40,12 @@ def verification_report(
     if newest is not None:
         noted = NotedDigest(account, newest.name, "", newest.sha256.hex(), newest.signature.hex())
         head = TrailHead(region, "", (noted,))
-    files = TrailFiles([source], since=since.date(), accounts={account, REGION_ACCOUNT})
+    # Without a key nothing had been signed, so any digest is newer than the request, and can't be verified.
+    kinds = (DIGESTS, RECORDS) if keys else (RECORDS,)
+    files = TrailFiles([source], since=since.date(), accounts={account, REGION_ACCOUNT}, kinds=kinds)
     report = check_trail(files, keys=keys, head=head, since=since, progress=progress, region=region)
     digests, logs = f"{ROOT}{account}/{DIGESTS}/{region}/", f"{ROOT}{account}/{RECORDS}/{region}/"
     findings = [finding for finding in report.findings if finding.file.startswith((digests, logs))]
-    if asked.public_key is None:  # Nothing had been signed, so any digest and its key are newer than the request.
-        findings.clear()
     findings += (
         Finding("", f"gap: {lost.node} was removed at {lost.removed:%Y-%m-%d %H:%M} without draining its spool", False)
         for lost in report.lost

@@ -37,8 +37,10 @@ def test_a_deleted_file_is_reported_to_its_account_only(made, copy, files):
     assert (other.verdict, other.files, other.digests) == ("sound", 0, 0)
 
 
-def test_digests_of_a_key_that_is_newer_than_the_request_are_no_damage(made, copy):
+def test_digests_of_a_key_that_is_newer_than_the_request_are_not_checked(made, copy):
     head = made.head()
     asked = Verify(head.digests[0].account, made.region.machine.time / SECOND, 7, None, None)
     report = verification_report(DirectorySource(copy), head.region, asked, lambda done, total: None)
-    assert (report.findings, report.fingerprint) == ((), None)
+    assert (report.digests, report.fingerprint) == (0, None)
+    # This trail's files are old enough to need a digest. Those of a region without a key are not.
+    assert {finding.problem for finding in report.findings} == {"no digest names it"}
