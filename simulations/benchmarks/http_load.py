@@ -5,6 +5,7 @@ import socket
 import ssl
 import time
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
 from typing import Final
 
@@ -25,6 +26,15 @@ class HttpLoad:
     tls: ssl.SSLContext | None = None
     reconnects: bool = False
     """Whether each request gets a new connection, with a full TLS handshake."""
+
+
+def client_tls(ca_pem: str) -> ssl.SSLContext:
+    """Returns the load's TLS context. It uses X25519, as most clients do, so that results don't depend on the machine's
+    OpenSSL configuration: with P-384, the load generator's half of a handshake takes longer than a server's."""
+    context = ssl.create_default_context(cadata=ca_pem)
+    with suppress(ValueError, ssl.SSLError):  # Early releases of Python 3.11 can't select it.
+        context.set_ecdh_curve("X25519")
+    return context
 
 
 class _Connection:

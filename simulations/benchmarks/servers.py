@@ -15,7 +15,7 @@ import msgspec
 
 from keycluster.client.endpoints import Credentials
 from keycluster.node.system.resources import usable_cores
-from keycluster.simulations.benchmarks.http_load import HttpLoad, call, send_for
+from keycluster.simulations.benchmarks.http_load import HttpLoad, call, client_tls, send_for
 from keycluster.simulations.benchmarks.light import connect
 from keycluster.simulations.benchmarks.processes import HOST, START_S_MAX, processor_seconds, region
 from keycluster.simulations.benchmarks.ready_made import aws_request
@@ -107,7 +107,7 @@ def keycluster_node(name: str, folder: Path, *, processes: int, tls: bool = Fals
             name,
             ours.server_pids(),
             ours.first_node()["aws"].partition("://")[2],
-            ssl.create_default_context(cafile=folder / "ca.pem") if tls else None,
+            client_tls((folder / "ca.pem").read_text()) if tls else None,
             Credentials(endpoints["access_key_id"], endpoints["secret_access_key"]),
         )
 

@@ -14,6 +14,7 @@ import msgspec
 from cryptography.hazmat.primitives import serialization
 
 from keycluster.node.identity.pki import to_pem
+from keycluster.simulations.benchmarks.http_load import client_tls
 from keycluster.simulations.benchmarks.processes import HOST, START_S_MAX, new_tls_identity
 from keycluster.simulations.benchmarks.servers import Server, ServerFailed, free_port, listening
 
@@ -62,7 +63,7 @@ def _write_certificate(folder: Path) -> ssl.SSLContext:
     (folder / "tls.key").write_bytes(
         key.private_bytes(serialization.Encoding.PEM, serialization.PrivateFormat.PKCS8, serialization.NoEncryption())
     )
-    return ssl.create_default_context(cadata=authority)
+    return client_tls(to_pem(authority))
 
 
 def _settings(folder: Path, address: str) -> dict[str, Any]:
