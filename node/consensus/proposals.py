@@ -41,6 +41,7 @@ from keycluster.cluster.wire.errors import (
 )
 from keycluster.node.actors import Mailbox, PendingReply
 from keycluster.node.consensus.command_cost import cost_of
+from keycluster.node.consensus.commit_delay import CommitDelay
 from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
 from keycluster.node.consensus.interface import MemberStatus, NoLeader, NoSpaceForCopy, StateCache
 from keycluster.node.consensus.state_applier import Touched
@@ -411,10 +412,11 @@ class Proposals:
         await self._lines.run()
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Proposes queued commands in batches, so that those of one event loop turn share an append and a sync."""
+        """Proposes queued commands in batches, so that concurrent ones share an append and a sync."""
+        batches = CommitDelay(self._queue, in_flight=lambda: len(self._in_log.by_index))
         task_status.started()
         while True:
-            batch = await self._queue.take_all()
+            batch = await batches.next_batch()
             commands = [command for command, _ in batch]
             try:
                 first = self._replica.propose(commands, self._clock.now(), self._clock.wall())

@@ -29,6 +29,7 @@ from keycluster.cluster.types import SECOND, AccountId, ClusterTime, Instant, Ke
 from keycluster.cluster.wire.errors import LimitExceededException, ThrottlingException
 from keycluster.node.consensus import proposals as module
 from keycluster.node.consensus.command_cost import UNIT_BYTES
+from keycluster.node.consensus.commit_delay import DELAY_S_MAX
 from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX, Proposals
 from keycluster.node.system.environment import RealClock, RealEntropy
@@ -442,6 +443,11 @@ async def test_callers_are_throttled_by_bytes_too(nursery: trio.Nursery) -> None
     assert bench.proposals.statistics().under_way == 2
 
 
+async def commit_delay_passes() -> None:
+    await trio.sleep(2 * DELAY_S_MAX)
+
+
+@pytest.mark.usefixtures("autojump_clock")
 async def test_a_leaders_log_takes_no_more_of_an_account_than_its_share(nursery: trio.Nursery) -> None:
     """The share covers all forwarding nodes together. Completed commands free capacity."""
     bench = Bench(waiting_max=8)
@@ -449,17 +455,18 @@ async def test_a_leaders_log_takes_no_more_of_an_account_than_its_share(nursery:
     bench.lead(ME, 1)
     for number, account in enumerate(["1"] * 9 + ["2"]):
         bench.proposals.take_forward(N2 if number % 2 else N3, Forward(number, command_of(account, number)))
-        await trio.testing.wait_all_tasks_blocked()
+        await commit_delay_passes()
     assert bench.replies == [(N3, ForwardReply(8, None, throttled=True))]
     for index in range(11, 20):
         bench.apply(index, term=1)
     bench.settle(19)
     bench.proposals.take_forward(N2, Forward(10, command_of("1", 10)))
     bench.proposals.take_forward(N2, Forward(11, command_of("1", 11)))
-    await trio.testing.wait_all_tasks_blocked()
+    await commit_delay_passes()
     assert bench.replica.proposed[-1] == [command_of("1", 10), command_of("1", 11)]
 
 
+@pytest.mark.usefixtures("autojump_clock")
 async def test_identity_tokens_use_neither_the_share_nor_the_queue_of_the_roles_account(nursery: trio.Nursery) -> None:
     bench = Bench(waiting_max=64)
     await nursery.start(bench.proposals.run)
@@ -470,7 +477,7 @@ async def test_identity_tokens_use_neither_the_share_nor_the_queue_of_the_roles_
         bench.proposals.take_forward(N2, Forward(number, command))
     await trio.testing.wait_all_tasks_blocked()
     bench.proposals.take_forward(N2, Forward(65, command_of("1", 65)))
-    await trio.testing.wait_all_tasks_blocked()
+    await commit_delay_passes()
     assert bench.replies == [(N2, ForwardReply(64, None, throttled=True))]
     assert bench.replica.proposed[-1] == [command_of("1", 65)]
 
