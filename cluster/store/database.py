@@ -292,6 +292,8 @@ def _set_up(connection: apsw.Connection, path: Path) -> None:
         raise StoreDamaged(path, "its page size is wrong")
     connection.pragma("synchronous", "FULL")
     connection.pragma("secure_delete", True)
+    # Otherwise a statement that modifies more than 16 pages writes its rollback journal to a file in /var/tmp.
+    connection.pragma("temp_store", "MEMORY")
     connection.pragma("wal_autocheckpoint", 0)
     connection.pragma("journal_size_limit", 4 * WAL_PAGES_LARGE * PAGE_BYTES)
     connection.pragma("cache_size", -CACHE_KIB)

@@ -54,6 +54,15 @@ def test_state_new_is_empty_with_its_membership(store: StateStore) -> None:
     assert store.installed_index == 0
 
 
+def test_state_rows_never_reach_a_temporary_file(disk: CrashDisk, apply: Applier, monkeypatch) -> None:
+    """SQLite would create it outside the data directory."""
+    opened, nameless_file = [], disk.nameless_file
+    monkeypatch.setattr(disk, "nameless_file", lambda: opened.append(True) or nameless_file())
+    for value in (b"old", b"new"):
+        apply(*(put(bytes([number]), value * 2_000) for number in range(32)))
+    assert not opened
+
+
 def test_state_peek_follows_an_index_within_its_limits(store: StateStore, apply: Applier) -> None:
     """A peek that stops early doesn't keep the view from advancing."""
     index = TABLE + 1
