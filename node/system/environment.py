@@ -252,7 +252,9 @@ class RealDisk:
         if is_new or file is None or file.path != path:
             flags = os.O_WRONLY | os.O_CLOEXEC | (os.O_CREAT | os.O_TRUNC if is_new else 0)
             file = self._appended = _OpenFile(path, os.open(path, flags, FILE_MODE))
-        elif not os.fstat(file.descriptor).st_nlink:
+        # Not fstat: once a file's times have been read, Linux updates them at the next write, and the sync writes the
+        # inode too.
+        elif not os.access(path, os.F_OK):
             self._appended = None
             raise FileNotFoundError(errno.ENOENT, os.strerror(errno.ENOENT), str(path))
         left = memoryview(content)
