@@ -33,7 +33,7 @@ class ConnectionHandler(ABC):
     def __init__(
         self, stream: ByteStream, nursery: trio.Nursery, *, scheduler: FairScheduler, limits: ServerLimits
     ) -> None:
-        self.deadlines = ConnectionDeadlines()
+        self.deadlines = ConnectionDeadlines(nursery.cancel_scope)
         self.is_busy = False
         self._stream = stream
         self._nursery = nursery

@@ -2,6 +2,7 @@
 
 from collections.abc import Callable
 from dataclasses import dataclass
+from math import inf
 from typing import Final, Protocol
 
 import trio
@@ -11,8 +12,8 @@ from keycluster.node.api.limits import ServerLimits
 from keycluster.node.quota import RESERVE_PART, THROTTLED_TEXT, AccountQuota
 from keycluster.node.shared_counters import ALONE, SharedCounters
 
-GLANCE_SECONDS: Final = 2.5
-"""Interval at which a connection's deadlines are checked. A timeout can fire this much late."""
+TIMEOUT_SLACK_SECONDS: Final = 0.25
+"""A timeout can fire this much late, so that a busy connection needn't move its timer for each request."""
 
 NEWCOMERS_MAX: Final = 64
 """Number of connections accepted beyond a server's limit, so that operators can still authenticate."""
@@ -72,40 +73,35 @@ def host_of(address: str) -> str:
 
 
 class ConnectionDeadlines:
-    """The read and write deadlines of one connection.
+    """The read and write deadlines of one connection. The earliest one cancels the connection's scope."""
 
-    The connection sets them by assignment, and one task checks them. A cancel scope around each receive and send would
-    cost 5 µs on the hot path.
-    """
+    __slots__ = ("_cancels_at", "_end", "_reading", "_scope", "_writing")
 
-    __slots__ = ("_end", "_reading", "_writing")
-
-    def __init__(self) -> None:
-        self._end = self._reading = self._writing = float("inf")
+    def __init__(self, scope: trio.CancelScope) -> None:
+        self._scope = scope
+        self._cancels_at = self._end = self._reading = self._writing = inf
 
     def end_within(self, seconds: float) -> None:
         """Closes the connection after `seconds`, regardless of activity."""
         self._end = trio.current_time() + seconds
+        self._update()
 
     def read_within(self, seconds: float) -> None:
         self._reading = trio.current_time() + seconds
-
-    def read_by(self, deadline: float) -> None:
-        """Sets an absolute read deadline, for a caller that has just read trio's clock."""
-        self._reading = deadline
+        self._update()
 
     def write_within(self, seconds: float) -> None:
         self._writing = trio.current_time() + seconds
+        self._update()
 
     def written(self) -> None:
-        self._writing = float("inf")
+        self._writing = inf
+        self._update()
 
-    async def watch(self, scope: trio.CancelScope) -> None:
-        """Cancels `scope` once a deadline has passed. Runs in its own task alongside the connection's."""
-        # Waits for time to pass, not for an event.
-        while (left := min(self._end, self._reading, self._writing) - trio.current_time()) > 0:  # noqa: ASYNC110
-            await trio.sleep(min(left, GLANCE_SECONDS))
-        scope.cancel()
+    def _update(self) -> None:
+        due = min(self._end, self._reading, self._writing)
+        if not due <= self._cancels_at <= due + TIMEOUT_SLACK_SECONDS:
+            self._scope.deadline = self._cancels_at = due + TIMEOUT_SLACK_SECONDS
 
 
 def _nothing() -> None:
@@ -243,8 +239,6 @@ class Connections:
 class ServedConnection(Protocol):
     """A server's side of one connection."""
 
-    deadlines: ConnectionDeadlines
-
     async def run(self) -> None:
         """Serves the connection until the client closes it or breaks the protocol."""
         ...
@@ -260,9 +254,7 @@ async def serve_connection(connections: Connections, make: Callable[[trio.Nurser
         if not connections.arrive(scope):
             return
         try:
-            connection = make(nursery)
-            nursery.start_soon(connection.deadlines.watch, scope)
-            await connection.run()
+            await make(nursery).run()
         finally:
             connections.depart(scope)
             scope.cancel()

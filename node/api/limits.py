@@ -69,8 +69,7 @@ class ServerLimits:
 DEFAULT_LIMITS: Final = ServerLimits()
 
 WITHDRAWN_SECONDS: Final = 1.0
-"""Time for which a connection stays open after its access key is revoked, plus up to `GLANCE_SECONDS` until the
-deadline is checked."""
+"""Time for which a connection stays open after its access key is revoked, plus up to `TIMEOUT_SLACK_SECONDS`."""
 
 NEWCOMERS: Final = 128
 """Connections that a port accepts beyond its server's limit. This allows for connections in a TLS handshake, and for

@@ -286,7 +286,7 @@ class _Connection(ConnectionHandler):
     # After login.
 
     def take(self, content: bytes) -> None:
-        splitter, came = self._splitter, trio.current_time()
+        splitter = self._splitter
         was_pending = splitter.pending
         try:
             bodies = splitter.feed(content)
@@ -297,11 +297,11 @@ class _Connection(ConnectionHandler):
             self._break_off(reason)
             return
         if not pending:
-            self.deadlines.read_by(came + self._limits.idle_seconds)
+            self.deadlines.read_within(self._limits.idle_seconds)
         elif bodies or not was_pending:
-            self.deadlines.read_by(came + self._limits.message_seconds)  # From the incomplete frame's first byte.
+            self.deadlines.read_within(self._limits.message_seconds)  # From the incomplete frame's first byte.
         if bodies:
-            self._in_turn(self._answer, bodies, self._server.dispatch.running_time, came)
+            self._in_turn(self._answer, bodies, self._server.dispatch.running_time, trio.current_time())
 
     def _answer(self, bodies: list[bytes], asked: RunningTime, came: float) -> None:
         """Decodes and executes request frames. `asked` and `came` are the time at which they were read, in the region's

@@ -85,7 +85,7 @@ class ProxyHeaders:
     async def receive(self, stream: PlainStream) -> None:
         """Consumes a proxy's header, and sets the stream's `peer_address`. Raises `trio.BrokenResourceError`."""
         try:
-            if self._is_proxy(stream.peer_address):
+            if self._proxies and self._is_proxy(stream.peer_address):
                 stream.peer_address = client_address(await _receive_header(stream)) or stream.peer_address
             # Only for the log: TLS and HTTP reject a header too.
             elif (await stream.peek(len(SIGNATURE))).startswith((SIGNATURE, VERSION_1)):

@@ -42,7 +42,7 @@ _Take = Callable[[bytes], bool | None]
 class PlainStream:
     """A stream over a connected socket. It owns the socket: `aclose` or `close` closes it."""
 
-    __slots__ = ("_broken", "_closed", "_port", "_reader", "_sending", "_socket", "peer_address")
+    __slots__ = ("_broken", "_closed", "_peeked", "_port", "_reader", "_sending", "_socket", "peer_address")
 
     peer_public_key: bytes | None = None
     peer_certificate: bytes | None = None
@@ -61,6 +61,7 @@ class PlainStream:
         self._sending = False
         self._broken = False
         self._closed = False
+        self._peeked = False
         self.peer_address = _peer_address(connected)
 
     async def receive_some(self, count_max: int) -> bytes:
@@ -68,12 +69,16 @@ class PlainStream:
 
     async def peek(self, count_max: int) -> bytes:
         """Like `receive_some`, but leaves the bytes to be received again."""
-        return await self._receive(count_max, socket.MSG_PEEK)
+        content = await self._receive(count_max, socket.MSG_PEEK)
+        self._peeked = True
+        return content
 
     async def _receive(self, count_max: int, flags: int) -> bytes:
         while not self._closed:
             # Waiting first avoids a read that nearly always finds nothing, and lets other tasks run.
-            await trio.lowlevel.wait_readable(self._socket)
+            if not self._peeked:
+                await trio.lowlevel.wait_readable(self._socket)
+            self._peeked = False
             try:
                 return self._socket.recv(min(count_max, SOCKET_READ_BYTES), flags)
             except BlockingIOError:
