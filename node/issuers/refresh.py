@@ -14,9 +14,10 @@ from keycluster.cluster.schema.issuer_commands import RequestIssuerKeys
 from keycluster.cluster.schema.issuers import load_fetch
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.errors import KmsError
+from keycluster.cluster.wire.errors import KmsError, ThrottlingException
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.issuers.fetcher import PAUSE_S
+from keycluster.node.quota import THROTTLED_TEXT
 
 WAIT_S_MAX: Final = PAUSE_S + 2.0
 WAITING_MAX: Final = 64
@@ -43,7 +44,10 @@ class IssuerKeyRefresh:
         self._changed = trio.Event()
 
     async def refresh(self, url: str) -> bool:
-        """Requests a fetch, and returns whether one has completed. Returns False immediately for static keys."""
+        """Requests a fetch, and returns whether one has completed. Returns False immediately for static keys.
+
+        Raises ThrottlingException if too many requests are waiting. Their tokens may be valid, and SDKs retry it.
+        """
         before = load_fetch(self._consensus.view, url)
         if before is None:
             return False
@@ -52,7 +56,7 @@ class IssuerKeyRefresh:
             if not before.is_requested and url not in self._proposing and not await self._request(url):
                 return False
             if self._waiting >= WAITING_MAX:
-                return False
+                raise ThrottlingException(THROTTLED_TEXT)
             self._waiting += 1
             try:
                 while (fetch := load_fetch(self._consensus.view, url)) and fetch.revision == before.revision:

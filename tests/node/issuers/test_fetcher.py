@@ -1,6 +1,6 @@
 """The leader's schedule and rate limit, on the real state machine with a virtual clock."""
 
-from contextlib import asynccontextmanager
+from contextlib import asynccontextmanager, suppress
 from functools import wraps
 
 import pytest
@@ -13,6 +13,7 @@ from keycluster.cluster.schema.identity_commands import RegisterIssuer
 from keycluster.cluster.schema.issuers import DiscoveryRecord
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.identity.issuer_keys import KeySet
 from keycluster.node.issuers import fetcher
 from keycluster.node.issuers.fetcher import FETCHES_MAX, PAUSE_S, REFRESH_EVERY_S, RETRY_EVERY_S, IssuerKeyFetcher
@@ -113,11 +114,15 @@ async def test_failing_issuer_keeps_its_keys_and_is_retried_sooner(region):
 
 @on_virtual_clock
 async def test_flood_of_unknown_keys_causes_few_fetches_and_hides_no_rotation(region):
+    async def call(refresh):
+        with suppress(ThrottlingException):
+            await refresh.refresh(URL)
+
     entries = len(region.machine.entries)
     async with region.running() as refresh, trio.open_nursery() as nursery:
         for number in range(200):
             region.published = NEW if number >= 110 else OLD
-            nursery.start_soon(refresh.refresh, URL)
+            nursery.start_soon(call, refresh)
             await trio.sleep(0.1)
     assert region.keys == NEW
     assert len(region.fetched) <= 20 / PAUSE_S + 1
@@ -125,16 +130,20 @@ async def test_flood_of_unknown_keys_causes_few_fetches_and_hides_no_rotation(re
 
 
 @on_virtual_clock
-async def test_only_a_few_callers_wait(region):
+async def test_only_a_few_callers_wait_and_the_others_are_throttled(region):
+    """SDKs retry a throttled call, but not one whose token was called invalid."""
     refreshed = []
 
     async def call(refresh):
-        refreshed.append(await refresh.refresh(URL))
+        try:
+            refreshed.append(await refresh.refresh(URL))
+        except ThrottlingException:
+            refreshed.append("throttled")
 
     async with region.running() as refresh, trio.open_nursery() as nursery:
         for _ in range(2 * WAITING_MAX):
             nursery.start_soon(call, refresh)
-    assert sum(refreshed) == WAITING_MAX
+    assert (refreshed.count(True), refreshed.count("throttled")) == (WAITING_MAX, WAITING_MAX)
 
 
 @on_virtual_clock
