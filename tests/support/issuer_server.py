@@ -64,8 +64,15 @@ class IssuerServer(socketserver.ThreadingTCPServer):
         document = {"issuer": self.url, "jwks_uri": f"{self.url}/keys"} | fields
         self.responses[DOCUMENT] = response(json.dumps(document).encode())
 
-    def publish(self, *issuers):
-        self.responses["/keys"] = response(key_set(*issuers))
+    def publish(self, *issuers, delay=0.0):
+        """`delay` is the number of seconds that each request for the keys takes."""
+        keys = response(key_set(*issuers))
+
+        def delayed():
+            self.stopping.wait(delay)
+            yield keys
+
+        self.responses["/keys"] = delayed if delay else keys
 
     def token(self, issuer, **claims):
         return issuer.token(issuer.claims(time.time_ns(), **{"iss": self.url} | claims))
