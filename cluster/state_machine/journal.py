@@ -13,7 +13,7 @@ from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, Command, O
 from keycluster.cluster.schema.multi_region_commands import ReceiveKeyReport
 from keycluster.cluster.schema.records import ChangeRecord, Table, store
 from keycluster.cluster.state_machine.transition import Transition
-from keycluster.cluster.types import ClusterTime, LogIndex
+from keycluster.cluster.types import MILLISECOND, ClusterTime, LogIndex
 from keycluster.cluster.wire.errors import ValidationException
 
 SINCE: Final = 2
@@ -21,6 +21,7 @@ SINCE: Final = 2
 RECEIPTS_SINCE: Final = 3
 """From this version on, `apply` chooses event ids. In version 2 they derive from request ids, which callers choose."""
 EVENT_ID_BYTES: Final = 16
+EVENT_TIME_BYTES: Final = 3
 FORGOTTEN_MAX: Final = 256
 """The maximum number of events in one `ForgetChanges` command."""
 REGIONS_CHANGES: Final = (
@@ -88,11 +89,14 @@ def _new_event(transition: Transition, command: Command) -> bytes:
 
     A request id can be executed again only after minutes of running time. It is hashed in place of the log index, which
     a tenant could otherwise recover from the hash to see how busy the region is.
+
+    The id begins with the low bytes of the time, so that the journal rows of concurrent writes share database pages.
     """
     has_id = command.request_id != NO_REQUEST_ID
     place = command.request_id.hex() if has_id else transition.index
     text = f" {transition.now} {transition.clock.running_ns} {place} {command.caller.requester}"
-    return sha256(_APPLIED_LABEL + text.encode()).digest()[:EVENT_ID_BYTES]
+    time = (transition.now // MILLISECOND).to_bytes(8, "big")[-EVENT_TIME_BYTES:]
+    return (time + sha256(_APPLIED_LABEL + text.encode()).digest())[:EVENT_ID_BYTES]
 
 
 def receipt_of(outcome: Outcome, caller: Caller, request_id: bytes) -> Receipt:

@@ -12,6 +12,7 @@ from keycluster.cluster.schema.commands import (
 )
 from keycluster.cluster.schema.records import ChangeRecord, Table, decode_record
 from keycluster.cluster.state_machine.journal import FORGOTTEN_MAX, event_of
+from keycluster.cluster.types import MILLISECOND
 from keycluster.cluster.versions import KNOWN
 from tests.support.key_machine import KeyMachine
 
@@ -43,6 +44,15 @@ def test_change_is_kept_until_it_is_forgotten() -> None:
     assert change.key.endswith(key.key_id)
     machine.ok(ForgetChanges((event, bytes(16))), caller=machine.region_speaks)
     assert changes(machine).keys() == before
+
+
+def test_journal_rows_are_adjacent_in_time_order() -> None:
+    """Rows at random positions would each cost a database page."""
+    machine = upgraded()
+    key = machine.create_key()
+    for number in range(3):
+        receipt = machine.apply(DisableKey(key.key_id), request_id=bytes([number + 1]) * 16).receipt
+        assert int.from_bytes(receipt.event[:3], "big") == receipt.time // MILLISECOND % 2**24
 
 
 def test_request_id_that_is_used_again_gives_another_event() -> None:
