@@ -32,7 +32,7 @@ def _percent(place: Place | None) -> int:
     """Estimates the percentage of secrets re-encrypted under the new domain key from the key id reached, without
     counting rows.
 
-    This works because most secrets are KMS keys' material, and key ids are random.
+    This works because most secrets are KMS keys' material, and key ids are evenly distributed.
     """
     if place is None:
         return ALL

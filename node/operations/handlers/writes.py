@@ -20,7 +20,7 @@ from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
 from keycluster.cluster.schema.multi_region import LINEAGE_BYTES
 from keycluster.cluster.schema.multi_region_commands import ReplicateKey, UpdatePrimaryRegion
 from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL
-from keycluster.cluster.types import AccountId, KeyId
+from keycluster.cluster.types import MILLISECOND, AccountId, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import (
     KmsError,
@@ -43,7 +43,7 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
     if request.policy is not None:
         _check_policy(call, request.policy)
     bypasses = _bypasses(call, request.bypass_policy_lockout_safety_check)
-    key_id = KeyId(str(uuid.UUID(bytes=call.node.entropy.random_bytes(16), version=4)))
+    key_id = _new_key_id(call)
     if request.multi_region:
         key_id = KeyId(f"mrk-{key_id.replace('-', '')}")
     body = commands.CreateKey(
@@ -66,6 +66,16 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
             call, body.custom_key_store_id, body.description, body.policy, tags, bypasses_lockout_check=bypasses
         )
     return body if body.is_imported else _with_material(call, body, spec)
+
+
+def _new_key_id(call: Invocation) -> KeyId:
+    """Generates a UUID that begins with the low 16 bits of the time in milliseconds.
+
+    The rows of concurrently created keys then share database pages. The prefix repeats every 66 seconds, so ids remain
+    evenly distributed and don't reveal a key's age.
+    """
+    time = (call.node.consensus.cluster_time() or 0) // MILLISECOND % 2**16
+    return KeyId(str(uuid.UUID(bytes=time.to_bytes(2, "big") + call.node.entropy.random_bytes(14), version=4)))
 
 
 def _may_create(call: Invocation, body: commands.CreateKey) -> bool:

@@ -10,6 +10,7 @@ from keycluster.cluster.crypto.token import TokenMeta, open_backing_key
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
 from keycluster.cluster.schema.records import load_key
+from keycluster.cluster.types import MILLISECOND
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError, KMSInternalException
 from tests.support.applying_context import ApplyingContext
@@ -89,6 +90,14 @@ def test_create_key_of_what_cannot_be_made_here_is_refused(members: dict[str, An
     with pytest.raises(KmsError, match=text) as refused:
         region.body("CreateKey", wire.CreateKeyRequest(**members))
     assert refused.value.code == code
+
+
+def test_concurrently_created_keys_have_adjacent_ids() -> None:
+    """Their rows then share database pages."""
+    region = ApplyingContext()
+    ids = {region.body("CreateKey", wire.CreateKeyRequest()).key_id for _ in range(3)}
+    assert len(ids) == 3
+    assert {int(key_id[:4], 16) for key_id in ids} == {region.context.now() // MILLISECOND % 2**16}
 
 
 def test_create_key_with_everything_that_is_the_default_is_made() -> None:
