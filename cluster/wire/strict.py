@@ -104,7 +104,7 @@ class StrictDecoder(Generic[T]):
             request = self._json.decode(content)
         except _MALFORMED:
             self._explain(self._loose_json.decode, _walk_json, content)
-        if _BACKSLASH in content or _colons(_encode_json(self._emptied(request))) != _colons(content):
+        if _BACKSLASH in content or _encode_json(self._emptied(request)).count(b":") != content.count(b":"):
             _search(_walk_json, content)
         self._validator.check(request)
         return request
@@ -148,11 +148,6 @@ def _made_for(kind: type[msgspec.Struct]) -> tuple[type[msgspec.Struct], Validat
 @cache
 def _binary_members(kind: type[msgspec.Struct]) -> tuple[str, ...]:
     return tuple(name for name, hint in get_type_hints(kind).items() if hint in (bytes, bytes | None))
-
-
-def _colons(content: bytes) -> int:
-    """Counts the colons. `bytes.count` examines each byte separately, and takes several times as long."""
-    return len(content) - len(content.replace(b":", b""))
 
 
 def _has_too_many_values(content: bytes) -> bool:

@@ -1,8 +1,4 @@
-"""Counts one API's responses for metrics: by operation, error code and latency.
-
-This runs for every response, so consecutive successes of one operation are counted together, and all aggregation is
-left until the metrics are read.
-"""
+"""Counts one API's responses for metrics: by operation, error code and latency."""
 
 from bisect import bisect_left
 from collections import Counter
@@ -50,25 +46,16 @@ class ResponseCounts:
 
     def count(self, answers: Iterable[CallResult], seconds: float) -> None:
         """Counts responses that are about to be sent, `seconds` after their requests arrived."""
-        operation, in_a_row = "", 0
+        bucket = bisect_left(BOUNDS_S, seconds)
         for answer in answers:
             if answer.error is not None:
                 self.refuse(answer.operation, answer.error.code)
-            elif answer.operation == operation:
-                in_a_row += 1
-            else:
-                if in_a_row:
-                    self._take(operation, in_a_row, seconds)
-                operation, in_a_row = answer.operation, 1
-        if in_a_row:
-            self._take(operation, in_a_row, seconds)
-
-    def _take(self, operation: str, count: int, seconds: float) -> None:
-        histogram = self.times.get(operation)
-        if histogram is None:
-            histogram = self.times[operation] = [0.0] * (len(BOUNDS_S) + 2)
-        histogram[bisect_left(BOUNDS_S, seconds)] += count
-        histogram[-1] += count * seconds
+                continue
+            histogram = self.times.get(answer.operation)
+            if histogram is None:
+                histogram = self.times[answer.operation] = [0.0] * (len(BOUNDS_S) + 2)
+            histogram[bucket] += 1
+            histogram[-1] += seconds
 
     def hand_over(self) -> CountsReport:
         """Returns all counts and resets them."""

@@ -355,8 +355,7 @@ def _string_to_sign(request: SignedRequest, form: _AuthorizationHeader, date: by
 def _canonical_headers(headers: Mapping[bytes, bytes], form: _AuthorizationHeader) -> bytes:
     """Returns the canonical headers, one per line, with runs of whitespace collapsed to one space."""
     lines = form.lines % form.values_of(headers)
-    # For bytes, `in` is slower: it raises an exception internally.
-    if lines.find(b"  ") >= 0 or lines.find(b"\t") >= 0:
+    if b"  " in lines or b"\t" in lines:
         lines = form.lines % tuple(b" ".join(headers[name].split()) for name in form.signed_names)
     return lines
 

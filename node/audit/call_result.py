@@ -22,7 +22,7 @@ class Audience(Enum):
     """Only the owner: access to the resource was denied, and the caller must not learn that it exists."""
 
 
-BOTH: Final = Audience.BOTH  # For the hot path: a global lookup is ten times as fast as an enum attribute.
+BOTH: Final = Audience.BOTH
 
 
 class CallDetails(msgspec.Struct, gc=False):

@@ -6,7 +6,7 @@ closed. Writes get an invocation too, but `apply` makes their checks.
 """
 
 from collections.abc import Callable, Hashable
-from typing import Any, Final
+from typing import Any
 
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.resolve import key_arn, resolve
@@ -21,8 +21,6 @@ from keycluster.cluster.wire.errors import AccessDeniedException, InvalidArnExce
 from keycluster.node.audit.call_result import BOTH, Audience, CallDetails
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.node_context import NodeContext
-
-_ANY_STATE: Final = KeyStates.ANY  # Looking up an enum member takes ten times as long as a global name.
 
 
 class AuthorisationSkipped(Exception):
@@ -74,7 +72,7 @@ class Invocation:
     def authorise(self) -> None:
         """Raises AccessDeniedException unless the caller may perform an operation that targets no particular key."""
         self.node.authoriser.check_on(self.caller, self.operation.action, "*", self.request)
-        if self.operation.key_states is None or self.operation.key_states is _ANY_STATE:
+        if self.operation.key_states is None or self.operation.key_states is KeyStates.ANY:
             self.clearances += 1
 
     def authorise_on(self, resource: str, values: Values = NO_VALUES) -> None:
