@@ -8,9 +8,10 @@ their size.
 Savepoints are rolled back in memory too. If a row was already flushed to SQLite, its old value is written again.
 """
 
+from collections import defaultdict
 from collections.abc import Iterator, Sequence, Set
 from contextlib import contextmanager
-from itertools import chain, groupby
+from itertools import chain
 from pathlib import Path
 from typing import Final
 
@@ -56,8 +57,8 @@ class StateTx:
         self._absent = _Row(None, authentication, 0)
         self._held: dict[Place, _Row] = {}
         self._held_bytes = 0
-        self._unwritten: dict[Place, _Row | None] = {}
-        """Dirty rows, each with the version that SQLite has, or None if that is unknown."""
+        self._unwritten: defaultdict[int, dict[bytes, _Row | None]] = defaultdict(dict)
+        """Dirty rows by table and key, each with the version that SQLite has, or None if that is unknown."""
         self._touched: list[Place] = []
         self._undo: list[tuple[Place, _Row]] | None = None
         """The undo log of the open savepoints: each write's previous row. None outside savepoints."""
@@ -77,7 +78,7 @@ class StateTx:
         self, table: int, *, prefix: bytes = b"", after: bytes | None = None, limit: int
     ) -> list[tuple[bytes, bytes]]:
         """Up to `limit` pairs (key, value) of keys that begin with `prefix` and come after `after`, in byte order."""
-        self.flush()
+        self._flush_tables([table])
         return self._reader.scan(table, prefix=prefix, after=after, limit=limit)
 
     def put(self, table: int, key: bytes, value: bytes) -> None:
@@ -123,19 +124,21 @@ class StateTx:
 
     def flush(self) -> None:
         """Writes all dirty rows to SQLite."""
+        self._flush_tables(sorted(self._unwritten))
+
+    def _flush_tables(self, tables: Sequence[int]) -> None:
         records: list[tuple[int, bytes, bytes]] = []
-        deleted: list[Place] = []
-        for place in sorted(self._unwritten):
-            row = self._held[place]
-            if row is self._unwritten[place]:
-                continue
-            if row.value is None:
-                deleted.append(place)
-            else:
-                records.append((*place, row.authentication.seal_row(*place, row.value)))
-        self._unwritten.clear()
-        for table, places in groupby(deleted, key=lambda place: place[0]):
-            self._delete_rows(table, [key for _, key in places])
+        for table in tables:
+            unwritten, deleted = self._unwritten.pop(table, {}), []
+            for key in sorted(unwritten):
+                row = self._held[table, key]
+                if row is unwritten[key]:
+                    continue
+                if row.value is None:
+                    deleted.append(key)
+                else:
+                    records.append((table, key, row.authentication.seal_row(table, key, row.value)))
+            self._delete_rows(table, deleted)
         for start in range(0, len(records), _STATEMENT_ROWS):
             some = records[start : start + _STATEMENT_ROWS]
             marks = ", ".join(["(?, ?, ?)"] * len(some))
@@ -160,7 +163,8 @@ class StateTx:
         self._set(place, new)
 
     def _set(self, place: Place, row: _Row) -> None:
-        self._unwritten.setdefault(place, self._held.get(place))
+        table, key = place
+        self._unwritten[table].setdefault(key, self._held.get(place))
         self._held[place] = row
         self._held_bytes += len(row.value or b"")
 
