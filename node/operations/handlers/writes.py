@@ -69,13 +69,15 @@ def create_key(call: Invocation, request: wire.CreateKeyRequest) -> commands.Cre
 
 
 def _new_key_id(call: Invocation) -> KeyId:
-    """Generates a UUID that begins with the low 16 bits of the time in milliseconds.
+    """Generates a UUID. From region version 3 on, it begins with the low 16 bits of the time in milliseconds.
 
     The rows of concurrently created keys then share database pages. The prefix repeats every 66 seconds, so ids remain
     evenly distributed and don't reveal a key's age.
     """
-    time = (call.node.consensus.cluster_time() or 0) // MILLISECOND % 2**16
-    return KeyId(str(uuid.UUID(bytes=time.to_bytes(2, "big") + call.node.entropy.random_bytes(14), version=4)))
+    content, now = call.node.entropy.random_bytes(16), call.node.consensus.cluster_time()
+    if now is not None and call.node.region_record.version >= 3:
+        content = (now // MILLISECOND % 2**16).to_bytes(2, "big") + content[2:]
+    return KeyId(str(uuid.UUID(bytes=content, version=4)))
 
 
 def _may_create(call: Invocation, body: commands.CreateKey) -> bool:

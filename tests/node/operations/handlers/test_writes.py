@@ -15,6 +15,7 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError, KMSInternalException
 from tests.support.applying_context import ApplyingContext
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.identity_machine import IdentityMachine
 
 
 def test_create_key_makes_a_random_id_and_a_token_that_opens_for_that_key_alone() -> None:
@@ -94,7 +95,7 @@ def test_create_key_of_what_cannot_be_made_here_is_refused(members: dict[str, An
 
 def test_concurrently_created_keys_have_adjacent_ids() -> None:
     """Their rows then share database pages."""
-    region = ApplyingContext()
+    region = ApplyingContext(IdentityMachine(version=3))
     ids = {region.body("CreateKey", wire.CreateKeyRequest()).key_id for _ in range(3)}
     assert len(ids) == 3
     assert {int(key_id[:4], 16) for key_id in ids} == {region.context.now() // MILLISECOND % 2**16}
