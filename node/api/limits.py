@@ -34,6 +34,7 @@ class ServerLimits:
     """Native API only: the most requests that one connection may have in flight, or have executed from one socket read.
     """
     log_in_seconds: float = 10.0
+    """Time allowed for the TLS handshake, and then again for a login or a first valid request."""
     idle_seconds: float = 600.0
     message_seconds: float = 20.0
     """Time allowed from the first byte of a frame or request to its last."""
@@ -75,6 +76,9 @@ NEWCOMERS: Final = 128
 """Connections that a port accepts beyond its server's limit. This allows for connections in a TLS handshake, and for
 evicted ones, which take a moment to close."""
 
+HALF_OPEN_MAX: Final = 512
+"""Concurrent TLS handshakes at a client port. Many clients that start together are slow to finish theirs."""
+
 
 def server_limits(connections_max: int, processes: int = 1) -> ServerLimits:
     """Returns the default limits adjusted to `connections_max`, of which at most half may be unauthenticated.
@@ -97,4 +101,8 @@ def port_limits(server: ServerLimits) -> ServeLimits:
     A full server evicts its oldest unauthenticated connection for a new one. A full port would reject the new one,
     because it doesn't know which connections are authenticated.
     """
-    return ServeLimits(connections_max=server.connections_max + NEWCOMERS)
+    return ServeLimits(
+        half_open_max=HALF_OPEN_MAX,
+        connections_max=server.connections_max + NEWCOMERS,
+        handshake_seconds=server.log_in_seconds,
+    )

@@ -19,6 +19,7 @@ from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import closing, suppress
 from dataclasses import dataclass
 from functools import lru_cache, partial
+from math import inf
 
 import trio
 from cryptography import x509
@@ -58,6 +59,11 @@ PEER_UNANSWERED_SECONDS = 2
 """A connection between nodes is closed and redialled if the other machine acknowledges nothing for this long."""
 
 LISTEN_BACKLOG = 1024
+
+HANDSHAKE_STEPS_PER_TURN = 8
+"""Handshake steps that a port runs in one event loop turn. A step takes up to 2 ms, and heartbeats share the loop."""
+HALF_OPEN_WHEN_FULL = 64
+"""The limit on half-open connections while a port has fewer than this many free slots."""
 
 ACCEPT_RETRY_SECONDS = 0.1
 ACCEPT_OUT_OF_RESOURCES = {errno.EMFILE, errno.ENFILE, errno.ENOBUFS, errno.ENOMEM}
@@ -215,7 +221,7 @@ def _https_context(ca_certificates: tuple[bytes, ...]) -> ssl.SSLContext:
 
 
 class _ServerTls:
-    """One port's TLS context, which is rebuilt when the port's identity or its clients' CAs change."""
+    """One port's TLS handshakes. Their context is rebuilt when the port's identity or its clients' CAs change."""
 
     def __init__(
         self,
@@ -229,6 +235,8 @@ class _ServerTls:
         self._oldest = oldest
         self._made_for = self._wanted()
         self._context = self._make(*self._made_for)
+        self._in_progress = 0
+        self._steps = trio.Semaphore(HANDSHAKE_STEPS_PER_TURN)
 
     def context(self) -> ssl.SSLContext:
         wanted = self._wanted()
@@ -240,7 +248,18 @@ class _ServerTls:
         return self._context
 
     async def shake(self, plain: PlainStream) -> TlsStream:
-        return await _shake(self.context(), plain)
+        stream = TlsStream(plain, self.context())
+        self._in_progress += 1
+        try:
+            await stream.handshake(self._wait_for_turn)
+        finally:
+            self._in_progress -= 1
+        return stream
+
+    async def _wait_for_turn(self) -> None:
+        if self._in_progress > HANDSHAKE_STEPS_PER_TURN:
+            await self._steps.acquire()  # Returns in a later turn, so each slot admits one step per turn.
+            self._steps.release()
 
     def _wanted(self) -> tuple[TlsIdentity, Trusted | None]:
         return present(self._identity), None if self._client_ca is None else each_of(self._client_ca)
@@ -342,7 +361,8 @@ class _Port:
 
     async def _shake_in_time(self, plain: PlainStream) -> PlainStream | TlsStream | None:
         """Runs the handshake and returns the stream, or None if the client was too slow, evicted or rejected."""
-        if len(self._half_open) >= self._limits.half_open_max:
+        is_nearly_full = self._limits.connections_max - self.statistics.connections < HALF_OPEN_WHEN_FULL
+        if len(self._half_open) >= min(self._limits.half_open_max, HALF_OPEN_WHEN_FULL if is_nearly_full else inf):
             self.statistics.evicted += 1
             self._half_open.pop(next(iter(self._half_open))).cancel()
         stream: PlainStream | TlsStream | None = None

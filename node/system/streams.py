@@ -17,7 +17,7 @@ These streams follow four rules:
 import contextlib
 import socket
 import ssl
-from collections.abc import Callable
+from collections.abc import Awaitable, Callable
 from functools import partial
 from typing import cast
 
@@ -236,8 +236,8 @@ class TlsStream:
         self.peer_certificate: bytes | None = None
         self.peer_public_key: bytes | None = None
 
-    async def handshake(self) -> None:
-        """Performs the TLS handshake.
+    async def handshake(self, wait_for_turn: Callable[[], Awaitable[None]] | None = None) -> None:
+        """Performs the TLS handshake. `wait_for_turn` is awaited each time before received bytes are processed.
 
         Raises `ssl.SSLError` (after sending an alert to the other side), `trio.BrokenResourceError` or
         `CertificateRefused`.
@@ -254,6 +254,8 @@ class TlsStream:
                 raise
             if not await self._fetch():
                 raise trio.BrokenResourceError("the other side hung up during the TLS handshake")
+            if wait_for_turn is not None:
+                await wait_for_turn()
         await self._flush()
         self.peer_certificate = self._tls.getpeercert(binary_form=True)
         if self.peer_certificate is not None:

@@ -6,6 +6,7 @@ send. The pods are divided among several processes, which run on the upper half 
 
 import multiprocessing
 import os
+import sys
 import threading
 import time
 from collections import Counter
@@ -114,6 +115,8 @@ def _run_pods(pods: list[Pod], role: str, ca_file: str, retry_mode: str) -> list
     clients = [session.client("sts", REGION, endpoint_url=pod.endpoint, verify=ca_file, config=config) for pod in pods]
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, cores[len(cores) // 2 :])
+    # Each thread that waits for the GIL wakes up once per interval. At the default 5 ms, that alone fills the core.
+    sys.setswitchinterval(1.0)
     with ThreadPoolExecutor(len(pods)) as threads:
         list(threads.map(run, pods, clients))
     for client in clients:  # Not earlier: an SDK keeps its connection open.
