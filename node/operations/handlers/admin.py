@@ -45,6 +45,7 @@ from keycluster.cluster.schema.records import (
     load_recovery_key,
     region_version,
 )
+from keycluster.cluster.schema.rotation import load_generations
 from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.schema.service_commands import RegisterService
 from keycluster.cluster.schema.services import ServiceRecord
@@ -390,8 +391,17 @@ class AdminHandlers:
         asked = call.request
         present = load_recovery_key(self.context.view) if asked.replace else None
         key = RecoveryKey(asked.public_key, asked.authentication_key)
-        await self._change(call, self._maker().seal(key, replaces=b"" if present is None else present.public_key))
-        return admin.SetRecoveryKeyResponse()
+        replaces = b"" if present is None else present.public_key
+        while True:
+            generations = load_generations(self.context.view)
+            try:
+                await self._change(call, self._maker().seal(key, replaces=replaces))
+            except KMSInternalException:
+                # The command wraps every domain key, so a concurrent rotation invalidates it.
+                if load_generations(self.context.view) == generations:
+                    raise
+            else:
+                return admin.SetRecoveryKeyResponse()
 
     async def describe_restore(self, call: OperatorCall) -> msgspec.Struct:
         region, key = await self._read(lambda view: (self.context.region_record, load_digest_key(view)))
