@@ -35,6 +35,7 @@ from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import KMIP_OBJECT
 from keycluster.node.hsm.kmip.shared_objects import VersionStep
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason
+from keycluster.node.hsm.member_reports import reported_version
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.run import HsmNode
 from tests.support.full import FULL
@@ -185,10 +186,14 @@ class Model:
         if node is None:
             return
         request = GenerateKey(Creation(nonce), KeyType.AES_256, Usage.ENCRYPT | Usage.DECRYPT, Attributes(nonce.hex()))
+        # The first application key needs every member's version, which an unreachable one may not have reported.
+        may_wait = not node.sharing.store.needs_version_2 and any(
+            reported_version(node.sharing, other) < 2 for other in node.sharing.others()
+        )
         try:
             key = await node.application_keys.generate(OWNER, request)
         except HsmRefusal as refusal:
-            if refusal.code is not HsmCode.TOO_FEW_COPIES:
+            if refusal.code is not HsmCode.TOO_FEW_COPIES and not (refusal.code is HsmCode.NOT_ENABLED and may_wait):
                 raise
             self.failed_labels.add(nonce.hex())
             return
