@@ -41,6 +41,7 @@ class Pod:
 
 def avoid_cores_of_pods() -> None:
     """Keeps this process from waiting for a core behind a thousand threads."""
+    os.setsid()  # Linux's autogroups give the processes of one session a single share of the CPU.
     cores = sorted(os.sched_getaffinity(0))
     os.sched_setaffinity(0, cores[: max(1, len(cores) // 2)])
 
