@@ -61,7 +61,7 @@ PEER_UNANSWERED_SECONDS = 2
 LISTEN_BACKLOG = 1024
 
 HANDSHAKE_STEPS_PER_TURN = 8
-"""Handshake steps that a port runs in one event loop turn. A step takes up to 2 ms, and heartbeats share the loop."""
+"""Handshake steps that a port runs in one event loop turn. A step can take 2 ms, and heartbeats share the loop."""
 HALF_OPEN_WHEN_FULL = 64
 """The limit on half-open connections while a port has fewer than this many free slots."""
 

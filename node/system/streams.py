@@ -7,7 +7,8 @@ These streams follow four rules:
 
 - One task may receive while another one sends. A second receiver or sender gets `trio.BusyResourceError`.
 - `receive_some` yields to other tasks before each read from the socket, and reads at most 64 KiB. So a client that
-  floods the node can't keep the event loop busy. Bytes that are already buffered are returned without yielding again.
+  floods the node can't keep the event loop busy. Bytes that are already buffered, or that `peek` has just waited for,
+  are returned without yielding again.
 - `receive_each` does the same, but in the port's task (`ready_sockets.py`). Its caller is woken only if bytes arrive
   while the receiver is busy.
 - `send_all` waits only if the socket's buffer is full. If it is cancelled, the stream is broken, because half a record
