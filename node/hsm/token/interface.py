@@ -267,5 +267,5 @@ class Token(Protocol):
         ...
 
     async def zeroise(self) -> None:
-        """Permanently destroys every key in the token."""
+        """Permanently destroys every key in the token, including those that concurrent calls are importing."""
         ...

@@ -101,6 +101,7 @@ class SoftwareToken:
         self._label = label
         self._keys_max = keys_max
         self._changing = trio.Lock()
+        """Also held while unwrapping, or a key unwrapped before `zeroise` could be stored after it."""
         self._content = _Content()
         self._transport_pair: WrapKeyPair | None = None
         self._names: set[bytes] = set()
@@ -142,14 +143,14 @@ class SoftwareToken:
             raise KeyNotAccepted(str(error)) from None
 
     async def take_masking_key(self, wrapped: bytes) -> None:
-        pair, self._transport_pair = self._transport_pair, None
-        if pair is None:
-            raise KeyNotAccepted("the token has no transport key: generate one first")
-        try:
-            keys = self._entropy.unwrap(wrapped, key_pair=pair, info=TRANSPORT_INFO)
-        except WrapError:
-            raise KeyNotAccepted("the masking key wasn't wrapped for this token") from None
         async with self._changing:
+            pair, self._transport_pair = self._transport_pair, None
+            if pair is None:
+                raise KeyNotAccepted("the token has no transport key: generate one first")
+            try:
+                keys = self._entropy.unwrap(wrapped, key_pair=pair, info=TRANSPORT_INFO)
+            except WrapError:
+                raise KeyNotAccepted("the masking key wasn't wrapped for this token") from None
             own = self._content.masking_key + self._content.application_masking_key
             shared = min(len(keys), len(own))
             if len(keys) not in (KEY_BYTES, 2 * KEY_BYTES) or not hmac.compare_digest(keys[:shared], own[:shared]):
@@ -165,13 +166,13 @@ class SoftwareToken:
         return aes_key_wrap(self._masking_key(), self._entropy.random_bytes(KEY_BYTES))
 
     async def take_key(self, name: bytes, wrapped: bytes) -> None:
-        try:
-            key = aes_key_unwrap(self._masking_key(), wrapped)
-        except (InvalidUnwrap, ValueError):
-            raise KeyNotAccepted("the key wasn't wrapped under this cluster's masking key") from None
-        if len(key) != KEY_BYTES:
-            raise KeyNotAccepted("this is not an AES-256 key")
         async with self._changing:
+            try:
+                key = aes_key_unwrap(self._masking_key(), wrapped)
+            except (InvalidUnwrap, ValueError):
+                raise KeyNotAccepted("the key wasn't wrapped under this cluster's masking key") from None
+            if len(key) != KEY_BYTES:
+                raise KeyNotAccepted("this is not an AES-256 key")
             if name in self._names:
                 return
             if len(self._names) >= self._keys_max:

@@ -1,9 +1,13 @@
 """The token contract of `interface.py`, tested with both kinds of token."""
 
+from contextlib import suppress
+from functools import partial
 from pathlib import Path
 
 import pytest
+import trio
 
+from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.node.hsm.token.interface import (
     NONCE_BYTES,
     RANDOM_BYTES_MAX,
@@ -11,6 +15,7 @@ from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyMissing,
     KeyNotAccepted,
+    TokenError,
     TokenFailed,
     TokenFull,
     TokenKind,
@@ -160,6 +165,34 @@ async def test_a_zeroised_token_is_empty(kind: TokenKind, members: list[Path]) -
     again = await new_token(kind, members[0])
     async with opened(again):
         assert await again.keys() == [NAME]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("imported", ["tenant key", "application key", "masking key"])
+async def test_an_import_during_zeroising_leaves_no_key(kind: TokenKind, members: list[Path], imported: str) -> None:
+    """A member may be replicating a key when it learns of its removal."""
+    token, other = [await new_token(kind, folder) for folder in members]
+    async with opened(token, other):
+        if imported == "tenant key":
+            take = partial(token.take_key, NAME, await token.make_key())
+        elif imported == "application key":
+            await token.make_application_masking_keys()
+            take = partial(token.take_application_key, NAME, await token.make_application_key(KeyType.AES_256))
+        else:
+            take = partial(token.take_masking_key, await other.wrap_masking_key(await token.make_transport_key()))
+
+        async def zeroise(task_status) -> None:
+            task_status.started()
+            await token.zeroise()
+
+        async with trio.open_nursery() as nursery:
+            await nursery.start(zeroise)
+            with suppress(TokenError):
+                await take()
+    again = await new_token(kind, members[0])
+    async with opened(again):
+        assert not await again.has_masking_key()
+        assert await again.keys() == await again.application_keys() == []
 
 
 async def test_status_tells_kind_and_keys(kind: TokenKind, members: list[Path]) -> None:
