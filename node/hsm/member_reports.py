@@ -35,17 +35,19 @@ def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
     return 1 if fact is None else content_of(fact, MemberReport).link_version
 
 
-async def members_older_than(version: int, sharing: ReplicatedState, others: PeerConnections) -> list[NodeId]:
-    """Lists the current members that aren't known to have at least this link version.
+async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerConnections) -> str:
+    """Returns a message that names the members not known to have at least this link version, or "" if there are none.
 
     A member's live response takes precedence over its stored report, because it may have been downgraded since.
     """
     responses = await others.ask(TakeFacts((await write_report(sharing),)), Taken)
-    return [
-        node
-        for node in sharing.others()
-        if (responses[node].link_version if node in responses else reported_version(sharing, node)) < version
-    ]
+    members = sharing.others()
+    advice = []
+    if outdated := [node for node in members if node in responses and responses[node].link_version < version]:
+        advice.append(f"{', '.join(outdated)} must first run release 0.3.0 or later, or be removed")
+    if silent := [node for node in members if node not in responses and reported_version(sharing, node) < version]:
+        advice.append(f"{', '.join(silent)} must first be reachable and run release 0.3.0 or later, or be removed")
+    return "; ".join(advice)
 
 
 async def require_version(sharing: ReplicatedState, others: PeerConnections, feature: str) -> None:
@@ -53,6 +55,5 @@ async def require_version(sharing: ReplicatedState, others: PeerConnections, fea
 
     Once such a record exists, older members get no records, so there is nothing to check.
     """
-    if not sharing.store.needs_version_2 and (outdated := await members_older_than(2, sharing, others)):
-        text = f"for {feature}, {', '.join(outdated)} must first run release 0.3.0 or later, or be removed"
-        raise HsmRefusal(HsmCode.NOT_ENABLED, text)
+    if not sharing.store.needs_version_2 and (advice := await upgrade_advice(2, sharing, others)):
+        raise HsmRefusal(HsmCode.NOT_ENABLED, f"for {feature}, {advice}")

@@ -11,7 +11,7 @@ from contextlib import suppress
 import msgspec
 
 from keycluster.cluster.environment import Clock
-from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, Fact, FactKind, RevocationFact
 from keycluster.node.hsm.custody.quorum import check_certificate
@@ -23,7 +23,7 @@ from keycluster.node.hsm.kmip.certificates import (
     revocation_of,
 )
 from keycluster.node.hsm.kmip.clients import KmipClient
-from keycluster.node.hsm.member_reports import members_older_than
+from keycluster.node.hsm.member_reports import upgrade_advice
 from keycluster.node.hsm.peer_connections import PeerConnections
 from keycluster.node.hsm.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
@@ -61,7 +61,7 @@ class ClientAccess:
             certificate = ClientCertificate.read(der)
         except ValueError:
             raise HsmRefusal(HsmCode.INVALID, "the certificate can't be parsed") from None
-        if self._awaits_revocation(certificate.name) and not await self._outdated():
+        if self._awaits_revocation(certificate.name) and not await self._upgrade_advice():
             await self._revoke_all(certificate.name, until_s=certificate.issued_s - 1)
         return await self._others.spread(await self._record(certificate))
 
@@ -69,9 +69,9 @@ class ClientAccess:
         name = SERIAL_PREFIX + serial.encode()
         fact = self._store.get(FactKind.REVOCATION, name)
         if fact is None:
-            if outdated := await self._outdated():
-                advice = "`keycluster hsm users delete kmip/NAME` shuts a client out at members of every release"
-                raise HsmRefusal(HsmCode.INVALID, f"nothing was revoked: {_upgrade_text(outdated)}. {advice}")
+            if advice := await self._upgrade_advice():
+                alternative = "`keycluster hsm users delete kmip/NAME` shuts a client out at members of every release"
+                raise HsmRefusal(HsmCode.INVALID, f"nothing was revoked: {advice}. {alternative}")
             content = msgspec.msgpack.encode(RevocationFact(self._clock.wall() // SECOND))
             fact = await self._sharing.say(FactKind.REVOCATION, name, content)
         return await self._others.spread(fact)
@@ -79,17 +79,15 @@ class ClientAccess:
     async def delete_user(self, name: str) -> Spread:
         """Deletes a user, or blocks a KMIP client and revokes its certificates."""
         missing = set((await self._users.delete(name)).missing)
-        if name.startswith(KMIP_CLIENT) and not await self._outdated():
+        if name.startswith(KMIP_CLIENT) and not await self._upgrade_advice():
             missing.update((await self._revoke_all(name, until_s=self._newest_issue(name))).missing)
         return Spread(tuple(sorted(missing)))
 
     async def set_password(self, name: str, password: str) -> Spread:
         """Sets a user's password, or restores a KMIP client's name for certificates issued since it was deleted."""
         if self._awaits_revocation(name):
-            if outdated := await self._outdated():
-                text = (
-                    f"{name} stays shut out, because its old certificates would work again: {_upgrade_text(outdated)}"
-                )
+            if advice := await self._upgrade_advice():
+                text = f"{name} stays shut out, because its old certificates would work again: {advice}"
                 raise HsmRefusal(HsmCode.INVALID, text)
             await self._revoke_all(name, until_s=self._newest_issue(name))
         elif (revocation := self._store.get(FactKind.REVOCATION, name.encode())) is not None:
@@ -126,13 +124,9 @@ class ClientAccess:
         known = self._store.get(FactKind.OBJECT, certificate.record_name)
         return known or await self._sharing.say(FactKind.OBJECT, certificate.record_name, certificate.der)
 
-    async def _outdated(self) -> list[NodeId]:
-        """Lists the members whose release may be too old to enforce a certificate revocation. Once a revocation exists,
+    async def _upgrade_advice(self) -> str:
+        """Names the members whose release may be too old to enforce a certificate revocation. Once a revocation exists,
         members that old get no records."""
         if self._store.has_revocations:
-            return []
-        return await members_older_than(REVOCATIONS_SINCE, self._sharing, self._others)
-
-
-def _upgrade_text(outdated: list[NodeId]) -> str:
-    return f"{', '.join(outdated)} must first run release 0.3.0 or later, or be removed"
+            return ""
+        return await upgrade_advice(REVOCATIONS_SINCE, self._sharing, self._others)
