@@ -291,6 +291,7 @@ class MultiRegion(Record, frozen=True):
     predecessor: str = ""  # The previous primary, until it knows that this key has taken over.
     updating_until: ClusterTime = ClusterTime(0)
     deletion_window_days: int | None = None  # Set while the key's deletion is scheduled.
+    created_index: LogIndex = LogIndex(0)  # The entry that created this key as a replica, or 0.
 
     @property
     def is_primary(self) -> bool:

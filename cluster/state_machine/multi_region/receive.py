@@ -86,6 +86,9 @@ def receive_key_report(transition: Transition, body: ReceiveKeyReport) -> KeyEve
                 f"Region {transition.region.region} has another key with the id {body.key_id}."
             )
         return None
+    if 0 < body.acknowledges < shared_of(key).created_index:
+        # The response is meant for a deleted replica. Its material must not complete one that a late offer created.
+        return None
     restoring = is_restoring(state, key.account)
     if report is not None:
         merged = _merge(transition, key, body, report)
@@ -163,7 +166,7 @@ def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyR
         imported=Imported() if is_imported else None,
         description=offer.description,
         tags=merge_tags((), offer.tags),
-        multi_region=MultiRegion(here, report.lineage, config, is_complete=False),
+        multi_region=MultiRegion(here, report.lineage, config, is_complete=False, created_index=transition.index),
     )
     consent.check_new_replica(transition, replica, offer, body.region)
     replica = replace(replica, **consent.replica_policy(transition, replica, offer))

@@ -128,6 +128,23 @@ def test_a_replica_is_creating_until_the_last_page_of_its_history():
     assert (regions.state(B), len(regions.key(B).backing_keys)) == (KeyState.ENABLED, 5)
 
 
+def test_late_messages_do_not_bring_back_a_deleted_replica():
+    regions = RelatedRegions()
+    regions[A].ok(replicate(B))
+    offer = regions.request(A, B)
+    regions.exchange(A, B)
+    materials = regions.deliver(regions.request(B, A))
+    regions[B].ok(commands.ScheduleKeyDeletion(KEY, 7))
+    assert regions.delete(B)
+    regions.settle()
+    assert regions.config(A).members == (A,)
+    regions.deliver(offer)
+    regions.deliver(materials)
+    assert material_ids(regions.key(B)) == ()
+    regions.settle()
+    assert regions.key(B) is None
+
+
 def test_a_primary_waits_for_its_replicas_deletion():
     regions = with_replicas(B)
     response = regions[A].ok(commands.ScheduleKeyDeletion(KEY, 9), ScheduleKeyDeletionResponse)
