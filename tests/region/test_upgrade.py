@@ -103,10 +103,11 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
         await region.join(name, Release.TODAYS, token)
 
     # b1 has the version change in its log, and e1 got it in a snapshot.
+    reason = "written by another version" if released is Release.FIRST else f"in version {new}"
     for name in ("b1", "e1"):
         region.stop(name)
         before = region.content(name)
-        region.assert_turned_away(name, released, "written by another version")
+        region.assert_turned_away(name, released, reason)
         assert region.content(name) == before
         region.start(name, Release.TODAYS)
         await region.until_serves(name)
