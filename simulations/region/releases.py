@@ -6,6 +6,7 @@ also log wrapped domain keys if that release did. In all other respects they run
 versions that the release knows. `tests/region/test_upgrade.py` runs complete nodes of two releases.
 """
 
+import random
 import sys
 from collections.abc import Iterator
 from contextlib import contextmanager, suppress
@@ -32,14 +33,20 @@ APPLY_PLACES = ("keycluster.cluster.state_machine.apply", "keycluster.cluster.ke
 WRAPS = ((1, b"domain key 1, wrapped to the new member"),)
 
 
-@cache
-def older_release(folder: str | None) -> Release:
-    """Returns the release of the package in `folder`. For None, returns the current code without its newest version.
+def older_release(folder: str | None, *, seed: int = 0) -> Release:
+    """Returns the release of the package in `folder`. For None, returns the current code limited to an older region
+    version, which `seed` selects.
 
     Raises `SpecMalformed` if there is no such package.
     """
-    if folder is None:
-        return Release(Versions(KNOWN.oldest, max(FIRST, KNOWN.newest - 1)), THIS_RELEASE.apply_entry)
+    if folder is not None:
+        return _release_in(folder)
+    newest = random.Random(f"release/{seed}").randrange(KNOWN.oldest, KNOWN.newest)
+    return Release(Versions(KNOWN.oldest, newest), THIS_RELEASE.apply_entry)
+
+
+@cache
+def _release_in(folder: str) -> Release:
     if not Path(folder, PACKAGE, "cluster").is_dir():
         raise SpecMalformed(f"{folder} holds no package {PACKAGE}: give the folder of another checkout")
     with _importing_from(folder):

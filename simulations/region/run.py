@@ -140,7 +140,8 @@ def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:
             operations_per_s=drawn.plan.rate_per_s,
             faults=drawn.faults,
         )
-        template = template_of(drawn.shape, older_release(spec.before) if _is_upgraded(drawn.faults) else THIS_RELEASE)
+        release = older_release(spec.before, seed=spec.seed) if _is_upgraded(drawn.faults) else THIS_RELEASE
+        template = template_of(drawn.shape, release)
         forget_hits()
         this = _Run(spec, drawn, template, trace=trace, report=report)
         run_deterministically(this.run, seed=spec.seed)

@@ -24,7 +24,14 @@ from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.leases.messages import DIGEST_MAC_BYTES
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.commands import Outcome
-from keycluster.cluster.schema.records import MemberRole, Table, generation_row, load_members, region_version
+from keycluster.cluster.schema.records import (
+    MemberRole,
+    StateReader,
+    Table,
+    generation_row,
+    load_members,
+    region_version,
+)
 from keycluster.cluster.state_machine.apply_region import WITHOUT_WRAPS
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId, Term
 from keycluster.node.consensus.state_applier import Touched
@@ -145,6 +152,9 @@ class StateChecks:
         look_at_accounts(state, self.found)
         check_schedule(state, self.found)
         self.audit.look(self.nodes.values(), objects, state)
+
+    def _look_at_wraps(self, state: StateReader) -> None:
+        """Runs when the version may have risen. Later, retiring the first domain key would hide the rows."""
         wraps = len(state.scan(Table.WRAPS, prefix=generation_row(FIRST_GENERATION), limit=len(self.nodes)))
         if region_version(state) >= WITHOUT_WRAPS and wraps:
             self.found(_WRAPS, f"all nodes are upgraded, and the state still has {wraps} wrapped domain keys")
@@ -181,7 +191,10 @@ class StateChecks:
         self.on_rows(node, touched)
         self.key_stores.applied(entries, outcomes)
         if node.running is not None:
-            self.audit.applied(entries, outcomes, version=region_version(node.running.member.stores.state.view))
+            state = node.running.member.stores.state.view
+            self.audit.applied(entries, outcomes, version=region_version(state))
+            if any(table == Table.REGION for table, _ in touched):
+                self._look_at_wraps(state)
         self.secrecy.learn_rows(node, touched)
         for entry in entries:
             fact = _fact_of(entry)
