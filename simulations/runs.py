@@ -63,8 +63,8 @@ class RunSpec:
     faults: tuple[Fault, ...] | None = None
     """An explicit schedule, such as a shrunk one, to use instead of drawing one."""
     before: str | None = None
-    """The directory with a checkout of the release that upgrades start from. If None, they start from the current code
-    without its newest region version."""
+    """The directory with a checkout of the release that upgrades start from. If None, they start from the current code,
+    limited to an older region version."""
 
     def with_faults(self, faults: Iterable[Fault]) -> "RunSpec":
         return replace(self, faults=tuple(faults))

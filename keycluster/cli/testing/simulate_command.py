@@ -69,8 +69,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser.add_argument(
         "--before",
         metavar="DIR",
-        help="with --region: start upgrades from the release in this checkout (default: this release without its "
-        "newest region version)",
+        help="with --region: start upgrades from the release in this checkout (default: this release, limited to "
+        "an older region version)",
     )
     parser.add_argument(
         "--coverage", action="store_true", help="fail if a coverage mark or a kind of fault was never hit"
