@@ -154,7 +154,7 @@ class StateChecks:
         self.audit.look(self.nodes.values(), objects, state)
 
     def _look_at_wraps(self, state: StateReader) -> None:
-        """Runs when the version may have risen. Later, retiring the first domain key would hide the rows."""
+        """Checks that the upgrade deleted version 1's wrapped domain keys, before a rotation deletes them anyway."""
         wraps = len(state.scan(Table.WRAPS, prefix=generation_row(FIRST_GENERATION), limit=len(self.nodes)))
         if region_version(state) >= WITHOUT_WRAPS and wraps:
             self.found(_WRAPS, f"all nodes are upgraded, and the state still has {wraps} wrapped domain keys")
