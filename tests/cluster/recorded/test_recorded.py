@@ -4,9 +4,9 @@ All members of a region compare a hash of their state, and a region is upgraded 
 response is a format: error messages, the command class names in some of them, and the order of encoded or hashed
 fields. If these tests fail after code was moved or renamed, the code is wrong: a recording is never regenerated.
 
-`record.py` created the files in this directory, run at the release they are named after: 0.1.0 is commit 94b13db and
-0.2.0 is 73672c9. `scenario.py` wrote the long logs, and `short_logs.py` collected the others from a release's tests.
-`samples.py` has the requests, and `recording.py` describes the formats. Each new release adds its own files.
+`record.py` created the files in this directory, run at the release they are named after (`tests/support/released.py`).
+`scenario.py` wrote the long logs, and `short_logs.py` collected the others from a release's tests. `samples.py` has the
+requests, and `recording.py` describes the formats. Each new release adds its own files.
 """
 
 from pathlib import Path
@@ -46,7 +46,7 @@ def test_logs_of_a_releases_tests_come_to_the_same(path: Path) -> None:
     """Every outcome, and all rows at the end of each log."""
     differences = []
     for then in short_logs.read_short_logs(path):
-        now = short_logs.replay(then.test, then.entries)
+        now = short_logs.replay(then.test, then.entries, then.planted)
         for entry, was, is_now in zip(then.entries, then.outcomes, now.outcomes, strict=True):
             if was != is_now:
                 expected, found = from_difference(shown_outcome(was), shown_outcome(is_now))
