@@ -1,8 +1,8 @@
 """Records a release's results for a log and for requests, so that later releases can be compared with it:
 
-    python -m tests.cluster.recorded.record 0.1.0
+    python -m tests.cluster.recorded.record 0.3.0
 
-Run it on a clean checkout of the release, and commit the two new files. Existing recordings are never overwritten.
+Run it on a clean checkout of the release, and commit the new files. Existing recordings are never overwritten.
 """
 
 import argparse
@@ -12,16 +12,17 @@ from pathlib import Path
 
 import msgspec
 
-from tests.cluster.recorded.recording import REQUEST_TYPES, ask, replay
+from tests.cluster.recorded.identity_scenario import write_identity_log
+from tests.cluster.recorded.recording import REQUEST_TYPES, Step, ask, replay
 from tests.cluster.recorded.samples import SAMPLES
 from tests.cluster.recorded.scenario import write_log
 
 FOLDER = Path(__file__).parent
 
 
-def record_log(path: Path) -> None:
+def record_log(path: Path, steps: list[Step]) -> None:
     with tempfile.TemporaryDirectory() as folder:
-        recorded = replay(write_log(), Path(folder))
+        recorded = replay(steps, Path(folder))
     with path.open("xb") as file:
         file.write(gzip.compress(msgspec.json.encode(recorded), mtime=0))  # The same log gives the same file.
     print(f"{path.name}: {len(recorded.steps)} entries, {path.stat().st_size} bytes")
@@ -46,5 +47,6 @@ if __name__ == "__main__":
     parser = argparse.ArgumentParser(description="Records what this release does.")
     parser.add_argument("release", help="its version: 0.1.0")
     release = parser.parse_args().release
-    record_log(FOLDER / f"log-{release}.json.gz")
+    record_log(FOLDER / f"log-identities-{release}.json.gz", write_identity_log())
+    record_log(FOLDER / f"log-{release}.json.gz", write_log())
     record_requests(FOLDER / f"requests-{release}.json")
