@@ -5,8 +5,8 @@ An operator registers a service with an account of its own. Another account gran
 The role comes with the account's *AWS managed key* for this service, `alias/aws/SERVICE`, whose policy allows use only
 through the service.
 
-The id of an AWS managed key is a version 8 UUID, and all other key ids are version 4. Every record that names a key
-therefore also shows who manages it.
+An AWS managed key is the only key with a reserved alias. Its id is a version 8 UUID, which a node generates for no
+other key, so audit records identify it too.
 
 Source: IAM User Guide, "Service-linked roles"; AWS KMS developer guide, "AWS managed keys". The key's policy follows
 one recorded from AWS.
@@ -19,7 +19,7 @@ from typing import Final
 from keycluster.cluster.policies import LINKED_PATH, NamedIdentity
 from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE
 from keycluster.cluster.schema.limits import RESERVED_ALIAS_PREFIX
-from keycluster.cluster.schema.records import Record, StateReader, Table, load, region_version
+from keycluster.cluster.schema.records import KeyRecord, Record, StateReader, Table, load, region_version
 from keycluster.cluster.types import AccountId, ClusterTime
 
 SINCE: Final = 2
@@ -31,7 +31,7 @@ DOMAIN: Final = ".amazonaws.com"
 ROLE_PREFIX: Final = "AWSServiceRoleFor"
 ROTATION_DAYS: Final = 365
 MANAGED_VERSION: Final = 8
-_VERSION_PLACE: Final = 14
+_MANAGED_ID: Final = re.compile(r"[0-9a-f]{8}-[0-9a-f]{4}-8[0-9a-f]{3}-[0-9a-f]{4}-[0-9a-f]{12}")
 
 
 class ServiceRecord(Record, frozen=True):
@@ -78,9 +78,14 @@ def managed_alias(name: str) -> str:
     return RESERVED_ALIAS_PREFIX + name
 
 
+def key_manager(key: KeyRecord) -> str:
+    """Returns AWS's `KeyManager`. It doesn't depend on the key's id, which may be random or chosen in a seed file."""
+    return "AWS" if any(alias.startswith(RESERVED_ALIAS_PREFIX) for alias in key.aliases) else "CUSTOMER"
+
+
 def is_managed(key_id: str) -> bool:
-    """Whether this is the id of an AWS managed key."""
-    return key_id[_VERSION_PLACE : _VERSION_PLACE + 1] == str(MANAGED_VERSION)
+    """Whether the whole id has the format of an AWS managed key's. With the key's record, use `key_manager`."""
+    return _MANAGED_ID.fullmatch(key_id) is not None
 
 
 def trust_policy(name: str) -> str:

@@ -41,7 +41,7 @@ from keycluster.cluster.state_machine.apply_grants import leave_grants
 from keycluster.cluster.state_machine.apply_imports import rotate_to_pending
 from keycluster.cluster.state_machine.apply_key_stores import accept_store_key, release_store_key
 from keycluster.cluster.state_machine.apply_policies import policy_fields
-from keycluster.cluster.state_machine.describe import days_from, key_metadata, unix_seconds
+from keycluster.cluster.state_machine.describe import days_from, new_key_metadata, unix_seconds
 from keycluster.cluster.state_machine.key_material import hold
 from keycluster.cluster.state_machine.multi_region.calls import check_primary
 from keycluster.cluster.state_machine.timekeeping import destruction_held
@@ -77,7 +77,9 @@ def create_key(transition: Transition, body: commands.CreateKey) -> operations.C
             caller.account,
             body.custom_key_store_id,
         ):  # A late retry, whose stored outcome has expired. The key id is derived from the request.
-            return operations.CreateKeyResponse(key_metadata=key_metadata(known, transition.region, transition.state))
+            return operations.CreateKeyResponse(
+                key_metadata=new_key_metadata(known, transition.region, transition.state)
+            )
         raise AlreadyExistsException("The command's key id is taken")
     key = KeyRecord(
         key_id=body.key_id,
@@ -98,7 +100,7 @@ def create_key(transition: Transition, body: commands.CreateKey) -> operations.C
     )
     transition.put_key(key, replacing=None)
     transition.state.put(Table.ACCOUNT_KEYS, account_key_row(key.account, key.key_id), EMPTY_ROW)
-    return operations.CreateKeyResponse(key_metadata=key_metadata(key, transition.region, transition.state))
+    return operations.CreateKeyResponse(key_metadata=new_key_metadata(key, transition.region, transition.state))
 
 
 def _new_primary(transition: Transition, body: commands.CreateKey) -> MultiRegion:

@@ -4,7 +4,7 @@ All of a service's access to an account depends on its service-linked role. When
 become invalid at every node. The AWS managed key is kept, because data encrypted under it still exists.
 """
 
-from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN, UUID_PATTERN
+from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
 from keycluster.cluster.policies import LINKED_PATH
 from keycluster.cluster.schema import service_commands as commands
 from keycluster.cluster.schema.identities import HOUR_S, IdentityKind, RoleRecord, load_role, role_arn, role_row
@@ -111,7 +111,7 @@ def _create_managed_key(transition: Transition, body: commands.CreateServiceLink
     with other accounts, which must not learn that it exists.
     """
     state, region, account = transition.state, transition.region, transition.caller.account
-    if UUID_PATTERN.fullmatch(body.key_id) is None or not is_managed(body.key_id):
+    if not is_managed(body.key_id):
         raise ValidationException("The command's key id is malformed")
     if load_key(state, body.key_id) is not None:
         raise AlreadyExistsException("The command's key id is taken")

@@ -11,7 +11,7 @@ from keycluster.cluster.schema.key_stores import load_key_store, state_of
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.multi_region import key_type
 from keycluster.cluster.schema.records import KeyRecord, KeyState, RegionRecord, StateReader, applied_time
-from keycluster.cluster.schema.services import is_managed
+from keycluster.cluster.schema.services import key_manager
 from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire.operations import KeyMetadata, MultiRegionConfiguration, MultiRegionKey, UnixSeconds
 
@@ -69,7 +69,7 @@ def key_metadata(
         origin=key.origin,
         custom_key_store_id=key.custom_key_store_id or None,
         cloud_hsm_cluster_id=None if store is None else store.cluster_id,
-        key_manager="AWS" if is_managed(key.key_id) else "CUSTOMER",
+        key_manager=key_manager(key),
         customer_master_key_spec=key.spec,
         key_spec=key.spec,
         encryption_algorithms=algorithms_of(key, key_specs.ENCRYPT_DECRYPT),
@@ -82,6 +82,16 @@ def key_metadata(
         pending_deletion_window_in_days=_waiting_window(key),
         current_key_material_id=current_material_id(key),
     )
+
+
+def new_key_metadata(key: KeyRecord, region: RegionRecord, state: StateReader) -> KeyMetadata:
+    """The metadata that `apply` returns for a new key or replica.
+
+    Before version 4, one character of the id decides `KeyManager`. That is wrong for one multi-Region key in 16, but
+    all members must store the same outcome.
+    """
+    metadata = key_metadata(key, region, state)
+    return replace(metadata, key_manager="AWS") if region.version < 4 and key.key_id[14] == "8" else metadata
 
 
 def _multi_region_configuration(key: KeyRecord, region: RegionRecord) -> MultiRegionConfiguration | None:

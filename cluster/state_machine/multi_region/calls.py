@@ -23,7 +23,7 @@ from keycluster.cluster.schema.records import (
     ReplicaOffer,
     load_key,
 )
-from keycluster.cluster.state_machine.describe import key_metadata
+from keycluster.cluster.state_machine.describe import new_key_metadata
 from keycluster.cluster.state_machine.multi_region.settle import (
     shared_of,
     with_config,
@@ -84,7 +84,7 @@ def replicate_key(transition: Transition, body: commands.ReplicateKey) -> operat
         read_new_policy(body.policy, PolicyKind.KEY, transition.version)
     offered = RelatedKey(region, offer=offer, offered_at=shared_of(primary).config.revision)
     transition.put_key(with_related(primary, offered), replacing=key)
-    metadata = key_metadata(replica, replace(transition.region, region=region), transition.state)
+    metadata = new_key_metadata(replica, replace(transition.region, region=region), transition.state)
     return operations.ReplicateKeyResponse(
         replica_key_metadata=replace(metadata, expiration_model=None, valid_to=None),
         replica_policy=body.policy or default_policy(key.account, transition.region.partition),

@@ -92,7 +92,9 @@ class Lifecycle:
             case "CreateKey":
                 self.created = event.event_time
                 metadata = None if shown is None else shown.key_metadata
-                self.is_managed |= metadata is not None and metadata.key_manager == _MANAGED
+                # No multi-Region key is AWS managed, although region version 3 records some as such.
+                if metadata is not None and not metadata.key_id.startswith("mrk-"):
+                    self.is_managed |= metadata.key_manager == _MANAGED
             case "RotateKeyOnDemand":
                 self.rotated.append(event.event_time)
             case "RotateKey":
@@ -149,7 +151,6 @@ class KeyHistory:
     """All writes that determine whether a key is billed, including those that a restore undid."""
 
     events: list[Event] = field(default_factory=list)
-    is_managed: bool = False
 
     def note(self, event: Event) -> None:
         """Adds a successful write in `EVENTS` or `REPLAY`. Writes may come in any order."""
@@ -185,7 +186,7 @@ class KeyHistory:
         events = self.events
         if count < len(restores):
             events = [event for event in events if not is_after(event, restores[count])]
-        life = Lifecycle(is_managed=self.is_managed)
+        life = Lifecycle()
         for event in sorted(history_after(restores[:count], events), key=lambda event: event.write_time):
             life.note(event)
         return None if life.created is None and self.created is not None else life

@@ -16,9 +16,8 @@ import msgspec
 
 from keycluster.cluster.authorisation.authorise import is_root_by_default
 from keycluster.cluster.authorisation.resolve import key_arn
-from keycluster.cluster.schema.limits import ALIAS_PREFIX
+from keycluster.cluster.schema.limits import ALIAS_PREFIX, RESERVED_ALIAS_PREFIX
 from keycluster.cluster.schema.records import EXTERNAL, KeyRecord, KeyState, Table, account_key_row, load_key
-from keycluster.cluster.schema.services import is_managed
 from keycluster.cluster.state_machine.describe import key_metadata
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.access import FoundKey, KeySummary, SearchKeysRequest, SearchKeysResponse
@@ -137,6 +136,8 @@ def _prefilter(request: SearchKeysRequest, *, lists_aliases: bool) -> Callable[[
     marks = [mark.encode() for mark in (request.origin, request.custom_key_store_id) if mark]
     if request.key_state is not None:
         marks.append(_STATE_MARKS.get(request.key_state, _MULTI_REGION_MARK).encode())
+    if request.key_manager == "AWS":
+        marks.append(RESERVED_ALIAS_PREFIX.encode())
     if request.tag_key is not None:
         parts = (part for part in (request.tag_key, request.tag_value) if part is not None)
         marks.append(_PAIR + b"".join(map(msgspec.msgpack.encode, parts)))
@@ -147,8 +148,6 @@ def _prefilter(request: SearchKeysRequest, *, lists_aliases: bool) -> Callable[[
     def keep(rows: list[_Row]) -> list[_Row]:
         for mark in marks:
             rows = [row for row in rows if mark in row[1]]
-        if request.key_manager is not None:
-            rows = [row for row in rows if is_managed(row[0].decode()) == (request.key_manager == "AWS")]
         if text:
             rows = [
                 row

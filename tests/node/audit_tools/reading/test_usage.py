@@ -92,6 +92,14 @@ def test_managed_keys_are_free(tmp_path: Path) -> None:
     assert [key.key.key_id for key in usage.keys] == [own]
 
 
+def test_multi_region_keys_are_billed_although_recorded_as_managed(tmp_path: Path) -> None:
+    """Region version 3 records this id with the wrong manager."""
+    key = "mrk-" + "8" * 32
+    shown = {"keyMetadata": {"arn": arn(key), "keyId": key, "keyManager": "AWS"}}
+    deliver(tmp_path, [record(1, "2026-10-05T10:00", "CreateKey", parameters=(None,) * 11, shown=shown)])
+    assert used(tmp_path).key_hours == MONTH.hours
+
+
 def test_keys_count_by_their_whole_lives(tmp_path: Path) -> None:
     """The relevant records may be in other months."""
     made = {"keyMetadata": {"arn": arn("made"), "keyId": "made", "keyManager": "CUSTOMER"}}
