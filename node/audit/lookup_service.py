@@ -5,6 +5,7 @@ searches, a page at a time, and accounts take turns. A report reads all of an ac
 background by a process of its own, and cached. Callers get the cached report while a newer one is computed.
 """
 
+import math
 import os
 import zlib
 from collections.abc import Callable
@@ -100,7 +101,6 @@ class _Report:
     size: int = _ENTRY_BYTES
     computed_at: float | None = None
     failure: Failed | None = None
-    fresh_until: float = float("-inf")
     running: trio.Event | None = None
     """Set when the computation ends. None if there is none."""
     progress: Progress = field(default_factory=lambda: Progress(0, 0))
@@ -125,6 +125,8 @@ class TrailLookup:
         self._locks = WeakValueDictionary[tuple[str, str], trio.Lock]()
         self._reports: dict[tuple[str, type], _Report] = {}
         """By account and kind, least recently used first."""
+        self._paused_until: dict[tuple[str, type], float] = {}
+        """The earliest start of the next report, by account and kind. It outlasts a replaced or evicted report."""
         self._report_slots = trio.Semaphore(REPORTS_AT_ONCE)
 
     async def ask(self, question: bytes) -> bytes:
@@ -197,38 +199,33 @@ class TrailLookup:
         own_files_only = self._own_files_only()
         if isinstance(question, Verify) and own_files_only:  # Other nodes' files would be reported as missing.
             raise OperationNotPermittedException(OWN_FILES_TEXT)
-        report = self._cached(question)
+        name, days = (question.account, type(question)), _days_of(question)
+        report = self._reports[name] = self._reports.pop(name, None) or _Report(days)
         may_refresh = isinstance(question, Verify) or question.may_refresh
-        if may_refresh and report.running is None and trio.current_time() >= report.fresh_until:
+        if may_refresh and report.running is None and trio.current_time() >= self._paused_until.get(name, -math.inf):
             if sum(other.running is not None for other in self._reports.values()) >= REPORTS_WAITING_MAX:
                 raise ThrottlingException("Too many audit reports are waiting at this node.")
+            if report.days != days:
+                report = self._reports[name] = _Report(days)
             report.running, report.progress = trio.Event(), Progress(0, 0)
             self._send_report.send_nowait((question, report))
         if may_refresh and report.running is not None:
             with trio.move_on_after(REPORT_WAIT_S):
                 await report.running.wait()
-        is_asked_for = report.days == _days_of(question)
+        is_asked_for = report.days == days
         if report.failure is not None and report.running is None and is_asked_for:
             raise _error_of(report.failure)
+        progress = report.progress if is_asked_for else Progress(0, 0)
         status = ReportStatus(
             node=self._config.node,
             computed_at=report.computed_at if is_asked_for else None,
-            is_running=report.running is not None or not is_asked_for,
-            files_read=report.progress.files_read,
-            files_total=report.progress.files_total,
+            is_running=report.running is not None or report.computed_at is None or not is_asked_for,
+            files_read=progress.files_read,
+            files_total=progress.files_total,
             own_files_only=own_files_only,
         )
         names = question.parts if isinstance(question, CountUsage) else (VERIFICATION,) if is_asked_for else ()
         return ReportParts(status, {name: report.parts[name] for name in names if name in report.parts})
-
-    def _cached(self, question: CountUsage | Verify) -> _Report:
-        """Returns the account's report of this kind. One for other days is replaced, unless it is being computed."""
-        name, days = (question.account, type(question)), _days_of(question)
-        report = self._reports.pop(name, None)
-        if report is None or (report.days != days and report.running is None):
-            report = _Report(days)
-        self._reports[name] = report
-        return report
 
     async def _refresh(self, question: CountUsage | Verify, report: _Report) -> None:
         try:
@@ -236,7 +233,9 @@ class TrailLookup:
                 begun = trio.current_time()
                 outcome = await self._compute(question, report)
             ended = trio.current_time()
-            report.fresh_until = ended + max(FRESH_S_MIN, FRESH_FACTOR * (ended - begun))
+            pause = max(FRESH_S_MIN, FRESH_FACTOR * (ended - begun))
+            self._paused_until = {name: until for name, until in self._paused_until.items() if until > ended}
+            self._paused_until[question.account, type(question)] = ended + pause
             if isinstance(outcome, Failed):
                 log.warning("an audit report failed", account=question.account, why=outcome.detail or outcome.message)
                 report.failure, report.parts, report.computed_at = outcome, {}, None

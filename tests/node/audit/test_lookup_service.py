@@ -12,7 +12,7 @@ from keycluster.cluster.environment import HelperFailed
 from keycluster.cluster.wire.errors import KMSInternalException, OperationNotPermittedException
 from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse
 from keycluster.node.audit import lookup_messages as messages
-from keycluster.node.audit.lookup_service import IDLE_S, ReportParts, TrailLookup
+from keycluster.node.audit.lookup_service import FRESH_S_MIN, IDLE_S, ReportParts, TrailLookup
 from keycluster.node.config import AuditConfig
 
 
@@ -104,3 +104,23 @@ async def test_polling_gets_the_cached_report_and_recomputes_it_rarely(autojump_
     assert helpers.accounts == ["a", "a", "b"]
     assert (seen[0], seen[10], seen[-1] > 0, None in seen[10:]) == (None, 0, True, False)
     assert msgspec.msgpack.decode(other, type=ReportParts).status.computed_at is None
+
+
+@pytest.mark.parametrize("cache_bytes", [1 << 20, 0], ids=["cached", "evicted"])
+async def test_neither_other_days_nor_eviction_shortens_the_pause(autojump_clock, monkeypatch, cache_bytes):
+    monkeypatch.setattr("keycluster.node.audit.lookup_service.CACHE_BYTES_MAX", cache_bytes)
+
+    async def status(account, days):
+        answer = await ask(messages.Verify(account, float(days), days, None, None))
+        return msgspec.msgpack.decode(answer, type=ReportParts).status
+
+    async with running() as (helpers, ask):
+        assert (await status("a", 1)).computed_at == 1
+        await status("b", 1)
+        for days in (2, 1, 2, 1):
+            found = await status("a", days)
+            is_cached = days == 1 and cache_bytes > 0
+            assert (found.computed_at, found.is_running) == ((1, False) if is_cached else (None, True))
+        assert helpers.accounts == ["a", "b"]
+        await trio.sleep(FRESH_S_MIN)
+        assert (await status("a", 2)).computed_at == 2
