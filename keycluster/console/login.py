@@ -3,7 +3,9 @@
 import math
 import re
 import secrets
-from collections.abc import Awaitable, Callable
+from collections import defaultdict
+from collections.abc import Awaitable, Callable, Iterator
+from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
@@ -47,11 +49,16 @@ def local_path(wanted: str) -> str:
     return wanted if LOCAL_PATH.fullmatch(wanted) else "/"
 
 
+class _TooManyAttempts(Exception):
+    pass
+
+
 class Login:
     def __init__(self, settings: Settings, sessions: Sessions) -> None:
         self._settings = settings
         self._sessions = sessions
-        self._limit = LoginLimit()
+        self._limits = defaultdict[str, LoginLimit](LoginLimit)
+        self._log_limits = defaultdict[Attempt, LoginLimit](LoginLimit)
         self._links: dict[bytes, Credentials] = {}
         self._oidc = None if settings.oidc is None else OidcClient(settings.oidc, settings.url)
 
@@ -96,13 +103,24 @@ class Login:
         set_cookie(response, self._settings, "login", token, FORM_COOKIE_S)
         return response
 
+    @contextmanager
+    def _limited(self, request: Request, step: str) -> Iterator[None]:
+        """Runs a call to the region or the provider under the step's own rate limit. An exception is a failure.
+
+        Any site can make a browser send requests here. So a step first checks its fields and its CSRF token or state:
+        failures that were counted before that would let another site lock the login.
+        """
+        limit, source = self._limits[step], _source_of(request)
+        if not limit.admit(source, system.machine_seconds()):
+            raise _TooManyAttempts
+        yield
+        limit.refund(source)
+
     async def _attempt(self, attempt: Attempt, request: Request) -> Response:
-        """Runs a login step under the rate limit. If it fails, shows the form with the reason."""
+        """Runs a login step. If it fails, shows the form with the reason."""
         if request.method == "HEAD":  # A link checker must not use up a link.
             return Response()
-        source, fields = request.client.host if request.client else "", Fields()
-        if not self._limit.admit(source, system.machine_seconds()):
-            return self._form(request, fields, TOO_MANY_ATTEMPTS)
+        source, fields = _source_of(request), Fields()
         result: Response | Failure = TOO_SLOW
         try:
             with trio.move_on_after(ATTEMPT_S_MAX):
@@ -111,6 +129,8 @@ class Login:
                     await read_form(request, FORM_BYTES_MAX) if is_form else parse_fields(request.scope["query_string"])
                 )
                 result = await attempt(request, fields)
+        except _TooManyAttempts:
+            result = TOO_MANY_ATTEMPTS
         except (errors.UnrecognizedClientException, errors.InvalidSignatureException):
             result = WRONG_KEY
         except (errors.KeyclusterError, BadInput) as error:
@@ -122,9 +142,9 @@ class Login:
         except ClientDisconnect:
             return Response(status_code=400)
         if isinstance(result, Failure):
-            _log.warning("login failed", source=source, reason=result.message)
+            if self._log_limits[attempt].admit(source, system.machine_seconds()):
+                _log.warning("login failed", source=source, reason=result.message)
             return self._form(request, fields, result)
-        self._limit.refund(source)
         return result
 
     async def _with_access_key(self, request: Request, form: Fields) -> Response | Failure:
@@ -134,20 +154,21 @@ class Login:
         if not re.fullmatch(r"[!-~]{1,128}", credentials.access_key_id):
             return WRONG_KEY
         response = RedirectResponse(local_path(form.text("next")), 303)
-        return await self._start_session(request, response, self._region(form), credentials)
+        with self._limited(request, "access key"):
+            return await self._start_session(request, response, self._region(form), credentials)
 
     async def _with_link(self, request: Request, query: Fields) -> Response | Failure:
+        """Has no rate limit: the code is too long to guess, and a wrong one causes no call."""
         if (credentials := self._links.pop(digest(query.text("code")), None)) is None:
             return SPENT_LINK
         return await self._start_session(request, _continue_to("/"), self._region(query), credentials)
 
     async def _to_provider(self, oidc: OidcClient, request: Request, query: Fields) -> Response:
         roles = self._settings.oidc.roles if self._settings.oidc else ()
-        location, cookie = await oidc.begin(
-            role=query.choice("role", roles, roles[0]),
-            region=self._region(query).name,
-            next_path=local_path(query.text("next")),
-        )
+        role, region = query.choice("role", roles, roles[0]), self._region(query).name
+        next_path = local_path(query.text("next"))
+        with self._limited(request, "discovery"):
+            location, cookie = await oidc.begin(role=role, region=region, next_path=next_path)
         response = RedirectResponse(location, 303)
         set_cookie(response, self._settings, "oidc", cookie, LOGIN_S_MAX, cross_site=True)
         return response
@@ -156,10 +177,11 @@ class Login:
         cookie = self._cookie(request, "oidc")
         pending = oidc.check_callback(query, cookie)
         region = self._region(Fields([("region", pending.region)]))
-        assumed = await oidc.finish(query.text("code"), cookie, pending.role, region)
         response = _continue_to(pending.next)
         set_cookie(response, self._settings, "oidc", "", 0, cross_site=True)
-        return await self._start_session(request, response, region, assumed.credentials, until=assumed.expires)
+        with self._limited(request, "identity token"):
+            assumed = await oidc.finish(query.text("code"), cookie, pending.role, region)
+            return await self._start_session(request, response, region, assumed.credentials, until=assumed.expires)
 
     async def _start_session(
         self,
@@ -174,8 +196,7 @@ class Login:
         token = await self._sessions.open(region, credentials, until=until)
         await self._sessions.close(self._cookie(request, "session"))
         # The audit trail has the console's address as the source, so this line links it to the browser's.
-        source = request.client.host if request.client else ""
-        _log.info("login", source=source, region=region.name, access_key_id=credentials.access_key_id)
+        _log.info("login", source=_source_of(request), region=region.name, access_key_id=credentials.access_key_id)
         set_cookie(response, self._settings, "session", token, self._settings.session_s)
         return response
 
@@ -204,6 +225,10 @@ class Login:
 
     def _cookie(self, request: Request, purpose: str) -> str:
         return request.cookies.get(self._settings.cookie_name(purpose), "")
+
+
+def _source_of(request: Request) -> str:
+    return request.client.host if request.client else ""
 
 
 def _continue_to(path: str) -> Response:

@@ -5,6 +5,7 @@ import re
 import httpx
 import pytest
 
+from keycluster.console.login_limit import FAILURES_MAX
 from keycluster.console.settings import OidcSettings
 from tests.support.console.provider import CLIENT_ID, running_provider, trusting_role
 from tests.support.console.site import console_site
@@ -77,3 +78,21 @@ def test_a_callback_works_only_in_the_browser_that_started_the_login(sso):
 
 def test_only_a_configured_role_can_be_chosen(sso):
     assert "Role must be one of" in sso.browser().get("/login/oidc", role="arn:aws:iam::123456789012:role/admin").text
+
+
+def test_requests_that_another_site_can_cause_lock_no_login(sso):
+    browser = sso.browser()
+    for _ in range(FAILURES_MAX):
+        for path in ("link?code=x", "link?code=%ff", "oidc?role=x", "oidc?region=x", "oidc/callback?state=x&code=x"):
+            browser.http.get(f"/login/{path}")
+        browser.http.post("/login", data={"access_key_id": "x"})
+    assert "assumed-role/officer" in browser.get("/login/oidc", next="/overview/account").follow("Continue").text
+    assert sso.log_in(sso.operator.root).get("/").path == "/"
+
+
+def test_refused_tokens_are_limited_and_do_not_lock_access_keys(sso, provider, monkeypatch):
+    """Another site can send a browser through the provider again and again."""
+    monkeypatch.setattr(provider, "claims", {"sub": "bob"})
+    monkeypatch.setattr("keycluster.console.login_limit.FAILURES_MAX", 2)
+    assert [sso.browser().get("/login/oidc").status for _ in range(3)][-1] == 429
+    assert sso.log_in(sso.operator.root).get("/").path == "/"

@@ -126,7 +126,7 @@ def test_failed_logins_are_limited(site, monkeypatch):
     monkeypatch.setattr("keycluster.console.login_limit.WINDOW_S", 3600)
     with console_site(site.region) as own:
         browser = own.browser()
-        statuses = [browser.get("/login/link", code="wrong").status for _ in range(FAILURES_MAX + 1)]
+        statuses = [try_key(browser, "AKIA" + "A" * 16, "wrong").status for _ in range(FAILURES_MAX + 1)]
     assert statuses == [401] * FAILURES_MAX + [429]
 
 
