@@ -8,7 +8,7 @@ INSTALLED := $(VENV)/.installed
 # Tests start hundreds of processes. Where this is set, each of them compiles the package again.
 unexport PYTHONDONTWRITEBYTECODE
 
-.PHONY: demo test test-all test-compiled test-integrations test-full wheels sim lint api lock programs softhsm prometheus clean
+.PHONY: demo test test-slow test-all test-compiled test-integrations test-full wheels sim lint api lock programs softhsm prometheus clean
 
 demo: $(INSTALLED)
 	@$(BIN)/python -m keycluster.cli.demo
@@ -20,6 +20,10 @@ PYTEST = $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope
 # Unit and property tests, and one end-to-end test of each feature. Must stay under five minutes on two cores.
 test: $(INSTALLED)
 	$(PYTEST) -m "not slow"
+
+# The tests that `make test` leaves out.
+test-slow: $(INSTALLED)
+	$(PYTEST) -m slow
 
 test-all: $(INSTALLED)
 	$(PYTEST)
