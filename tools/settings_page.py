@@ -37,6 +37,13 @@ RELEASED: Final[dict[str, dict[str, str]]] = {
         "link.listen link.advertised link.connections_max kmip.listen kmip.advertised kmip.connections_max "
         "kmip.active_keys_of limits.uses_per_second limits.log_bytes",
     },
+    "0.3.0": {
+        NODE: "seal.name seal.command seal.module seal.token seal.key seal.pin_file seal.endpoints seal.region "
+        "seal.url seal.variables seal.timeout_seconds aws.certificate aws.private_key aws.names aws.proxies "
+        "aws.drain_seconds audit.prices",
+        HSM: "seal.name seal.command seal.module seal.key seal.pin_file seal.endpoints seal.region seal.url "
+        "seal.variables seal.timeout_seconds metrics.listen metrics.tls metrics.connections_max",
+    },
 }
 """The settings that each release added. None may be removed, because later releases must accept older files."""
 NEXT: Final = "next"

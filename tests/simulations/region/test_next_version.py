@@ -30,7 +30,7 @@ def test_region_is_upgraded_to_a_version_with_new_forms(kinds: tuple[FaultKind, 
     with package_copy() as before, package_copy(before) as after:
         apply_patch("next_version", PATCH, after)
         first = RunSpec(Simulator.REGION, 1, Simulator.REGION.time_ns, kinds=kinds, before=str(before))
-        reports = run_seeds("version 4", first, after, count=seeds)
+        reports = run_seeds("the next version", first, after, count=seeds)
     assert [failure for report in reports for failure in report["failures"]] == []
     assert len(reports) == seeds
     upgraded = [report for report in reports if "upgrade" in report["faults"]]
