@@ -6,14 +6,15 @@ from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import Values, named_values, request_tags
 from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, PolicyKind, Reason
+from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.identities import RoleRecord
 from keycluster.cluster.schema.sessions import SessionTermsRecord
 
 TAG_SESSION: Final = "sts:TagSession"
 
 
-def trust_policy_of(role: RoleRecord) -> Policy:
-    return compiled(role.trust_policy, PolicyKind.TRUST, role.trusted)
+def trust_policy_of(role: RoleRecord, budget: Budget) -> Policy:
+    return compiled(role.account, role.trust_policy, PolicyKind.TRUST, budget, unique_ids=role.trusted)
 
 
 def values_of_assuming(role: RoleRecord | None, session: str, external_id: str, asked: SessionTermsRecord) -> Values:
@@ -40,7 +41,7 @@ def judge_on_role(
     question = subject.request(action, arn, account, context)
     if role is None:
         return question, Decision(False, Reason.NO_RESOURCE_POLICY)
-    policy = trust_policy_of(role)
+    policy = trust_policy_of(role, subject.budget)
     verdict = subject.decide(question, policy)
     if verdict.allowed and has_tags:
         tagging = subject.request(TAG_SESSION, arn, account, context)

@@ -2,7 +2,7 @@
 
     wanted = use("kms:Decrypt", encryption_context)
     grant = partial(allowing_grant, partial(grantee_in, state), key_id, principal, wanted)
-    decision = decide(request, resource_policy=key_policy, identity_policies=policies, grant=grant)
+    decision = decide(request, meter, resource_policy=key_policy, identity_policies=policies, grant=grant)
 
 Request servers use the cache `GrantCache` instead of `grantee_in`.
 

@@ -17,6 +17,7 @@ from typing import Any, Final
 
 from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import Policy, PolicyKind
+from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.limits import check_policy_size
 from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.types import AccountId
@@ -48,17 +49,17 @@ def default_policy(account: AccountId, partition: str) -> str:
     )
 
 
-def policy_of(key: KeyRecord, partition: str) -> Policy:
+def policy_of(key: KeyRecord, partition: str, budget: Budget) -> Policy:
     """Returns the key's compiled policy.
 
     A policy stored by version 1 is equivalent to the default policy, even if the current, stricter parser rejects it.
     """
     if key.policy is not None:
         try:
-            return compiled(key.policy, PolicyKind.KEY, key.policy_names)
+            return compiled(key.account, key.policy, PolicyKind.KEY, budget, unique_ids=key.policy_names)
         except MalformedPolicyDocumentException:
             check_policy(key.policy, key.account, partition)
-    return compiled(default_policy(key.account, partition), PolicyKind.KEY)
+    return compiled(key.account, default_policy(key.account, partition), PolicyKind.KEY, budget)
 
 
 def check_policy(policy: str, account: AccountId, partition: str) -> None:

@@ -4,8 +4,9 @@ Everything here is derived from applied rows, so all nodes get the same result.
 """
 
 from collections.abc import Callable
+from contextlib import suppress
 from dataclasses import dataclass
-from functools import lru_cache
+from functools import lru_cache, partial
 from typing import Final
 
 from keycluster.cluster.authorisation.principal_policies import (
@@ -16,9 +17,8 @@ from keycluster.cluster.authorisation.principal_policies import (
     load_session_policies,
 )
 from keycluster.cluster.authorisation.stored_policies import (
-    PRINCIPAL_READ_STEPS_MAX,
-    identity_policies,
-    metered_policies,
+    NotCompiledYet,
+    PrincipalCompiler,
 )
 from keycluster.cluster.policies import (
     AccessRequest,
@@ -33,7 +33,7 @@ from keycluster.cluster.policies import (
     session,
     user,
 )
-from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBudget
+from keycluster.cluster.policies.budget import Budget, OverBudget
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.decision import LimitKind
 from keycluster.cluster.schema.identities import RoleRecord, Tags, UserRecord, issuer_name, owner_of, role_arn, user_arn
@@ -51,10 +51,9 @@ class Subject:
     """A caller's principal, together with the policies and tags that apply to it."""
 
     principal: Principal
+    budget: Budget
     policies: tuple[Policy, ...] = ()
     """The identity policies of the user and its groups, or of the session's role."""
-    steps_max: int = DECISION_STEPS_MAX
-    """The limit on the work of each policy decision, in steps (`policies/budget.py`)."""
     limits: tuple[Limit, ...] = ()
     tags: Tags = ()
     """The tags of the user or role, followed by the session's tags, which override them."""
@@ -67,7 +66,7 @@ class Subject:
         """Returns a request by this principal. Its tags are added to the condition values of `context`."""
         if self.tags:
             context = _with_tags(self.tags, context)
-        return AccessRequest(self.principal, action, resource, account, context, self.steps_max)
+        return AccessRequest(self.principal, action, resource, account, context, self.budget.decision_steps_max)
 
     def decide(
         self, question: AccessRequest, resource_policy: Policy | None, grant: Callable[[], str] | None = None
@@ -78,7 +77,12 @@ class Subject:
         if self.has_session_token and question.action.startswith("iam:"):
             return Decision(False, Reason.NOT_FOR_IAM)
         return decide(
-            question, resource_policy=resource_policy, identity_policies=self.policies, limits=self.limits, grant=grant
+            question,
+            self.budget.for_decision(),
+            resource_policy=resource_policy,
+            identity_policies=self.policies,
+            limits=self.limits,
+            grant=grant,
         )
 
 
@@ -87,13 +91,11 @@ def _with_tags(tags: Tags, otherwise: Context) -> Context:
     return lambda name, part: by_key.get(part, ()) if name == "aws:PrincipalTag" else otherwise(name, part)
 
 
-def subject_of(
-    state: StateReader, partition: str, access_key: AccessKeyRecord, steps_max: int = DECISION_STEPS_MAX
-) -> Subject | None:
+def subject_of(state: StateReader, partition: str, access_key: AccessKeyRecord, budget: Budget) -> Subject | None:
     """Returns the subject that the access key acts for, or None if its user or role is deleted."""
     has_session_token = bool(access_key.expires) and not is_role_session(access_key)
     if not access_key.identity:
-        return Subject(root(access_key.account, partition), (), steps_max, has_session_token=has_session_token)
+        return Subject(root(access_key.account, partition), budget, has_session_token=has_session_token)
     owner = owner_of(state, access_key)
     if owner is None:
         return None
@@ -101,7 +103,7 @@ def subject_of(
         principal_for(owner, partition, access_key.principal),
         load_identity_policies(state, owner),
         load_session_policies(state, owner.account, load_session_terms(state, access_key)),
-        steps_max=steps_max,
+        budget=budget,
         has_session_token=has_session_token,
     )
 
@@ -111,22 +113,44 @@ def compile_subject(
     of_identity: IdentityPolicies,
     of_session: SessionPolicies = NO_SESSION_POLICIES,
     *,
-    steps_max: int = DECISION_STEPS_MAX,
+    budget: Budget,
     has_session_token: bool = False,
 ) -> Subject:
-    """Compiles a principal's policies, or takes them from the cache of compiled policies."""
+    """Compiles a principal's policies, or takes them from the cache of compiled policies.
+
+    On the event loop, raises NotCompiledYet if too many of them aren't cached.
+    """
     if of_session.is_incomplete:
-        return Subject(principal, (), steps_max, barred=Reason.SESSION_POLICY_DELETED)
-    reading = Meter(PRINCIPAL_READ_STEPS_MAX)
-    boundary = () if of_identity.boundary is None else (of_identity.boundary,)
-    limiting = (LimitKind.BOUNDARY, boundary), (LimitKind.SESSION, of_session.policies)
+        return Subject(principal, budget, barred=Reason.SESSION_POLICY_DELETED)
+    compiler = PrincipalCompiler(budget)
     try:
-        shared = metered_policies(of_identity.shared, reading)
-        limits = tuple(Limit(kind, metered_policies(records, reading)) for kind, records in limiting if records)
+        policies, limits = _compile(compiler, principal.account, of_identity, of_session)
     except OverBudget:
-        return Subject(principal, (), steps_max, barred=Reason.TOO_MANY_POLICIES)
-    policies, tags = identity_policies(of_identity.inline) + shared, of_identity.tags + of_session.tags
-    return Subject(principal, policies, steps_max, limits, tags, has_session_token=has_session_token)
+        if compiler.needs_thread:
+            in_thread = PrincipalCompiler(Budget(budget.version))
+            raise NotCompiledYet(partial(_precompile, in_thread, principal.account, of_identity, of_session)) from None
+        return Subject(principal, budget, barred=Reason.TOO_MANY_POLICIES)
+    tags = of_identity.tags + of_session.tags
+    return Subject(principal, budget, policies, limits, tags, has_session_token=has_session_token)
+
+
+def _compile(
+    compiler: PrincipalCompiler, account: str, of_identity: IdentityPolicies, of_session: SessionPolicies
+) -> tuple[tuple[Policy, ...], tuple[Limit, ...]]:
+    shared, limits = compiler.compile(account, of_identity.shared), []
+    if of_identity.boundary is not None:
+        limits.append(Limit(LimitKind.BOUNDARY, compiler.compile(account, [of_identity.boundary])))
+    if of_session.policies:  # Another account may have written them, so they have their own share of the cache.
+        limits.append(Limit(LimitKind.SESSION, compiler.compile(f"sessions of {account}", of_session.policies)))
+    return compiler.compile(account, of_identity.inline, are_inline=True) + shared, tuple(limits)
+
+
+def _precompile(
+    compiler: PrincipalCompiler, account: str, of_identity: IdentityPolicies, of_session: SessionPolicies
+) -> list[Policy]:
+    with suppress(OverBudget):
+        _compile(compiler, account, of_identity, of_session)
+    return compiler.policies
 
 
 def principal_for(owner: UserRecord | RoleRecord, partition: str, arn: str) -> Principal:

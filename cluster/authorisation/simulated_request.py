@@ -49,6 +49,7 @@ from keycluster.cluster.policies import (
     root,
     web_identity,
 )
+from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, read_named
 from keycluster.cluster.schema import commands
@@ -174,7 +175,7 @@ def find_principal(
     if named.accounts:
         itself = replace(asker, principal=arn, identity="")
         return arn, SimulatedCaller(
-            itself, Subject(root(asker.account, partition))
+            itself, Subject(root(asker.account, partition), SERVING)
         ) if asker.account in named.accounts else None
     (identity,) = named.identities
     if identity.account != asker.account:
@@ -186,7 +187,9 @@ def find_principal(
             return arn, None
         arn = user_arn(partition, user)
         caller = replace(asker, principal=arn, identity=user.unique_id)
-        subject = compile_subject(principal_for(user, partition, arn), load_identity_policies(state, user))
+        subject = compile_subject(
+            principal_for(user, partition, arn), load_identity_policies(state, user), budget=SERVING
+        )
         return arn, SimulatedCaller(caller, subject)
     role = load_role(state, asker.account, identity.name)
     if role is None or identity.path not in (*paths, role.path):
@@ -197,6 +200,7 @@ def find_principal(
         principal_for(role, partition, session),
         load_identity_policies(state, role),
         load_session_policies(state, role.account, terms),
+        budget=SERVING,
     )
     return role_arn(partition, role), SimulatedCaller(caller, subject)
 
@@ -213,7 +217,7 @@ def find_session(
         or not still_stands(state, session)
     ):
         return None
-    subject = subject_of(state, region.partition, session)
+    subject = subject_of(state, region.partition, session, SERVING)
     caller = replace(asker, principal=session.principal, identity=session.identity, access_key_id=access_key_id)
     terms = load_session_terms(state, session) or NO_TERMS
     passed = SessionTermsRecord(tags=tuple(tag for tag in terms.tags if tag[0] in terms.transitive_tag_keys))
@@ -227,7 +231,7 @@ def bearer(
     caller = replace(web_identity_caller(asker.account, token, asker.source), secure=asker.secure)
     return SimulatedCaller(
         caller,
-        Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer))),
+        Subject(web_identity(issuer_arn(region.partition, asker.account, token.issuer)), SERVING),
         token,
         tags,
         session_name=session_name,
@@ -317,7 +321,9 @@ class SimulatedRequest:
         question, verdict = judge_on_role(
             subject, self.asked.action, role, arn=arn, context=context, has_tags=bool(given or passed.tags)
         )
-        return SimulationResult(question, verdict, (trust_policy_of(role), *subject.policies), subject.limits, role=arn)
+        return SimulationResult(
+            question, verdict, (trust_policy_of(role, SERVING), *subject.policies), subject.limits, role=arn
+        )
 
     def _on_key(self, reference: str) -> SimulationResult:
         subject, action, asked = self.who.subject, self.asked.action, self.asked
@@ -325,7 +331,7 @@ class SimulatedRequest:
             key = resolve(self.state, reference, self.who.caller, self.region, action=action, aliases=True)
         except HiddenKeyDenied:
             return self._hidden(reference)
-        of_key, policy = values_of_key(key), policy_of(key, self.region.partition)
+        of_key, policy = values_of_key(key), policy_of(key, self.region.partition, SERVING)
         body = _new_grant(asked) if action == "kms:CreateGrant" else _PLAIN.get(action)
         of_request = {
             **_values_of_use(asked, reference),

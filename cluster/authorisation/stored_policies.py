@@ -1,19 +1,32 @@
 """Stored policies: the limits on storing them, and a cache of their compiled forms.
 
-The cache is shared by the event loop and the thread that runs `apply`. It is keyed by a policy's text, so no entry is
-ever stale, and no decision depends on it. A miss costs at most `READ_STEPS_MAX`, except for a policy that an older
-release stored.
+The cache is shared by the event loop and by threads. It is keyed by a policy's text, so no entry is ever stale, and no
+decision depends on it. A miss costs at most `READ_STEPS_MAX`, except for `apply` in a region before version 4.
 """
 
-from collections.abc import Iterable
+from collections import Counter, OrderedDict
+from collections.abc import Callable, Iterable
+from threading import Lock
 from typing import Final
+from weakref import WeakValueDictionary
 
-from keycluster.cluster.policies import Document, Policy, PolicyKind, budget, compile_policy, read_policy
+from keycluster.cluster.policies import Document, Policy, PolicyKind, compile_policy, read_policy
+from keycluster.cluster.policies.budget import (
+    EVENT_LOOP_STEPS_MAX,
+    POLICY_STEPS_MAX,
+    READ_STEPS_MAX,
+    SINCE,
+    UNLIMITED,
+    Budget,
+    Meter,
+)
+from keycluster.cluster.policies.compiling import unreadable_policy
+from keycluster.cluster.policies.document import check_ordinary_cost
 from keycluster.cluster.schema.identities import PolicyRecord
 from keycluster.cluster.wire.errors import LimitExceededException
 
 CACHE_BYTES_MAX: Final = 32 << 20
-PRINCIPAL_READ_STEPS_MAX: Final = 4 * budget.READ_STEPS_MAX
+PRINCIPAL_READ_STEPS_MAX: Final = 4 * READ_STEPS_MAX
 """The most steps for reading a principal's managed policies, group policies, boundary and session policies together.
 
 That is about 150 policies of 1 kB, or 35 of the largest size. It is checked for each decision, because a new version of
@@ -22,37 +35,92 @@ a managed policy affects more principals than one command could check. It is par
 _UNIQUE_ID_BYTES: Final = 300
 
 UniqueIds = tuple[tuple[str, str], ...]
-_Source = tuple[str, PolicyKind, UniqueIds, str]
+_Source = tuple[str, PolicyKind, UniqueIds, str, bool]
+
+
+class NotCompiledYet(Exception):
+    """Asks a request server to run `work` in a thread, and to repeat the call while it holds on to the result."""
+
+    def __init__(self, work: Callable[[], object]) -> None:
+        super().__init__()
+        self.work = work
 
 
 class PolicyCache:
-    """A cache of recently used compiled policies, limited to `bytes_max`.
+    """A cache of compiled policies, limited to `bytes_max`.
 
-    There are two generations, and the older one is dropped when the newer one is full. That needs no lock: if two
-    threads interleave, the worst outcome is that a policy is compiled again.
+    When it is full, the owner that uses the most memory loses its least recently used policy. So an owner within an
+    equal share never loses one to another owner.
     """
 
     def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
-        self._generation_bytes_max = bytes_max // 2
-        self._newer: dict[_Source, Policy] = {}
-        self._older: dict[_Source, Policy] = {}
-        self._newer_bytes = 0
-
-    def compiled(self, text: str, kind: PolicyKind, unique_ids: UniqueIds = (), *, name: str = "default") -> Policy:
-        """Returns a stored policy, compiled. `unique_ids` are the principals' ids that are stored with it."""
-        source = (text, kind, unique_ids, name)
-        policy = self._newer.get(source)
-        if policy is None:
-            policy = self._older.get(source) or compile_policy(read_policy(text, kind), dict(unique_ids), name=name)
-            size = policy.memory_bytes + _UNIQUE_ID_BYTES * len(unique_ids)
-            if self._newer_bytes + size > self._generation_bytes_max:
-                self._older, self._newer, self._newer_bytes = self._newer, {}, 0
-            self._newer[source] = policy
-            self._newer_bytes += size
-        return policy
+        self._bytes_max = bytes_max
+        self._lock = Lock()
+        self.clear()
 
     def clear(self) -> None:
-        self._older, self._newer, self._newer_bytes = {}, {}, 0
+        with self._lock:
+            self._by_owner: dict[str, OrderedDict[_Source, Policy]] = {}
+            self._owner_bytes = Counter[str]()
+            self._bytes = 0
+            self._alive = WeakValueDictionary[_Source, Policy]()
+            """Also finds evicted policies that a key or a waiting request still refers to."""
+
+    def compiled(
+        self,
+        owner: str,
+        text: str,
+        kind: PolicyKind,
+        budget: Budget,
+        *,
+        unique_ids: UniqueIds = (),
+        name: str = "default",
+        allowance: Meter | None = None,
+    ) -> Policy:
+        """Returns a stored policy, compiled. `unique_ids` are the principals' ids that are stored with it.
+
+        `owner` is the account whose share of the cache it uses. A miss is also charged to `allowance`, and raises
+        OverBudget if that runs out.
+        """
+        source = (text, kind, unique_ids, name, budget.is_legacy)
+        with self._lock:
+            owned = self._by_owner.get(owner)
+            if owned is not None and (policy := owned.get(source)) is not None:
+                owned.move_to_end(source)
+                return policy
+            policy = self._alive.get(source)
+        if policy is None:
+            meter = budget.for_stored_policy() if allowance is None else Meter(allowance.limit - allowance.used)
+            try:
+                policy = compile_policy(read_policy(text, kind, meter), dict(unique_ids), name=name)
+            except LimitExceededException:
+                if not meter.is_exhausted:
+                    raise
+                policy = unreadable_policy(kind, len(text), name)
+            if allowance is not None:
+                allowance.spend(meter.used)
+        with self._lock:
+            return self._add(owner, source, self._alive.setdefault(source, policy))
+
+    def _add(self, owner: str, source: _Source, policy: Policy) -> Policy:
+        owned = self._by_owner.setdefault(owner, OrderedDict())
+        if source not in owned:
+            owned[source] = policy
+            self._count(owner, _size(source, policy))
+        while self._bytes > self._bytes_max:
+            ((largest, _),) = self._owner_bytes.most_common(1)
+            self._count(largest, -_size(*self._by_owner[largest].popitem(last=False)))
+        return policy
+
+    def _count(self, owner: str, size: int) -> None:
+        self._bytes += size
+        self._owner_bytes[owner] += size
+        if not self._by_owner[owner]:
+            del self._by_owner[owner], self._owner_bytes[owner]
+
+
+def _size(source: _Source, policy: Policy) -> int:
+    return policy.memory_bytes + _UNIQUE_ID_BYTES * len(source[2])
 
 
 CACHE: Final = PolicyCache()
@@ -61,43 +129,81 @@ compiled: Final = CACHE.compiled
 
 def read_new_policy(text: str, kind: PolicyKind, version: int) -> Document:
     """Reads a policy that `apply` is about to store in a region of this version. Raises as `read_policy` does."""
-    return read_policy(text, kind, within_budget=version >= budget.SINCE, version=version)
+    document = read_policy(text, kind, Budget(version).for_new_policy(), version=version)
+    if version >= SINCE:
+        check_ordinary_cost(document)
+    return document
 
 
-def identity_policies(records: Iterable[PolicyRecord]) -> tuple[Policy, ...]:
-    return tuple(compiled(record.document, PolicyKind.IDENTITY, name=record.name) for record in records)
+def read_new_trust_policy(text: str, version: int) -> Document:
+    """Reads the trust policy of CreateRole or UpdateAssumeRolePolicy. Raises as `read_policy` does."""
+    return read_new_policy(text, PolicyKind.TRUST, version)
 
 
-def metered_policies(records: Iterable[PolicyRecord], reading: budget.Meter) -> tuple[Policy, ...]:
-    """Compiles identity policies until `reading` raises OverBudget. Cached policies count too, so all nodes agree."""
-    policies = []
-    for record in records:
-        policies.append(compiled(record.document, PolicyKind.IDENTITY, name=record.name))
-        reading.spend(policies[-1].read_steps)
-    return tuple(policies)
+def identity_policies(account: str, records: Iterable[PolicyRecord], budget: Budget) -> tuple[Policy, ...]:
+    """Compiles the inline policies of one user, role or group."""
+    return tuple(compiled(account, one.document, PolicyKind.IDENTITY, budget, name=one.name) for one in records)
+
+
+class PrincipalCompiler:
+    """Compiles the policies of one principal, within the limits on reading them together."""
+
+    def __init__(self, budget: Budget) -> None:
+        self._budget = budget
+        self._allowance = Meter(EVENT_LOOP_STEPS_MAX) if budget.is_on_event_loop else None
+        self._shared = Meter(PRINCIPAL_READ_STEPS_MAX)
+        self._total = Meter(UNLIMITED if budget.is_legacy else PRINCIPAL_READ_STEPS_MAX + READ_STEPS_MAX)
+        self.policies: list[Policy] = []
+        """All policies compiled so far, including one that exceeded a limit."""
+
+    @property
+    def needs_thread(self) -> bool:
+        """Whether OverBudget was raised only to keep the event loop free."""
+        return self._allowance is not None and self._allowance.is_exhausted
+
+    def compile(self, owner: str, records: Iterable[PolicyRecord], *, are_inline: bool = False) -> tuple[Policy, ...]:
+        """Raises OverBudget. Cached policies count too, so all nodes agree."""
+        first = len(self.policies)
+        for one in records:
+            policy = compiled(
+                owner, one.document, PolicyKind.IDENTITY, self._budget, name=one.name, allowance=self._allowance
+            )
+            self.policies.append(policy)
+            self._total.spend(policy.read_steps)
+            if not are_inline:
+                self._shared.spend(policy.read_steps)
+        return tuple(self.policies[first:])
 
 
 def is_over_budget(*policies: Policy) -> bool:
     """Whether these policies together cost more to parse or evaluate than is allowed (`policies/budget.py`)."""
     steps, read_steps = _totals(policies)
-    return steps > budget.POLICY_STEPS_MAX or read_steps > budget.READ_STEPS_MAX
+    return steps > POLICY_STEPS_MAX or read_steps > READ_STEPS_MAX
 
 
-def check_identity_budget(old: Iterable[PolicyRecord], new: Iterable[PolicyRecord], whose: str, version: int) -> None:
+def check_identity_budget(
+    account: str, old: Iterable[PolicyRecord], new: Iterable[PolicyRecord], whose: str, budget: Budget
+) -> None:
     """Raises LimitExceededException if a user's or role's policies would together be over the budget.
 
     Policies that are over it already may be replaced one by one with cheaper ones.
     """
-    if version < budget.SINCE:
+    if budget.version < SINCE:
         return
-    limits = budget.POLICY_STEPS_MAX, budget.READ_STEPS_MAX
-    before, after = _totals(identity_policies(old)), _totals(identity_policies(new))
+    limits = POLICY_STEPS_MAX, READ_STEPS_MAX
+    before, after = (_totals(identity_policies(account, records, budget)) for records in (old, new))
     for work, limit, had, has in zip(("an ordinary request", "reading them"), limits, before, after, strict=True):
         if has > max(limit, had):
             raise LimitExceededException(
                 f"The policies of {whose} are too complex together: {work} could take {has:,} steps, and the limit is "
                 f"{limit:,}. Use fewer policies, conditions, wildcards or policy variables."
             )
+
+
+def is_cheaper(account: str, old: Iterable[PolicyRecord], new: Iterable[PolicyRecord], budget: Budget) -> bool:
+    """Whether the new inline policies cost no more than the old ones, both to read and to evaluate."""
+    before, after = (_totals(identity_policies(account, records, budget)) for records in (old, new))
+    return all(has <= had for had, has in zip(before, after, strict=True))
 
 
 def _totals(policies: tuple[Policy, ...]) -> tuple[int, int]:

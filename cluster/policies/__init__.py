@@ -1,9 +1,9 @@
 """The IAM policy engine: parses policies strictly, compiles them once, and evaluates them by AWS's rules.
 
-    document = read_policy(text, PolicyKind.KEY)          # Raises MalformedPolicyDocumentException, as AWS does.
+    document = read_policy(text, PolicyKind.KEY, meter)   # Raises MalformedPolicyDocumentException, as AWS does.
     policy = compile_policy(document, unique_ids)         # `unique_ids` of the users and roles in `document.names`.
     request = AccessRequest(principal, "kms:Encrypt", key_arn, key_account, context)
-    decision = decide(request, resource_policy=policy, identity_policies=policies, grant=find_grant)
+    decision = decide(request, meter, resource_policy=policy, identity_policies=policies, grant=find_grant)
     decision.allowed, refusal(request, decision)
 
 There is no I/O, clock or state here. The meaning of a policy is part of the log's format: the request server and
@@ -22,7 +22,6 @@ the order of a set, on Unicode's tables, on the remaining stack, or on any other
 """
 
 from keycluster.cluster.policies.access_request import AccessRequest, Context
-from keycluster.cluster.policies.budget import decision_steps_max
 from keycluster.cluster.policies.compiling import Policy, compile_policy
 from keycluster.cluster.policies.condition_keys import CLAIMS, KEYS, ConditionKey, Source, fold
 from keycluster.cluster.policies.deciding import BETWEEN_ACCOUNTS, LOCKED_OUT, decide
@@ -61,7 +60,6 @@ __all__ = [
     "as_service",
     "compile_policy",
     "decide",
-    "decision_steps_max",
     "fold",
     "near_misses",
     "read_policy",

@@ -33,4 +33,4 @@ class AccessRequest:
     """The resource's account. For an action on no resource it is the principal's."""
     context: Context
     steps_max: int = DECISION_STEPS_MAX
-    """The limit on the decision's work, in steps (`budget.py`). `apply` takes it from `decision_steps_max`."""
+    """The limit of the decision's meter, for the message of a denial."""

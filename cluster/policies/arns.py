@@ -6,40 +6,32 @@ Source: IAM User Guide, "Amazon Resource Name (ARN) condition operators", "IAM J
 """
 
 from collections.abc import Sequence
-from functools import partial
 from typing import Final
 
 from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.patterns import (
     EVERYTHING,
     Glob,
-    Match,
     Matcher,
-    Pattern,
+    Parts,
     Template,
     Token,
     ValueOf,
     Variable,
+    charge_wildcards,
     glob,
     joined,
     literal,
-    matches,
     matches_any,
+    matches_parts,
     pattern_of,
-    pattern_steps,
     resolve,
 )
 
 PARTS: Final = 6  # arn:PARTITION:SERVICE:REGION:ACCOUNT:RESOURCE
-SPLIT_STEPS: Final = 700
-PARTS_STEPS: Final = 500
-"""The cost of comparing the literal parts of one pattern that has a wildcard before its last part."""
 RESOLVE_STEPS: Final = 12_000
 
 _TOO_FEW: Final = "an ARN has six parts"
-
-_Parts = tuple[list[tuple[int, str]], list[tuple[int, Pattern]]]
-"""A pattern's parts with their positions: the literal ones, and those with wildcards. A lone `*` is left out."""
 
 
 def split(template: Template) -> list[Template]:
@@ -89,38 +81,28 @@ def resolve_arn(template: Template, value_of: ValueOf, meter: Meter) -> Template
     return resolved
 
 
-def matches_arn(templates: Sequence[Template]) -> Matcher:
+def matches_arn(templates: Sequence[Template], meter: Meter) -> Matcher:
     """Matches an ARN with any of these patterns, which have six parts and no variables."""
     whole: list[Template] = []
-    by_parts: list[_Parts] = []
-    steps = per_character = 0
+    by_parts: list[Parts] = []
     for template in templates:
-        parts = None if isinstance(template[0], str) and len(template) == 1 else _parts_of(template)
+        parts = None if isinstance(template[0], str) and len(template) == 1 else _parts_of(template, meter)
         if parts is None:
             whole.append(template)
-            continue
-        by_parts.append(parts)
-        steps += PARTS_STEPS
-        for _, pattern in parts[1]:
-            more, more_per_character = pattern_steps(pattern)
-            steps, per_character = steps + more, per_character + more_per_character
-    as_strings = matches_any(whole)
-    if not by_parts:
-        return as_strings
-    return Matcher(
-        partial(_matches_parts, as_strings.matches, by_parts),
-        as_strings.steps + SPLIT_STEPS + steps,
-        as_strings.steps_per_character + 2 + per_character,
-    )
+        else:
+            by_parts.append(parts)
+    as_strings = matches_any(whole, meter)
+    return as_strings.either(matches_parts(by_parts, PARTS)) if by_parts else as_strings
 
 
-def _parts_of(template: Template) -> _Parts | None:
+def _parts_of(template: Template, meter: Meter) -> Parts | None:
     """Splits a pattern for matching by parts. Returns None if only its last part has wildcards: no split is needed."""
     text = _as_written(template)
     if text is not None and "?" not in text:  # The usual case, which needs no tokens.
         written = text.split(":", PARTS - 1)
         if text.index("*") >= len(text) - len(written[-1]):
             return None
+        charge_wildcards(text, meter)
         return (
             [(place, part) for place, part in enumerate(written) if "*" not in part],
             [(place, part.split("*")) for place, part in enumerate(written) if "*" in part and part != "*"],
@@ -129,26 +111,12 @@ def _parts_of(template: Template) -> _Parts | None:
     texts = list(map(literal, parts))
     if None not in texts[:-1]:
         return None
+    charge_wildcards("*" * parts.count(EVERYTHING), meter)
     return (
         [(place, text) for place, text in enumerate(texts) if text is not None],
-        [(place, pattern_of(part)) for place, part in enumerate(parts) if texts[place] is None and part != EVERYTHING],
+        [
+            (place, pattern_of(part, meter))
+            for place, part in enumerate(parts)
+            if texts[place] is None and part != EVERYTHING
+        ],
     )
-
-
-def _matches_parts(matches_whole: Match, by_parts: list[_Parts], arn: str) -> bool:
-    if matches_whole(arn):
-        return True
-    found = arn.split(":", PARTS - 1)
-    if len(found) < PARTS:
-        return False
-    for texts, patterns in by_parts:
-        for place, text in texts:
-            if found[place] != text:
-                break
-        else:
-            for place, pattern in patterns:
-                if not matches(pattern, found[place]):
-                    break
-            else:
-                return True
-    return False

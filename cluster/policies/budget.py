@@ -1,14 +1,19 @@
 """Limits on the work that policies may cause, counted in steps.
 
-A step stands for a nanosecond or less on a typical server. Work is charged before it is done, by formulas that depend
+A step stands for about a nanosecond on a typical server. Work is charged before it is done, by formulas that depend
 only on the policy and the request, never on a clock or a cache. So all members of a region reach the same decision.
 The limits and every `…_STEPS` constant in this package are part of the replicated format, from version 3 on.
 """
 
+from dataclasses import dataclass
 from typing import Final
+
+from keycluster.cluster.versions import KNOWN
 
 SINCE: Final = 3
 """The region version from which `apply` enforces the limits."""
+PATTERNS_SINCE: Final = 4
+"""The region version from which every pattern is charged for, and stored policies are read within a limit too."""
 
 DECISION_STEPS_MAX: Final = 3_000_000
 """The limit on the work of one policy decision. A request that needs more is denied."""
@@ -22,10 +27,15 @@ READ_STEPS_MAX: Final = 5_000_000
 
 A request pays this when the policy is not cached.
 """
+EVENT_LOOP_STEPS_MAX: Final = 1_500_000
+"""The most steps that a request server spends on its event loop to compile a principal's policies. Not replicated."""
 UNLIMITED: Final = 1 << 62
+"""Only for `apply` in a region whose version has no limit."""
 
 ORDINARY_CHARACTERS: Final = 256
 """The length assumed for the resource's ARN and each single-valued condition key, to estimate a policy's cost."""
+ACTION_CHARACTERS: Final = 48
+"""The length assumed for an action. No action of a region is longer."""
 ORDINARY_LIST_VALUES: Final = 20
 ORDINARY_LIST_CHARACTERS: Final = 64
 """The number and length of values assumed for a multi-valued condition key, to estimate a policy's cost."""
@@ -38,19 +48,54 @@ class OverBudget(Exception):
 class Meter:
     """Counts the steps of one decision, or of reading one policy."""
 
-    __slots__ = ("_limit", "used")
+    __slots__ = ("is_legacy", "limit", "used")
 
-    def __init__(self, limit: int = UNLIMITED) -> None:
-        self._limit = limit
+    def __init__(self, limit: int, *, is_legacy: bool = False) -> None:
+        """A legacy meter counts as regions before `PATTERNS_SINCE` do."""
+        self.limit: Final = limit
+        self.is_legacy: Final = is_legacy
         self.used = 0
+
+    @property
+    def is_exhausted(self) -> bool:
+        return self.used > self.limit
 
     def spend(self, steps: int) -> None:
         """Raises OverBudget if the steps exceed the limit."""
         self.used += steps
-        if self.used > self._limit:
+        if self.used > self.limit:
             raise OverBudget
 
+    def unless_legacy(self) -> "Meter":
+        """Returns the meter for work that regions before `PATTERNS_SINCE` don't count."""
+        return Meter(UNLIMITED) if self.is_legacy else self
 
-def decision_steps_max(version: int) -> int:
-    """The budget of a decision that `apply` makes in a region of this version."""
-    return DECISION_STEPS_MAX if version >= SINCE else UNLIMITED
+
+@dataclass(frozen=True, slots=True)
+class Budget:
+    """The limits of a region version, which issues the meters. `apply` uses its region's, and reads use `SERVING`."""
+
+    version: int
+    is_on_event_loop: bool = False
+    """If set, compiling a principal's policies raises NotCompiledYet after `EVENT_LOOP_STEPS_MAX`."""
+
+    @property
+    def is_legacy(self) -> bool:
+        return self.version < PATTERNS_SINCE
+
+    @property
+    def decision_steps_max(self) -> int:
+        return DECISION_STEPS_MAX if self.version >= SINCE else UNLIMITED
+
+    def for_decision(self) -> Meter:
+        return Meter(self.decision_steps_max, is_legacy=self.is_legacy)
+
+    def for_new_policy(self) -> Meter:
+        return Meter(READ_STEPS_MAX if self.version >= SINCE else UNLIMITED, is_legacy=self.is_legacy)
+
+    def for_stored_policy(self) -> Meter:
+        return Meter(UNLIMITED if self.is_legacy else READ_STEPS_MAX, is_legacy=self.is_legacy)
+
+
+SERVING: Final = Budget(KNOWN.newest, is_on_event_loop=True)
+"""The budget of a request server, whatever the region's version."""

@@ -31,8 +31,8 @@ from keycluster.cluster.policies.patterns import (
     ValueOf,
     Variable,
     has_variables,
+    legacy_steps,
     parse,
-    pattern_read_steps,
 )
 from keycluster.cluster.policies.statement_keys import StatementKeys
 
@@ -87,12 +87,14 @@ class Operands(Struct, frozen=True, gc=False):
     variable: tuple[Template, ...]
 
     @classmethod
-    def compile(cls, operator: Operator, templates: Sequence[Template], *, with_variables: bool) -> "Operands":
+    def compile(
+        cls, operator: Operator, templates: Sequence[Template], meter: Meter, *, with_variables: bool
+    ) -> "Operands":
         """Raises ValueError for a string that isn't of the operator's type."""
         if not with_variables:
-            return cls(operator, operator.compare(templates), ())
+            return cls(operator, operator.compare(templates, meter), ())
         fixed = [template for template in templates if not has_variables(template)]
-        return cls(operator, operator.compare(fixed), tuple(filter(has_variables, templates)))
+        return cls(operator, operator.compare(fixed, meter), tuple(filter(has_variables, templates)))
 
     def matcher(self, question: AccessRequest, meter: Meter) -> Matcher:
         if not self.variable:
@@ -111,12 +113,7 @@ class Operands(Struct, frozen=True, gc=False):
     def _substituted(self, value_of: ValueOf, meter: Meter) -> Matcher:
         meter.spend(COMPILE_STEPS)
         resolved = [self.operator.resolve(template, value_of, meter) for template in self.variable]
-        fixed, now = self.fixed, self.operator.compare([template for template in resolved if template is not None])
-        return Matcher(
-            lambda value: fixed.matches(value) or now.matches(value),
-            fixed.steps + now.steps,
-            fixed.steps_per_character + now.steps_per_character,
-        )
+        return self.fixed.either(self.operator.compare([one for one in resolved if one is not None], meter))
 
 
 def _ordinary_value(variable: Variable) -> str:
@@ -137,9 +134,7 @@ class _Comparison(Struct, frozen=True, gc=False):
         meter.spend(TEST_STEPS + self.steps_per_value * len(values))
         if not (any(values) if self.quantifier else values):
             return self.if_exists or (self.quantifier == ALL if self.quantifier else negated)
-        matcher = operands.matcher(question, meter)
-        meter.spend(matcher.cost(len(values), sum(map(len, values))))
-        outcomes = map(matcher.matches, values)
+        outcomes = operands.matcher(question, meter).each(values, meter)
         if self.quantifier == ALL:
             return negated not in outcomes
         if self.quantifier == ANY:
@@ -168,8 +163,8 @@ class Resources(Struct, frozen=True, gc=False):
 
     def holds(self, question: AccessRequest, meter: Meter) -> bool:
         matcher = self.operands.matcher(question, meter)
-        meter.spend(TEST_STEPS + matcher.cost(1, len(question.resource)))
-        return matcher.matches(question.resource) != self.are_excluded
+        meter.spend(TEST_STEPS)
+        return matcher.matches(question.resource, meter) != self.are_excluded
 
 
 def keys_tested(test: Test) -> list[tuple[ConditionKey, Operator | None]]:
@@ -265,14 +260,17 @@ class ConditionReader:
     def _operands(self, operator: Operator, values: Sequence[str], keys: StatementKeys) -> Operands:
         text = "".join(values)
         steps = len(values) * operator.read_steps + text.count(":") * operator.read_colon_steps
-        self._reading.spend(steps + pattern_read_steps([text]))
+        self._reading.spend(steps + legacy_steps([text], self._reading))
         with_variables = operator.has_variables and "${" in text
         find_variable = self.variables(keys, is_negated=operator.is_negated) if with_variables else None
-        templates = [parse(value, wildcards=operator.has_wildcards, find_variable=find_variable) for value in values]
+        templates = [
+            parse(value, self._reading, wildcards=operator.has_wildcards, find_variable=find_variable)
+            for value in values
+        ]
         if operator.check is not None:
             for template in templates:
                 operator.check(template)
-        return Operands.compile(operator, templates, with_variables=find_variable is not None)
+        return Operands.compile(operator, templates, self._reading, with_variables=find_variable is not None)
 
     def _check(self, key: ConditionKey, operator: Operator, quantifier: str, *, values: int) -> None:
         """Raises IneffectiveCondition if the operator would never match this key, match too much, or be too slow."""

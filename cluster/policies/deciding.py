@@ -30,7 +30,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, UNLIMITED, Meter, OverBudget
-from keycluster.cluster.policies.compiling import Policy
+from keycluster.cluster.policies.compiling import Policy, Rules
 from keycluster.cluster.policies.decision import Decision, LimitKind, Reason
 from keycluster.cluster.policies.principals import EVERYBODY, SERVICE
 
@@ -89,124 +89,134 @@ class Limit(NamedTuple):
     policies: tuple[Policy, ...]
 
 
+_LimitRules = Sequence[tuple[LimitKind, Sequence[Rules]]]
+
+
 def decide(
     question: AccessRequest,
+    meter: Meter,
     *,
     resource_policy: Policy | None,
     identity_policies: Sequence[Policy] = (),
     limits: Sequence[Limit] = (),
     grant: Callable[[], str] | None = None,
-    meter: Meter | None = None,
 ) -> Decision:
     """Decides a request by AWS's rules.
 
     `resource_policy` is the key policy or the role's trust policy. It is None if the resource has no policy (an alias,
     a user), or if there is no resource. `identity_policies` are those of the user, or of the session's role. `grant`
     returns the id of a grant that allows the request, or "" if there is none, and is called only if it could matter.
-    `meter` replaces the request's budget, for a caller that wants to count the steps.
     """
-    if question.action in _REPAIRS and resource_policy is not None and _needs_repair(question, resource_policy):
+    if question.action in _REPAIRS and resource_policy is not None and _needs_repair(question, resource_policy, meter):
         return _OWNER_REPAIRS
-    meter = meter or Meter(question.steps_max)
+    action = question.action
     try:
-        denied = _denial(question, resource_policy, identity_policies, limits, meter)
+        of_resource = None if resource_policy is None else resource_policy.rules(action, meter)
+        of_identity = [policy.rules(action, meter) for policy in identity_policies]
+        of_limits = [(kind, [policy.rules(action, meter) for policy in policies]) for kind, policies in limits]
+        denied = _denial(question, of_resource, of_identity, of_limits, meter)
         if denied is not None:
             return denied
         if question.principal.account != question.account and question.action not in BETWEEN_ACCOUNTS:
             return _NO_RESOURCE_POLICY
-        verdict = _permission(question, resource_policy, identity_policies, meter)
+        verdict = _permission(question, of_resource, of_identity, meter)
         if not verdict.allowed and grant is not None and (grant_id := grant()):
             verdict = Decision(True, Reason.GRANTED, grant=grant_id)
-        if verdict.allowed and limits:
-            return _limited(question, resource_policy, limits, meter) or verdict
+        if verdict.allowed and of_limits:
+            return _limited(question, of_resource, of_limits, meter) or verdict
     except OverBudget:
         return _OVER_BUDGET
     return verdict
 
 
-def _needs_repair(question: AccessRequest, policy: Policy) -> bool:
+def _needs_repair(question: AccessRequest, policy: Policy, meter: Meter) -> bool:
     """Whether the caller is the root of the key's account, and the policy's PutKeyPolicy rules are too costly."""
     principal = question.principal
-    if not principal.is_root or principal.account != question.account or question.steps_max == UNLIMITED:
+    if not principal.is_root or principal.account != question.account or meter.limit == UNLIMITED:
         return False
-    return sum(rule.steps for rules in policy.rules["kms:PutKeyPolicy"] for rule in rules) > POLICY_STEPS_MAX
+    estimate = Meter(POLICY_STEPS_MAX, is_legacy=meter.is_legacy)
+    try:
+        estimate.spend(sum(rule.steps for rules in policy.rules("kms:PutKeyPolicy", estimate) for rule in rules))
+    except OverBudget:
+        return True
+    return False
 
 
 def _denial(
     question: AccessRequest,
-    resource_policy: Policy | None,
-    identity_policies: Sequence[Policy],
-    limits: Sequence[Limit],
+    of_resource: Rules | None,
+    of_identity: Sequence[Rules],
+    of_limits: _LimitRules,
     meter: Meter,
 ) -> Decision | None:
     """Returns the decision of the first matching Deny. One that names an account applies to all its principals."""
-    if resource_policy is not None:
+    if of_resource is not None:
         chain = question.principal.chain
-        for rule in resource_policy.rules[question.action][0]:
+        for rule in of_resource[0]:
             if rule.is_exception:
                 # NotPrincipal: AWS checks the account, the role and the session in turn, so all must be named. It
                 # checks a permissions boundary as one more principal, which no policy can name.
-                is_meant = not rule.names.issuperset(chain[1:]) or _has_boundary(limits)
+                is_meant = not rule.names.issuperset(chain[1:]) or _has_boundary(of_limits)
             else:
                 is_meant = not rule.names.isdisjoint(chain)
             if is_meant and rule.holds(question, meter):
                 return rule.verdict
-    denied = _identity_denial(question, identity_policies, meter)
+    denied = _identity_denial(question, of_identity, meter)
     if denied is not None:
         return denied
-    for limit in limits:
-        denied = _identity_denial(question, limit.policies, meter)
+    for kind, policies in of_limits:
+        denied = _identity_denial(question, policies, meter)
         if denied is not None:
-            return replace(denied, limit=limit.kind)
+            return replace(denied, limit=kind)
     return None
 
 
-def _has_boundary(limits: Sequence[Limit]) -> bool:
-    return any(limit.kind is LimitKind.BOUNDARY for limit in limits)
+def _has_boundary(of_limits: _LimitRules) -> bool:
+    return any(kind is LimitKind.BOUNDARY for kind, _ in of_limits)
 
 
-def _identity_denial(question: AccessRequest, policies: Sequence[Policy], meter: Meter) -> Decision | None:
-    for policy in policies:
-        for rule in policy.rules[question.action][0]:
+def _identity_denial(question: AccessRequest, policies: Sequence[Rules], meter: Meter) -> Decision | None:
+    for rules in policies:
+        for rule in rules[0]:
             if rule.holds(question, meter):
                 return rule.verdict
     return None
 
 
 def _limited(
-    question: AccessRequest, resource_policy: Policy | None, limits: Sequence[Limit], meter: Meter
+    question: AccessRequest, of_resource: Rules | None, of_limits: _LimitRules, meter: Meter
 ) -> Decision | None:
     """Returns the denial of an otherwise allowed request that a boundary or the session's policies don't allow."""
-    for limit in limits:
-        if not _identity_permission(question, limit.policies, meter).allowed:
-            return _direct_permission(question, resource_policy, meter) or _OUTSIDE[limit.kind]
+    for kind, policies in of_limits:
+        if not _identity_permission(question, policies, meter).allowed:
+            return _direct_permission(question, of_resource, meter) or _OUTSIDE[kind]
     return None
 
 
-def _direct_permission(question: AccessRequest, resource_policy: Policy | None, meter: Meter) -> Decision | None:
+def _direct_permission(question: AccessRequest, of_resource: Rules | None, meter: Meter) -> Decision | None:
     """Returns the decision of an Allow that names the user or session itself, within the resource's account."""
-    if resource_policy is not None and question.principal.account == question.account:
+    if of_resource is not None and question.principal.account == question.account:
         names = EVERYBODY, question.principal.user_id
-        for rule in resource_policy.rules[question.action][1]:
+        for rule in of_resource[1]:
             if not rule.names.isdisjoint(names) and rule.holds(question, meter):
                 return rule.verdict
     return None
 
 
 def _permission(
-    question: AccessRequest, resource_policy: Policy | None, identity_policies: Sequence[Policy], meter: Meter
+    question: AccessRequest, of_resource: Rules | None, of_identity: Sequence[Rules], meter: Meter
 ) -> Decision:
     principal = question.principal
     account = principal.account
     if principal.is_root and question.action == "sts:AssumeRole":
         return _ROOT_TAKES_NO_ROLE
-    if resource_policy is None:
+    if of_resource is None:
         if account != question.account:
             return _NO_RESOURCE_POLICY
-        return _ROOT if principal.is_root else _identity_permission(question, identity_policies, meter)
+        return _ROOT if principal.is_root else _identity_permission(question, of_identity, meter)
     needs_nothing_more = account == question.account or not account or principal.is_root or principal.type == SERVICE
     passes_on = False
-    for rule in resource_policy.rules[question.action][1]:
+    for rule in of_resource[1]:
         if not rule.names.isdisjoint(principal.itself):
             if rule.holds(question, meter):
                 if needs_nothing_more:
@@ -214,12 +224,12 @@ def _permission(
                 passes_on = True
         elif not passes_on and account in rule.names:
             passes_on = rule.holds(question, meter)
-    return _identity_permission(question, identity_policies, meter) if passes_on else _NO_RESOURCE_POLICY
+    return _identity_permission(question, of_identity, meter) if passes_on else _NO_RESOURCE_POLICY
 
 
-def _identity_permission(question: AccessRequest, identity_policies: Sequence[Policy], meter: Meter) -> Decision:
-    for policy in identity_policies:
-        for rule in policy.rules[question.action][1]:
+def _identity_permission(question: AccessRequest, of_identity: Sequence[Rules], meter: Meter) -> Decision:
+    for rules in of_identity:
+        for rule in rules[1]:
             if rule.holds(question, meter):
                 return rule.verdict
     return _NO_IDENTITY_POLICY

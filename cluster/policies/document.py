@@ -17,16 +17,16 @@ from msgspec import Struct
 
 from keycluster.cluster.policies import strict_json
 from keycluster.cluster.policies.budget import (
+    ACTION_CHARACTERS,
     ORDINARY_CHARACTERS,
     POLICY_STEPS_MAX,
-    READ_STEPS_MAX,
-    UNLIMITED,
     Meter,
     OverBudget,
 )
 from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE, UnknownKey, fold
 from keycluster.cluster.policies.conditions import ConditionReader, IneffectiveCondition, Operands, Resources, Test
 from keycluster.cluster.policies.elements import (
+    READ_LIST_STEPS,
     ElementMalformed,
     check_resources,
     condition_values,
@@ -36,7 +36,7 @@ from keycluster.cluster.policies.elements import (
     strings,
 )
 from keycluster.cluster.policies.operators import OPERATORS
-from keycluster.cluster.policies.patterns import BadVariable, FindKey, Matcher, matches_any, pattern_read_steps
+from keycluster.cluster.policies.patterns import NOTHING, BadVariable, FindKey, Matcher, legacy_steps
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, NamedPrincipals, issuer, read_named
 from keycluster.cluster.policies.principals import NamedIdentity
 from keycluster.cluster.policies.statement_keys import StatementKeys
@@ -58,15 +58,15 @@ READ_ITEM_STEPS: Final = 400
 """The cost of parsing the JSON, per comma and opening bracket."""
 READ_STATEMENT_STEPS: Final = 5_000
 READ_PRINCIPAL_STEPS: Final = 1_500
-READ_LIST_STEPS: Final = 3_000
 READ_ACTION_STEPS: Final = 800
 READ_OTHER_ACTION_STEPS: Final = 500
 """The cost, per action of an identity policy, of finding the service that it belongs to."""
 READ_RESOURCE_STEPS: Final = 3_000
+SELECT_STEPS: Final = 150
+"""The cost, per statement, of selecting the statements for an action, in addition to matching their Action lists."""
 
 _ANY_ARN: Final = Operands(OPERATORS["ArnLike"], Matcher(lambda _: True, 0, 0), ())
 _TOO_OLD: Final = "Policy document must be version 2012-10-17 or greater."
-_NO_ACTION: Final = matches_any([])
 _UNKNOWN_KEY_ADVICE: Final = (
     " Such a key is accepted only in an Allow, and not with IfExists, Null, ForAllValues, a negated operator or a "
     "variable's default."
@@ -131,6 +131,11 @@ class Statement(Struct, frozen=True, gc=False):
     unknown_keys: tuple[str, ...] = ()
     """The condition keys in this Allow that no node can know, as written. Whatever depends on one never matches."""
 
+    @property
+    def has_own_actions(self) -> bool:
+        """False if all of its actions belong to other services, so that no request can match it."""
+        return self.actions is not NOTHING or self.are_actions_excluded
+
 
 @dataclass(frozen=True, slots=True)
 class Document:
@@ -143,36 +148,44 @@ class Document:
     ids, and raises `unknown_principal` for any that doesn't exist."""
     steps: int
     """The worst-case cost of all statements, in steps, for a request of the size that `budget.py` assumes."""
+    selection_steps: int
+    """The part of `steps` that selects the statements for an action. Every decision is charged for it."""
     read_steps: int
     characters: int
     language_version: str
 
 
-def read_policy(text: str, kind: PolicyKind, *, within_budget: bool = False, version: int = KNOWN.newest) -> Document:
+def read_policy(text: str, kind: PolicyKind, meter: Meter, *, version: int = KNOWN.newest) -> Document:
     """Parses and validates a policy document.
 
-    For one that is about to be stored, set `within_budget` and the region's `version`. A later version accepts more
+    For one that is about to be stored, set the region's `version`. A later version accepts more
     policies, and never changes the meaning of one that an earlier version accepts.
 
-    Raises LimitExceededException if it is too long (`BYTES_MAX`) or over the budget. Raises
+    Raises LimitExceededException if it is too long (`BYTES_MAX`) or exhausts `meter`. Raises
     MalformedPolicyDocumentException for any other error, including a condition that could never have its intended
     effect.
     """
     try:
-        document = _read(text, kind, Meter(READ_STEPS_MAX if within_budget else UNLIMITED), version)
+        return _read(text, kind, meter, version)
     except OverBudget:
         raise LimitExceededException(
-            f"The {kind.value} is too complex: reading it takes more than {READ_STEPS_MAX:,} steps. Use fewer "
+            f"The {kind.value} is too complex: reading it takes more than {meter.limit:,} steps. Use fewer "
             "statements, conditions, values or wildcards."
         ) from None
-    if within_budget and document.steps > POLICY_STEPS_MAX:
-        steps = [statement.steps for statement in document.statements]
-        raise LimitExceededException(
-            f"The {kind.value} is too complex: an ordinary request could take {document.steps:,} steps, and the limit "
-            f"is {POLICY_STEPS_MAX:,}. Statement {steps.index(max(steps)) + 1} takes the most ({max(steps):,}). Use "
-            "fewer patterns with wildcards or policy variables."
-        )
-    return document
+
+
+def check_ordinary_cost(document: Document) -> None:
+    """Raises LimitExceededException if an ordinary request could take more steps than one policy may."""
+    if document.steps <= POLICY_STEPS_MAX:
+        return
+    steps = [*(statement.steps for statement in document.statements), document.selection_steps]
+    number = steps.index(max(steps)) + 1
+    costliest = f"Statement {number}" if number < len(steps) else "Matching its actions"
+    raise LimitExceededException(
+        f"The {document.kind.value} is too complex: an ordinary request could take {document.steps:,} steps, and the "
+        f"limit is {POLICY_STEPS_MAX:,}. {costliest} takes the most ({max(steps):,}). Use fewer patterns with "
+        "wildcards or policy variables."
+    )
 
 
 def _read(text: str, kind: PolicyKind, reading: Meter, version: int) -> Document:
@@ -283,15 +296,21 @@ class _Reader:
             self._statement(number, statement, names, conditions)
             for number, (statement, names) in enumerate(zip(statements, named, strict=True), 1)
         )
+        selection_steps = 0 if self._reading.is_legacy else self._selection_steps(read)
         return Document(
             self._kind,
             read,
             tuple(identities[arn] for arn in sorted(identities)),
-            steps=sum(statement.steps for statement in read),
+            steps=selection_steps + sum(statement.steps for statement in read),
+            selection_steps=selection_steps,
             read_steps=self._reading.used,
             characters=characters,
             language_version=version,
         )
+
+    def _selection_steps(self, statements: tuple[Statement, ...]) -> int:
+        matching = sum(matcher.cost(1, ACTION_CHARACTERS) for matcher in self._actions.values())
+        return matching + SELECT_STEPS * sum(statement.has_own_actions for statement in statements)
 
     def _named(self, number: int, statement: Any) -> NamedPrincipals:
         """Validates a statement's structure, and returns its principals."""
@@ -355,7 +374,7 @@ class _Reader:
         keys = StatementKeys(self._version, statement["Effect"] == "Allow", self._issuers)
         if self._is_extended_identity:
             self._reading.spend(READ_OTHER_ACTION_STEPS * len(actions))
-            actions, other_services = own_actions(actions)
+            actions, other_services = own_actions(actions, self._reading)
             if not actions and "Action" in statement:
                 return self._of_other_services(statement, reader)
             keys.other_services = other_services
@@ -393,7 +412,7 @@ class _Reader:
         self._element = "Condition"
         reader.check_syntax(_block(statement.get("Condition", {})))
         is_deny = statement["Effect"] == "Deny"
-        return Statement(statement.get("Sid", ""), is_deny, _NOBODY, False, _NO_ACTION, False, (), 0, is_static=True)
+        return Statement(statement.get("Sid", ""), is_deny, _NOBODY, False, NOTHING, False, (), 0, is_static=True)
 
     def _written_resources(self, statement: dict[str, Any]) -> tuple[str, ...]:
         self._element = "NotResource" if "NotResource" in statement else "Resource"
@@ -401,18 +420,20 @@ class _Reader:
 
     def _read_actions(self, actions: tuple[str, ...]) -> Matcher:
         if not actions and self._is_extended_identity:  # A NotAction that lists only other services' actions.
-            return _NO_ACTION
-        self._reading.spend(READ_LIST_STEPS + READ_ACTION_STEPS * len(actions) + pattern_read_steps(actions))
-        matcher = self._actions[actions] = read_actions(actions)
+            return NOTHING
+        self._reading.spend(READ_LIST_STEPS + READ_ACTION_STEPS * len(actions) + legacy_steps(actions, self._reading))
+        matcher = self._actions[actions] = read_actions(actions, self._reading)
         return matcher
 
     def _read_resources(self, written: tuple[str, ...], find_variable: FindKey | None) -> tuple[Operands | None, int]:
         """Returns the compiled resources (None if they include `*`), and the estimated cost of matching them."""
-        self._reading.spend(READ_LIST_STEPS + READ_RESOURCE_STEPS * len(written) + pattern_read_steps(written))
-        templates = read_resources(written, find_variable, skip_other_services=self._is_extended_identity)
+        self._reading.spend(READ_LIST_STEPS + READ_RESOURCE_STEPS * len(written) + legacy_steps(written, self._reading))
+        templates = read_resources(
+            written, find_variable, self._reading, skip_other_services=self._is_extended_identity
+        )
         resources, with_variables = None, "${" in "".join(written)
         if "*" not in written:
-            resources = Operands.compile(_ANY_ARN.operator, templates, with_variables=with_variables)
+            resources = Operands.compile(_ANY_ARN.operator, templates, self._reading, with_variables=with_variables)
         steps = (resources or _ANY_ARN).ordinary_steps(1, ORDINARY_CHARACTERS, self._reading)
         if not with_variables:  # Whether a variable is accepted depends on the statement.
             self._resources[written] = resources, steps

@@ -11,6 +11,7 @@ from itertools import filterfalse
 from typing import Any, Final
 
 from keycluster.cluster.policies.arns import PARTS, split
+from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import fold
 from keycluster.cluster.policies.patterns import (
     EVERYTHING,
@@ -23,6 +24,9 @@ from keycluster.cluster.policies.patterns import (
     parse,
 )
 from keycluster.cluster.policies.statement_keys import OWN_SERVICES
+
+READ_LIST_STEPS: Final = 3_000
+"""The cost of compiling a list of patterns, in addition to that of its items."""
 
 _VENDOR: Final = re.compile(r"[A-Za-z0-9.-]+")
 _PARTITION: Final = re.compile(r"aws[a-z-]*|\*")
@@ -79,13 +83,13 @@ def condition_values(value: Any) -> tuple[str, ...]:
     return tuple(map(str, values))
 
 
-def read_actions(actions: Sequence[str]) -> Matcher:
+def read_actions(actions: Sequence[str], meter: Meter) -> Matcher:
     """Returns a matcher that tests whether a lower-case action is among `actions`. Raises ElementMalformed."""
     _check_actions(actions)
-    return matches_any([(glob(fold(action)),) for action in actions])
+    return matches_any([(glob(fold(action)),) for action in actions], meter)
 
 
-def own_actions(actions: Sequence[str]) -> tuple[tuple[str, ...], frozenset[str]]:
+def own_actions(actions: Sequence[str], meter: Meter) -> tuple[tuple[str, ...], frozenset[str]]:
     """Returns the actions that can match a request to a region, and the services of the others.
 
     Raises ElementMalformed.
@@ -96,14 +100,18 @@ def own_actions(actions: Sequence[str]) -> tuple[tuple[str, ...], frozenset[str]
     own = (
         action
         for action, service in zip(actions, services, strict=True)
-        if service not in others or (service == "cloudtrail" and _names_trail_action(action))
+        if service not in others or (service == "cloudtrail" and _names_trail_action(action, meter.unless_legacy()))
     )
     return tuple(own), others
 
 
-def _names_trail_action(action: str) -> bool:
+def _names_trail_action(action: str, meter: Meter) -> bool:
     """Whether the pattern matches one of the few CloudTrail actions that a region serves."""
-    return any(map(matches_any([(glob(fold(action)),)]), _TRAIL_ACTIONS))
+    pattern = glob(fold(action))
+    if isinstance(pattern, str):
+        return pattern in _TRAIL_ACTIONS
+    meter.spend(READ_LIST_STEPS)
+    return any(matches_any([(pattern,)], meter).each(_TRAIL_ACTIONS, meter))
 
 
 def _check_actions(actions: Sequence[str]) -> None:
@@ -119,7 +127,7 @@ def _check_actions(actions: Sequence[str]) -> None:
 
 
 def read_resources(
-    resources: Sequence[str], find_variable: FindKey | None, *, skip_other_services: bool
+    resources: Sequence[str], find_variable: FindKey | None, meter: Meter, *, skip_other_services: bool
 ) -> list[Template]:
     """Parses the patterns of a Resource element. Raises ElementMalformed, or any exception of `parse`.
 
@@ -134,7 +142,7 @@ def read_resources(
         elif skip_other_services and _OWN_ARN.match(text) is None:
             check_resources([text])
         else:
-            templates.append(_resource(text, find_variable))
+            templates.append(_resource(text, find_variable, meter))
     return templates
 
 
@@ -147,10 +155,10 @@ def check_resources(resources: Sequence[str]) -> None:
             _parts(text)
 
 
-def _resource(text: str, find_variable: FindKey | None) -> Template:
+def _resource(text: str, find_variable: FindKey | None, meter: Meter) -> Template:
     if _USUAL_ARN.fullmatch(text):
         return (glob(text),)
-    template = parse(":".join(_parts(text)), wildcards=True, find_variable=find_variable)
+    template = parse(":".join(_parts(text)), meter, wildcards=True, find_variable=find_variable)
     if "${" in text and any(isinstance(token, Variable) for part in split(template)[:-1] for token in part):
         raise ElementMalformed(f"Resource {text} has a variable before its last part")
     return template

@@ -65,7 +65,7 @@ def near_misses(question: AccessRequest, policies: Sequence[Policy]) -> tuple[De
     meter, found = Meter(POLICY_STEPS_MAX), []
     with suppress(OverBudget):
         for policy in policies:
-            for rule in policy.rules[question.action][1]:
+            for rule in policy.rules(question.action, meter)[1]:
                 if _is_about(rule, policy, question) and not rule.holds(question, meter):
                     found.append(rule.verdict)  # Appended one by one, so that results survive OverBudget.
     return tuple(found)

@@ -26,7 +26,7 @@ from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.condition_keys import ValueType, fold
 from keycluster.cluster.policies.patterns import LOOKUP_STEPS, Matcher, Template, ValueOf, literal, matches_any, resolve
 
-Comparison = Callable[[Sequence[Template]], Matcher]
+Comparison = Callable[[Sequence[Template], Meter], Matcher]
 """Compiles a policy's values into a matcher. Raises ValueError for a value that doesn't have the operator's type."""
 
 BOUND_STEPS: Final = 150
@@ -83,7 +83,7 @@ def _texts(values: Sequence[Template]) -> list[str]:
 
 
 def _ordered(parse: Callable[[str], Any], holds: Callable[[Any, Any], bool]) -> Comparison:
-    def compare(values: Sequence[Template]) -> Matcher:
+    def compare(values: Sequence[Template], _meter: Meter) -> Matcher:
         bounds = [parse(text) for text in _texts(values)]
 
         def matches(value: str) -> bool:
@@ -101,7 +101,7 @@ def _ordered(parse: Callable[[str], Any], holds: Callable[[Any, Any], bool]) -> 
     return compare
 
 
-def _ignoring_case(values: Sequence[Template]) -> Matcher:
+def _ignoring_case(values: Sequence[Template], _meter: Meter) -> Matcher:
     allowed = frozenset(map(fold, _texts(values)))
     longest = max(map(len, allowed), default=0)
     return Matcher(
@@ -116,13 +116,13 @@ def _resolve_to_fold(template: Template, value_of: ValueOf, meter: Meter) -> Tem
     return resolved
 
 
-def _boolean(values: Sequence[Template]) -> Matcher:
+def _boolean(values: Sequence[Template], meter: Meter) -> Matcher:
     if not set(map(fold, _texts(values))) <= {"true", "false"}:
         raise ValueError("a boolean is true or false")
-    return _ignoring_case(values)
+    return _ignoring_case(values, meter)
 
 
-def _binary(values: Sequence[Template]) -> Matcher:
+def _binary(values: Sequence[Template], _meter: Meter) -> Matcher:
     allowed = frozenset(b64decode(text, validate=True) for text in _texts(values))
     return Matcher(lambda value: value.encode(errors="surrogatepass") in allowed, 2 * LOOKUP_STEPS, 4)
 
@@ -150,7 +150,7 @@ def _host(text: str) -> tuple[int, int]:
     return address.version, int(address)
 
 
-def _address(values: Sequence[Template]) -> Matcher:
+def _address(values: Sequence[Template], _meter: Meter) -> Matcher:
     networks = tuple(map(_network, _texts(values)))
 
     def matches(value: str) -> bool:

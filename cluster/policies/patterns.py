@@ -2,7 +2,10 @@
 
 `*` matches any characters, and `?` matches one. A tenant writes the patterns and chooses the values, so matching never
 backtracks: the pieces between two `*` are searched from left to right, and the first position of a piece is as good as
-any later one. A `Matcher` states its worst case in steps (`budget.py`).
+any later one.
+
+Parsing, compiling and matching each require a `Meter`, and charge it before they work (`budget.py`). Only a `Matcher`
+can run a compiled pattern.
 
 A value that replaces a variable is taken literally: a `*` in it is not a wildcard.
 
@@ -10,7 +13,7 @@ Source: IAM User Guide, "Condition operators" (wildcards), "Variables and tags".
 """
 
 import re
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from functools import partial
 from typing import Final, NamedTuple
 
@@ -37,6 +40,9 @@ POSITION_STEPS: Final = 100
 TOKEN_STEPS: Final = 1_500
 SUBSTITUTED_CHARACTER_STEPS: Final = 2
 """The cost per character of substituting a string's variables, in addition to `TOKEN_STEPS` per token."""
+SPLIT_STEPS: Final = 700
+PARTS_STEPS: Final = 500
+"""The cost of comparing the literal parts of one pattern in `matches_parts`."""
 READ_STAR_STEPS: Final = 1_000
 READ_MARK_STEPS: Final = 5_000
 READ_VARIABLE_STEPS: Final = 3_000
@@ -79,25 +85,43 @@ class BadVariable(ValueError):
 class Matcher(Struct, frozen=True, gc=False):
     """A predicate on one value, together with its worst-case cost."""
 
-    matches: Match
+    _predicate: Match
     steps: int
     steps_per_character: int = 1
 
-    def __call__(self, value: str) -> bool:
-        return self.matches(value)
+    def matches(self, value: str, meter: Meter) -> bool:
+        meter.spend(self.steps + len(value) * self.steps_per_character)
+        return self._predicate(value)
+
+    def each(self, values: Sequence[str], meter: Meter) -> Iterator[bool]:
+        """Charges for all values, and matches them lazily."""
+        meter.spend(self.cost(len(values), sum(map(len, values))))
+        return map(self._predicate, values)
+
+    def either(self, other: "Matcher") -> "Matcher":
+        first, second = self._predicate, other._predicate
+        return Matcher(
+            lambda value: first(value) or second(value),
+            self.steps + other.steps,
+            self.steps_per_character + other.steps_per_character,
+        )
 
     def cost(self, values: int, characters: int) -> int:
         """Returns the steps needed to match `values` values with a total length of `characters`."""
         return values * self.steps + characters * self.steps_per_character
 
 
-def parse(text: str, *, wildcards: bool, find_variable: FindKey | None) -> Template:
+NOTHING: Final = Matcher(lambda _: False, 0, 0)
+
+
+def parse(text: str, meter: Meter, *, wildcards: bool, find_variable: FindKey | None) -> Template:
     """Splits a policy's string into tokens. Without `find_variable`, `${…}` is treated as literal text.
 
     Raises BadVariable, or UnknownKey for a variable that no node knows.
     """
     if find_variable is None or "${" not in text:
         return (glob(text) if wildcards else text,)
+    meter.unless_legacy().spend(text.count("${") * READ_VARIABLE_STEPS)
     tokens: list[Token] = []
     for piece in _VARIABLES.split(text):
         if piece.startswith("${"):
@@ -107,8 +131,15 @@ def parse(text: str, *, wildcards: bool, find_variable: FindKey | None) -> Templ
     return joined(tokens)
 
 
-def pattern_read_steps(texts: Iterable[str]) -> int:
-    """The steps that the wildcards and variables in these strings add to reading a policy."""
+def charge_wildcards(text: str, meter: Meter) -> None:
+    if not meter.is_legacy:
+        meter.spend(text.count("*") * READ_STAR_STEPS + text.count("?") * READ_MARK_STEPS)
+
+
+def legacy_steps(texts: Iterable[str], meter: Meter) -> int:
+    """The steps that a legacy meter is charged in advance for these strings' wildcards and variables, or else 0."""
+    if not meter.is_legacy:
+        return 0
     text = "".join(texts)
     stars = text.count("*") * READ_STAR_STEPS
     return stars + text.count("?") * READ_MARK_STEPS + text.count("${") * READ_VARIABLE_STEPS
@@ -159,7 +190,7 @@ def resolve(template: Template, value_of: ValueOf, meter: Meter) -> Template | N
         if resolved is None:
             return None
         if isinstance(resolved, Glob):
-            meter.spend(pattern_read_steps([resolved.text]) + len(resolved.text))
+            meter.spend(legacy_steps([resolved.text], meter) + len(resolved.text))
         else:
             characters += len(resolved)
         tokens.append(resolved)
@@ -220,15 +251,19 @@ def _positions(value: str, letter: str) -> int:
 
 Pattern = Sequence[str | _Gapped]
 """A wildcard pattern, split into the parts before, between and after its `*` wildcards."""
+Parts = tuple[list[tuple[int, str]], list[tuple[int, Pattern]]]
+"""A pattern's parts between colons, with their positions: the literal ones, and those with wildcards."""
 
 
-def pattern_of(template: Template) -> Pattern:
+def pattern_of(template: Template, meter: Meter) -> Pattern:
     """Splits a parsed policy string, which must have no variables, at its `*` wildcards."""
     if len(template) == 1 and isinstance(template[0], Glob) and "?" not in template[0].text:
+        charge_wildcards(template[0].text, meter)
         return template[0].text.split("*")
     pieces = [[""]]
     for token in template:
         if isinstance(token, Glob):
+            charge_wildcards(token.text, meter)
             (first, *rest), *others = [piece.split("?") for piece in token.text.split("*")]
             pieces[-1][-1] += first
             pieces[-1] += rest
@@ -238,8 +273,8 @@ def pattern_of(template: Template) -> Pattern:
     return [texts[0] if len(texts) == 1 else _Gapped(texts) for texts in pieces]
 
 
-def pattern_steps(pattern: Pattern) -> tuple[int, int]:
-    """The worst case of `matches`: steps for each value, and for each of its characters."""
+def _pattern_steps(pattern: Pattern) -> tuple[int, int]:
+    """The worst case of `_matches`: steps for each value, and for each of its characters."""
     steps, per_character, longest = PATTERN_STEPS, 0, 0
     for place, piece in enumerate(pattern):
         is_searched = 0 < place < len(pattern) - 1
@@ -252,7 +287,7 @@ def pattern_steps(pattern: Pattern) -> tuple[int, int]:
     return steps, per_character + longest  # Each search begins where the last one ended.
 
 
-def matches(pattern: Pattern, value: str) -> bool:
+def _matches(pattern: Pattern, value: str) -> bool:
     first, last = pattern[0], pattern[-1]
     position, end = len(first), len(value) - len(last)
     if end < position if len(pattern) > 1 else end != 0:
@@ -269,12 +304,7 @@ def matches(pattern: Pattern, value: str) -> bool:
     return True
 
 
-def matcher(template: Template) -> Matcher:
-    """Returns a matcher for one parsed policy string, which must have no variables."""
-    return matches_any([template])
-
-
-def matches_any(templates: Sequence[Template]) -> Matcher:
+def matches_any(templates: Sequence[Template], meter: Meter) -> Matcher:
     """Returns a matcher that accepts a value if any of the parsed policy strings does. They must have no variables."""
     exact: set[str] = set()
     prefixes: list[str] = []
@@ -284,13 +314,13 @@ def matches_any(templates: Sequence[Template]) -> Matcher:
         if len(template) == 1 and isinstance(template[0], str):
             exact.add(template[0])
             continue
-        pattern = pattern_of(template)
+        pattern = pattern_of(template, meter)
         if len(pattern) == 2 and isinstance(pattern[0], str) and pattern[1] == "":
             prefixes.append(pattern[0])
             steps += PREFIX_STEPS + len(pattern[0]) // 4
         else:
             patterns.append(pattern)
-            more, more_per_character = pattern_steps(pattern)
+            more, more_per_character = _pattern_steps(pattern)
             steps, per_character = steps + more, per_character + more_per_character
     if not (prefixes or patterns):
         return Matcher(exact.__contains__, steps)
@@ -301,6 +331,33 @@ def _matches_one(exact: set[str] | tuple[()], prefixes: tuple[str, ...], pattern
     if value in exact or value.startswith(prefixes):
         return True
     for pattern in patterns:  # noqa: SIM110  # A generator costs more than most matches.
-        if matches(pattern, value):
+        if _matches(pattern, value):
             return True
+    return False
+
+
+def matches_parts(by_parts: list[Parts], count: int) -> Matcher:
+    """Returns a matcher that splits a value at its colons into `count` parts, which must match one of the patterns."""
+    steps, per_character = SPLIT_STEPS + PARTS_STEPS * len(by_parts), 2
+    for _, patterns in by_parts:
+        for _, pattern in patterns:
+            more, more_per_character = _pattern_steps(pattern)
+            steps, per_character = steps + more, per_character + more_per_character
+    return Matcher(partial(_matches_parts, by_parts, count), steps, per_character)
+
+
+def _matches_parts(by_parts: list[Parts], count: int, value: str) -> bool:
+    found = value.split(":", count - 1)
+    if len(found) < count:
+        return False
+    for texts, patterns in by_parts:
+        for place, text in texts:
+            if found[place] != text:
+                break
+        else:
+            for place, pattern in patterns:
+                if not _matches(pattern, found[place]):
+                    break
+            else:
+                return True
     return False

@@ -82,7 +82,7 @@ def add_user_to_group(transition: Transition, body: commands.AddUserToGroup) -> 
         if len(user.groups) >= USER_GROUPS_MAX:
             raise LimitExceededException(f"Cannot exceed quota for GroupsPerUser: {USER_GROUPS_MAX}")
         changed = replace(user, groups=tuple(sorted((*user.groups, group.unique_id))))
-        check_total_cost(transition.state, changed)
+        check_total_cost(transition.state, changed, transition.budget)
         put_holder(transition.state, changed, replacing=user)
     return iam.AddUserToGroupResponse()
 

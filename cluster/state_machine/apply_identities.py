@@ -8,7 +8,10 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
-from keycluster.cluster.authorisation.stored_policies import check_identity_budget, read_new_policy
+from keycluster.cluster.authorisation.stored_policies import (
+    read_new_policy,
+    read_new_trust_policy,
+)
 from keycluster.cluster.policies import LINKED_PATH, Document, PolicyKind, unknown_principal
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema.identities import (
@@ -64,7 +67,11 @@ from keycluster.cluster.state_machine.iam_targets import (
     policy_not_found,
     request_tag_values,
 )
-from keycluster.cluster.state_machine.policy_holders import check_total_cost, delete_holder, put_holder
+from keycluster.cluster.state_machine.policy_holders import (
+    check_inline_cost,
+    delete_holder,
+    put_holder,
+)
 from keycluster.cluster.state_machine.session_rows import revoke_source
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId
@@ -357,10 +364,8 @@ def put_inline_policy(transition: Transition, holder: Holder, policy: PolicyReco
     policies = tuple(sorted((*others, policy), key=lambda known: known.name))
     if sum(len(known.document.encode()) for known in policies) > POLICIES_BYTES_MAX:
         raise LimitExceededException(f"Maximum policy size of {POLICIES_BYTES_MAX} bytes exceeded for {whose}")
-    check_identity_budget(holder.policies, policies, whose, transition.version)
     changed = replace(holder, policies=policies)
-    if holder.attached or (isinstance(holder, UserRecord) and holder.groups):
-        check_total_cost(transition.state, changed)
+    check_inline_cost(transition.state, holder, changed, transition.budget)
     put_holder(transition.state, changed, replacing=holder)
 
 
@@ -388,7 +393,7 @@ def check_attachable(transition: Transition, arn: str) -> None:
 
 def _whom_it_trusts(transition: Transition, trust_policy: str) -> tuple[tuple[str, str], ...]:
     """Validates a trust policy, and returns the value for `RoleRecord.trusted`."""
-    return identities_behind(transition.state, read_new_policy(trust_policy, PolicyKind.TRUST, transition.version))
+    return identities_behind(transition.state, read_new_trust_policy(trust_policy, transition.version))
 
 
 def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str, str], ...]:

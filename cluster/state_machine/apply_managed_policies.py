@@ -259,7 +259,7 @@ def _attach(transition: Transition, holder: Holder, arn: str) -> None:
     if len(holder.attached) >= _ATTACHMENTS_MAX[noun]:
         raise LimitExceededException(f"Cannot exceed quota for PoliciesPer{noun.title()}: {_ATTACHMENTS_MAX[noun]}")
     changed = replace(holder, attached=tuple(sorted((*holder.attached, arn))))
-    check_total_cost(transition.state, changed)
+    check_total_cost(transition.state, changed, transition.budget)
     put_holder(transition.state, changed, replacing=holder)
 
 

@@ -21,6 +21,7 @@ from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
 from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.stored_policies import check_identity_budget, read_new_policy
 from keycluster.cluster.policies import Document, NamedIdentity, PolicyKind, read_policy
+from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.aws_policies import ALLOWS_NOTHING
 from keycluster.cluster.schema.grants import load_grant
@@ -309,14 +310,22 @@ class _Replay:
             read_new_policy(text, kind, self.region.version)
             return Change(stored.resource, lambda change: put_version(change, managed, managed.default_version, text))
         if kind is PolicyKind.KEY and key is not None:
-            document = read_policy(text, kind)
+            document = read_policy(text, kind, self._budget.for_stored_policy())
             shared_with = accounts_allowed(document, key.account)
             return self._changing(key, policy=text, policy_names=self._unique_ids(document), shared_with=shared_with)
         if kind is PolicyKind.TRUST and isinstance(owner, RoleRecord):
-            owner = replace(owner, trust_policy=text, trusted=self._unique_ids(read_policy(text, kind)))
+            owner = replace(
+                owner,
+                trust_policy=text,
+                trusted=self._unique_ids(read_policy(text, kind, self._budget.for_stored_policy())),
+            )
         elif owner is not None:
             owner = replace(owner, policies=self._policies_of(owner))
         return None if owner is None else Change(stored.resource, partial(_put_identity, owner))
+
+    @property
+    def _budget(self) -> Budget:
+        return Budget(self.region.version)
 
     @property
     def _managed_policy(self) -> ManagedPolicyRecord | None:
@@ -326,11 +335,11 @@ class _Replay:
     def _policies_of(self, owner: Holder) -> tuple[PolicyRecord, ...]:
         policies = [policy for policy in owner.policies if policy.name != self.body.name]
         if self.body.narrowed:
-            read_policy(self.body.narrowed, PolicyKind.IDENTITY)
+            read_policy(self.body.narrowed, PolicyKind.IDENTITY, self._budget.for_stored_policy())
             policies.append(PolicyRecord(self.body.name, self.body.narrowed))
         if sum(len(policy.document.encode()) for policy in policies) > POLICIES_BYTES_MAX:
             raise LimitExceededException(f"The policies of {owner.name} would exceed {POLICIES_BYTES_MAX} bytes")
-        check_identity_budget(owner.policies, policies, owner.name, self.region.version)
+        check_identity_budget(owner.account, owner.policies, policies, owner.name, self._budget)
         return tuple(sorted(policies, key=lambda policy: policy.name))
 
     def _unique_ids(self, document: Document) -> tuple[tuple[str, str], ...]:

@@ -13,7 +13,8 @@ from msgspec import structs
 from keycluster.cluster.authorisation.assuming import judge_on_role, values_of_assuming
 from keycluster.cluster.authorisation.principals import Subject, token_context
 from keycluster.cluster.authorisation.request_context import Sender, context_of
-from keycluster.cluster.policies import NOT_FOR_ROOTS, as_service, decision_steps_max, refusal, web_identity
+from keycluster.cluster.policies import NOT_FOR_ROOTS, as_service, refusal, web_identity
+from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema import sessions
 from keycluster.cluster.schema.commands import Caller
@@ -163,9 +164,7 @@ def authorise_token(
     context = token_context(
         shown, context_of(lambda: sender, of_request=values_of_assuming(role, body.session, "", asked))
     )
-    subject = Subject(
-        web_identity(issuer_arn(region.partition, caller.account, shown.issuer)), (), decision_steps_max(region.version)
-    )
+    subject = Subject(web_identity(issuer_arn(region.partition, caller.account, shown.issuer)), Budget(region.version))
     question, verdict = judge_on_role(
         subject, body.operation, role, arn=body.role_arn, context=context, has_tags=bool(asked.tags)
     )

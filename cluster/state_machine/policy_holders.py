@@ -3,13 +3,19 @@
 Every write of such a row goes through `put_holder` or `delete_holder`, so no handler can forget an index.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterator
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.stored_policies import PRINCIPAL_READ_STEPS_MAX, compiled
+from keycluster.cluster.authorisation.stored_policies import (
+    PRINCIPAL_READ_STEPS_MAX,
+    check_identity_budget,
+    compiled,
+    is_cheaper,
+)
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.policies import PolicyKind, budget
+from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, Budget
 from keycluster.cluster.schema.groups import (
     GROUP_ID_PREFIX,
     GroupNameRecord,
@@ -138,22 +144,26 @@ def identity_policies_of(state: StateReader, holder: Holder) -> Iterator[PolicyR
         yield from identity_policies_of(state, group_by_id(state, holder.account, group_id))
 
 
-def check_total_cost(state: StateReader, holder: Holder) -> None:
+def check_inline_cost(state: StateReader, old: Holder, new: Holder, budget: Budget) -> None:
+    """Raises LimitExceededException if a new inline policy takes its holder over the step budget, or further over."""
+    check_identity_budget(new.account, old.policies, new.policies, f"{noun_of(new)} {new.name}", budget)
+    has_others = new.attached or (isinstance(new, UserRecord) and new.groups)
+    if has_others and (budget.is_legacy or not is_cheaper(new.account, old.policies, new.policies, budget)):
+        check_total_cost(state, new, budget)
+
+
+def check_total_cost(state: StateReader, holder: Holder, budget: Budget) -> None:
     """Raises LimitExceededException if all identity policies of the holder together are over the step budget."""
-    _check_cost(identity_policies_of(state, holder), f"{noun_of(holder)} {holder.name}")
-
-
-def _check_cost(records: Iterable[PolicyRecord], whose: str) -> None:
     steps = read_steps = 0
     seen: set[PolicyRecord] = set()
-    for record in records:
+    for record in identity_policies_of(state, holder):
         if record in seen:  # A managed policy may come through several groups.
             continue
         seen.add(record)
-        policy = compiled(record.document, PolicyKind.IDENTITY, name=record.name)
+        policy = compiled(holder.account, record.document, PolicyKind.IDENTITY, budget, name=record.name)
         steps, read_steps = steps + policy.steps, read_steps + policy.read_steps
-        if steps > budget.POLICY_STEPS_MAX or read_steps > PRINCIPAL_READ_STEPS_MAX:
+        if steps > POLICY_STEPS_MAX or read_steps > PRINCIPAL_READ_STEPS_MAX:
             raise LimitExceededException(
-                f"The policies of {whose} would be too complex together. Use fewer policies, conditions, wildcards or "
-                "policy variables."
+                f"The policies of {noun_of(holder)} {holder.name} would be too complex together. Use fewer policies, "
+                "conditions, wildcards or policy variables."
             )

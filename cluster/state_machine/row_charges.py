@@ -12,10 +12,11 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
+from keycluster.cluster.authorisation.assuming import trust_policy_of
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.resolve import key_arn
-from keycluster.cluster.authorisation.stored_policies import compiled, identity_policies, is_over_budget
-from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.authorisation.stored_policies import identity_policies, is_over_budget
+from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.groups import GroupRecord
 from keycluster.cluster.schema.identities import RoleRecord, UserRecord, role_arn, user_arn
 from keycluster.cluster.schema.records import (
@@ -186,16 +187,21 @@ def _costly_row(table: int, key: bytes) -> bytes:
 
 def _costly_arn(region: RegionRecord, table: int, row: bytes) -> str:
     """Returns the ARN of the key, user or role if its policies exceed the step budget, and "" otherwise."""
+    budget = Budget(region.version)
     if table == Table.KEYS:
         key = decode_record(row, KeyRecord)
-        is_over = key.policy is not None and is_over_budget(policy_of(key, region.partition))
+        is_over = key.policy is not None and is_over_budget(policy_of(key, region.partition, budget))
         return key_arn(region, key.account, key.key_id) if is_over else ""
     if table == Table.USERS:
         user = decode_record(row, UserRecord)
-        return user_arn(region.partition, user) if is_over_budget(*identity_policies(user.policies)) else ""
+        return (
+            user_arn(region.partition, user)
+            if is_over_budget(*identity_policies(user.account, user.policies, budget))
+            else ""
+        )
     role = decode_record(row, RoleRecord)
-    trust_policy = compiled(role.trust_policy, PolicyKind.TRUST, role.trusted)
-    is_over = is_over_budget(trust_policy) or is_over_budget(*identity_policies(role.policies))
+    trust_policy = trust_policy_of(role, budget)
+    is_over = is_over_budget(trust_policy) or is_over_budget(*identity_policies(role.account, role.policies, budget))
     return role_arn(region.partition, role) if is_over else ""
 
 

@@ -33,7 +33,8 @@ from keycluster.cluster.crypto.token import (
 )
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.key_specs import KEY_SPECS, PUBLIC_KEY_BYTES_MAX, SYMMETRIC_DEFAULT
-from keycluster.cluster.policies import Context, decision_steps_max
+from keycluster.cluster.policies import Context
+from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.grant_commands import CreateGrant
@@ -91,9 +92,9 @@ class Transition:
             self.state = row_charges.ChargedState(self.state, self.region, enforce=not self.caller.is_region)
 
     @property
-    def steps_max(self) -> int:
-        """The limit on the work of each policy decision, in steps (`policies/budget.py`)."""
-        return decision_steps_max(self.version)
+    def budget(self) -> Budget:
+        """The limits on the work that policies may cause."""
+        return Budget(self.version)
 
     @property
     def version(self) -> int:
@@ -112,7 +113,7 @@ class Transition:
         """The caller's principal and identity policies."""
         if self.known_subject is None:
             access_key, partition = self.access_key, self.region.partition
-            found = None if access_key is None else subject_of(self.state, partition, access_key, self.steps_max)
+            found = None if access_key is None else subject_of(self.state, partition, access_key, self.budget)
             if found is None:
                 raise InvariantBroken(f"{self.caller.principal} was authenticated, and nobody knows its rights")
             self.known_subject = found
@@ -133,7 +134,7 @@ class Transition:
             return
         self.authorised.append(self.arn(key))
         if not is_root_by_default(self.caller, key):
-            policy = policy_of(key, self.region.partition)
+            policy = policy_of(key, self.region.partition, self.budget)
             context = self.context(values_of_key(key))
             wanted = given_by(self.body) if isinstance(self.body, CreateGrant) else use(action)
             grantees = partial(grantee_in, self.state)

@@ -28,6 +28,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.authorise import HiddenKeyDenied, authorise_operator
 from keycluster.cluster.authorisation.scopes import check_scope
+from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.commands import (
@@ -74,7 +75,7 @@ from keycluster.node.operations.framework.invocation import Invocation, carry_ou
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.framework.refusal_reasons import EXPLAINABLE, reason_for
-from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone
+from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone, compilation
 from keycluster.node.operations.handlers.admin import OperatorCall
 from keycluster.node.operations.handlers.identity_writes import caller_answered, caller_of, with_secret
 from keycluster.node.operations.handlers.multi_region import wait_for_other_region
@@ -241,7 +242,7 @@ class Dispatch:
                 if not isinstance(response, KeyStoreRequest):
                     return CallResult(number, operation, caller, response, None, request, details=details)
                 ask = response
-        except (NotSettledYet, NotComputedYet):
+        except (NotSettledYet, NotComputedYet, NotCompiledYet):
             pass
         except HiddenKeyDenied as error:
             unseen = DelayedRefusal(self.refusal(operation, error), self._clock.read_at)
@@ -358,6 +359,9 @@ class Dispatch:
                 return await self.scheduler.run(account, handler)
             except NotComputedYet as needed:
                 waiting.computed[needed.name] = await self._slow.run(account, needed)
+            except NotCompiledYet as uncompiled:
+                job = compilation(uncompiled, is_first=not waiting.computed)
+                waiting.computed[job.name] = await self._slow.run(account, job)
             except SliceDone:
                 slices += 1
                 await trio.sleep(0 if slices % SLICES_PER_PAUSE else SLICE_PAUSE_SECONDS)
@@ -370,12 +374,12 @@ class Dispatch:
 
     def _retry_handler(self, waiting: PendingRequest, terms: RequestOptions) -> Any:
         """Reruns a request's handler after an HSM has failed the request."""
-        if waiting.route.operation.plane is Plane.WRITE:
-            self._check_serving(waiting)
-            return self._body(waiting, terms)
         try:
+            if waiting.route.operation.plane is Plane.WRITE:
+                self._check_serving(waiting)
+                return self._body(waiting, terms)
             return self._use_now(waiting)
-        except (NotSettledYet, NotComputedYet):  # A key was rotated or an alias moved. A retry will work.
+        except (NotSettledYet, NotComputedYet, NotCompiledYet):  # A key, alias or policy changed. A retry will work.
             raise waiting.route.unavailable(NOT_SERVING_TEXT) from None
 
     async def _read(self, waiting: PendingRequest) -> msgspec.Struct:

@@ -12,6 +12,7 @@ each.
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from dataclasses import dataclass
+from math import inf
 from typing import Any, Final
 
 import trio
@@ -24,9 +25,12 @@ from keycluster.node.shared_counters import ALONE, SharedCounters
 
 THREADS_MIN: Final = 2
 THREADS_MAX: Final = 16
-LINE_MAX: Final = {Cost.MILLISECONDS: 512, Cost.SECONDS: 8, Cost.AUDIT_TRAIL: 8}
+LINE_MAX: Final = {Cost.MILLISECONDS: 512, Cost.SECONDS: 8, Cost.AUDIT_TRAIL: 8, Cost.POLICIES: 512, Cost.ANALYSIS: 8}
 """Maximum queue length per account and thread. With RSA-4096 this is about five seconds: work that waited longer would
 finish after its caller has given up."""
+HOLDING_THE_GIL: Final = (Cost.POLICIES, Cost.ANALYSIS)
+"""These jobs slow down the event loop while they run. So they share one thread, which rests half of the time."""
+REST_SECONDS_MAX: Final = 0.1
 
 
 @dataclass(slots=True)
@@ -46,12 +50,22 @@ class SlowWorkPool:
         self._helpers = helpers
         self._share = threads - 1
         self._threads = {cost: trio.Semaphore(threads) for cost in Cost}
+        self._threads |= dict.fromkeys(HOLDING_THE_GIL, trio.Semaphore(1))
+        self._rests_until = -inf
         self._lines: dict[str, _Queue] = {}
 
     async def run(self, account: str, needed: NotComputedYet) -> Any:
         """Runs the work and returns its result. Raises ThrottlingException if the account's queue is full."""
         async with self._turn(account, needed.cost), self._threads[needed.cost]:
-            return await needed.work(self._helpers)
+            if needed.cost not in HOLDING_THE_GIL:
+                return await needed.work(self._helpers)
+            await trio.sleep_until(self._rests_until)
+            start = trio.current_time()
+            try:
+                return await needed.work(self._helpers)
+            finally:
+                end = trio.current_time()
+                self._rests_until = end + min(end - start, REST_SECONDS_MAX)
 
     @asynccontextmanager
     async def _turn(self, account: str, cost: Cost) -> AsyncIterator[None]:

@@ -10,6 +10,7 @@ from collections.abc import Collection, Iterable, Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import (
     AccessRequest,
     PolicyKind,
@@ -21,12 +22,15 @@ from keycluster.cluster.policies import (
     session,
     user,
 )
+from keycluster.cluster.policies.budget import SERVING, Meter, OverBudget
 from keycluster.cluster.policies.document import CURRENT
 from keycluster.cluster.wire.errors import KmsError, LimitExceededException, MalformedPolicyDocumentException
 from keycluster.node.policy_narrowing.statements import EVERYBODY, Statement
 
 STATEMENTS_MAX: Final = 1_000
 """Limit on the statements in a result. It is more than fit in any policy."""
+STEPS_MAX: Final = 10_000_000_000
+"""Limit on the work of one narrowing, which only an operator can request, and which runs in a thread."""
 PUT_KEY_POLICY: Final = "kms:PutKeyPolicy"
 NO_POLICY: Final = ""
 
@@ -54,53 +58,67 @@ class Narrowing:
         name must not get their permissions. Raises LimitExceededException or MalformedPolicyDocumentException if the
         result can't be written as a policy.
         """
-        old = list(_without(self._read(restored), deleted))
-        new = self._read(later)
-        allows = _common_allows(_with_effect(old, "Allow"), _with_effect(new, "Allow"))
+        try:
+            return self._narrow(restored, later, deleted, Meter(STEPS_MAX))
+        except OverBudget:
+            raise LimitExceededException("The two policies can't be combined: they have too many patterns") from None
+
+    def _narrow(self, restored: str, later: str, deleted: Collection[str], meter: Meter) -> str:
+        old = list(_without(self._read(restored, meter), deleted))
+        new = self._read(later, meter)
+        allows = _common_allows(_with_effect(old, "Allow"), _with_effect(new, "Allow"), meter)
         denies = _with_effect(old, "Deny")
-        added = _new_denies(new, old)
+        added = _new_denies(new, old, meter)
         if not added and allows == _with_effect(old, "Allow"):
             return restored
-        statements = [*_distinct(allows), *denies, *added]
+        statements = [*_distinct(allows, meter), *denies, *added]
         if self.kind is PolicyKind.KEY:
-            statements = self._manageable(statements, new)
+            statements = self._manageable(statements, new, meter)
         if len(statements) == len(old) and all(one in old for one in statements):
             return restored
-        return self._write(statements)
+        return self._write(statements, meter)
 
-    def _manageable(self, statements: list[Statement], later: Sequence[Statement]) -> list[Statement]:
+    def _manageable(self, statements: list[Statement], later: Sequence[Statement], meter: Meter) -> list[Statement]:
         """Ensures that some principal can replace the key policy, since not even an operator could otherwise.
 
         If the two policies have no administrator in common, those of the later one get kms:PutKeyPolicy, but only in
         combination with an identity policy that their account must give them.
         """
-        if self._has_administrator(statements):
+        if self._has_administrator(statements, meter):
             return statements
         written = {"Sid": "AfterRestore", "Effect": "Allow", "Principal": {"AWS": self._account}}
-        account = Statement.read(written | {"Action": PUT_KEY_POLICY}, self.partition)
-        rescues = [rescue for allow in _with_effect(later, "Allow") for rescue in account.intersect(allow)]
-        statements = [*_distinct([*_with_effect(statements, "Allow"), *rescues]), *_with_effect(statements, "Deny")]
-        if not rescues or self._has_administrator(statements):
+        account = Statement.read(written | {"Action": PUT_KEY_POLICY}, self.partition, meter)
+        rescues = [rescue for allow in _with_effect(later, "Allow") for rescue in account.intersect(allow, meter)]
+        statements = [
+            *_distinct([*_with_effect(statements, "Allow"), *rescues], meter),
+            *_with_effect(statements, "Deny"),
+        ]
+        if not rescues or self._has_administrator(statements, meter):
             return statements
         kept = [one for one in statements if one.effect == "Allow" or PUT_KEY_POLICY not in one.actions]
-        return kept + _new_denies(later, kept)
+        return kept + _new_denies(later, kept, meter)
 
-    def _has_administrator(self, statements: Sequence[Statement]) -> bool:
+    def _has_administrator(self, statements: Sequence[Statement], meter: Meter) -> bool:
         """Whether the key's account is certain to be able to replace this policy.
 
         Its root can act as any user or role.
         """
-        document = read_policy(self._write(statements), self.kind)
+        document = read_policy(self._write(statements, meter), self.kind, SERVING.for_stored_policy())
         limited_to = (arn for one in statements for values in one.conditions.values() for arn in values)
         arns = sorted({*(named.arn for named in document.names), *limited_to})
         unique_ids = {arn: f"ID{number}" for number, arn in enumerate(arns)}
         policy = compile_policy(document, unique_ids)
-        own = [compile_policy(read_policy(_ADMINISTRATOR, PolicyKind.IDENTITY), {})]
+        own = [compile_policy(read_policy(_ADMINISTRATOR, PolicyKind.IDENTITY, SERVING.for_stored_policy()), {})]
         questions = (
             AccessRequest(principal, PUT_KEY_POLICY, self.key_arn, self._account, lambda _key, _part: ())
             for principal in self._principals(unique_ids)
         )
-        return any(decide(question, resource_policy=policy, identity_policies=own).allowed for question in questions)
+        for question in questions:
+            deciding = SERVING.for_decision()
+            if decide(question, deciding, resource_policy=policy, identity_policies=own).allowed:
+                return True
+            meter.spend(deciding.used)
+        return False
 
     def _principals(self, unique_ids: dict[str, str]) -> Iterator[Principal]:
         yield root(self._account, self.partition)
@@ -115,23 +133,23 @@ class Narrowing:
     def _account(self) -> str:
         return self.key_arn.split(":")[4]
 
-    def _read(self, text: str) -> list[Statement]:
+    def _read(self, text: str, meter: Meter) -> list[Statement]:
         if text == NO_POLICY:
             return []
-        read_policy(text, self.kind)
+        read_policy(text, self.kind, SERVING.for_stored_policy())
         document = json.loads(text, parse_int=str, parse_float=str)
         if document.get("Version") != CURRENT and "${" in json.dumps(document):
             raise MalformedPolicyDocumentException(f"A policy with `${{` can only be narrowed in version {CURRENT}")
         statements = document["Statement"]
         listed = statements if isinstance(statements, list) else [statements]
-        return [Statement.read(statement, self.partition) for statement in listed]
+        return [Statement.read(statement, self.partition, meter) for statement in listed]
 
-    def _write(self, statements: Sequence[Statement]) -> str:
+    def _write(self, statements: Sequence[Statement], meter: Meter) -> str:
         if not statements and self.kind is PolicyKind.IDENTITY:
             return NO_POLICY
         if not statements:
             nothing = {"Sid": "NobodyIsAllowed", "Effect": "Deny", "Action": _NOTHING[self.kind]}
-            statements = [Statement.read(nothing, self.partition)]
+            statements = [Statement.read(nothing, self.partition, meter)]
         sids = [statement.sid for statement in statements]
         written = [
             (statement if sids.index(statement.sid) == place else replace(statement, sid="")).write(
@@ -141,7 +159,7 @@ class Narrowing:
         ]
         text = json.dumps({"Version": CURRENT, "Statement": written}, separators=(",", ":"), ensure_ascii=False)
         try:
-            read_policy(text, self.kind, within_budget=True)
+            read_new_policy(text, self.kind, SERVING.version)
         except KmsError as refusal:
             raise type(refusal)(f"The two policies can't be combined: {refusal.message}") from None
         return text
@@ -151,9 +169,13 @@ def _with_effect(statements: Iterable[Statement], effect: str) -> list[Statement
     return [statement for statement in statements if statement.effect == effect]
 
 
-def _new_denies(statements: Iterable[Statement], present: Iterable[Statement]) -> list[Statement]:
+def _new_denies(statements: Iterable[Statement], present: Iterable[Statement], meter: Meter) -> list[Statement]:
     denies = _with_effect(present, "Deny")
-    return [deny for deny in _with_effect(statements, "Deny") if deny.actions and not any(map(deny.is_within, denies))]
+    return [
+        deny
+        for deny in _with_effect(statements, "Deny")
+        if deny.actions and not any(deny.is_within(other, meter) for other in denies)
+    ]
 
 
 def _without(statements: Iterable[Statement], deleted: Collection[str]) -> Iterator[Statement]:
@@ -165,23 +187,23 @@ def _without(statements: Iterable[Statement], deleted: Collection[str]) -> Itera
             yield replace(statement, principals=frozenset({EVERYBODY}), excludes_principals=False)
 
 
-def _common_allows(old: Sequence[Statement], new: Sequence[Statement]) -> list[Statement]:
+def _common_allows(old: Sequence[Statement], new: Sequence[Statement], meter: Meter) -> list[Statement]:
     common: list[Statement] = []
     for statement in old:
         # A statement without known actions is for another service, and allows nothing here.
-        if (new and not statement.actions) or any(map(statement.is_within, new)):
+        if (new and not statement.actions) or any(statement.is_within(other, meter) for other in new):
             common.append(statement)
         else:
-            common += (part for other in new for part in statement.intersect(other))
+            common += (part for other in new for part in statement.intersect(other, meter))
         if len(common) > STATEMENTS_MAX:
             raise LimitExceededException("The two policies can't be combined: the result is too long")
     return common
 
 
-def _distinct(allows: Sequence[Statement]) -> list[Statement]:
+def _distinct(allows: Sequence[Statement], meter: Meter) -> list[Statement]:
     """Returns the statements that no other one subsumes."""
     kept: list[Statement] = []
     for statement in allows:
-        if not any(map(statement.is_within, kept)):
-            kept = [*(other for other in kept if not other.is_within(statement)), statement]
+        if not any(statement.is_within(other, meter) for other in kept):
+            kept = [*(other for other in kept if not other.is_within(statement, meter)), statement]
     return kept

@@ -7,11 +7,12 @@ as with two resource patterns that partly overlap, it applies to fewer requests.
 import re
 from collections.abc import Iterable, Iterator
 from dataclasses import dataclass, field, replace
-from fnmatch import fnmatchcase
 from typing import Any, Final
 
 from keycluster.cluster.authorisation.assuming import TAG_SESSION
-from keycluster.cluster.policies.elements import condition_values, strings
+from keycluster.cluster.policies.budget import Meter
+from keycluster.cluster.policies.elements import READ_LIST_STEPS, condition_values, strings
+from keycluster.cluster.policies.patterns import glob, matches_any
 from keycluster.cluster.schema.operations import OPERATIONS
 
 ACTIONS: Final = frozenset(
@@ -23,6 +24,7 @@ IF_EXISTS: Final = "IfExists"
 PRINCIPAL_ARN: Final = ("StringEquals", "aws:PrincipalArn")
 ARN_PARTS: Final = 6
 
+_SERVICES: Final = {"*", *(action.partition(":")[0] for action in ACTIONS)}
 _USER_OR_ROLE: Final = re.compile(r"(arn:[^:]+:iam::[0-9]{12}:)(?:user|role)/[^$]+")
 
 Principals = frozenset[tuple[str, str]]
@@ -48,10 +50,11 @@ class Statement:
     sid: str = field(compare=False, default="")
 
     @classmethod
-    def read(cls, written: dict[str, Any], partition: str) -> "Statement":
+    def read(cls, written: dict[str, Any], partition: str, meter: Meter) -> "Statement":
         element = "NotAction" if "NotAction" in written else "Action"
-        patterns = [pattern.lower() for pattern in strings(written[element])]
-        named = {action for action in ACTIONS if any(_matches(action.lower(), pattern) for pattern in patterns)}
+        own = [action for action in strings(written[element]) if action.partition(":")[0].lower() in _SERVICES]
+        matcher = matches_any([(glob(action.lower()),) for action in own], meter)
+        named = {action for action in ACTIONS if matcher.matches(action.lower(), meter)}
         return cls(
             effect=written["Effect"],
             principals=_principals(written.get("Principal", written.get("NotPrincipal", "*")), partition),
@@ -84,18 +87,18 @@ class Statement:
             written.setdefault("Condition", {}).setdefault(operator, {})[key] = _one_or_list(values)
         return written
 
-    def is_within(self, other: "Statement") -> bool:
+    def is_within(self, other: "Statement", meter: Meter) -> bool:
         """Whether `other` applies to every request that this statement applies to. False if that isn't certain."""
         if self.excludes_principals or other.excludes_principals:
             return self == other
-        return self in self.intersect(other)
+        return self in self.intersect(other, meter)
 
-    def intersect(self, other: "Statement") -> Iterator["Statement"]:
+    def intersect(self, other: "Statement", meter: Meter) -> Iterator["Statement"]:
         """Yields statements that apply only where both do. Neither may have NotPrincipal, which an Allow never has."""
         actions = self.actions & other.actions
         if not actions:
             return
-        resources, excludes_resources = _common_resources(self, other)
+        resources, excludes_resources = _common_resources(self, other, meter)
         conditions = _both(self.conditions, other.conditions)
         if not resources or conditions is None:
             return
@@ -149,7 +152,7 @@ def _members(first: Principals, second: Principals, common: Principals) -> dict[
     return members
 
 
-def _common_resources(first: Statement, second: Statement) -> tuple[frozenset[str], bool]:
+def _common_resources(first: Statement, second: Statement, meter: Meter) -> tuple[frozenset[str], bool]:
     """Intersects two statements' resources. Returns the patterns, and whether they are a NotResource."""
     if first.excludes_resources and second.excludes_resources:
         return first.resources | second.resources, True
@@ -157,27 +160,30 @@ def _common_resources(first: Statement, second: Statement) -> tuple[frozenset[st
         included, excluded = (second, first) if first.excludes_resources else (first, second)
         if "*" in included.resources:
             return excluded.resources, True
-        outside = (arn for arn in included.resources if all(_is_outside(arn, other) for other in excluded.resources))
+        outside = (
+            arn for arn in included.resources if all(_is_outside(arn, other, meter) for other in excluded.resources)
+        )
         return frozenset(outside), False
-    kept = {arn for arn in first.resources if any(_covers(other, arn) for other in second.resources)}
+    kept = {arn for arn in first.resources if any(_covers(other, arn, meter) for other in second.resources)}
     if kept != first.resources:
-        kept |= {arn for arn in second.resources if any(_covers(other, arn) for other in first.resources)}
+        kept |= {arn for arn in second.resources if any(_covers(other, arn, meter) for other in first.resources)}
     return frozenset(kept), False
 
 
-def _covers(pattern: str, arn: str) -> bool:
+def _covers(pattern: str, arn: str, meter: Meter) -> bool:
     """Whether `pattern` matches everything that `arn`, itself a pattern, matches."""
+    meter.spend(READ_LIST_STEPS)
     if pattern in ("*", arn):
         return True
     if arn == "*" or "$" in pattern or ("?" in pattern and not _is_literal(arn)):
         return False
     if "$" in arn:  # Variables occur only in the last part.
         arn = f"{arn.partition('$')[0]}*"
-    return all(_matches(part, wanted) for part, wanted in zip(_parts(arn), _parts(pattern), strict=True))
+    return all(_matches(part, wanted, meter) for part, wanted in zip(_parts(arn), _parts(pattern), strict=True))
 
 
-def _is_outside(arn: str, pattern: str) -> bool:
-    return _is_literal(arn) and "$" not in pattern and not _covers(pattern, arn)
+def _is_outside(arn: str, pattern: str, meter: Meter) -> bool:
+    return _is_literal(arn) and "$" not in pattern and not _covers(pattern, arn, meter)
 
 
 def _is_literal(arn: str) -> bool:
@@ -189,8 +195,11 @@ def _parts(arn: str) -> list[str]:
     return parts + ["*"] * (ARN_PARTS - len(parts))
 
 
-def _matches(text: str, pattern: str) -> bool:
-    return fnmatchcase(text, pattern.replace("[", "[[]"))
+def _matches(text: str, pattern: str, meter: Meter) -> bool:
+    token = glob(pattern)
+    if pattern in ("*", text) or isinstance(token, str):
+        return pattern in ("*", text)
+    return matches_any([(token,)], meter).matches(text, meter)
 
 
 def _both(first: Conditions, second: Conditions) -> Conditions | None:

@@ -12,6 +12,7 @@ import msgspec
 import trio
 import trio.testing
 
+from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, decode_command, stamp
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
@@ -61,6 +62,8 @@ def with_slow_work(handler: Callable[[dict], Any]) -> Any:
             return handler(computed)
         except SliceDone:
             continue
+        except NotCompiledYet as needed:
+            computed[needed.work] = needed.work()
         except NotComputedYet as needed:
             computed[needed.name] = trio.run(
                 needed.work, SimHelpers(), clock=trio.testing.MockClock(autojump_threshold=0)

@@ -24,7 +24,9 @@ from botocore.exceptions import BotoCoreError, ClientError
 from keycluster.client.endpoints import Credentials
 from keycluster.client.login import RefusedAtLogIn, log_in
 from keycluster.client.transport import SecureStream, StreamBroken, client_context
-from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.authorisation.stored_policies import read_new_policy
+from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.frames import (
     FRAME_BYTES_MAX,
@@ -115,13 +117,14 @@ def document(statements: list[Statement], principal: Any = None, label: str = "0
 
 @cache
 def largest(shape: str, *, storable: bool = True) -> list[Statement]:
-    """Returns the most statements of this shape that version 3 stores, or version 2 if `storable` is false."""
+    """Returns the most statements of this shape that a region stores, or version 2 if `storable` is false."""
+    version = KNOWN.newest if storable else 2
 
     def fits(n: int) -> bool:
         try:
             text = document(SHAPES[shape].build(n), {"AWS": "111122223333"})
-            read_policy(text, PolicyKind.KEY, within_budget=storable)
-            read_policy(document(SHAPES[shape].build(n)), PolicyKind.IDENTITY, within_budget=storable)
+            read_new_policy(text, PolicyKind.KEY, version)
+            read_new_policy(document(SHAPES[shape].build(n)), PolicyKind.IDENTITY, version)
         except KmsError:
             return False
         return True

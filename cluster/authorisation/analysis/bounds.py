@@ -11,7 +11,7 @@ Anything else is conditional. That includes conditions that contradict each othe
 """
 
 import json
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Mapping, Sequence
 from dataclasses import replace as replace_field
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.analysis.candidates import ANY_SESSION, Candidate
 from keycluster.cluster.authorisation.grants import GrantQuery, allowing_grant, grantee_in, grantee_names, use
-from keycluster.cluster.authorisation.policy import default_policy, policy_of
+from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.request_context import (
     FACTS_OF_CALLER,
     FACTS_OF_TIME,
@@ -99,6 +99,16 @@ def _keys_of(action: str) -> frozenset[str]:
     return frozenset(key.name for key in KEYS.values() if action in key.actions and key.source is not Source.FIXED)
 
 
+class Work:
+    """Adds up the steps of an analysis, so that its caller can end a page. Each part has its own limited `Meter`."""
+
+    def __init__(self) -> None:
+        self.used = 0
+
+    def spend(self, steps: int) -> None:
+        self.used += steps
+
+
 class KnownRequest(NamedTuple):
     """The known part of a request. Conditions on it aren't open."""
 
@@ -124,18 +134,19 @@ class _Deferred:
         return self.ask(self, question)
 
 
-class _DeferredRules(dict[str, Rules]):
+class _DeferredRules:
     """A policy's rules by action, with `_Deferred` in place of their tests."""
 
     def __init__(self, policy: Policy, ask: Callable[[_Deferred, AccessRequest], bool]) -> None:
-        super().__init__()
+        self._by_action: dict[str, Rules] = {}
         self._policy, self._ask = policy, ask
         self._rules: dict[int, Rule] = {}
 
-    def __missing__(self, action: str) -> Rules:
-        denies, allows = self._policy.rules[action]
-        rules = self[action] = tuple(map(self._deferred, denies)), tuple(map(self._deferred, allows))
-        return rules
+    def __call__(self, action: str, meter: Meter) -> Rules:
+        denies, allows = self._policy.rules(action, meter)
+        if action not in self._by_action:
+            self._by_action[action] = tuple(map(self._deferred, denies)), tuple(map(self._deferred, allows))
+        return self._by_action[action]
 
     def _deferred(self, rule: Rule) -> Rule:
         if rule.tests and id(rule) not in self._rules:
@@ -146,15 +157,16 @@ class _DeferredRules(dict[str, Rules]):
 class KeyAnalysis:
     """Analyses access to one key, for one principal at a time. It is valid for one view of the state."""
 
-    def __init__(self, region: RegionRecord, key: KeyRecord, sender: Sender, services: frozenset[str], work: Meter):
-        """`services` are the service principals that the key policy names. All steps are added to `work`."""
-        self.key, self.work, self.services = key, work, services
+    def __init__(self, region: RegionRecord, key: KeyRecord, policy: Policy, sender: Sender, work: Work) -> None:
+        """`policy` is the key's compiled policy. All steps are added to `work`."""
+        self.key, self.policy, self.work = key, policy, work
+        self.services = frozenset(name for one in policy.document.statements for name in one.named.services)
         self.sender, self.values = sender, values_of_key(key)
         self.arn = key_arn(region, key.account, key.key_id)
-        self.policy = policy_of(key, region.partition)
         self.text = key.policy or default_policy(key.account, region.partition)
         self.current: PrincipalAnalysis
         """The analysis that is running `decide`."""
+        self._selected: set[tuple[Policy, str]] = set()
         self._views: dict[Policy, Policy] = {}
         self._statements: dict[str, list[dict[str, Any]]] = {}
 
@@ -173,8 +185,19 @@ class KeyAnalysis:
             self._statements[text] = statements if isinstance(statements, list) else [statements]
         return self._statements[text][number - 1]
 
+    def rules(self, policies: Sequence[Policy], action: str) -> list[Rules] | None:
+        """Returns each policy's rules for the action, or None if selecting them exceeds the budget of a decision."""
+        new = {(policy, action) for policy in policies} - self._selected
+        self._selected |= new
+        self.work.spend(ACTION_STEPS * len(policies) + sum(policy.document.selection_steps for policy, _ in new))
+        meter = Meter(DECISION_STEPS_MAX)
+        try:
+            return [policy.rules(action, meter) for policy in policies]
+        except OverBudget:
+            return None
+
     def statements_about(self, action: str) -> list[dict[str, Any]]:
-        rules = [rule for rules in self.policy.rules[action] for rule in rules]
+        rules = [rule for denies, allows in self.rules([self.policy], action) or () for rule in (*denies, *allows)]
         self.work.spend(RULE_STEPS * len(rules))
         return [self.statement(self.text, rule.verdict.statement) for rule in rules]
 
@@ -224,8 +247,11 @@ class PrincipalAnalysis:
 
     def decision(self, action: str) -> AccessDecision:
         """Returns the same object for actions that the same statements and grants decide in the same way."""
-        rules = [policy.rules[action] for policy in self._policies]
-        self._work.spend(ACTION_STEPS * len(rules))
+        rules = self._of_key.rules(self._policies, action)
+        if rules is None:  # The decision ends before it tests any condition.
+            question = self._subject.request(action, self._of_key.arn, self._of_key.key.account, self._context)
+            verdict = self._candidate.subject.decide(question, self._of_key.policy)
+            return self._decided(ALLOWED if verdict.allowed else DENIED, verdict)
         inputs = (
             *map(id, rules),
             self._is_foreign and action in BETWEEN_ACCOUNTS,

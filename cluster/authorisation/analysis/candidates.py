@@ -14,6 +14,7 @@ from keycluster.cluster.authorisation.principal_policies import load_identity_po
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.sharing import EVERYBODY
 from keycluster.cluster.policies import Document, root, session, user
+from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.grants import grant_id_in, load_grant
 from keycluster.cluster.schema.groups import groups_of_user
 from keycluster.cluster.schema.identities import (
@@ -136,7 +137,7 @@ class Candidates:
         state, account, partition = self._state, self._key.account, self._partition
         if identity == account:
             principal = root(account, partition)
-            return Candidate(principal.arn, "root", Subject(principal))
+            return Candidate(principal.arn, "root", Subject(principal, SERVING))
         unique_id, _, name = identity.partition(":")
         known = load_identity(state, unique_id)
         if known is None or known.account != account:
@@ -157,19 +158,19 @@ class Candidates:
             arn, kind = principal.identity_arn, "service" if principal.service else "role"
         policies = load_identity_policies(state, owner)
         records = (*policies.inline, *policies.shared, *filter(None, [policies.boundary]))
-        return Candidate(arn, kind, compile_subject(principal, policies), records, groups)
+        return Candidate(arn, kind, compile_subject(principal, policies, budget=SERVING), records, groups)
 
     def _foreign(self, arn: str, identity: str) -> Candidate:
         if identity == EVERYBODY:
-            return Candidate(EVERYBODY, "anyone", Subject(root("unlisted", self._partition)))
+            return Candidate(EVERYBODY, "anyone", Subject(root("unlisted", self._partition), SERVING))
         account, (unique_id, _, name) = _account_of(arn), identity.partition(":")
         if identity == account:
-            return Candidate(arn, "account", Subject(root(account, self._partition)))
+            return Candidate(arn, "account", Subject(root(account, self._partition), SERVING))
         if ":user/" in arn:
-            return Candidate(arn, "external", Subject(user(arn, unique_id)))
+            return Candidate(arn, "external", Subject(user(arn, unique_id), SERVING))
         role = arn if ":iam:" in arn else f"arn:{self._partition}:iam::{account}:role/{arn.split('/')[1]}"
         principal = replace(session(role, unique_id, name or ANY_SESSION), arn=arn)
-        return Candidate(arn, "external", Subject(principal))
+        return Candidate(arn, "external", Subject(principal, SERVING))
 
 
 def named_in(text: str, document: Document, unique_ids: Sequence[tuple[str, str]], partition: str) -> dict[str, str]:

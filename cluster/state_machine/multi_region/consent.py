@@ -48,7 +48,10 @@ def check_lockout(transition: Transition, replica: KeyRecord) -> None:
         owner = None if identity is None else load_owner(transition.state, identity.account, identity.name)
         if owner is not None:
             subjects.append(_subject(transition, owner))
-    policy, context = policy_of(replica, transition.region.partition), transition.context(values_of_key(replica))
+    policy, context = (
+        policy_of(replica, transition.region.partition, transition.budget),
+        transition.context(values_of_key(replica)),
+    )
     for subject in subjects:
         question = subject.request("kms:PutKeyPolicy", transition.arn(replica), replica.account, context)
         if subject.decide(question, policy).allowed:
@@ -65,15 +68,15 @@ def check_new_primary(transition: Transition, key: KeyRecord, region: str) -> No
     subject = _root(transition, key) if role is None else _subject(transition, role)
     context = transition.context({**values_of_key(key), ("kms:PrimaryRegion", ""): (transition.region.region,)})
     question = subject.request("kms:UpdatePrimaryRegion", transition.arn(key), key.account, context)
-    decision = subject.decide(question, policy_of(key, transition.region.partition))
+    decision = subject.decide(question, policy_of(key, transition.region.partition, transition.budget))
     if not decision.allowed and (role is not None or decision.reason is not Reason.NO_RESOURCE_POLICY):
         raise AccessDeniedException(refusal(question, decision))
 
 
 def _root(transition: Transition, key: KeyRecord) -> Subject:
-    return Subject(root(key.account, transition.region.partition), (), transition.steps_max)
+    return Subject(root(key.account, transition.region.partition), transition.budget)
 
 
 def _subject(transition: Transition, owner: UserRecord | RoleRecord) -> Subject:
     principal = principal_for(owner, transition.region.partition, "replication")
-    return compile_subject(principal, load_identity_policies(transition.state, owner), steps_max=transition.steps_max)
+    return compile_subject(principal, load_identity_policies(transition.state, owner), budget=transition.budget)

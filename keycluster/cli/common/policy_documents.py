@@ -30,10 +30,11 @@ def read_document(path: Path) -> str:
 def warn_of_unknown_keys(text: str, kind: Literal["KEY", "IDENTITY", "TRUST"]) -> None:
     """Prints a warning for each condition key in a stored policy that no node can know."""
     from keycluster.cluster.policies import PolicyKind, read_policy
+    from keycluster.cluster.policies.budget import SERVING
     from keycluster.cluster.wire.errors import KmsError
 
     try:
-        statements = read_policy(text, PolicyKind[kind]).statements
+        statements = read_policy(text, PolicyKind[kind], SERVING.for_stored_policy()).statements
     except KmsError:  # The region runs a later release, which accepted it.
         return
     for number, statement in enumerate(statements, 1):

@@ -13,6 +13,7 @@ from keycluster.cluster.crypto.key_pairs import PrivateKey, PublicKey
 from keycluster.cluster.crypto.token import TokenInvalid, TokenMeta, open_backing_key
 from keycluster.cluster.key_specs import KEY_SPECS, KeySpec
 from keycluster.cluster.policies import Policy
+from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.wire.errors import KeyUnavailableException, KMSInternalException
@@ -57,7 +58,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
     def policy(self) -> Policy:
         """The key policy, compiled when it is first needed."""
         if self._policy is None:
-            self._policy = policy_of(self.record, self.arn.split(":", 2)[1])
+            self._policy = policy_of(self.record, self.arn.split(":", 2)[1], SERVING)
         return self._policy
 
     @property

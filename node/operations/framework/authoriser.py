@@ -33,6 +33,7 @@ from keycluster.cluster.authorisation.request_context import (
 from keycluster.cluster.crypto.blob import BlobMalformed, parse_blob
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context, Principal, Reason, root
+from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, IdentityKind
@@ -287,13 +288,14 @@ class Authoriser:
     def _subject(self, caller: Caller) -> Subject:
         has_session_token = not caller.identity.startswith(_ROLE) and self.session(caller) is not None
         if not caller.identity:
-            return Subject(self._principal(caller, None), has_session_token=has_session_token)
+            return Subject(self._principal(caller, None), has_session_token=has_session_token, budget=SERVING)
         identity, terms = self.identity(caller), self._terms(caller)
         return compile_subject(
             self._principal(caller, identity),
             identity.policies,
             NO_SESSION_POLICIES if terms is None else terms.policies,
             has_session_token=has_session_token,
+            budget=SERVING,
         )
 
     def _principal(self, caller: Caller, identity: CachedIdentity | None) -> Principal:

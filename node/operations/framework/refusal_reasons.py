@@ -7,8 +7,8 @@ any release.
 
 from typing import Any
 
-from keycluster.cluster.authorisation.stored_policies import read_new_policy
-from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.state_machine.apply_identities import identities_behind
 from keycluster.cluster.state_machine.apply_imports import WRONG_MATERIAL
 from keycluster.cluster.types import KeyId
@@ -45,7 +45,9 @@ def reason_for(refusal: KmsError, request: Any, node: NodeContext) -> str:
 
 def _policy_fault(refusal: KmsError, text: str, kind: PolicyKind, node: NodeContext) -> str:
     try:
-        identities_behind(node.view, read_new_policy(text, kind, node.region_record.version))
+        identities_behind(
+            node.view, read_policy(text, kind, SERVING.for_new_policy(), version=node.region_record.version)
+        )
     except KmsError as fault:
         return fault.reason if fault.message == refusal.message else ""
     return ""

@@ -10,6 +10,7 @@ from collections.abc import Awaitable, Callable, Hashable
 from enum import Enum
 from typing import Any, TypeVar, cast
 
+from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.crypto.key_pairs import PrivateKey
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.key_specs import Family, KeySpec
@@ -26,6 +27,10 @@ class Cost(Enum):
     SECONDS = "seconds"
     AUDIT_TRAIL = "audit trail"
     """Waits up to a second for a helper process that reads the trail."""
+    POLICIES = "policies"
+    """Compiles a caller's policies, which holds the GIL."""
+    ANALYSIS = "analysis"
+    """The same for further policies of a request. Its queue is short, because waiting requests hold earlier results."""
 
 
 class NotComputedYet(Exception):
@@ -60,6 +65,12 @@ def result_of(call: Invocation, name: Hashable, cost: Cost, work: Callable[[Help
 
 def in_thread(call: Invocation, name: Hashable, cost: Cost, work: Callable[[], T]) -> T:
     return result_of(call, name, cost, lambda helpers: helpers.compute(work))
+
+
+def compilation(needed: NotCompiledYet, *, is_first: bool) -> NotComputedYet:
+    """Returns the job that compiles a principal's policies. They stay in memory as long as its result does."""
+    work = needed.work
+    return NotComputedYet(work, Cost.POLICIES if is_first else Cost.ANALYSIS, lambda helpers: helpers.compute(work))
 
 
 def with_key(call: Invocation, key: CachedKey, work: Callable[[], T]) -> T:

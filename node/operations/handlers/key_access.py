@@ -9,15 +9,21 @@ time to the caller's account (`node/api/cpu_debts.py`).
 """
 
 from collections.abc import Callable, Iterable
-from functools import lru_cache
+from functools import partial
 from hashlib import sha256
 from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.analysis.bounds import KeyAnalysis, KnownRequest, PrincipalAnalysis, actions_on
+from keycluster.cluster.authorisation.analysis.bounds import (
+    KeyAnalysis,
+    KnownRequest,
+    PrincipalAnalysis,
+    Work,
+    actions_on,
+)
 from keycluster.cluster.authorisation.analysis.candidates import Candidate, Candidates, named_in
-from keycluster.cluster.authorisation.policy import POLICIES_SINCE, check_policy, default_policy
+from keycluster.cluster.authorisation.policy import POLICIES_SINCE, check_policy, policy_of
 from keycluster.cluster.authorisation.policy_problems import located, unsupported_character, warnings_of
 from keycluster.cluster.authorisation.principals import subject_of
 from keycluster.cluster.authorisation.request_context import (
@@ -34,13 +40,13 @@ from keycluster.cluster.authorisation.request_context import (
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
-from keycluster.cluster.authorisation.stored_policies import UniqueIds, read_new_policy
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
-from keycluster.cluster.policies import Policy, PolicyKind, read_policy
-from keycluster.cluster.policies.budget import Meter
+from keycluster.cluster.policies import Document, Policy, PolicyKind, compile_policy, read_policy
+from keycluster.cluster.policies.budget import SERVING
+from keycluster.cluster.policies.document import check_ordinary_cost
 from keycluster.cluster.schema.commands import PutKeyPolicy
 from keycluster.cluster.schema.operations import OPERATIONS, Service
-from keycluster.cluster.schema.records import KeyRecord, load_access_key
+from keycluster.cluster.schema.records import KeyRecord, RegionRecord, load_access_key
 from keycluster.cluster.state_machine.apply_identities import identities_behind
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.errors import (
@@ -48,10 +54,10 @@ from keycluster.cluster.wire.errors import (
     InvalidMarkerException,
     KmsError,
     KMSInternalException,
-    MalformedPolicyDocumentException,
     ValidationException,
 )
 from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.framework.slow import Cost, in_thread
 from keycluster.node.operations.handlers.pagination import Listing, give, take
 
 PAGE_STEPS: Final = 10_000_000
@@ -100,17 +106,16 @@ def get_key_access(call: Invocation, request: access.GetKeyAccessRequest) -> acc
 def preview_key_policy(call: Invocation, request: access.PreviewKeyPolicyRequest) -> access.PreviewKeyPolicyResponse:
     key, region, text = _authorised_key(call, request.key_id), call.node.region_record, request.policy
     response = access.PreviewKeyPolicyResponse(key_arn=key_arn(region, key.account, key.key_id))
-    if problem := unsupported_character(text):
-        return replace(response, error=problem)
+    read = in_thread(call, "policy", Cost.ANALYSIS, partial(_read_proposal, text, key, region))
+    if isinstance(read, access.PolicyProblem):
+        return replace(response, error=read)
+    document, warnings = read
     try:
-        if region.version < POLICIES_SINCE:
-            check_policy(text, key.account, region.partition)
-        document = read_new_policy(text, PolicyKind.KEY, region.version)
         names = identities_behind(call.node.view, document)
     except KmsError as error:
-        return replace(response, error=located(text, error))
+        return replace(response, error=in_thread(call, error.explained, Cost.ANALYSIS, partial(located, text, error)))
     proposed = replace(key, policy=text, policy_names=names, shared_with=accounts_allowed(document, key.account))
-    pages = _Pages(call, key, proposed)
+    pages = _Pages(call, key, (proposed, compile_policy(document, dict(names))))
     old, new = pages.analyses
     response = replace(response, locks_out_caller=_locks_out(call, new))
     if request.calls is not None:
@@ -131,8 +136,23 @@ def preview_key_policy(call: Invocation, request: access.PreviewKeyPolicyRequest
         return cell
 
     changes, marker = pages.page(row, actions_on(key), request.principal_filter, request.marker)
-    warnings = warnings_of(text, document) if request.marker is None else ()
-    return replace(response, warnings=warnings, changes=changes, next_marker=marker)
+    return replace(response, warnings=warnings if request.marker is None else (), changes=changes, next_marker=marker)
+
+
+def _read_proposal(
+    text: str, key: KeyRecord, region: RegionRecord
+) -> tuple[Document, tuple[access.PolicyProblem, ...]] | access.PolicyProblem:
+    """Returns a proposed key policy with its warnings, or its error."""
+    if problem := unsupported_character(text):
+        return problem
+    try:
+        if region.version < POLICIES_SINCE:
+            check_policy(text, key.account, region.partition)
+        document = read_policy(text, PolicyKind.KEY, SERVING.for_new_policy(), version=region.version)
+        check_ordinary_cost(document)
+    except KmsError as error:
+        return located(text, error)
+    return document, warnings_of(text, document)
 
 
 def _conditions(decision: access.AccessDecision) -> set[tuple[str, str]]:
@@ -160,7 +180,7 @@ def _locks_out(call: Invocation, new: KeyAnalysis) -> bool:
     """Makes the decision of PutKeyPolicy's lockout safety check (`cluster/state_machine/apply_policies.py`)."""
     view = call.node.view
     access_key = load_access_key(view, call.caller.access_key_id)
-    subject = None if access_key is None else subject_of(view, call.node.region_record.partition, access_key)
+    subject = None if access_key is None else subject_of(view, call.node.region_record.partition, access_key, SERVING)
     if subject is None:
         return True
     sender = new.sender._replace(session_begin=session_begin(access_key))
@@ -170,42 +190,30 @@ def _locks_out(call: Invocation, new: KeyAnalysis) -> bool:
     ).allowed
 
 
-@lru_cache(maxsize=8)  # Each page needs them again.
-def _named(text: str, unique_ids: UniqueIds, partition: str) -> tuple[dict[str, str], frozenset[str]]:
-    """Returns the principals and the services that a key policy names."""
-    try:
-        document = read_policy(text, PolicyKind.KEY)
-    except MalformedPolicyDocumentException:  # Stored by version 1, and so equivalent to the default policy.
-        return {}, frozenset()
-    services = frozenset(service for statement in document.statements for service in statement.named.services)
-    return named_in(text, document, unique_ids, partition), services
-
-
 class _Pages:
     """Analyses a key under one or two policies, until a page's work is done."""
 
-    def __init__(self, call: Invocation, *versions: KeyRecord) -> None:
+    def __init__(self, call: Invocation, stored: KeyRecord, *proposed: tuple[KeyRecord, Policy]) -> None:
         node, region = call.node, call.node.region_record
         now = node.consensus.cluster_time()
         if now is None:
             raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
-        self._call, self._work = call, Meter()
+        self._call, self._work = call, Work()
         self._charged: set[Policy] = set()
         self.analyses: list[KeyAnalysis] = []
         sender, named = Sender(region.region, now, call.caller, None, node.view), dict[str, str]()
-        for key in versions:
-            text = key.policy or default_policy(key.account, region.partition)
-            principals, services = _named(text, key.policy_names, region.partition)
-            named |= principals
-            self.analyses.append(KeyAnalysis(region, key, sender, services, self._work))
-        self._candidates = Candidates(node.view, region.partition, versions[0], named)
+        for key, policy in ((stored, policy_of(stored, region.partition, SERVING)), *proposed):
+            analysis = KeyAnalysis(region, key, policy, sender, self._work)
+            named |= named_in(analysis.text, policy.document, key.policy_names, region.partition)
+            self.analyses.append(analysis)
+        self._candidates = Candidates(node.view, region.partition, stored, named)
 
     @property
     def _is_full(self) -> bool:
         return self._work.used > PAGE_STEPS
 
-    def _charge(self, candidate: Candidate) -> int:
-        """Charges for loading a principal, as if nothing were cached. Returns the cost of one action's first lookup."""
+    def _charge(self, candidate: Candidate) -> None:
+        """Charges for loading a principal, as if nothing were cached."""
         subject = candidate.subject
         policies = {*subject.policies, *(policy for limit in subject.limits for policy in limit.policies)}
         reading = sum(policy.read_steps for policy in policies - self._charged)
@@ -213,7 +221,6 @@ class _Pages:
         characters = sum(len(record.document) for record in candidate.records)
         barred = PAGE_STEPS if subject.barred else 0  # Its policies were read up to their limit.
         self._work.spend(PRINCIPAL_STEPS + 5_000 * len(candidate.records) + characters + reading + barred)
-        return reading // 50
 
     def page(
         self, row: Callable[[Candidate], _Row], actions: tuple[str, ...], selected: str | None, marker: str | None
@@ -223,7 +230,7 @@ class _Pages:
         listing = Listing(self._call.operation.name, self._call.caller, self.analyses[0].key.key_id)
         inputs = [(one.text, one.key.policy_names) for one in self.analyses], actions, selected
         digest = sha256(repr(inputs).encode()).hexdigest()[:16]
-        given, first, after, partial = take(node.keyring, listing, marker).split(" ") if marker else (digest, 0, "", "")
+        given, first, after, begun = take(node.keyring, listing, marker).split(" ") if marker else (digest, 0, "", "")
         if given != digest:
             raise InvalidMarkerException("The key policy or the request has changed since the first page: start again")
         for entry in self._candidates.entries(after):
@@ -232,8 +239,9 @@ class _Pages:
             candidate = self._candidates.load(entry) if is_selected else None
             done = len(actions)
             if candidate is not None:
-                start = int(first) if entry.position == partial else 0
-                cells, done = self._cells(row(candidate), actions, start, self._charge(candidate))
+                start = int(first) if entry.position == begun else 0
+                self._charge(candidate)
+                cells, done = self._cells(row(candidate), actions, start)
                 if cells:
                     self._work.spend(CHARACTER_STEPS * len(candidate.arn))
                     found.append(access.PrincipalAccess(principal=candidate.arn, type=candidate.type, access=cells))
@@ -244,14 +252,11 @@ class _Pages:
                 return tuple(found), give(node.keyring, node.region_record.generation, listing, position)
         return tuple(found), None
 
-    def _cells(
-        self, row: _Row, actions: tuple[str, ...], start: int, action_steps: int
-    ) -> tuple[tuple[access.ActionAccess, ...], int]:
+    def _cells(self, row: _Row, actions: tuple[str, ...], start: int) -> tuple[tuple[access.ActionAccess, ...], int]:
         """Returns a principal's entries, and the number of actions that are done."""
         grouped: dict[_Cell, list[str]] = {}
         done = start
         for action in actions[start:]:
-            self._work.spend(action_steps)
             cell, done = row(action), done + 1
             if cell is not None:
                 if cell not in grouped:
@@ -281,7 +286,7 @@ class _Pages:
             candidate = self._candidates.caller(recorded.account, recorded.principal_id)
             was = will = _DELETED
             if candidate is not None:
-                self._work.spend(self._charge(candidate))
+                self._charge(candidate)
                 was, will = (PrincipalAnalysis(one, candidate, known).decision(action) for one in self.analyses)
             self._charge_response((will, was))
             decided.append(access.ActionAccess(actions=(action,), decision=will, previous=was))

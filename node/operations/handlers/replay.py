@@ -12,6 +12,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.identities import IdentityKind
 from keycluster.cluster.schema.records import RegionRecord, StateReader
 from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
@@ -53,7 +54,10 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
     stored = None if kind is None else stored_policy(view, region, body)
     if kind is None or stored is None:
         return body
-    names, bound = read_policy(stored.text, kind).names if stored.text else (), dict(stored.unique_ids)
+    names, bound = (
+        read_policy(stored.text, kind, SERVING.for_stored_policy()).names if stored.text else (),
+        dict(stored.unique_ids),
+    )
     deleted = {named.arn for named in names if current_unique_id(view, named) != bound.get(named.arn, "")}
     renamed = _renamed_users(view, region, {arn: bound[arn] for arn in deleted if arn in bound})
     restored = with_renamed_principals(stored.text, lambda arn: renamed.get(arn, arn))

@@ -12,8 +12,10 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.policy import POLICIES_SINCE, POLICY_NAME, check_policy
 from keycluster.cluster.authorisation.resolve import resolve
+from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT, KeySpec
-from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema import commands, limits
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY, NewBackingKey
 from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
@@ -114,7 +116,7 @@ def _check_policy(call: Invocation, policy: str) -> None:
     if region.version < POLICIES_SINCE:
         check_policy(policy, call.caller.account, region.partition)
     else:
-        read_policy(policy, PolicyKind.KEY, within_budget=True)
+        read_new_policy(policy, PolicyKind.KEY, SERVING.version)
 
 
 def _bypasses(call: Invocation, asked: bool | None) -> bool:

@@ -13,17 +13,8 @@ from hypothesis import HealthCheck, given, settings, target
 from hypothesis import strategies as st
 
 from keycluster.cluster.authorisation.request_context import values_of_request
-from keycluster.cluster.policies import (
-    AccessRequest,
-    Policy,
-    PolicyKind,
-    Reason,
-    compile_policy,
-    decide,
-    near_misses,
-    read_policy,
-    refusal,
-)
+from keycluster.cluster.authorisation.stored_policies import read_new_policy
+from keycluster.cluster.policies import AccessRequest, Policy, PolicyKind, Reason, compile_policy, near_misses, refusal
 from keycluster.cluster.policies.budget import (
     DECISION_STEPS_MAX,
     ORDINARY_CHARACTERS,
@@ -34,9 +25,10 @@ from keycluster.cluster.policies.budget import (
     Meter,
 )
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import KmsError, LimitExceededException
 from keycluster.cluster.wire.operations import EncryptRequest
-from tests.support.cluster.policies.context import ACCOUNT, KEY, WHO
+from tests.support.cluster.policies.context import ACCOUNT, KEY, WHO, decide, read_policy
 from tests.support.expensive_requests import MANY_NAMES, NAME, PAIR, SHAPES, SPELLINGS, deny, document, largest
 
 STEPS_PER_CALL = 25
@@ -78,7 +70,6 @@ def work_of(work: Callable[[], object]) -> tuple[int, int]:
 def check_decision(policy: Policy, context: dict[str, str]) -> int:
     """Checks that the work of a decision was charged, and stayed within the budget. Returns the steps."""
     question, meter = asking(context), Meter(DECISION_STEPS_MAX)
-    policy.rules[question.action]  # Charged with reading the policy.
     calls, peak = work_of(lambda: decide(question, resource_policy=None, identity_policies=[policy], meter=meter))
     steps = min(meter.used, DECISION_STEPS_MAX)
     assert calls <= 100 + steps // STEPS_PER_CALL
@@ -158,7 +149,7 @@ def test_the_worst_known_policies_stay_within_the_budget(shape: str) -> None:
 def test_an_ordinary_request_takes_no_more_than_the_policy_was_stored_for(
     policy: Policy, context: dict[str, str]
 ) -> None:
-    meter = Meter()
+    meter = Meter(UNLIMITED)
     decide(asking(context), resource_policy=None, identity_policies=[policy], meter=meter)
     assert meter.used <= policy.steps
 
@@ -173,7 +164,7 @@ def test_a_compiled_policy_takes_no_more_memory_than_it_says(shape: str) -> None
     try:
         policy = compiled(statements)
         for operation in OPERATIONS.values():
-            policy.rules[operation.action]
+            policy.rules(operation.action, Meter(UNLIMITED))
         gc.collect()
         used, _ = tracemalloc.get_traced_memory()
     finally:
@@ -209,7 +200,7 @@ def test_near_misses_end_with_the_budget() -> None:
 def test_a_costly_policy_is_not_stored_but_still_read(shape: str, size: int, told: str) -> None:
     text = document(SHAPES[shape].build(size))
     with pytest.raises(LimitExceededException, match=told):
-        read_policy(text, PolicyKind.IDENTITY, within_budget=True)
+        read_new_policy(text, PolicyKind.IDENTITY, KNOWN.newest)
     assert read_policy(text, PolicyKind.IDENTITY)
 
 
@@ -268,4 +259,4 @@ def test_real_policies_of_the_largest_size_are_stored(name: str) -> None:
         middle = (least + most + 1) // 2
         least, most = (middle, most) if len(text(middle)) <= 32_768 else (least, middle - 1)
     assert len(text(least)) > 32_000
-    assert read_policy(text(least), PolicyKind.KEY, within_budget=True)
+    assert read_new_policy(text(least), PolicyKind.KEY, KNOWN.newest)

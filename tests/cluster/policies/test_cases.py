@@ -5,11 +5,11 @@ from typing import Any
 
 import pytest
 
-from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.document import check_current_language
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 from tests.support.cluster.policies.case import Documented, documented
-from tests.support.cluster.policies.context import cases, identity
+from tests.support.cluster.policies.context import cases, identity, read_policy
 
 
 @pytest.mark.parametrize("one", [pytest.param(one, id=f"{one.rule} ({one.number})") for one in documented()])

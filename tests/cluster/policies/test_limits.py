@@ -4,10 +4,20 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.policies import PolicyKind, Reason, decide, refusal
+from keycluster.cluster.policies import PolicyKind, Reason, refusal
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.decision import LimitKind
-from tests.support.cluster.policies.context import ACCOUNT, DEFAULT, OTHER, ROLE, WHO, identity, policy, question
+from tests.support.cluster.policies.context import (
+    ACCOUNT,
+    DEFAULT,
+    OTHER,
+    ROLE,
+    WHO,
+    decide,
+    identity,
+    policy,
+    question,
+)
 from tests.support.full import FULL
 from tests.support.policy_region import allow, deny
 

@@ -9,10 +9,11 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.policies import PolicyKind, Reason, decide, read_policy
-from keycluster.cluster.policies.patterns import matcher, matches_any, parse
+from keycluster.cluster.policies import PolicyKind, Reason
+from keycluster.cluster.policies.budget import UNLIMITED, Meter
+from keycluster.cluster.policies.patterns import matches_any, parse
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
-from tests.support.cluster.policies.context import DEFAULT, identity, policy, question
+from tests.support.cluster.policies.context import DEFAULT, decide, identity, policy, question, read_policy
 from tests.support.processor import at_most
 
 LONG = "x" * 300
@@ -32,15 +33,16 @@ def plainly(pattern: str, value: str) -> bool:
 @settings(derandomize=True, max_examples=300, deadline=None)
 @given(st.text("ab*?", max_size=8), st.text("ab", max_size=8))
 def test_a_pattern_matches_by_the_rule(pattern: str, value: str) -> None:
-    template = parse(pattern, wildcards=True, find_variable=None)
+    def matches(text: str, *patterns: str) -> bool:
+        meter = Meter(UNLIMITED)
+        templates = [parse(one, meter, wildcards=True, find_variable=None) for one in patterns]
+        return matches_any(templates, meter).matches(text, meter)
+
     expected = plainly(pattern, value)
-    assert matcher(template)(value) is expected
-    assert matches_any([template])(value) is expected
-    assert matches_any([template, ("c",), parse("d?*", wildcards=True, find_variable=None)])(value) is expected
-    long = parse(LONG + pattern, wildcards=True, find_variable=None)
-    assert matcher(long)(LONG + value) is expected
-    anywhere = parse(f"*{pattern}*", wildcards=True, find_variable=None)
-    assert matcher(anywhere)(LONG + value + LONG) is plainly(f"*{pattern}*", "x" * 8 + value + "x" * 8)
+    assert matches(value, pattern) is expected
+    assert matches(value, pattern, "c", "d?*") is expected
+    assert matches(LONG + value, LONG + pattern) is expected
+    assert matches(LONG + value + LONG, f"*{pattern}*") is plainly(f"*{pattern}*", "x" * 8 + value + "x" * 8)
 
 
 def repeated(text: str, length: int) -> str:

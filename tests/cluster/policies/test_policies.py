@@ -9,8 +9,6 @@ from keycluster.cluster.policies import (
     Reason,
     Source,
     compile_policy,
-    decide,
-    read_policy,
     refusal,
     session,
     unknown_principal,
@@ -18,7 +16,17 @@ from keycluster.cluster.policies import (
 )
 from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.operators import parse_date
-from tests.support.cluster.policies.context import ACCOUNT, DEFAULT, KEY, ROLE, identity, policy, question
+from tests.support.cluster.policies.context import (
+    ACCOUNT,
+    DEFAULT,
+    KEY,
+    ROLE,
+    decide,
+    identity,
+    policy,
+    question,
+    read_policy,
+)
 
 ALICE, APP = f"arn:aws:iam::{ACCOUNT}:user/ops/alice", f"arn:aws:iam::{ACCOUNT}:role/app"
 SESSION = f"arn:aws:sts::{ACCOUNT}:assumed-role/app/s1"

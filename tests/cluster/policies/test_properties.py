@@ -6,9 +6,19 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.policies import AccessRequest, Decision, Policy, PolicyKind, Reason, decide, read_policy
+from keycluster.cluster.policies import AccessRequest, Decision, Policy, PolicyKind, Reason
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
-from tests.support.cluster.policies.context import ACCOUNT, KEY, OTHER, WHO, identity, policy, question
+from tests.support.cluster.policies.context import (
+    ACCOUNT,
+    KEY,
+    OTHER,
+    WHO,
+    decide,
+    identity,
+    policy,
+    question,
+    read_policy,
+)
 
 quick = settings(derandomize=True, max_examples=60, deadline=None)
 

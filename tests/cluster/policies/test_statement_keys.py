@@ -6,9 +6,19 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.policies import PolicyKind, decide, read_policy
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
-from tests.support.cluster.policies.context import ACCOUNT, DEFAULT, ISSUER, ROLE, identity, policy, question
+from tests.support.cluster.policies.context import (
+    ACCOUNT,
+    DEFAULT,
+    ISSUER,
+    ROLE,
+    decide,
+    identity,
+    policy,
+    question,
+    read_policy,
+)
 
 VPCE, MFA = "aws:SourceVpce", "aws:MultiFactorAuthPresent"
 ALIASES = f"arn:aws:kms:us-west-2:{ACCOUNT}:alias/"

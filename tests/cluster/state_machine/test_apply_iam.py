@@ -6,7 +6,8 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.authorisation.stored_policies import read_new_policy
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema import iam_commands as commands
 from keycluster.cluster.schema.aws_policies import ALLOWS_NOTHING, BUILT_IN
 from keycluster.cluster.schema.commands import CountKeys, NoteKeyUses, SetAccountQuota
@@ -17,6 +18,7 @@ from keycluster.cluster.schema.records import KeyUseRecord, Table, load_access_k
 from keycluster.cluster.schema.service_commands import CreateServiceLinkedRole
 from keycluster.cluster.state_machine.row_charges import CHARGED_TABLES, charge_for, is_surveyed
 from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import iam
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.iam_machine import ADMINISTRATOR, ENCRYPTS, IamMachine
@@ -295,7 +297,7 @@ def test_a_delegate_lets_in_only_the_services_that_it_may(machine):
 
 @pytest.mark.parametrize("document", [*BUILT_IN.values(), ALLOWS_NOTHING])
 def test_built_in_policies_are_valid(document):
-    assert read_policy(document, PolicyKind.IDENTITY, within_budget=True)
+    assert read_new_policy(document, PolicyKind.IDENTITY, KNOWN.newest)
     assert json.loads(document)["Version"] == "2012-10-17"
 
 

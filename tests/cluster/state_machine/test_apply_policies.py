@@ -8,6 +8,7 @@ import pytest
 from keycluster.cluster.authorisation.policy import default_policy, policy_of
 from keycluster.cluster.authorisation.sharing import ACCOUNTS_MAX
 from keycluster.cluster.policies import LOCKED_OUT
+from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.commands import CompleteKeyDeletion, PutKeyPolicy, ScheduleKeyDeletion
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import Table, encode_record
@@ -99,4 +100,4 @@ def test_what_version_1_has_stored_goes_on_as_it_was() -> None:
     machine = KeyMachine()
     text = json.dumps({"Version": "2012-10-17", "Statement": [{**DEFAULT, "Sid": "\ud800"}]})
     key = machine.create_key(policy=text)
-    assert policy_of(key, "aws") is policy_of(machine.create_key(), "aws")
+    assert policy_of(key, "aws", SERVING) is policy_of(machine.create_key(), "aws", SERVING)

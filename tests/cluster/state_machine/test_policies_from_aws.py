@@ -2,13 +2,14 @@
 
 import pytest
 
-from keycluster.cluster.policies import PolicyKind, decide
+from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.records import KeyUseRecord
 from keycluster.cluster.schema.service_commands import RegisterService
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import operations as wire
 from tests.support.cluster.policies import context
+from tests.support.cluster.policies.context import decide
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.identity_machine import IdentityMachine, trust_policy
 from tests.support.policy_region import ROOT, PolicyRegion, allow, code_of, deny, policy

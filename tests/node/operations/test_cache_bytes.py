@@ -10,6 +10,7 @@ import pytest
 from keycluster.cluster.authorisation import stored_policies
 from keycluster.cluster.authorisation.stored_policies import PolicyCache
 from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.commands import DeleteAlias
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.operations.caches import grant_cache
@@ -38,7 +39,7 @@ def test_compiled_policies() -> None:
 
     def fill() -> None:
         for number in range(16):
-            cache.compiled(document(statements, label=str(number)), PolicyKind.IDENTITY)
+            cache.compiled("account", document(statements, label=str(number)), PolicyKind.IDENTITY, SERVING)
 
     assert LIMIT // 2 < growth(fill) <= 4 * LIMIT
 

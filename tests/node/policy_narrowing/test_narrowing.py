@@ -12,8 +12,6 @@ from keycluster.cluster.policies import (
     PolicyKind,
     as_service,
     compile_policy,
-    decide,
-    read_policy,
     root,
     session,
     user,
@@ -21,6 +19,7 @@ from keycluster.cluster.policies import (
 )
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 from keycluster.node.policy_narrowing.narrowing import NO_POLICY, Narrowing
+from tests.support.cluster.policies.context import decide, read_policy
 
 ACCOUNT, OTHER = "111122223333", "444455556666"
 ROOT, ALICE, ADMIN = (f"arn:aws:iam::{ACCOUNT}:{name}" for name in ("root", "user/alice", "role/admin"))

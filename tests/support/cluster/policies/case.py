@@ -4,8 +4,8 @@ from collections.abc import Iterator
 from dataclasses import dataclass, field
 from typing import Any, Final
 
-from keycluster.cluster.policies import Decision, PolicyKind, decide
-from tests.support.cluster.policies.context import DEFAULT, ISSUER, KEY, ROLE, cases, identity, policy, question
+from keycluster.cluster.policies import Decision, PolicyKind
+from tests.support.cluster.policies.context import DEFAULT, ISSUER, KEY, ROLE, cases, decide, identity, policy, question
 
 
 @dataclass(frozen=True, kw_only=True)

@@ -4,6 +4,7 @@ import json
 from collections.abc import Mapping
 from typing import Any
 
+from keycluster.cluster import policies
 from keycluster.cluster.policies import (
     AccessRequest,
     Context,
@@ -11,12 +12,12 @@ from keycluster.cluster.policies import (
     PolicyKind,
     compile_policy,
     fold,
-    read_policy,
     root,
     session,
     user,
     web_identity,
 )
+from keycluster.cluster.policies.budget import UNLIMITED, Meter
 from keycluster.cluster.policies.condition_keys import find_key
 from tests.support.paths import TESTS
 
@@ -45,6 +46,15 @@ UNIQUE_IDS = {
     f"arn:aws:sts::{ACCOUNT}:assumed-role/app/s1": "AROAAPP",
     f"arn:aws:iam::{OTHER}:role/batch": "AROABATCH",
 }
+
+
+def read_policy(text: str, kind: PolicyKind, **options: Any) -> policies.Document:
+    """Reads a policy, however costly it is."""
+    return policies.read_policy(text, kind, Meter(UNLIMITED), **options)
+
+
+def decide(asked: AccessRequest, meter: Meter | None = None, **inputs: Any) -> policies.Decision:
+    return policies.decide(asked, meter or Meter(asked.steps_max), **inputs)
 
 
 def cases(name: str) -> list[dict[str, Any]]:
