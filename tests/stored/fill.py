@@ -18,6 +18,7 @@ from typing import Any
 
 from keycluster import Credentials, Endpoints, KeyClient, Suite, Tag, errors
 from keycluster.client.endpoints import read_endpoints
+from keycluster.client.environment import REAL
 
 ACCOUNT, OTHER_ACCOUNT = "111122223333", "444455556666"
 POLICY = """{
@@ -33,8 +34,6 @@ POLICY = """{
 }"""
 CONTEXT = {"table": "customers", "Spalte": "Straße", "": "an empty name"}
 WINDOW_DAYS = 30  # The longest deletion window.
-# Its module has different names in different releases.
-REAL = (KeyClient.__init__.__kwdefaults__ or {})["surroundings"]
 
 
 def text_of(content: bytes) -> str:
@@ -114,8 +113,8 @@ class Filling:
     async def ask_once(self, operation: str, **arguments: Any) -> str | None:
         """Sends a write and records its request id, so that it can be retried. Returns the new key's id, if any."""
         request_id, error, key_id = os.urandom(16), None, None
-        surroundings = replace(REAL, new_request_id=lambda: request_id)
-        async with KeyClient(self.endpoints, surroundings=surroundings) as client:
+        environment = replace(REAL, new_request_id=lambda: request_id)
+        async with KeyClient(self.endpoints, environment=environment) as client:
             try:
                 answer = await getattr(client, operation)(**arguments)
                 key_id = answer.key_metadata.key_id if operation == "create_key" else None

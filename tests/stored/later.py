@@ -1,4 +1,4 @@
-"""`keycluster` on a machine whose clock is ahead: `python later.py DAYS node --config …`.
+"""`keycluster` on a machine whose clock is ahead or behind: `python later.py DAYS node --config …`.
 
 TLS reads the machine's clock by itself, so certificates don't age with it.
 """
@@ -9,7 +9,7 @@ from keycluster.cli.main import main
 from keycluster.cluster.types import SECOND, WallTime
 from keycluster.node.system import environment
 
-AHEAD_NS = int(sys.argv[1]) * 24 * 3600 * SECOND
+AHEAD_NS = int(float(sys.argv[1]) * 24 * 3600 * SECOND)
 
 
 class LaterClock(environment.RealClock):

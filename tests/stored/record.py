@@ -2,8 +2,8 @@
 
     python -m tests.stored.record
 
-It runs the released version (`tests/support/released.py`) as users do: `init`, `node`, `token`, `join`. `fill.py` and
-`fill_features.py` use the region through the release's own client. Then the nodes are stopped, and their data is packed
+It runs the released version (`tests/support/released.py`) as users do: `init`, `node`, `token`, `join`. The scripts
+`fill*.py` use the region through the release's own client. Then the nodes are stopped, and their data is packed
 with their configurations and seals, which protect only this test data (`tests/support/stored/stored_region.py`).
 
 Commit the new files. A recording is never regenerated, because it represents the data that users have. Existing files
@@ -14,27 +14,31 @@ import json
 import tempfile
 import time
 from collections.abc import Sequence
-from contextlib import suppress
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Any
 
 import trio
 
-from keycluster import KeyClient, errors
+from keycluster import KeyClient
 from tests.support.released import released_python
-from tests.support.stored.features import UNDELIVERED_CONTEXT, UNRENDERABLE_KEY_ID
+from tests.support.stored.features import UNDELIVERED_CONTEXT
 from tests.support.stored.stored_region import (
+    ACCESS,
     BACKUP,
     CA_FILE,
     CONFIG,
+    CRYPTO_USER,
+    CUSTODY,
     ENDPOINTS,
     FEATURES,
     HEAD,
     HSM,
     KEYCLUSTER,
+    LINKED,
     MANIFEST,
     OFFICER,
+    OFFICERS,
     PASSPHRASE,
     SHARES,
     TRAIL,
@@ -43,12 +47,15 @@ from tests.support.stored.stored_region import (
 )
 
 FOLDER = Path(__file__).parent
-RELEASE = "0.2.0"
+RELEASE = "0.3.0"
 REGION = "on-prem-1"
 ACCOUNT = "111122223333"
 PEER, NATIVE, AWS, LINK, KMIP = range(17_801, 17_806)
-HSMS = {"hsm-a": "127.41.8.11", "hsm-b": "127.41.8.12"}
+HSMS = {"hsm-a": "127.41.9.11", "hsm-b": "127.41.9.12"}
 DIGEST_S = 3
+KEY_FILE_SEAL = 'kind = "key-file"\npath = "seal.key"'
+PASSPHRASE_SEAL = 'kind = "passphrase"'
+COMMAND_SEAL = 'kind = "command"\ncommand = ["echo", "0Dq3Zb8kq1mUuYl5o2xWc7Hn4tJfR9aEsVgK6pLiBdM="]'
 
 
 @dataclass(frozen=True, slots=True)
@@ -59,7 +66,8 @@ class Machine:
     az: str
     host: str
     role: str = "voter"
-    passphrase: str | None = None  # Its seal, unless it uses a key file.
+    seals: tuple[str, ...] = (KEY_FILE_SEAL,)
+    region: str = REGION
 
     @property
     def endpoint(self) -> dict[str, str]:
@@ -70,25 +78,28 @@ class Machine:
     def configure(self, folder: Path) -> None:
         """Writes the configuration. Its paths are relative to the file, so the directory can be moved."""
         own = folder / self.name
-        own.mkdir()
-        seal = 'kind = "key-file"\npath = "seal.key"' if self.passphrase is None else 'kind = "passphrase"'
-        if self.passphrase is not None:
-            (own / PASSPHRASE).write_text(f"{self.passphrase}\n")
+        own.mkdir(parents=True)
+        table = "[seal]" if len(self.seals) == 1 else "[[seal]]"
+        seals = "".join(f"{table}\n{seal}\n\n" for seal in self.seals)
+        if PASSPHRASE_SEAL in self.seals:
+            (own / PASSPHRASE).write_text("correct horse battery staple\n")
         (own / CONFIG).write_text(
-            f'region = "{REGION}"\nnode = "{self.name}"\naz = "{self.az}"\nrole = "{self.role}"\ndata = "data"\n\n'
-            f'[seal]\n{seal}\n\n[peer]\nlisten = "{self.host}:{PEER}"\n\n'
+            f'region = "{self.region}"\nnode = "{self.name}"\naz = "{self.az}"\nrole = "{self.role}"\n'
+            f'data = "data"\n\n{seals}[peer]\nlisten = "{self.host}:{PEER}"\n\n'
             f'[native]\nlisten = "{self.host}:{NATIVE}"\n\n[aws]\nlisten = "{self.host}:{AWS}"\n\n'
             f'[audit]\nobjects = "../{TRAIL}"\nkeep_days = 36500\ndeliver_seconds = 1\ndigest_seconds = {DIGEST_S}\n'
         )
 
 
 THREE = (
-    Machine("a1", "room-a", "127.41.8.1"),
-    Machine("b1", "room-b", "127.41.8.2"),
-    Machine("c1", "room-c", "127.41.8.3", passphrase="correct horse battery staple"),
+    Machine("a1", "room-a", "127.41.9.1"),
+    Machine("b1", "room-b", "127.41.9.2"),
+    Machine("c1", "room-c", "127.41.9.3", seals=(PASSPHRASE_SEAL,)),
 )
-REMOVED = Machine("d1", "room-c", "127.41.8.4", role="learner")
+REMOVED = Machine("d1", "room-c", "127.41.9.4", role="learner")
 """Joins the three-node region and leaves again. Its row stays permanently."""
+REMOTE = Machine("e1", "room-e", "127.41.9.5", seals=(KEY_FILE_SEAL, COMMAND_SEAL, PASSPHRASE_SEAL), region="on-prem-2")
+"""The only node of the linked region."""
 
 
 class Recording(StoredRegion):
@@ -118,7 +129,6 @@ class Recording(StoredRegion):
 
     def remove(self, machine: Machine) -> None:
         """Returns once the node is out of the region."""
-        time.sleep(2 * DIGEST_S)  # 0.2.0 loses the records that a removed node hasn't delivered.
         self.run(*KEYCLUSTER, "remove", *self._access, machine.name)
         self.end(machine.name)
         self._list([node for node in self._listed() if node["id"] != machine.name])
@@ -154,6 +164,26 @@ class Recording(StoredRegion):
         script = (FOLDER / "fill_features.py", self.folder / ENDPOINTS, "cluster.json", f"{HSMS['hsm-a']}:{KMIP}")
         (self.folder / FEATURES).write_text(self.run(*script))
 
+    def fill_access(self) -> None:
+        files = (self.folder / ENDPOINTS, self.folder / LINKED / ENDPOINTS)
+        (self.folder / ACCESS).write_text(self.run(FOLDER / "fill_access.py", *files))
+
+    def fill_hsm_cluster(self) -> None:
+        """Creates a crypto user's key, turns quorum approval on, and backs up the cluster."""
+        hsm = (*KEYCLUSTER, "hsm")
+        (self.folder / CUSTODY).mkdir()
+        self.run(*hsm, "enable-applications", *OFFICER)
+        self.run(*hsm, "user", "create", "ca", "--password-file", "hsm/passphrase", *OFFICER)
+        self.run(*hsm, "user", "credentials", "ca", "--out", f"{CUSTODY}/ca.toml", *OFFICER)
+        self.run(*hsm, "key", "generate", "root", "--type", "p-256", *CRYPTO_USER)
+        (self.folder / CUSTODY / "root.pub").write_text(self.run(*hsm, "key", "public-key", "root", *CRYPTO_USER))
+        self.run(*hsm, "backup", "new-key", "--shares", "2/3", "--shares-to", f"{CUSTODY}/{SHARES}", *OFFICER)
+        for name in OFFICERS:
+            self.run(*hsm, "quorum", "new-key", f"{CUSTODY}/{name}.key", "--passphrase-file", "hsm/passphrase")
+        officers = (f"--officer={name}={CUSTODY}/{name}.key.pub" for name in OFFICERS)
+        self.run_approved("quorum", "set", "--threshold", "2", *officers)
+        self.run_approved("backup", "create", f"{CUSTODY}/hsm.backup")
+
     def back_up(self) -> None:
         self.run(*KEYCLUSTER, "recovery-key", "create", *self._access, "--shares", "2/3", "--shares-to", SHARES)
         self.run(*KEYCLUSTER, "backup", *self._access, BACKUP)
@@ -165,21 +195,18 @@ class Recording(StoredRegion):
         self.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
 
     async def leave_records_in_spool(self, machine: Machine) -> None:
-        """0.2.0 can't render the first of these calls, and delivers nothing after it."""
+        """Kills the node before it has delivered the record of its last call."""
         async with KeyClient(self.endpoints(machine.name)) as client:
-            with suppress(errors.KmsError):
-                await client.at(machine.name).describe_key(key_id=UNRENDERABLE_KEY_ID)
             await client.at(machine.name).encrypt(
                 key_id="alias/orders", plaintext=b"x", encryption_context=UNDELIVERED_CONTEXT
             )
+            self.end(machine.name)
 
-    def pack(self, machines: Sequence[Machine], archive: Path) -> None:
-        """Packs the stopped nodes' data, and the files needed to open it."""
-        self._change_endpoints({"ca_file": CA_FILE})  # Its path pointed into this directory.
+    def tidy(self) -> None:
+        """Removes the logs, and the endpoints file's path into this directory."""
+        self._change_endpoints({"ca_file": CA_FILE})
         for log in self.folder.glob("*/*.log"):
             log.unlink()
-        names = [MANIFEST, FEATURES, ENDPOINTS, CA_FILE, TRAIL, HEAD, BACKUP, SHARES, HSM]
-        pack(self.folder, [*names, *(machine.name for machine in machines)], archive)
 
     def _listed(self) -> list[dict[str, str]]:
         nodes: list[dict[str, str]] = json.loads((self.folder / ENDPOINTS).read_text())["regions"][REGION]["nodes"]
@@ -199,7 +226,7 @@ def record() -> None:
         print(f"{archive.name} is there and stays as it is")
         return
     with tempfile.TemporaryDirectory() as folder:
-        region = Recording(Path(folder))
+        region, linked = Recording(Path(folder)), Recording(Path(folder) / LINKED)
         try:
             region.found(THREE[0])
             for machine in (*THREE[1:], REMOVED):
@@ -208,6 +235,10 @@ def record() -> None:
             region.lead(THREE[-1])
             region.found_hsm_cluster()
             region.fill_features()
+            region.fill_hsm_cluster()
+            linked.found(REMOTE)
+            region.fill_access()
+            linked.stop()
             region.fill([REMOVED])
             region.back_up()
             region.note_head()
@@ -215,7 +246,11 @@ def record() -> None:
             region.stop()
         finally:
             region.end()
-        region.pack(THREE, archive)
+            linked.end()
+        region.tidy()
+        linked.tidy()
+        names = [MANIFEST, FEATURES, ACCESS, ENDPOINTS, CA_FILE, TRAIL, HEAD, BACKUP, SHARES, HSM, CUSTODY, LINKED]
+        pack(region.folder, [*names, *(machine.name for machine in THREE)], archive)
     print(f"{archive.name}: {archive.stat().st_size} bytes")
 
 

@@ -16,6 +16,7 @@ from keycluster.client.endpoints import read_endpoints
 from tests.support.full import FULL
 from tests.support.node.hsm.node_processes import until
 from tests.support.released import released_python
+from tests.support.stored.access import USERS, access_of, check_replicated_keys, check_rights
 from tests.support.stored.contents import check_description, check_use
 from tests.support.stored.features import (
     MESSAGE,
@@ -25,12 +26,15 @@ from tests.support.stored.features import (
     check_key_store,
     check_kmip,
     check_permissions,
+    check_stored_application_key,
     client_of,
     features_of,
 )
 from tests.support.stored.stored_region import (
+    ACCESS,
     ARCHIVES,
     BACKUP,
+    CUSTODY,
     ENDPOINTS,
     HEAD,
     KEYCLUSTER,
@@ -64,7 +68,7 @@ def has_last_call(region: StoredRegion) -> bool:
 
 
 async def test_region_and_hsm_cluster_go_on(region: StoredRegion) -> None:
-    """The spool that 0.2.0 couldn't deliver is delivered, and the trail verifies across the upgrade."""
+    """The records that the release left in a spool are delivered, and the trail verifies across the upgrade."""
     assert not has_last_call(region)
     for config in region.hsm_configs:
         region.start_hsm(config)
@@ -75,7 +79,11 @@ async def test_region_and_hsm_cluster_go_on(region: StoredRegion) -> None:
         await check_key_kinds(region.endpoints(name), features)
         await check_permissions(region.endpoints(name), region)
         await check_key_store(region.endpoints(name), features)
-    check_application_keys(region)
+    if (region.folder / CUSTODY).exists():
+        check_stored_application_key(region)
+        region.run_approved("user", "create", "web")
+    else:
+        check_application_keys(region)
     check_kmip(region)
     for config in region.hsm_configs:
         assert region.run(*KEYCLUSTER, "hsm", "log", config.stem, *OFFICER)
@@ -99,6 +107,7 @@ def check_application_keys(region: StoredRegion) -> None:
 
 @pytest.mark.skipif(not FULL, reason="runs release 0.2.0: KEYCLUSTER_TESTS=full")
 @pytest.mark.timeout(900)
+@pytest.mark.parametrize("region", ["three-nodes-0.2.0"], indirect=True)
 async def test_hsm_cluster_is_upgraded_member_by_member_without_a_failed_call(region: StoredRegion) -> None:
     old, features, calls = StoredRegion(region.folder, released_python("0.2.0")), features_of(region), 0
 
@@ -175,3 +184,7 @@ async def test_backup_is_restored(region: StoredRegion) -> None:
             await check_use(client, key)
     await check_key_kinds(region.endpoints(), features_of(region))
     await check_permissions(region.endpoints(), region)
+    if (region.folder / ACCESS).exists():
+        access = access_of(region)
+        await check_rights(region.endpoints(), access, USERS)
+        await check_replicated_keys(region.endpoints(), access.root, access)

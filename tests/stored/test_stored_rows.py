@@ -14,7 +14,21 @@ import pytest
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenMeta, open_backing_key, open_secret
 from keycluster.cluster.raft.messages import Entry, EntryKind, decode_membership_entry
-from keycluster.cluster.schema import grants, identities, key_stores, records, rotation, services
+from keycluster.cluster.schema import (
+    backups,
+    grants,
+    groups,
+    identities,
+    issuers,
+    key_stores,
+    links,
+    managed_policies,
+    organisations,
+    records,
+    rotation,
+    services,
+    sessions,
+)
 from keycluster.cluster.schema.commands import decode_outcome, decode_payload
 from keycluster.cluster.schema.records import (
     EMPTY_ROW,
@@ -84,6 +98,20 @@ SINCE_VERSION_2: dict[Table, type[Record]] = {
     Table.RECOVERY_KEY: records.RecoveryKeyRecord,
     Table.ROTATION: rotation.RotationRecord,
 }
+SINCE_VERSION_3: dict[Table, type[Record]] = {
+    Table.MANAGED_POLICIES: managed_policies.ManagedPolicyRecord,
+    Table.POLICY_DOCUMENTS: managed_policies.DocumentRecord,
+    Table.ATTACHMENT_COUNTS: managed_policies.AttachmentCountsRecord,
+    Table.GROUPS: groups.GroupRecord,
+    Table.GROUP_NAMES: groups.GroupNameRecord,
+    Table.SESSION_TERMS: sessions.SessionTermsRecord,
+    Table.SESSION_COUNTS: sessions.SessionCountRecord,
+    Table.OIDC_PROVIDERS: issuers.ProviderRecord,
+    Table.ORGANISATION_ACCOUNTS: organisations.MembershipRecord,
+    Table.LINKS: links.LinkRecord,
+    Table.LAST_BACKUP: backups.LastBackupRecord,
+}
+TABLES = {"0.1.0": RECORDS, "0.2.0": RECORDS | SINCE_VERSION_2, "0.3.0": RECORDS | SINCE_VERSION_2 | SINCE_VERSION_3}
 EMPTY = {Table.ACCOUNT_KEYS, Table.DUE}  # Their rows have only a key.
 
 
@@ -96,7 +124,7 @@ def test_every_row_and_secret_opens(archive: str, tmp_path: Path) -> None:
         with opened(region.folder / name) as (stores, keyring):
             rows = {table: stores.state.view.scan(table, limit=ALL) for table in Table}
             entries = stores.log.entries(stores.log.first_index, LogIndex(stores.log.last_index + 1), bytes_max=ALL)
-        tables = RECORDS if archive.endswith("0.1.0") else RECORDS | SINCE_VERSION_2
+        tables = TABLES[archive.rpartition("-")[2]]
         assert {table for table in (*tables, *EMPTY) if not rows[table]} == set()
         assert {row for table in EMPTY for _, row in rows[table]} == {EMPTY_ROW}
         found = {table: [decode_record(row, kind) for _, row in rows[table]] for table, kind in tables.items()}
@@ -142,7 +170,7 @@ def check_rows(found: dict[Table, list[Any]], keyring: Keyring, manifest: Manife
     def secret(purpose: Purpose, sealed: bytes, owner: bytes) -> bytes:
         return open_secret(keyring, purpose, sealed, owner=owner)
 
-    accounts = {key.account for key in manifest.keys}  # `Features` has an account of its own.
+    accounts = {key.account for key in manifest.keys}  # `Features` and `Access` have their own accounts.
     keys = [key for key in found[Table.KEYS] if key.account in accounts]
     assert {key.key_id for key in keys} == {key.key_id for key in manifest.keys}
     for key in keys:

@@ -7,17 +7,18 @@ from typing import Final
 import msgspec
 import pytest
 import trio
+from cryptography import x509
+from cryptography.hazmat.primitives.serialization import load_pem_public_key
 from kmip.pie.client import ProxyKmipClient
 from kmip.pie.exceptions import KmipOperationFailure
 
 from keycluster import Credentials, Endpoints, KeyClient, errors
 from keycluster.node.hsm.config import load_hsm_config
-from tests.support.stored.stored_region import FEATURES, HSM, StoredRegion
+from tests.support.stored.stored_region import CRYPTO_USER, CUSTODY, FEATURES, HSM, KEYCLUSTER, StoredRegion
 
 MESSAGE: Final = b"stored by a release"
 ACCOUNT: Final = "777788889999"
 GUEST: Final = "444455556666"
-UNRENDERABLE_KEY_ID: Final = "x:key/y"
 UNDELIVERED_CONTEXT: Final = {"record": "left in the spool"}
 """The encryption context of the last call before the nodes were stopped."""
 TIMEOUT_S: Final = 30.0
@@ -93,7 +94,7 @@ async def check_permissions(endpoints: Endpoints, region: StoredRegion) -> None:
         with pytest.raises(errors.AccessDeniedException):
             await guest.decrypt(ciphertext_blob=features.granted)
     async with KeyClient(endpoints, timeout=TIMEOUT_S) as operator:
-        assert [issuer.url for issuer in (await operator.list_issuers()).issuers] == ["https://issuer.example.net"]
+        assert "https://issuer.example.net" in [issuer.url for issuer in (await operator.list_issuers()).issuers]
         assert [service.name for service in (await operator.list_services()).services] == ["objects"]
         assert (await operator.describe_account(account=ACCOUNT)).keys_max == 1234
 
@@ -122,3 +123,11 @@ def check_kmip(region: StoredRegion) -> None:
             assert client.get(features.kmip_object).value == features.kmip_material
             with pytest.raises(KmipOperationFailure):
                 client.get(features.kmip_destroyed)
+
+
+def check_stored_application_key(region: StoredRegion) -> None:
+    """The stored crypto user's key signs, and its public key is unchanged. Blocking."""
+    printed = region.run(*KEYCLUSTER, "hsm", "key", "csr", "root", "--subject", "CN=example.com", *CRYPTO_USER)
+    request = x509.load_pem_x509_csr(printed.encode())
+    assert request.is_signature_valid
+    assert request.public_key() == load_pem_public_key((region.folder / CUSTODY / "root.pub").read_bytes())

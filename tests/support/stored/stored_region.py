@@ -17,6 +17,12 @@ From release 0.2.0 on it also has:
     region.backup, shares/ a backup, and the shares of its recovery key
     hsm/NAME.toml, …       an HSM cluster with software tokens: members, the tenant's directory, a KMIP client's files
 
+From release 0.3.0 on it also has:
+
+    access.json            further expected contents: `Access` in access.py
+    linked/                a linked region in the same layout, whose one node has several seals
+    custody/               the HSM cluster's backup and shares, its officers' keys, and a crypto user's files
+
 Its keys, secrets and seals are test data and protect nothing else. Packing them has a second benefit: an access key in
 a readable file looks like an AWS key that was committed by mistake.
 
@@ -35,6 +41,7 @@ import sys
 import tarfile
 import time
 from collections.abc import Iterable, Iterator
+from concurrent.futures import ThreadPoolExecutor
 from contextlib import contextmanager
 from dataclasses import replace
 from pathlib import Path
@@ -62,6 +69,12 @@ BACKUP: Final = "region.backup"
 SHARES: Final = "shares"
 HSM: Final = "hsm"
 OFFICER: Final = ("--tenant", "hsm/tenant", "--passphrase-file", "hsm/passphrase")
+ACCESS: Final = "access.json"
+LINKED: Final = "linked"
+CUSTODY: Final = "custody"
+OFFICERS: Final = ("alice", "bob", "carol")
+"""Two of them are a quorum."""
+CRYPTO_USER: Final = ("--credentials", "custody/ca.toml", "--password-file", "hsm/passphrase")
 LOG: Final = "node.log"
 KEYCLUSTER: Final = ("-m", "keycluster")
 START_S_MAX: Final = 60.0
@@ -223,6 +236,18 @@ class StoredRegion:
             )
         assert done.returncode == 0, done.stderr or done.stdout
         return done.stdout
+
+    def run_approved(self, *words: str | Path) -> str:
+        """Runs an officer's `hsm` command, and approves its request as a quorum of the officers."""
+        with ThreadPoolExecutor(1) as pool:
+            command = pool.submit(self.run, *KEYCLUSTER, "hsm", *words, *OFFICER, "--approvals", CUSTODY)
+            while not (requests := list((self.folder / CUSTODY).glob("*.request"))):
+                assert not command.done(), f"it asked for no approval: {command.result()}"
+                time.sleep(0.05)
+            for name in OFFICERS[:2]:
+                key = ("--key", f"{CUSTODY}/{name}.key", "--passphrase-file", "hsm/passphrase")
+                self.run(*KEYCLUSTER, "hsm", "quorum", "approve", *requests, *key, "--yes")
+            return command.result()
 
     def start(self, *names: str, program: tuple[str | Path, ...] = KEYCLUSTER) -> None:
         """Starts these nodes, or all. Returns before they serve."""
