@@ -10,7 +10,7 @@ from threading import Lock
 from typing import Final
 from weakref import WeakValueDictionary
 
-from keycluster.cluster.policies import Document, Policy, PolicyKind, compile_policy, read_policy
+from keycluster.cluster.policies import Document, Policy, PolicyKind, compile_policy, read_policy, trust
 from keycluster.cluster.policies.budget import (
     EVENT_LOOP_STEPS_MAX,
     POLICY_STEPS_MAX,
@@ -23,7 +23,7 @@ from keycluster.cluster.policies.budget import (
 from keycluster.cluster.policies.compiling import unreadable_policy
 from keycluster.cluster.policies.document import check_ordinary_cost
 from keycluster.cluster.schema.identities import PolicyRecord
-from keycluster.cluster.wire.errors import LimitExceededException
+from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
 CACHE_BYTES_MAX: Final = 32 << 20
 PRINCIPAL_READ_STEPS_MAX: Final = 4 * READ_STEPS_MAX
@@ -137,7 +137,10 @@ def read_new_policy(text: str, kind: PolicyKind, version: int) -> Document:
 
 def read_new_trust_policy(text: str, version: int) -> Document:
     """Reads the trust policy of CreateRole or UpdateAssumeRolePolicy. Raises as `read_policy` does."""
-    return read_new_policy(text, PolicyKind.TRUST, version)
+    document = read_new_policy(text, PolicyKind.TRUST, version)
+    if version >= trust.SINCE and (problem := trust.trust_problem(document)):
+        raise MalformedPolicyDocumentException(f"The trust policy is unsafe. {problem}")
+    return document
 
 
 def identity_policies(account: str, records: Iterable[PolicyRecord], budget: Budget) -> tuple[Policy, ...]:

@@ -17,6 +17,7 @@ the order of a set, on Unicode's tables, on the remaining stack, or on any other
 | `condition_keys.py`, `operators.py` | the catalogues of condition keys and operators |
 | `statement_keys.py` | where condition keys outside the catalogue are accepted |
 | `patterns.py`, `arns.py` | wildcards and variables, matched in bounded time |
+| `trust.py`, `shared_issuers.py` | the checks that a new trust policy admits no strangers |
 | `budget.py` | the limits on the steps of a decision, and of a policy that is stored |
 | `compiling.py`, `deciding.py`, `explaining.py` | `Policy`, `decide`, and AWS's messages for denials |
 """

@@ -167,6 +167,23 @@ class Resources(Struct, frozen=True, gc=False):
         return matcher.matches(question.resource, meter) != self.are_excluded
 
 
+class WrittenCondition(Struct, frozen=True, gc=False):
+    """A condition as its policy spells it, with its key from the catalogue."""
+
+    operator: str
+    name: str
+    values: Sequence[str]
+    key: ConditionKey
+    part: str
+
+
+def as_written(block: Block, tests: Sequence[Test]) -> tuple[WrittenCondition, ...]:
+    """Pairs a block's conditions with the keys of the tests that `ConditionReader.read` returned for it."""
+    written = ((operator, name, values) for operator, tested in block.items() for name, values in tested.items())
+    keys = ((test.key, test.part) for test in tests if isinstance(test, (_Comparison, _Absence)))
+    return tuple(WrittenCondition(*one, *key) for one, key in zip(written, keys, strict=True))
+
+
 def keys_tested(test: Test) -> list[tuple[ConditionKey, Operator | None]]:
     """Returns the condition keys that a test reads, each with the operator if it is compared with fixed values."""
     if isinstance(test, _Absence):

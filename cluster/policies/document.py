@@ -24,7 +24,15 @@ from keycluster.cluster.policies.budget import (
     OverBudget,
 )
 from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE, UnknownKey, fold
-from keycluster.cluster.policies.conditions import ConditionReader, IneffectiveCondition, Operands, Resources, Test
+from keycluster.cluster.policies.conditions import (
+    ConditionReader,
+    IneffectiveCondition,
+    Operands,
+    Resources,
+    Test,
+    WrittenCondition,
+    as_written,
+)
 from keycluster.cluster.policies.elements import (
     READ_LIST_STEPS,
     ElementMalformed,
@@ -130,6 +138,10 @@ class Statement(Struct, frozen=True, gc=False):
     """Whether it has neither conditions nor variables."""
     unknown_keys: tuple[str, ...] = ()
     """The condition keys in this Allow that no node can know, as written. Whatever depends on one never matches."""
+    conditions: tuple[WrittenCondition, ...] = ()
+    """Empty except in a trust policy."""
+    admits_tokens: bool = False
+    """Whether it is a trust policy's Allow of `sts:AssumeRoleWithWebIdentity`."""
 
     @property
     def has_own_actions(self) -> bool:
@@ -390,7 +402,9 @@ class _Reader:
             if resources is not None or is_negated:
                 tests.append(Resources(resources or _ANY_ARN, is_negated))
         self._element = "Condition"
-        conditions, more = reader.read(_block(statement["Condition"]), keys) if "Condition" in statement else ([], 0)
+        block = _block(statement["Condition"]) if "Condition" in statement else {}
+        conditions, more = reader.read(block, keys)
+        is_trust = self._kind is PolicyKind.TRUST
         return Statement(
             sid=statement.get("Sid", ""),
             is_deny=statement["Effect"] == "Deny",
@@ -402,6 +416,8 @@ class _Reader:
             steps=(steps if tests else 0) + more,
             is_static=not conditions and not (resources is not None and resources.variable),
             unknown_keys=tuple(dict.fromkeys(keys.unknown)),
+            conditions=as_written(block, conditions) if is_trust else (),
+            admits_tokens=is_trust and keys.is_allow and "sts:assumerolewithwebidentity" in map(fold, actions),
         )
 
     def _of_other_services(self, statement: dict[str, Any], reader: ConditionReader) -> Statement:

@@ -85,8 +85,8 @@ class Table(IntEnum):
     ROTATION = 56  # empty: there is only one row. It is in `rotation.py`.
     AUDIT_SPOOLS = 65  # node id. Tables 65 and 66 are defined in `audit_spools.py`, from version 3 on.
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id
-    SURVEY = 60  # empty: there is only one row. Tables 60 and 61 are defined in `row_charges.py`, from version 3 on.
-    COSTLY_POLICIES = 61  # table u8 ‖ key of the row of a key, user or role
+    SURVEY = 60  # empty (`row_charges.py`, from version 3 on), or "policies" (`policy_review.py`, from version 4 on)
+    COSTLY_POLICIES = 61  # table u8 ‖ key of a row with policies, or 0xFF ‖ account 12 ‖ unique id (`policy_review.py`)
     MANAGED_POLICIES = 70  # account 12 ‖ name in lower case. Tables 70 to 74: `managed_policies.py`, from version 3 on.
     POLICY_DOCUMENTS = 71  # account 12 ‖ name in lower case. The default version, which is all that decisions read.
     POLICY_VERSIONS = 72  # account 12 ‖ policy's unique id ‖ version number u32

@@ -3,8 +3,8 @@
 `ChargedState` intercepts every write of `apply`, so no handler can forget the charge.
 
 Rows from before version 3 are charged by a background scan, the *survey*, in small batches and in order of table and
-key (`CountKeys`). Writes to a row are charged once the survey has passed it. The survey also lists the policies that
-exceed the step budget, for `status`.
+key (`CountKeys`). Writes to a row are charged once the survey has passed it. Both also drive the review of
+policies (`policy_review.py`).
 """
 
 from collections import Counter
@@ -12,13 +12,8 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
-from keycluster.cluster.authorisation.assuming import trust_policy_of
-from keycluster.cluster.authorisation.policy import policy_of
-from keycluster.cluster.authorisation.resolve import key_arn
-from keycluster.cluster.authorisation.stored_policies import identity_policies, is_over_budget
-from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.groups import GroupRecord
-from keycluster.cluster.schema.identities import RoleRecord, UserRecord, role_arn, user_arn
+from keycluster.cluster.schema.identities import RoleRecord, UserRecord
 from keycluster.cluster.schema.records import (
     ONLY_ROW,
     KeyRecord,
@@ -29,8 +24,10 @@ from keycluster.cluster.schema.records import (
     Table,
     decode_record,
     load,
+    region_version,
     store,
 )
+from keycluster.cluster.state_machine import policy_review
 from keycluster.cluster.state_machine.quotas import BLOCK_BYTES, count_bytes, in_blocks
 from keycluster.cluster.types import AccountId
 
@@ -55,12 +52,6 @@ class SurveyRecord(Record, frozen=True):
 
     table: int = 0
     key: bytes = b""
-
-
-class CostlyPolicyRecord(Record, frozen=True):
-    """A key, user or role with policies that are over the step budget."""
-
-    arn: str
 
 
 def _holder_bytes(row: bytes, holder: UserRecord | RoleRecord | GroupRecord) -> int:
@@ -100,7 +91,9 @@ def charge_for(table: int, key: bytes, row: bytes) -> tuple[AccountId, int]:
 
 
 def is_surveyed(state: StateReader, table: int = _DONE, key: bytes = b"") -> bool:
-    """Whether the scan that charges older rows to quotas has passed this row or, without a row, is complete."""
+    """Whether the survey has charged this row or, without a row, `survey` has nothing left to do."""
+    if table == _DONE and region_version(state) >= policy_review.SINCE and not policy_review.is_reviewed(state):
+        return False
     last = load(state, Table.SURVEY, ONLY_ROW, SurveyRecord)
     return last is not None and (table, key) <= (last.table, last.key)
 
@@ -129,11 +122,15 @@ class ChargedState:
     def put(self, table: int, key: bytes, value: bytes, /) -> None:
         if table in _CHARGES:
             self._charge(table, key, value)
+        if table in policy_review.REVIEWED_TABLES:
+            policy_review.note_write(self._state, self._region, table, key, value)
         self._state.put(table, key, value)
 
     def delete(self, table: int, key: bytes, /) -> None:
         if table in _CHARGES:
             self._charge(table, key, None)
+        if table in policy_review.REVIEWED_TABLES:
+            policy_review.note_write(self._state, self._region, table, key, None)
         self._state.delete(table, key)
 
     def _charge(self, table: int, key: bytes, new: bytes | None) -> None:
@@ -143,15 +140,11 @@ class ChargedState:
         if growth and is_surveyed(state, table, key):
             account, _ = charge_for(table, key, new or old or b"")
             count_bytes(state, account, growth, enforce=self._enforce)
-        if old is not None and table in _WITH_POLICIES:
-            listed = _costly_row(table, key)
-            is_listed = state.get(Table.COSTLY_POLICIES, listed) is not None
-            if is_listed and (new is None or not _costly_arn(self._region, table, new)):
-                state.delete(Table.COSTLY_POLICIES, listed)
 
 
 def survey(state: StateWriter, region: RegionRecord) -> None:
-    """Charges the next few rows from before version 3, and lists their policies that are over the budget."""
+    """Charges the next few rows from before version 3, and reviews the next few policies."""
+    policy_review.review_batch(state, region)
     last = load(state, Table.SURVEY, ONLY_ROW, SurveyRecord) or SurveyRecord()
     if region.version < SINCE or last.table == _DONE:
         return
@@ -160,8 +153,8 @@ def survey(state: StateWriter, region: RegionRecord) -> None:
     for table, key, row in rows:
         account, size = charge_for(table, key, row)
         charges[account] += size
-        if table in _WITH_POLICIES and (arn := _costly_arn(region, table, row)):
-            store(state, Table.COSTLY_POLICIES, _costly_row(table, key), CostlyPolicyRecord(arn))
+        if table in _WITH_POLICIES and region.version < policy_review.SINCE:
+            policy_review.Review(state, region).row(table, key, row)
     for account, size in sorted((+charges).items()):
         count_bytes(state, account, size, enforce=False)
     store(state, Table.SURVEY, ONLY_ROW, last)
@@ -179,32 +172,3 @@ def _next_rows(state: StateReader, last: SurveyRecord) -> tuple[list[tuple[int, 
             if len(rows) == SURVEYED_ROWS_MAX or size >= SURVEYED_BYTES_MAX:
                 return rows, SurveyRecord(int(table), key)
     return rows, SurveyRecord(_DONE)
-
-
-def _costly_row(table: int, key: bytes) -> bytes:
-    return bytes((table,)) + key
-
-
-def _costly_arn(region: RegionRecord, table: int, row: bytes) -> str:
-    """Returns the ARN of the key, user or role if its policies exceed the step budget, and "" otherwise."""
-    budget = Budget(region.version)
-    if table == Table.KEYS:
-        key = decode_record(row, KeyRecord)
-        is_over = key.policy is not None and is_over_budget(policy_of(key, region.partition, budget))
-        return key_arn(region, key.account, key.key_id) if is_over else ""
-    if table == Table.USERS:
-        user = decode_record(row, UserRecord)
-        return (
-            user_arn(region.partition, user)
-            if is_over_budget(*identity_policies(user.account, user.policies, budget))
-            else ""
-        )
-    role = decode_record(row, RoleRecord)
-    trust_policy = trust_policy_of(role, budget)
-    is_over = is_over_budget(trust_policy) or is_over_budget(*identity_policies(role.account, role.policies, budget))
-    return role_arn(region.partition, role) if is_over else ""
-
-
-def costly_policies(state: StateReader, *, limit: int) -> list[str]:
-    """Returns the ARNs of the keys, users and roles found so far whose policies are too costly to evaluate."""
-    return [decode_record(row, CostlyPolicyRecord).arn for _, row in state.scan(Table.COSTLY_POLICIES, limit=limit)]

@@ -4,6 +4,10 @@ from typing import Any, Final
 
 from starlette.responses import Response
 
+from keycluster.cluster.policies import PolicyKind, read_policy
+from keycluster.cluster.policies.budget import SERVING
+from keycluster.cluster.policies.trust import trust_problem
+from keycluster.cluster.wire.errors import KmsError, LimitExceededException
 from keycluster.console.commands import command
 from keycluster.console.failures import Failure, Outcome, attempt, attempt_all
 from keycluster.console.formatting import url
@@ -71,6 +75,7 @@ async def show(page: Page) -> Response:
         parts |= {"keys": keys, "uses": await _last_uses(page, keys)}
     elif holder.kind == "role":
         parts["sessions"] = await attempt(page.client.list_role_sessions(role_name=holder.name, marker=marker))
+        parts["trust_problem"] = _trust_problem(found.value.role.assume_role_policy_document) if found.value else ""
     return page.render(
         "identities/holder.html",
         holder=holder,
@@ -80,6 +85,16 @@ async def show(page: Page) -> Response:
         attached=attached,
         **parts,
     )
+
+
+def _trust_problem(text: str) -> str:
+    """Returns the reason why a stored trust policy would now be rejected, or "" if there is none."""
+    try:
+        return trust_problem(read_policy(text, PolicyKind.TRUST, SERVING.for_stored_policy()))
+    except LimitExceededException as error:
+        return error.message
+    except KmsError:  # The region runs a later release, which accepted it.
+        return ""
 
 
 async def _last_uses(page: Page, keys: Outcome[Any]) -> list[Outcome[Any]]:

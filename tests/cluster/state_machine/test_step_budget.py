@@ -11,7 +11,7 @@ from keycluster.cluster.schema.identity_commands import (
     PutUserPolicy,
     UpdateAssumeRolePolicy,
 )
-from keycluster.cluster.state_machine.row_charges import costly_policies
+from keycluster.cluster.state_machine.policy_review import policy_findings
 from keycluster.node.operations.handlers import policy_warnings
 from tests.support.cluster.upgrading_machine import Upgrading
 from tests.support.context_on_memory import ACCOUNT
@@ -123,7 +123,7 @@ def test_costly_policies_are_listed_until_they_are_replaced(monkeypatch: pytest.
     machine.survey()
 
     def listed() -> Any:
-        return costly_policies(machine.state, limit=10)
+        return [finding.arn for finding in policy_findings(machine.state, limit=10)]
 
     assert listed() == [machine.arn(key), user, role]
     monkeypatch.setattr(policy_warnings, "NAMED_MAX", 2)

@@ -1,0 +1,129 @@
+"""Finds trust policies that are valid, but admit strangers or test a condition key that no request has.
+
+Each statement is checked alone, so a Deny doesn't excuse an open Allow. A condition counts as a restriction only if it
+has one of a few forms that are known to be safe. The rules and messages are part of the replicated format.
+"""
+
+import re
+from collections.abc import Iterator
+from typing import Final
+
+from keycluster.cluster.policies.condition_keys import KEYS, Source, fold
+from keycluster.cluster.policies.conditions import ALL, ANY, IF_EXISTS, WrittenCondition
+from keycluster.cluster.policies.document import Document, Statement
+from keycluster.cluster.policies.principal_element import issuer
+from keycluster.cluster.policies.shared_issuers import SHARED_ISSUERS, TenantClaim
+
+SINCE: Final = 4
+"""The region version from which a trust policy with such a problem is rejected."""
+
+_VARIABLE: Final = re.compile(r"\$\{")
+_OPENINGS: Final = {
+    "StringEquals": _VARIABLE,
+    "StringEqualsIgnoreCase": _VARIABLE,
+    "StringLike": re.compile(r"[*?]|\$\{"),
+}
+"""The operators that can restrict a claim. Each finds the first part of a value that the caller may choose."""
+_IN_EVERY_TOKEN: Final = frozenset({"oidc:aud", "oidc:exp", "oidc:iss", "oidc:sub"})
+_OF_NO_SUBJECT: Final = frozenset({"oidc:aud", "oidc:iss", "oidc:oaud"})
+_SPELLED_OUT: Final = {"oidc:audience": "aud", "oidc:issuer": "iss", "oidc:subject": "sub"}
+_OF_SIGNED_REQUESTS: Final = frozenset(
+    {
+        "aws:FederatedProvider",
+        "aws:PrincipalAccount",
+        "aws:PrincipalOrgID",
+        "aws:PrincipalOrgPaths",
+        "aws:PrincipalTag",
+        "aws:SourceAccount",
+        "aws:SourceArn",
+        "aws:TokenIssueTime",
+        "aws:userid",
+        "aws:username",
+        "sts:ExternalId",
+    }
+)
+
+
+def trust_problem(document: Document) -> str:
+    """Returns the cause and the remedy of a trust policy's most serious problem, or "" if it has none."""
+    for find in (_open_issuers, _optional_claims, _absent_keys):
+        for number, statement in enumerate(document.statements, 1):
+            for problem in find(statement):
+                return f"Statement {number} {problem}."
+    return ""
+
+
+def _issuers(statement: Statement) -> list[str]:
+    return [fold(issuer(provider)) for provider in statement.named.providers]
+
+
+def _open_issuers(statement: Statement) -> Iterator[str]:
+    for name in _issuers(statement) if statement.admits_tokens else ():
+        claims = SHARED_ISSUERS.get(name.rstrip("/"), ())
+        if claims and not any(_restricts(one, name, claim) for one in statement.conditions for claim in claims):
+            key, example, _ = claims[0]
+            yield (
+                f"doesn't limit the role to one customer of the shared issuer {name}. Add a StringEquals or StringLike "
+                f'condition on {key.replace("oidc", name)}, such as "{example}". Each value must name the customer in '
+                "full before any wildcard or variable. ForAllValues, IfExists, Null and negated operators don't count"
+            )
+
+
+def _restricts(condition: WrittenCondition, name: str, claim: TenantClaim) -> bool:
+    opening = _OPENINGS.get(condition.operator.removeprefix(ANY))
+    if opening is None or condition.key.name != claim.key or condition.part not in ("", name):
+        return False
+    return all(
+        claim.prefix is not None and claim.prefix.match(value, 0, found.start())
+        for value in condition.values
+        if (found := opening.search(value))
+    )
+
+
+def _optional_claims(statement: Statement) -> Iterator[str]:
+    """Finds an Allow that a mistyped claim would open to all of an issuer's tokens. No list has all issuers' claims."""
+    tested = [one for one in statement.conditions if _is_claim(one) and one.key.name not in _OF_NO_SUBJECT]
+    if statement.admits_tokens and tested and all(map(_is_optional, tested)):
+        yield (
+            f"admits every token that lacks {_quoted(tested[0].name)}, because {tested[0].operator} matches a missing "
+            "claim. Check its name. Then drop ForAllValues and IfExists, or require the claim with a Null condition"
+        )
+
+
+def _is_claim(condition: WrittenCondition) -> bool:
+    return condition.key.name.startswith("oidc:") and condition.key.source is Source.REQUEST
+
+
+def _is_optional(condition: WrittenCondition) -> bool:
+    operator = condition.operator
+    return condition.key.name not in _IN_EVERY_TOKEN and (operator.startswith(ALL) or operator.endswith(IF_EXISTS))
+
+
+def _absent_keys(statement: Statement) -> Iterator[str]:
+    issuers = frozenset(_issuers(statement))
+    for condition in statement.conditions:
+        if cause := _why_absent(condition, statement, issuers):
+            yield f"tests {_quoted(condition.name)}, which can never match: {cause}. Correct or remove the condition"
+
+
+def _why_absent(condition: WrittenCondition, statement: Statement, issuers: frozenset[str]) -> str:
+    key, named = condition.key, statement.named
+    if key.source is Source.NOBODY:
+        # Policies from AWS test MFA and VPCs. The parser accepts those keys only where they can't allow anything.
+        is_of_aws = fold(key.name) in KEYS
+        return "" if is_of_aws else "the key is unknown. A token's claim is written ISSUER:CLAIM, without https://"
+    if _is_claim(condition):
+        if condition.part not in issuers and not (statement.is_deny and named.everybody):
+            return "the statement's Principal doesn't name that issuer"
+        is_mistyped = key.name in _SPELLED_OUT and condition.part.rstrip("/") in SHARED_ISSUERS
+        return f"that claim is called {_SPELLED_OUT[key.name]}" if is_mistyped else ""
+    is_of_keys = key.name.startswith("kms:") and key.source is not Source.QUESTION
+    if is_of_keys or (key.actions and not any(action.startswith("sts:") for action in key.actions)):
+        return "no request to assume a role has it"
+    is_signed = named.everybody or named.accounts or named.identities or named.services
+    return "no request with an identity token has it" if key.name in _OF_SIGNED_REQUESTS and not is_signed else ""
+
+
+def _quoted(name: str) -> str:
+    """Operators see a tenant's string in `status`, so control characters are escaped."""
+    return ascii(name[:200])
