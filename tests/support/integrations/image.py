@@ -90,6 +90,8 @@ class Container:
             os.chown(volume, 780, 780)
         self._store = store
         self._name = store.buildah("from", "--pull-never", IMAGE)
+        # If a declared volume and a --volume option have the same path, each `buildah run` picks one at random.
+        store.buildah("config", *(f"--volume={volume}-" for volume in self.volumes), self._name)
 
     def _command(self, words: Sequence[str]) -> list[str]:
         volumes = (f"--volume={outside}:{inside}" for inside, outside in self.volumes.items())
