@@ -4,15 +4,16 @@ from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
+import trio
 
 from keycluster.cluster.versions import KNOWN
 from tests.support.full import FULL
-from tests.support.region.upgrade_region import Load, Release, UpgradeRegion, loaded, succeeded
+from tests.support.region.upgrade_region import WAIT_S_MAX, Load, Release, UpgradeRegion, loaded, succeeded
 
 pytestmark = pytest.mark.skipif(not FULL, reason="minutes of real processes of two releases: KEYCLUSTER_TESTS=full")
 
 NODES = ("a1", "b1", "c1")
-VERSIONS = {Release.FIRST: 1, Release.SECOND: 2}
+VERSIONS = {Release.FIRST: 1, Release.SECOND: 2, Release.THIRD: 3}
 """The newest region version that each release knows."""
 INSTALLED_S_MAX = 600  # Whichever test comes first installs the released version.
 
@@ -63,6 +64,7 @@ async def test_upgraded_under_load(region: UpgradeRegion, released: Release) -> 
     await region.assert_equal_states()
     async with loaded(region, released) as loads:
         await region.upgrade("a1")
+        await region.until_status("a1", lambda status: status.version == KNOWN.newest)
         await let_each_lead(region, loads)
     await region.assert_equal_states()
     region.stop(*NODES)
@@ -115,12 +117,13 @@ async def test_older_releases_are_kept_out_once_the_version_rose(region: Upgrade
     region.stop(*region.runs)
 
 
+@pytest.mark.parametrize("released", [release for release in VERSIONS if release is not Release.FIRST])
 @pytest.mark.timeout(INSTALLED_S_MAX + 300)
-async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegion) -> None:
-    """The trail verifies against heads from before, during and after. A session from 0.2.0 works until revoked."""
+async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegion, released: Release) -> None:
+    """The trail verifies against heads from before, during and after. An earlier session works until revoked."""
     trail, heads = str(region.folder / "trail"), []
     region.settings = f'[audit]\nobjects = "{trail}"\ndeliver_seconds = 1\ndigest_seconds = 2\n'
-    await region.found(Release.SECOND, *NODES)
+    await region.found(released, *NODES)
     user, session = str(region.folder / "user.json"), str(region.folder / "session.json")
     for command in (
         "user create alice",
@@ -128,12 +131,15 @@ async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegio
         "role create reader --trusts user/alice",
         f"assume-role reader --endpoints {user} --save {session}",
     ):
-        succeeded(region.run(Release.SECOND, "iam", *command.split()))
-    async with loaded(region, Release.SECOND) as loads:
+        succeeded(region.run(released, "iam", *command.split()))
+    async with loaded(region, released) as loads:
         for name in (*NODES, None):
             for load in loads:
                 await load.until_next_story()
-            heads.append(succeeded(region.run(Release.TODAYS, "audit", "head")))
+            with trio.fail_after(WAIT_S_MAX):  # A new leader may not have signed a digest yet.
+                while (head := succeeded(region.run(Release.TODAYS, "audit", "head"))) in heads:
+                    await trio.sleep(0.5)
+            heads.append(head)
             if name is not None:
                 await region.upgrade(name)
     await region.until_status("a1", lambda status: status.version == KNOWN.newest)
@@ -143,7 +149,6 @@ async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegio
     assert region.run(Release.TODAYS, "iam", "whoami", "--endpoints", session).returncode == 1
 
     region.stop(*NODES)
-    assert len(set(heads)) == len(heads)
     for head in heads:
         verified = region.run(Release.TODAYS, "audit", "verify", trail, "--head", "-", given=head)
         assert verified.returncode == 0, verified.stdout

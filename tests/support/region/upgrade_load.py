@@ -1,10 +1,11 @@
 """A load on a region that is being upgraded. Each release's interpreter runs this program, and so uses its own client:
 
-    PYTHON tests/support/region/upgrade_load.py ENDPOINTS
+    PYTHON tests/support/region/upgrade_load.py ENDPOINTS [--iam]
 
 It runs *stories*: a key is created, updated, disabled and nearly deleted, each step at a different node. Every write is
 then retried at the other nodes with its original request id, which must return the original response and change
-nothing. Meanwhile, calls that any node may serve run continuously.
+nothing. Meanwhile, calls that any node may serve run continuously. With `--iam`, which needs region version 3, further
+stories create and rename users, start sessions, and use multi-Region keys.
 
 After each story it prints the cumulative results as a line of JSON (`Report`). At the end of standard input it finishes
 its current work and exits.
@@ -14,16 +15,17 @@ import dataclasses
 import json
 import os
 import sys
-from collections.abc import Iterator
-from contextlib import contextmanager
+from collections.abc import AsyncIterator, Iterator
+from contextlib import asynccontextmanager, contextmanager
 from contextvars import ContextVar
 from dataclasses import dataclass, field
 from itertools import cycle
+from operator import attrgetter
 from typing import Any
 
 import trio
 
-from keycluster import KeyClient, Tag, errors
+from keycluster import Credentials, Endpoints, KeyClient, Tag, errors
 from keycluster.client.endpoints import read_endpoints
 
 try:
@@ -47,6 +49,7 @@ class Report:
     """Cumulative results. `failed` and `wrong` must always stay empty."""
 
     stories: int = 0
+    iam_stories: int = 0
     calls: int = 0
     repeats: int = 0
     slowest_s: float = 0.0
@@ -80,7 +83,7 @@ class Caller:
         at = self.client if node is None else self.client.at(node)
         began = trio.current_time()
         try:
-            response = await getattr(at, operation)(
+            response = await attrgetter(operation)(at)(
                 **arguments, timeout=CALL_S_MAX if node is None else NODE_BACK_S_MAX
             )
             answer: Answer = ("", response)
@@ -116,6 +119,7 @@ class Story:
             await self._nearly_delete(key)
             await self._change("update_key_description", key_id=key, description="last")
             await self._repeat()
+            await self._repeat_with_other_parameters()
             await self._look(key, blobs)
 
     async def _change(self, operation: str, /, refused: str = "", **arguments: Any) -> Answer:
@@ -192,6 +196,8 @@ class Story:
                         f"{change.operation} at {change.node}, repeated at {node}", answer, change.answer
                     )
                     self._report.repeats += 1
+
+    async def _repeat_with_other_parameters(self) -> None:
         made = self._changes[0]
         with request_id_is(made.request_id):
             mismatch = "IdempotentParameterMismatchException"
@@ -206,6 +212,73 @@ class Story:
                 self._report.check(f"the key at {node}", (found.description, found.key_state), ("last", "Enabled"))
         for blob in blobs:
             await self._caller.ask(next(self._nodes), "decrypt", ciphertext_blob=blob)
+
+
+class IamStory(Story):
+    """The life cycle of a user, its role and its sessions, which use a new multi-Region key."""
+
+    async def tell_at(self, endpoints: Endpoints) -> None:
+        name = self._alias.removeprefix("alias/")
+        key = await self._new_key()
+        encrypts = allowing(Action="kms:Encrypt", Resource=key)
+        user = (await self._must("iam.create_user", user_name=name)).user.arn
+        access_key = (await self._must("iam.create_access_key", user_name=name)).access_key
+        managed = (await self._must("iam.create_policy", policy_name=name, policy_document=encrypts)).policy.arn
+        await self._must("iam.attach_user_policy", user_name=name, policy_arn=managed)
+        await self._must("create_grant", key_id=key, grantee_principal=user, operations=["DescribeKey"])
+        trust = allowing(Action=["sts:AssumeRole", "sts:TagSession"], Principal={"AWS": user})
+        role = (await self._must("iam.create_role", role_name=name, assume_role_policy_document=trust)).role.arn
+        await self._must("iam.put_role_policy", role_name=name, policy_name="p", policy_document=encrypts)
+        sessions = await self._start_sessions(endpoints, access_key, role)
+        await self._must("iam.update_user", user_name=name, new_user_name=f"{name}-renamed")
+        await self._must("iam.create_user", user_name=name)
+        await self._change("iam.create_user", user_name=name, refused="EntityAlreadyExistsException")
+        sessions += await self._start_sessions(endpoints, access_key, role)
+        await self._repeat()
+        for session in sessions:
+            async with self._acting_as(endpoints, session) as caller:
+                await caller.ask(next(self._nodes), "encrypt", key_id=key, plaintext=PLAINTEXT)
+        await self._must("iam.detach_user_policy", user_name=f"{name}-renamed", policy_arn=managed)
+        async with self._acting_as(endpoints, access_key) as caller:
+            await caller.ask(None, "describe_key", key_id=key)
+            await caller.ask(None, "encrypt", key_id=key, plaintext=PLAINTEXT, refused="AccessDeniedException")
+        await self._must("revoke_role_sessions", role_name=name)
+        await self._must("iam.delete_policy", policy_arn=managed)
+        await self._must("iam.delete_user", user_name=name)
+
+    async def _must(self, operation: str, /, **arguments: Any) -> Any:
+        """Sends a write that the rest of the story depends on, and returns its response."""
+        refusal, response = await self._change(operation, **arguments)
+        assert not refusal, self._report.failed
+        return response
+
+    async def _new_key(self) -> str:
+        """Creates several keys, because region versions 3 and 4 respond differently for one id in 16."""
+        return [await self._must("create_key", multi_region=True) for _ in range(4)][-1].key_metadata.arn
+
+    async def _start_sessions(self, endpoints: Endpoints, access_key: Any, role: str) -> list[Any]:
+        async with self._acting_as(endpoints, access_key) as caller:
+            user, tags = IamStory(caller, self._report.calls), [{"Key": "team", "Value": "red"}]
+            assumed = await user._must("sts.assume_role", role_arn=role, role_session_name="story", tags=tags)
+            token = await user._must("sts.get_session_token")
+            await user._repeat()
+        return [assumed.credentials, token.credentials]
+
+    @asynccontextmanager
+    async def _acting_as(self, endpoints: Endpoints, key: Any) -> AsyncIterator[Caller]:
+        credentials = Credentials(key.access_key_id, key.secret_access_key)
+        async with connect(dataclasses.replace(endpoints, credentials=credentials)) as client:
+            yield Caller(client, self._caller.nodes, self._report)
+
+
+def allowing(**elements: Any) -> str:
+    return json.dumps({"Version": "2012-10-17", "Statement": [{"Effect": "Allow", **elements}]})
+
+
+async def tell_iam_stories(caller: Caller, endpoints: Endpoints, ending: trio.Event) -> None:
+    while not ending.is_set():
+        await IamStory(caller, caller.report.iam_stories).tell_at(endpoints)
+        caller.report.iam_stories += 1
 
 
 async def tell_stories(caller: Caller, ending: trio.Event) -> None:
@@ -244,14 +317,19 @@ def next_request_id() -> bytes:
     return REQUEST_ID.get(None) or os.urandom(16)
 
 
-async def run(endpoints_file: str) -> None:
+def connect(endpoints: Endpoints) -> KeyClient:
+    return KeyClient(endpoints, surroundings=dataclasses.replace(REAL, new_request_id=next_request_id))
+
+
+async def run(endpoints_file: str, *options: str) -> None:
     endpoints = read_endpoints(endpoints_file)
-    environment = dataclasses.replace(REAL, new_request_id=next_request_id)
     report, ending = Report(), trio.Event()
-    async with KeyClient(endpoints, surroundings=environment) as client, trio.open_nursery() as nursery:
+    async with connect(endpoints) as client, trio.open_nursery() as nursery:
         caller = Caller(client, sorted(address.node for address in endpoints.nodes), report)
         nursery.start_soon(tell_stories, caller, ending)
         nursery.start_soon(work_anywhere, caller, ending)
+        if "--iam" in options:
+            nursery.start_soon(tell_iam_stories, caller, endpoints, ending)
         async with trio.lowlevel.FdStream(os.dup(sys.stdin.fileno())) as standard_input:
             while await standard_input.receive_some():
                 pass
@@ -264,4 +342,4 @@ def print_report(report: Report) -> None:
 
 
 if __name__ == "__main__":
-    trio.run(run, sys.argv[1])
+    trio.run(run, *sys.argv[1:])

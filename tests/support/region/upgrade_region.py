@@ -39,6 +39,7 @@ HERE = Path(__file__).parent
 class Release(StrEnum):
     FIRST = "0.1.0"
     SECOND = "0.2.0"
+    THIRD = "0.3.0"
     TODAYS = "today's"
 
     @property
@@ -290,13 +291,13 @@ class UpgradeRegion:
 class Load:
     """`upgrade_load.py`, run by a release."""
 
-    def __init__(self, region: UpgradeRegion, release: Release, output: Path) -> None:
+    def __init__(self, region: UpgradeRegion, release: Release, output: Path, *options: str) -> None:
         self.release = release
         self._region = region
         self._output = output
         with output.open("xb") as written:
             self._process = subprocess.Popen(
-                [release.python, HERE / "upgrade_load.py", region.endpoints],
+                [release.python, HERE / "upgrade_load.py", region.endpoints, *options],
                 stdin=subprocess.PIPE,
                 stdout=written,
                 stderr=written,
@@ -335,7 +336,8 @@ class Load:
 async def loaded(region: UpgradeRegion, released: Release) -> AsyncIterator[list[Load]]:
     """Runs clients of both releases during the block, and asserts that none of their calls fails."""
     releases = (released, Release.TODAYS)
-    loads = [Load(region, release, region.folder / f"load-{time.monotonic_ns()}") for release in releases]
+    options = () if released in (Release.FIRST, Release.SECOND) else ("--iam",)
+    loads = [Load(region, release, region.folder / f"load-{time.monotonic_ns()}", *options) for release in releases]
     try:
         yield loads
         reports = {load.release.value: load.finish() for load in loads}
