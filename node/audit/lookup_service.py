@@ -200,7 +200,7 @@ class TrailLookup:
         if isinstance(question, Verify) and own_files_only:  # Other nodes' files would be reported as missing.
             raise OperationNotPermittedException(OWN_FILES_TEXT)
         name, days = (question.account, type(question)), _days_of(question)
-        report = self._reports[name] = self._reports.pop(name, None) or _Report(days)
+        report = self._reports[name] = self._reports.pop(name, _Report(days))
         may_refresh = isinstance(question, Verify) or question.may_refresh
         if may_refresh and report.running is None and trio.current_time() >= self._paused_until.get(name, -math.inf):
             if sum(other.running is not None for other in self._reports.values()) >= REPORTS_WAITING_MAX:
