@@ -10,11 +10,13 @@ Every `prepare` stores policies that no node has seen, so the first `send` after
 
 import json
 import os
+import time
 from collections.abc import Callable, Iterator
 from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from itertools import count, islice, product
+from pathlib import Path
 from typing import Any
 
 import msgspec
@@ -111,29 +113,40 @@ def document(statements: list[Statement], principal: Any = None, label: str = "0
     """Returns the policy, with a final statement that allows everything. With a principal it is a key policy."""
     whom = {} if principal is None else {"Principal": principal}
     allowing = {"Sid": label, "Effect": "Allow", "Action": "*", "Resource": "*"}
-    content = {"Version": "2012-10-17", "Statement": [{**each, **whom} for each in (*statements, allowing)]}
+    content = {
+        "Version": "2012-10-17",
+        "Statement": [
+            each if each.keys() & {"Principal", "NotPrincipal"} else each | whom for each in (*statements, allowing)
+        ],
+    }
     return json.dumps(content, separators=(",", ":"))
 
 
 @cache
 def largest(shape: str, *, storable: bool = True) -> list[Statement]:
     """Returns the most statements of this shape that a region stores, or version 2 if `storable` is false."""
-    version = KNOWN.newest if storable else 2
+    return fill(SHAPES[shape].build, PolicyKind.KEY, PolicyKind.IDENTITY, version=KNOWN.newest if storable else 2)
+
+
+def fill(build: Build, *kinds: PolicyKind, version: int = KNOWN.newest) -> list[Statement]:
+    """Returns the largest result of `build` that a region stores as each kind of policy, or [] if it stores none."""
 
     def fits(n: int) -> bool:
         try:
-            text = document(SHAPES[shape].build(n), {"AWS": "111122223333"})
-            read_new_policy(text, PolicyKind.KEY, version)
-            read_new_policy(document(SHAPES[shape].build(n)), PolicyKind.IDENTITY, version)
+            for kind in kinds:
+                principal = {"AWS": "111122223333"} if kind is PolicyKind.KEY else None
+                read_new_policy(document(build(n), principal), kind, version)
         except KmsError:
             return False
         return True
 
+    if not fits(1):
+        return []
     least, most = 1, 8_192
     while least < most:
         middle = (least + most + 1) // 2
         least, most = (middle, most) if fits(middle) else (least, middle - 1)
-    return SHAPES[shape].build(least)
+    return build(least)
 
 
 _labels: Iterator[str] = map("{:06}".format, count())
@@ -198,6 +211,25 @@ class Tenant:
             finally:
                 await stream.aclose()
         return outcome
+
+
+def cpu_ms(pid: int) -> tuple[float, float]:
+    """The CPU time of the main thread, which runs the event loop, and of all other threads."""
+    tasks = {int(task.name): task / "schedstat" for task in Path(f"/proc/{pid}/task").iterdir()}
+    used = {thread: int(stat.read_text().split()[0]) / 1e6 for thread, stat in tasks.items()}
+    return used.pop(pid), sum(used.values())
+
+
+def measure(pid: int, send: Callable[[], str]) -> tuple[float, float, str]:
+    while True:
+        loop, others = cpu_ms(pid)
+        outcome = send()
+        if outcome != "ThrottlingException":  # The account pays for the requests before this one.
+            break
+        time.sleep(0.2)
+    time.sleep(0.005)  # The kernel updates the counters when a thread stops running.
+    loop_after, others_after = cpu_ms(pid)
+    return loop_after - loop, max(0.0, others_after - others), outcome
 
 
 def _outcome(call: Callable[[], object]) -> str:

@@ -2,12 +2,11 @@
 
 import os
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
 
-from tests.support.expensive_requests import ABUSES, Tenant
+from tests.support.expensive_requests import ABUSES, Tenant, measure
 from tests.support.region.callers import ACCOUNT, Callers
 from tests.support.region.dev_region import dev_region
 
@@ -17,25 +16,6 @@ ROUNDS = 3
 ONLY = os.environ.get("KEYCLUSTER_ONLY", "")
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
-
-
-def cpu_ms(pid: int) -> tuple[float, float]:
-    """The CPU time of the main thread, which runs the event loop, and of all other threads."""
-    tasks = {int(task.name): task / "schedstat" for task in Path(f"/proc/{pid}/task").iterdir()}
-    used = {thread: int(stat.read_text().split()[0]) / 1e6 for thread, stat in tasks.items()}
-    return used.pop(pid), sum(used.values())
-
-
-def measure(pid: int, send: Callable[[], str]) -> tuple[float, float, str]:
-    while True:
-        loop, others = cpu_ms(pid)
-        outcome = send()
-        if outcome != "ThrottlingException":  # The account pays for the requests before this one.
-            break
-        time.sleep(0.2)
-    time.sleep(0.005)  # The kernel updates the counters when a thread stops running.
-    loop_after, others_after = cpu_ms(pid)
-    return loop_after - loop, max(0.0, others_after - others), outcome
 
 
 @pytest.mark.timeout(900)
