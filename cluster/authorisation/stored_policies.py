@@ -90,6 +90,8 @@ class PolicyCache:
                 return policy
             policy = self._alive.get(source)
         if policy is None:
+            if allowance is not None and allowance.used + (likely := _likely_steps(text)) > allowance.limit:
+                allowance.spend(likely)
             meter = budget.for_stored_policy() if allowance is None else Meter(allowance.limit - allowance.used)
             try:
                 policy = compile_policy(read_policy(text, kind, meter), dict(unique_ids), name=name)
@@ -117,6 +119,11 @@ class PolicyCache:
         self._owner_bytes[owner] += size
         if not self._by_owner[owner]:
             del self._by_owner[owner], self._owner_bytes[owner]
+
+
+def _likely_steps(text: str) -> int:
+    """Guesses the cost of reading a policy, to save an attempt that would exhaust its allowance."""
+    return 100 * len(text) + 5_000 * (text.count("*") + text.count("?")) + 25_000 * text.count("${")
 
 
 def _size(source: _Source, policy: Policy) -> int:

@@ -27,8 +27,8 @@ READ_STEPS_MAX: Final = 5_000_000
 
 A request pays this when the policy is not cached.
 """
-EVENT_LOOP_STEPS_MAX: Final = 1_500_000
-"""The most steps that a request server spends on its event loop to compile a principal's policies. Not replicated."""
+EVENT_LOOP_STEPS_MAX: Final = 1_000_000
+"""The most steps for compiling a key policy, or a principal's policies, on the event loop. Not replicated."""
 UNLIMITED: Final = 1 << 62
 """Only for `apply` in a region whose version has no limit."""
 

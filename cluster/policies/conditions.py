@@ -134,7 +134,10 @@ class _Comparison(Struct, frozen=True, gc=False):
         meter.spend(TEST_STEPS + self.steps_per_value * len(values))
         if not (any(values) if self.quantifier else values):
             return self.if_exists or (self.quantifier == ALL if self.quantifier else negated)
-        outcomes = operands.matcher(question, meter).each(values, meter)
+        matcher = operands.matcher(question, meter)
+        if len(values) == 1:
+            return matcher.matches(values[0], meter) != negated
+        outcomes = matcher.each(values, meter)
         if self.quantifier == ALL:
             return negated not in outcomes
         if self.quantifier == ANY:
@@ -191,11 +194,13 @@ def keys_tested(test: Test) -> list[tuple[ConditionKey, Operator | None]]:
     if not isinstance(test, (_Comparison, Resources)):
         raise TypeError(test)
     variable = test.operands.variable
+    if not variable:
+        return [(test.key, test.operands.operator)] if isinstance(test, _Comparison) else []
     keys: list[tuple[ConditionKey, Operator | None]] = [
         (token.key, None) for template in variable for token in template if isinstance(token, Variable)
     ]
     if isinstance(test, _Comparison):
-        keys.append((test.key, None if variable else test.operands.operator))
+        keys.append((test.key, None))
     return keys
 
 

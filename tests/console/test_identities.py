@@ -3,6 +3,7 @@
 import pytest
 
 from keycluster import Credentials, errors
+from keycluster.cluster.policies.shared_issuers import SHARED_ISSUERS
 from tests.support.console.commands import checked
 from tests.support.policy_region import allow, deny, policy
 
@@ -90,3 +91,12 @@ def test_parts_that_the_user_may_not_read_say_so(site, account):
     assert "needs iam:GetAccessKeyLastUsed" in user.get("/identities/users/few").rows("Access keys")[0][3]
     assert user.get("/identities/nonsense").status == 404
     assert site.log_in(site.new_account().root).get("/identities/users/few").status == 404
+
+
+def test_a_roles_page_warns_of_a_trust_policy_that_would_now_be_rejected(account, browser, monkeypatch):
+    provider = {"Federated": f"arn:aws:iam::{account.id}:oidc-provider/ci.example.net"}
+    trusting = policy({"Effect": "Allow", "Action": "sts:AssumeRoleWithWebIdentity", "Principal": provider})
+    account.client.iam.create_role(role_name="ci", assume_role_policy_document=trusting)
+    assert "Replace this" not in browser.get("/identities/roles/ci").text
+    monkeypatch.setitem(SHARED_ISSUERS, "ci.example.net", SHARED_ISSUERS["gitlab.com"])  # Only in the console.
+    assert "condition on ci.example.net:sub" in checked(browser.get("/identities/roles/ci")).text

@@ -16,6 +16,7 @@ from contextlib import suppress
 from dataclasses import dataclass, field, replace
 from functools import cache, partial
 from itertools import count, islice, product
+from math import ceil
 from pathlib import Path
 from typing import Any
 
@@ -128,7 +129,7 @@ def largest(shape: str, *, storable: bool = True) -> list[Statement]:
     return fill(SHAPES[shape].build, PolicyKind.KEY, PolicyKind.IDENTITY, version=KNOWN.newest if storable else 2)
 
 
-def fill(build: Build, *kinds: PolicyKind, version: int = KNOWN.newest) -> list[Statement]:
+def fill(build: Build, *kinds: PolicyKind, version: int = KNOWN.newest, share: float = 1) -> list[Statement]:
     """Returns the largest result of `build` that a region stores as each kind of policy, or [] if it stores none."""
 
     def fits(n: int) -> bool:
@@ -146,7 +147,7 @@ def fill(build: Build, *kinds: PolicyKind, version: int = KNOWN.newest) -> list[
     while least < most:
         middle = (least + most + 1) // 2
         least, most = (middle, most) if fits(middle) else (least, middle - 1)
-    return build(least)
+    return build(ceil(least * share))
 
 
 _labels: Iterator[str] = map("{:06}".format, count())
@@ -192,7 +193,7 @@ class Tenant:
         requests = [[number + 1, operation, 10_000, None, content] for number in range(times)]
         return partial(trio.run, self._exchange, frame(msgspec.msgpack.encode(requests)), times)
 
-    async def _exchange(self, content: bytes, replies_due: int) -> str:
+    async def _exchange(self, content: bytes, replies_due: int, logged_in: Callable[[], None] = lambda: None) -> str:
         host, _, port = self.node.native.rpartition(":")
         credentials = Credentials(self.credentials.access_key_id, self.credentials.secret_access_key)
         splitter, outcome = FrameSplitter(FRAME_BYTES_MAX), "no reply"
@@ -200,6 +201,7 @@ class Tenant:
             stream = await SecureStream.connect(host, int(port), client_context(self.credentials.ca_file))
             try:
                 await log_in(stream, credentials, region=REGION, node=self.node.id, nonce=os.urandom(NONCE_BYTES))
+                logged_in()
                 stream.write_nowait(content)
                 await stream.flush()
                 while replies_due > 0 and (received := await stream.receive()):
@@ -220,10 +222,17 @@ def cpu_ms(pid: int) -> tuple[float, float]:
     return used.pop(pid), sum(used.values())
 
 
-def measure(pid: int, send: Callable[[], str]) -> tuple[float, float, str]:
+def measure(pid: int, send: Callable[..., str], *, after_login: bool = False) -> tuple[float, float, str]:
+    """Returns a request's `cpu_ms` and its outcome. `after_login` needs a request from `sending_frame`."""
+
+    def start_again() -> None:
+        nonlocal loop, others
+        time.sleep(0.02)
+        loop, others = cpu_ms(pid)
+
     while True:
         loop, others = cpu_ms(pid)
-        outcome = send()
+        outcome = send(start_again) if after_login else send()
         if outcome != "ThrottlingException":  # The account pays for the requests before this one.
             break
         time.sleep(0.2)

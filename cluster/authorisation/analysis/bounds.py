@@ -59,6 +59,8 @@ from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, DENIED, AccessC
 
 CONDITIONS_MAX: Final = 8
 TEXT_CHARACTERS_MAX: Final = 500
+QUOTED_TESTS_MAX: Final = 50
+"""More tests than fit into `TEXT_CHARACTERS_MAX`."""
 ACTION_STEPS: Final = 1_500
 """The cost of looking up one action's rules in one policy. Steps are those of `policies/budget.py`."""
 RUN_STEPS: Final = 10_000
@@ -124,11 +126,10 @@ ANY_REQUEST: Final = KnownRequest()
 class _Deferred:
     """Replaces the tests of a rule, and lets the analysis choose their outcome."""
 
-    __slots__ = ("ask", "keys", "policy", "rule")
+    __slots__ = ("ask", "policy", "rule")
 
     def __init__(self, rule: Rule, policy: Policy, ask: Callable[["_Deferred", AccessRequest], bool]) -> None:
         self.rule, self.policy, self.ask = rule, policy, ask
-        self.keys: list[list[tuple[ConditionKey, Operator | None]]] | None = None
 
     def holds(self, question: AccessRequest, meter: Meter) -> bool:  # The analysis has its own.
         return self.ask(self, question)
@@ -160,6 +161,7 @@ class KeyAnalysis:
     def __init__(self, region: RegionRecord, key: KeyRecord, policy: Policy, sender: Sender, work: Work) -> None:
         """`policy` is the key's compiled policy. All steps are added to `work`."""
         self.key, self.policy, self.work = key, policy, work
+        work.spend(2 * policy.steps)  # The caller was authorised under it.
         self.services = frozenset(name for one in policy.document.statements for name in one.named.services)
         self.sender, self.values = sender, values_of_key(key)
         self.arn = key_arn(region, key.account, key.key_id)
@@ -238,12 +240,19 @@ class PrincipalAnalysis:
         records = (load_grantee(state, key.key_id, name) for name in grantee_names(candidate.subject.principal))
         self._forms = [form for record in records if record is not None for form in record.forms]
         self._testing = Meter(2 * DECISION_STEPS_MAX)
+        self._open: dict[tuple[_Deferred, frozenset[str]], frozenset[int]] = {}
         self._outcomes: dict[int, bool] = {}
         self._decisions: dict[tuple[object, ...], tuple[AccessDecision, list[Rules]]] = {}
         # The assumptions of the current run of `decide`, and the open rules that it has consulted.
         self._denies_match = False
         self._failing: frozenset[int] | None = None
         self._consulted: dict[int, _Deferred] = {}
+
+    def under(self, of_key: KeyAnalysis) -> "PrincipalAnalysis":
+        """Returns the analysis under another policy of the same key. Identity policies aren't evaluated again."""
+        other = PrincipalAnalysis(of_key, self._candidate, self._known)
+        other._outcomes = self._outcomes
+        return other
 
     def decision(self, action: str) -> AccessDecision:
         """Returns the same object for actions that the same statements and grants decide in the same way."""
@@ -354,11 +363,18 @@ class PrincipalAnalysis:
             self._outcomes[id(test)] = test.holds(question, self._testing)
         return self._outcomes[id(test)]
 
-    def _open_tests(self, deferred: _Deferred, action: str) -> list[int]:
-        if deferred.keys is None:
-            deferred.keys = list(map(keys_tested, deferred.rule.tests))
-        self._work.spend(RULE_STEPS * len(deferred.keys))
-        return [place for place, keys in enumerate(deferred.keys) if any(self._is_open(*one, action) for one in keys)]
+    def _open_tests(self, deferred: _Deferred, action: str) -> frozenset[int]:
+        """Returns the positions of a rule's open tests."""
+        tests, at = deferred.rule.tests, (deferred, _keys_of(action))
+        self._work.spend(RULE_STEPS * len(tests))
+        if at not in self._open:
+            self._open[at] = frozenset(
+                place
+                for place, test in enumerate(tests)
+                for key, operator in keys_tested(test)
+                if self._is_open(key, operator, action)
+            )
+        return self._open[at]
 
     def _is_open(self, key: ConditionKey, operator: Operator | None, action: str) -> bool:
         if key.name in _OF_ACCOUNT:  # Accounts that a condition lists are candidates of their own (`named_in`).
@@ -399,7 +415,7 @@ class PrincipalAnalysis:
             written.insert(0, (f"the key matches {element}", statement[element]))
         quoted = " and ".join(
             f"{written[place][0]} {json.dumps(written[place][1], ensure_ascii=False)}"
-            for place in self._open_tests(deferred, action)
+            for place in sorted(self._open_tests(deferred, action))[:QUOTED_TESTS_MAX]
         )
         self._work.spend(RUN_STEPS + 10 * len(quoted))
         limit = LimitKind.BOUNDARY if self._is_boundary(deferred.policy) else None

@@ -25,10 +25,13 @@ from tests.support.region.callers import ACCOUNT, Callers
 from tests.support.region.dev_region import dev_region
 
 LOOP_MS_MAX = 30.0
-ROUNDS = 3
+ROUNDS, NODE_ROUNDS = 3, 10
 """Only the fastest round of each measurement counts, because the others include noise."""
 FINALISTS = 3
 GROUPS = 10
+SHARE = 0.85
+"""Leaves steps for the other statements, because a denial would end a request early."""
+KEY_PAIR = {"KeySpec": "ECC_NIST_P256", "KeyUsage": "SIGN_VERIFY", "BypassPolicyLockoutSafetyCheck": True}
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 _labels = map("g{:05}".format, count())
@@ -76,9 +79,12 @@ def unused(statements: list[Statement]) -> list[Statement]:
 def requests(tenant: Tenant, deciding: Timing, of_key: Timing, of_group: Timing) -> dict[str, Send]:
     """Returns requests whose policies are slow both to read and to evaluate. No two share a policy."""
     shape, iam, kms = GENERATED[deciding.name], tenant.client("iam"), tenant.client("kms")
-    evaluated = fill(shape.build, PolicyKind.KEY)
+    evaluated = fill(shape.build, PolicyKind.KEY, share=SHARE)
     on_key = fill(lambda n: evaluated + unused(GENERATED[of_key.name].build(n)), PolicyKind.KEY) or evaluated
-    everywhere = [one | {"Action": "*"} if one.get("Action") == "kms:*" else one for one in deciding.statements]
+    everywhere = [
+        one | {"Action": "*"} if one.get("Action") == "kms:*" else one
+        for one in fill(shape.build, PolicyKind.IDENTITY, share=SHARE)
+    ]
 
     def user() -> tuple[Tenant, str]:
         created = tenant.user(document(everywhere, label=next(_labels)))
@@ -111,6 +117,7 @@ def requests(tenant: Tenant, deciding: Timing, of_key: Timing, of_group: Timing)
         "Encrypt": about_key("Encrypt", Plaintext=b"x", EncryptionContext=shape.context),
         "ReEncrypt": re_encrypt(on_key),
         "ReEncrypt, key policies slowest to read": re_encrypt(of_key.statements),
+        "CreateKey": user()[0].sending_frame("CreateKey", {**KEY_PAIR, "Policy": key_policy(of_key.statements)}),
         "PutKeyPolicy": about_key("PutKeyPolicy", Policy=key_policy()),
         "SimulateAccess": about_key("SimulateAccess", "Resource", **simulated),
         "GetKeyAccess": about_key("GetKeyAccess", PrincipalFilter=user()[1]),
@@ -135,12 +142,13 @@ def test_no_generated_policy_holds_the_event_loop_for_long(tmp_path: Path) -> No
             for use, one in zip(("decisions", "keys", "groups"), chosen, strict=True):
                 print(f"set {number}, {use}: {one.name} (read {one.read_ms:.1f} ms, decide {one.decision_ms:.1f} ms)")
             prepared |= {f"set {number}, {name}": send for name, send in requests(tenant, *chosen).items()}
-        for _ in range(ROUNDS):
+        prepared["for comparison, GenerateRandom"] = tenant.sending_frame("GenerateRandom", {"NumberOfBytes": 1})
+        for _ in range(NODE_ROUNDS):
             region.kill_node(node.id)
             pid = region.restart_node(node.id).process.pid
             while tenant.sending("kms", "create_key")() != "ok":
                 time.sleep(0.2)
-            rounds.append({name: measure(pid, send) for name, send in prepared.items()})
+            rounds.append({name: measure(pid, send, after_login=True) for name, send in prepared.items()})
     found = sorted(((*min(one[name] for one in rounds), name) for name in prepared), reverse=True)
     print(f"{'event loop':>12}{'threads':>12}")
     for loop, others, outcome, name in found:

@@ -8,7 +8,7 @@ import trio.testing
 from keycluster.cluster.schema.records import ONLY_ROW, KeyState, Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.api.slow_work import LINE_MAX, THREADS_MAX, SlowWorkPool
+from keycluster.node.api.slow_work import LINE_MAX, REST_SECONDS_MAX, THREADS_MAX, SlowWorkPool
 from keycluster.node.operations.framework.slow import Cost, NotComputedYet
 from keycluster.node.system.helpers import RealHelpers
 from keycluster.simulations.region.environment.helpers import SimHelpers
@@ -106,3 +106,11 @@ async def test_a_signature_is_of_the_key_that_its_answer_names_though_the_alias_
     assert (
         await region.perform("Verify", wire.VerifyRequest(key_id=second, signature=signed.signature, **asked))
     ).response
+
+
+async def test_jobs_that_hold_the_gil_share_one_thread_that_rests(autojump_clock) -> None:
+    pool, start = SlowWorkPool(SimHelpers()), trio.current_time()
+    async with trio.open_nursery() as nursery:
+        nursery.start_soon(pool.run, "one", a_second(Cost.POLICIES))
+        nursery.start_soon(pool.run, "other", a_second(Cost.ANALYSIS))
+    assert trio.current_time() - start == pytest.approx(2 + REST_SECONDS_MAX)
