@@ -40,7 +40,7 @@ from keycluster.cluster.schema import (  # Imported so that `CommandBody` includ
     service_commands,  # noqa: F401
 )
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey, Part
-from keycluster.cluster.schema.identities import issuer_name
+from keycluster.cluster.schema.identities import BY_ID_SINCE, IdentityKind, issuer_name
 from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
 from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL, AuthorityRecord, KeyUseRecord, MemberRole, WebIdentity
 from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
@@ -69,10 +69,14 @@ class CommandMalformed(Exception):
 
 
 class Caller(Part, frozen=True):
-    """The identity that a command runs as. The server checks it, and `apply` checks it again (security.md, 7)."""
+    """The sender of a request. The server checks it, and `apply` checks it again (security.md, 7).
+
+    Store anything that depends on a caller's permissions under `credential`, never under `principal`: an ARN can change
+    or pass to a namesake, and sessions with one ARN can have different policies and tags.
+    """
 
     account: AccountId
-    principal: str  # An ARN, from the access key's record.
+    principal: str  # The current ARN, for messages and audit records.
     access_key_id: str
     credential_version: int
     source: str  # The request's source address, or the proposing node's id for an internal command.
@@ -81,6 +85,12 @@ class Caller(Part, frozen=True):
     identity: Annotated[str, Since(2)] = ""
     secure: Annotated[bool, Since(TLS_SINCE)] = False  # Whether the request arrived over TLS, for policy conditions.
     scope: Annotated[str, Since(3)] = ""  # The access key's limited scope, if it has one.
+    token_digest: Annotated[str, Since(4)] = ""  # `WebIdentity.digest`, if the caller presented an identity token.
+
+    @property
+    def credential(self) -> str:
+        """Identifies the access key or identity token. Its principal and its session's terms never change."""
+        return self.access_key_id or self.token_digest
 
     @property
     def is_region(self) -> bool:
@@ -103,11 +113,16 @@ class Caller(Part, frozen=True):
 
     @property
     def requester(self) -> str:
-        """The name under which the caller's outcomes are stored for retries.
-
-        It includes the unique id, so a user recreated under the same name never gets the old user's outcomes.
-        """
+        """The principal's ARN and unique id, from which event ids are derived."""
         return f"{self.principal} {self.identity}" if self.identity else self.principal
+
+    def request_scope(self, version: int) -> str:
+        """Returns the name within which request ids are unique. All credentials of a principal share it.
+
+        A user's leaves out the ARN, so that a retry is still recognised after a rename.
+        """
+        is_user = self.identity.startswith(IdentityKind.USER.value)
+        return self.identity if is_user and version >= BY_ID_SINCE else self.requester
 
 
 def region_caller(source: str) -> Caller:
@@ -120,7 +135,15 @@ def web_identity_caller(account: AccountId, web_identity: WebIdentity, source: s
     named = [value for claim in ("aud", "sub") for value in web_identity.values(claim)[:1]]
     who = (issuer_name(web_identity.issuer), *named)
     principal, identity = ":".join(who), "\n".join(who)
-    return Caller(account, principal, access_key_id="", credential_version=0, source=source, identity=identity)
+    return Caller(
+        account,
+        principal,
+        access_key_id="",
+        credential_version=0,
+        source=source,
+        identity=identity,
+        token_digest=web_identity.digest,
+    )
 
 
 class CreateKey(Body, frozen=True, tag=1):

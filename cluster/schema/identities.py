@@ -32,6 +32,8 @@ from keycluster.cluster.versions import Since
 from keycluster.cluster.wire.errors import ExpiredTokenException, InvalidIdentityTokenException
 
 SINCE: Final = 2
+BY_ID_SINCE: Final = 4
+"""From this version on, stored outcomes, named grants and sessions depend on no name that can change or be reused."""
 
 USERS_MAX: Final = 5_000  # Per account.
 ROLES_MAX: Final = 5_000  # AWS allows 1,000 by default, and this many on request.

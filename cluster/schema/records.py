@@ -412,6 +412,7 @@ class RequestRecord(Record, frozen=True):
     outcome: bytes  # The Outcome, encoded.
     expires: RunningTime
     sequence: int  # Its sequence number in REQUEST_ORDER.
+    credential: Annotated[str, Since(4)] = ""  # `Caller.credential`. No other credential gets the outcome.
 
 
 class RequestOrderRecord(Record, frozen=True):
@@ -470,6 +471,7 @@ class WebIdentity(Record, frozen=True):
     claims: tuple[tuple[str, tuple[str, ...]], ...]  # Sorted by name, with all their values.
     audience: Annotated[str, Since(3)] = ""  # The accepted audience that the token has. `apply` checks it again.
     key_fingerprint: Annotated[str, Since(3)] = ""  # The key that verified the token. `apply` checks it again.
+    digest: Annotated[str, Since(4)] = ""  # SHA-256 of the token, in hex. It tells one subject's tokens apart.
 
     def for_session(self) -> "WebIdentity":
         """Returns the part that a session stores, which is also all that a version 2 region knows."""

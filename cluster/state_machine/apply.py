@@ -11,7 +11,7 @@ A caller's command is applied in these steps:
 
 1. Its stamp advances the clock.
 2. The caller's access key, and the user or role that owns it, are looked up again (security.md, 7).
-3. A retried request gets the outcome of the first attempt.
+3. A retry with the same credential gets the outcome of the first attempt. One with a secret is authorised again.
 4. A command that was in flight for too long is rejected.
 5. The handler for its body resolves the key, authorises the caller, checks the key's state and writes rows.
 """
@@ -98,6 +98,7 @@ from keycluster.cluster.state_machine import (
 from keycluster.cluster.state_machine.multi_region import calls as multi_region_calls
 from keycluster.cluster.state_machine.multi_region import receive
 from keycluster.cluster.state_machine.requests import check_age, forget_some, is_remembered, make_room, recall, remember
+from keycluster.cluster.state_machine.secret_responses import authorise_again
 from keycluster.cluster.state_machine.timekeeping import advance_clock
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import LogIndex
@@ -337,7 +338,7 @@ def _carry_out_callers(committed: _Committed) -> Outcome:
     """Executes a caller's command or, if it is a retry, returns the stored outcome of the first attempt.
 
     Raises the errors that are not stored for retries: the access key is no longer valid, the request id was reused with
-    different parameters, the command is too old, or the caller has too many stored outcomes.
+    other parameters or credentials, the command is too old, or the caller has too many stored outcomes.
     """
     state, command, now = committed.state, committed.command, committed.clock.running_ns
     has_token = command.caller.is_web_identity
@@ -347,16 +348,18 @@ def _carry_out_callers(committed: _Committed) -> Outcome:
     if not is_remembered(command):
         check_age(command, now)
         return _judge(committed, access_key)
-    repeated = recall(state, command, now)
+    repeated = recall(state, command, now, committed.version)
     if repeated is not None:
+        if repeated.ok is not None:
+            authorise_again(_transition(committed, access_key), command.body, repeated.ok)
         return repeated
     check_age(command, now)
     is_exempt = committed.version >= 3 and access_key is not None and access_key.operator
-    remembered = make_room(state, command.caller.requester, now, is_exempt=is_exempt)
+    remembered = make_room(state, command.caller.request_scope(committed.version), now, is_exempt=is_exempt)
     outcome = _judge(committed, access_key)
     refusal = outcome.error()
     if refusal is None or not refusal.retryable:
-        remember(state, command, outcome, now, remembered)
+        remember(state, command, outcome, now, remembered, version=committed.version)
     return outcome
 
 

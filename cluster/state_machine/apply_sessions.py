@@ -78,6 +78,19 @@ _Response = TypeVar("_Response", sts.AssumeRoleResponse, sts.AssumeRoleWithWebId
 
 def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.AssumeRoleResponse:
     """Lets a user, a role session or a service assume a role. As in AWS, an account's root can't."""
+    role, terms = authorise_assuming(transition, body)
+    if sessions.is_role_session(cast(AccessKeyRecord, transition.access_key)) and body.seconds > HOUR_S:
+        raise ValidationException(
+            "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed by role chaining"
+        )
+    check_session_policies(transition.state, transition.version, role.account, _asked_terms(body))
+    return _with_size(new_session(_begin_session(transition, role, body, terms)), terms)
+
+
+def authorise_assuming(
+    transition: Transition, body: commands.AssumeRole
+) -> tuple[RoleRecord, sessions.SessionTermsRecord | None]:
+    """Returns the role and the new session's terms if the caller may start it, and raises KmsError otherwise."""
     state, access_key, subject = transition.state, cast(AccessKeyRecord, transition.access_key), transition.subject
     if service := service_of(state, transition.caller.account):
         subject = replace(subject, principal=as_service(subject.principal, service))
@@ -94,12 +107,7 @@ def assume_role(transition: Transition, body: commands.AssumeRole) -> sts.Assume
     if role is None or not verdict.allowed:
         raise AccessDeniedException(refusal(question, verdict))
     transition.clearances += 1
-    if sessions.is_role_session(access_key) and body.seconds > HOUR_S:
-        raise ValidationException(
-            "The requested DurationSeconds exceeds the 1 hour session limit for roles assumed by role chaining"
-        )
-    check_session_policies(state, transition.version, role.account, asked)
-    return _with_size(new_session(_begin_session(transition, role, body, terms)), terms)
+    return role, terms
 
 
 def assume_role_with_web_identity(

@@ -3,6 +3,9 @@
 A request is retried when its response was lost, either by the client or by a node that forwards a pending command
 again. A retry has the same principal and request id. Reusing an id with different parameters is an error.
 
+Request ids aren't secret, since audit records show them, and a principal's credentials may have different permissions.
+So an outcome goes only to the credential that sent the request. Its other credentials get an error, not a second write.
+
 Rejections are stored like successes. Otherwise this could happen: a forwarded command is delayed, its retry is
 rejected, the client sees the error and fixes the cause, and then the delayed copy arrives and is executed, although the
 client was told that it had failed. Errors that are `retryable` are not stored, because a retry must be able to succeed.
@@ -33,12 +36,14 @@ only if its caller repeats it minutes after it was executed.
 from keycluster.cluster.invariant import InvariantBroken, require
 from keycluster.cluster.schema.commands import (
     NO_REQUEST_ID,
+    Caller,
     Command,
     CommandMalformed,
     Outcome,
     decode_outcome,
     encode_outcome,
 )
+from keycluster.cluster.schema.identities import BY_ID_SINCE
 from keycluster.cluster.schema.records import (
     PrincipalRecord,
     RequestOrderRecord,
@@ -54,9 +59,11 @@ from keycluster.cluster.schema.records import (
     store,
 )
 from keycluster.cluster.types import SECOND, RunningTime
+from keycluster.cluster.versions import FIRST
 from keycluster.cluster.wire.errors import (
     DependencyTimeoutException,
     IdempotentParameterMismatchException,
+    RequestAlreadyExecutedException,
     ThrottlingException,
 )
 
@@ -71,6 +78,9 @@ the few seconds for which a node holds a command while there is no leader.
 AGED_TEXT = (
     "This copy of the request was under way for too long and was not carried out; an earlier one may have been. "
     "It may be repeated."
+)
+OTHER_CREDENTIAL_TEXT = (
+    "A request with this id was already executed or rejected. Only the credential that sent it can get its response."
 )
 REMEMBERED_FREELY = 10_000
 REMEMBERED_MAX = 400_000
@@ -97,21 +107,40 @@ def check_age(command: Command, now: RunningTime) -> None:
         raise DependencyTimeoutException(AGED_TEXT)
 
 
-def recall(state: StateWriter, command: Command, now: RunningTime) -> Outcome | None:
+def recall(state: StateWriter, command: Command, now: RunningTime, version: int) -> Outcome | None:
     """Returns the stored outcome if `command` is a retry, or None if it is new.
 
-    Raises IdempotentParameterMismatchException if the first attempt had different parameters.
+    Raises RequestAlreadyExecutedException if another credential sent the first attempt, and otherwise
+    IdempotentParameterMismatchException if that had different parameters.
     """
-    row = request_row(principal_row(command.caller.requester), command.request_id)
-    request = load(state, Table.REQUESTS, row, RequestRecord)
-    if request is None or request.expires <= now:
+    request = _first_attempt(state, command, now, version)
+    if request is None:
         return None
-    if request.params_hash != command.params_hash:
-        raise IdempotentParameterMismatchException("This request id was used before with other parameters")
     try:
-        return decode_outcome(request.outcome)
+        outcome = decode_outcome(request.outcome)
     except CommandMalformed:
         raise InvariantBroken("a remembered outcome doesn't decode") from None
+    if version >= BY_ID_SINCE and not _was_sent_by(command.caller, request, outcome):
+        raise RequestAlreadyExecutedException(OTHER_CREDENTIAL_TEXT)
+    if request.params_hash != command.params_hash:
+        raise IdempotentParameterMismatchException("This request id was used before with other parameters")
+    return outcome
+
+
+def _first_attempt(state: StateReader, command: Command, now: RunningTime, version: int) -> RequestRecord | None:
+    """Also looks in the scope of older versions, because a retry may span the region's upgrade."""
+    for scope in dict.fromkeys(map(command.caller.request_scope, (version, FIRST))):
+        request = load(state, Table.REQUESTS, request_row(principal_row(scope), command.request_id), RequestRecord)
+        if request is not None and request.expires > now:
+            return request
+    return None
+
+
+def _was_sent_by(caller: Caller, request: RequestRecord, outcome: Outcome) -> bool:
+    if request.credential and caller.credential:
+        return request.credential == caller.credential
+    # One of the attempts is from before version 4, when only a success recorded its access key.
+    return outcome.receipt is None or outcome.receipt.access_key_id == caller.access_key_id
 
 
 def make_room(state: StateWriter, principal: str, now: RunningTime, *, is_exempt: bool = False) -> PrincipalRecord:
@@ -130,12 +159,19 @@ def make_room(state: StateWriter, principal: str, now: RunningTime, *, is_exempt
 
 
 def remember(
-    state: StateWriter, command: Command, outcome: Outcome, now: RunningTime, remembered: PrincipalRecord
+    state: StateWriter,
+    command: Command,
+    outcome: Outcome,
+    now: RunningTime,
+    remembered: PrincipalRecord,
+    *,
+    version: int,
 ) -> None:
     """Stores the outcome of `command`. `remembered` is the record that `make_room` returned."""
-    hashed = principal_row(command.caller.requester)
+    hashed = principal_row(command.caller.request_scope(version))
+    credential = command.caller.credential if version >= BY_ID_SINCE else ""
     sequence, expires = remembered.next, RunningTime(now + REMEMBERED_NS)
-    request = RequestRecord(command.params_hash, encode_outcome(outcome), expires, sequence)
+    request = RequestRecord(command.params_hash, encode_outcome(outcome), expires, sequence, credential)
     store(state, Table.REQUESTS, request_row(hashed, command.request_id), request)
     order = RequestOrderRecord(command.request_id, expires)
     store(state, Table.REQUEST_ORDER, request_order_row(hashed, sequence), order)

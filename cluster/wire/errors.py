@@ -329,6 +329,13 @@ class IdempotentParameterMismatchException(KmsError):
     code = "IdempotentParameterMismatchException"
 
 
+class RequestAlreadyExecutedException(KmsError):
+    """A write with this request id has been decided, and this caller may not have its response (security.md, 7)."""
+
+    code = "RequestAlreadyExecutedException"
+    may_be_made = True
+
+
 class ThrottlingException(KmsError):
     """A limit of this node or account was reached, and nothing was changed. Try again later or at another node."""
 

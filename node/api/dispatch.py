@@ -77,7 +77,7 @@ from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.framework.refusal_reasons import EXPLAINABLE, reason_for
 from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone, compilation
 from keycluster.node.operations.handlers.admin import OperatorCall
-from keycluster.node.operations.handlers.identity_writes import caller_answered, caller_of, with_secret
+from keycluster.node.operations.handlers.identity_writes import caller_of, with_secret
 from keycluster.node.operations.handlers.multi_region import wait_for_other_region
 from keycluster.node.operations.handlers.trails import TRAIL_HANDLERS
 from keycluster.node.operations.registry import HANDLERS, request_type
@@ -289,7 +289,7 @@ class Dispatch:
         return CallResult(
             waiting.number,
             route.name,
-            caller_answered(response, waiting.caller),
+            waiting.caller if response is None else caller_of(waiting.details.command, waiting.caller),
             response,
             error,
             waiting.request,
@@ -425,7 +425,7 @@ class Dispatch:
                 refusal.reason = await self.scheduler.run(waiting.caller.account, explain)
             raise refusal
         response = cast(msgspec.Struct, route.response_decoder.decode(outcome.ok or EMPTY_RESPONSE))
-        caller = caller_answered(response, waiting.caller)
+        caller = caller_of(waiting.details.command, waiting.caller)
         waiting.details.receipt = receipt_of(outcome, caller, terms.request_id or NO_REQUEST_ID)
         await wait_for_other_region(self._context.consensus, waiting.details.command, terms.deadline)
         return with_secret(response, self._context)
@@ -453,7 +453,7 @@ class Dispatch:
         version = self._context.region_record.version
         check_version(body, version)
         waiting.details.command = body
-        sender = replace(caller_of(body, caller), secure=caller.secure)
+        sender = caller_of(body, caller)
         if self._room.is_tight:  # With an identity token, the audit record is charged to the role's account.
             self._check_room(route, sender)
         command = encode_command(

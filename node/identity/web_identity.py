@@ -18,6 +18,8 @@ import math
 import re
 from collections.abc import Callable, Mapping
 from dataclasses import dataclass
+from dataclasses import replace as replace_field
+from hashlib import sha256
 from typing import Any, Final
 
 from msgspec.structs import replace
@@ -26,6 +28,7 @@ from keycluster.cluster.policies import fold
 from keycluster.cluster.schema import issuers
 from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.identities import (
+    BY_ID_SINCE,
     NAME_CHARACTERS_MAX,
     NAME_PATTERN,
     TOKEN_SKEW_S,
@@ -110,7 +113,10 @@ def verify_for_account(token: str, state: StateReader, account: AccountId, now: 
     verified = verify_token(token, find_issuer, now)
     if region_version(state) < issuers.SINCE:
         return VerifiedToken(verified.identity.for_session(), verified.expires, session_name=verified.session_name)
-    return verified
+    if region_version(state) < BY_ID_SINCE:
+        return verified
+    digest = sha256(token.strip().encode()).hexdigest()
+    return replace_field(verified, identity=replace(verified.identity, digest=digest))
 
 
 def verify_token(token: str, find_issuer: Callable[[str], IssuerRecord | None], now: ClusterTime) -> VerifiedToken:

@@ -1,6 +1,6 @@
 """Caches policy decisions, keyed by the condition values that they depend on.
 
-A decision depends on the key, identity, principal and action, by which `node/operations/framework/authoriser.py` finds
+A decision depends on the key, the credential and the action, by which `node/operations/framework/authoriser.py` finds
 a `DecisionCache`, and on the request values that conditions tested. Most policies test none, and a few test the
 caller's address or a pair of the encryption context. A decision is cached under just those values, and applies to every
 request that has the same ones.
@@ -45,7 +45,7 @@ _CHARACTER_BYTES: Final = 4
 
 
 class DecisionCache:
-    """The cached policy decisions for one principal and one action on one key."""
+    """The cached policy decisions for one credential and one action on one key."""
 
     __slots__ = ("_action", "_asked", "_asks_more", "_asks_time", "_by_names", "_context", "_of_caller", "_of_request")
 
@@ -92,7 +92,7 @@ class DecisionCache:
         values_of, verdicts = self._by_names.setdefault(tuple(context), (take_out, {}))
         facts = values_of(context)
         verdicts[self._with_more(facts, caller, request, now) if self._asks_more else facts] = allowed
-        characters += len(caller.principal) + sum(len(part) for _, part in self._asked)
+        characters += len(caller.credential) + sum(len(part) for _, part in self._asked)
         strings = len(context) + len(chosen) + 2 * len(self._asked)
         return _VERDICT_BYTES + _STRING_BYTES * strings + _CHARACTER_BYTES * characters
 

@@ -50,11 +50,10 @@ from keycluster.node.operations.caches.decision_cache import DecisionCache
 from keycluster.node.operations.caches.grant_cache import GrantCache
 from keycluster.node.operations.caches.row_cache import Row, RowCache
 
-Permission = tuple[int, int, str | int, str]
-"""The key of a `DecisionCache`: the numbers of the key and the identity, the principal, and the action.
-
-A session with policies or tags has their number in place of the principal, which other sessions may share.
-"""
+CallerKey = tuple[str, int, int]
+"""`Caller.credential`, and the numbers of the caller's identity and of its session's terms, or 0 if it has none."""
+Permission = tuple[int, CallerKey, str]
+"""The key of a `DecisionCache`: the key's number, the caller, and the action."""
 
 VERDICT_BYTES_MAX: Final = 40 << 20
 """When the cached decisions reach this size, all of them are dropped, which costs one evaluation each."""
@@ -109,7 +108,7 @@ class Authoriser:
         self._grants = GrantCache(node.cache)
         self._sessions: dict[str, _Session] = {}
         # These two are keyed by access key id, and valid only until the state changes (`forget_callers`).
-        self._numbers: dict[str, tuple[int, int]] = {}
+        self._caller_keys: dict[str, CallerKey] = {}
         self._expiries: dict[str, ClusterTime] = {}
 
     def check(self, caller: Caller, action: str, key: CachedKey, request: Any) -> None:
@@ -117,8 +116,7 @@ class Authoriser:
 
         `request` is the request's wire type, which supplies condition values.
         """
-        of_identity, of_terms = self._numbers.get(caller.access_key_id) or self._find_numbers(caller)
-        permission = (key.number, of_identity, of_terms or caller.principal, action)
+        permission = (key.number, self._caller_keys.get(caller.access_key_id) or self._find_caller_key(caller), action)
         kept = self._kept.get(permission)
         if kept is not None:
             allowed = kept.find(caller, request, self._now)
@@ -157,19 +155,19 @@ class Authoriser:
         )
         return decision.allowed
 
-    def _find_numbers(self, caller: Caller) -> tuple[int, int]:
-        """Returns the numbers of the caller's identity and of its session's terms. Each is 0 if there is none."""
+    def _find_caller_key(self, caller: Caller) -> CallerKey:
         if not caller.identity:
-            return _ROOT, 0
+            return caller.credential, _ROOT, 0
         identity, terms = self.identity(caller), self._terms(caller)
-        if len(self._numbers) >= CALLERS_MAX:
-            self._numbers.clear()
-        self._numbers[caller.access_key_id] = numbers = identity.number, 0 if terms is None else terms.number
-        return numbers
+        if len(self._caller_keys) >= CALLERS_MAX:
+            self._caller_keys.clear()
+        found = caller.credential, identity.number, 0 if terms is None else terms.number
+        self._caller_keys[caller.access_key_id] = found
+        return found
 
     def forget_callers(self) -> None:
         """Drops the shortcuts to callers' rows. Called for every change of the state, whichever rows it wrote."""
-        self._numbers.clear()
+        self._caller_keys.clear()
         self._expiries.clear()
 
     def forget_decisions(self) -> None:

@@ -18,7 +18,6 @@ from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema.commands import Caller, CommandBody, web_identity_caller
 from keycluster.cluster.schema.identities import HOUR_S, IdentityKind
-from keycluster.cluster.schema.records import WebIdentity
 from keycluster.cluster.schema.sessions import TOKEN_SECONDS_DEFAULT
 from keycluster.cluster.state_machine.apply_sessions import authorise_token
 from keycluster.cluster.state_machine.iam_tags import stored_tags
@@ -150,9 +149,8 @@ def assume_role_with_web_identity(
         tags=token.tags,
         transitive_tag_keys=token.transitive_tag_keys,
     )
-    caller = replace(caller_of(body, call.caller), secure=call.caller.secure)
     with _retryable_unless(serving):
-        authorise_token(call.node.view, call.node.region_record, now, caller, body)
+        authorise_token(call.node.view, call.node.region_record, now, caller_of(body, call.caller), body)
     return body
 
 
@@ -185,24 +183,12 @@ def _credential(call: Invocation, *, for_session: bool = False) -> commands.NewC
     return seal_credential(access_key, keyring=call.node.keyring, entropy=call.node.entropy)
 
 
-def caller_of(body: CommandBody, caller: Caller) -> Caller:
-    """Returns the caller to put in the command. For AssumeRoleWithWebIdentity it comes from the verified token."""
+def caller_of(body: CommandBody | None, caller: Caller) -> Caller:
+    """Returns the caller of a command and of its audit record. An identity token replaces the connection's caller."""
     if not isinstance(body, commands.AssumeRoleWithWebIdentity):
         return caller
-    return web_identity_caller(_account_in(body.role_arn), body.web_identity, caller.source)
-
-
-def caller_answered(response: object, caller: Caller) -> Caller:
-    """Returns the caller for a response's audit record.
-
-    It must equal the command's caller (`caller_of`), or the write would be recorded twice.
-    """
-    if not isinstance(response, sts.AssumeRoleWithWebIdentityResponse):
-        return caller
-    claims = (("aud", (response.audience,)), ("sub", (response.subject_from_web_identity_token,)))
-    issuer = response.provider.rpartition(":oidc-provider/")[2]
-    account = AccountId(response.assumed_role_user.arn.split(":", 5)[4])
-    return web_identity_caller(account, WebIdentity(issuer, claims), caller.source)
+    of_token = web_identity_caller(_account_in(body.role_arn), body.web_identity, caller.source)
+    return replace(of_token, secure=caller.secure)
 
 
 def with_secret(response: Struct, node: NodeContext) -> Struct:

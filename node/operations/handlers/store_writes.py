@@ -186,7 +186,7 @@ def create_key_in_store(
     """
     if not call.request_id:  # Different requests would get the same key id.
         raise KMSInternalException("", detail="a CreateKey without a request id")
-    asked_by = call.caller.requester.encode()
+    asked_by = call.caller.request_scope(call.node.region_record.version).encode()
     digest = sha256(b"\0".join((_KEY_ID_LABEL, call.request_id, asked_by))).digest()
     key_id = KeyId(str(uuid.UUID(bytes=digest[:16], version=4)))
     name = hsm_key_name(key_id)
