@@ -18,7 +18,7 @@ from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, refusal
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller, CreateKey
-from keycluster.cluster.schema.identities import still_stands
+from keycluster.cluster.schema.identities import BY_ID_SINCE, still_stands
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
     KeyRecord,
@@ -27,6 +27,7 @@ from keycluster.cluster.schema.records import (
     is_confirmed,
     load_access_key,
 )
+from keycluster.cluster.schema.sessions import is_session_token
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import AccessDeniedException, ExpiredTokenException, UnrecognizedClientException
 
@@ -118,19 +119,20 @@ def unseen(principal: str, action: str) -> HiddenKeyDenied:
     )
 
 
-def check_credential(state: StateReader, caller: Caller, now: ClusterTime) -> AccessKeyRecord:
+def check_credential(state: StateReader, caller: Caller, now: ClusterTime, version: int) -> AccessKeyRecord:
     """Looks up the caller's access key again and returns its record.
 
     Raises UnrecognizedClientException if the key is deleted, inactive or revoked, if it has changed since the caller
     was authenticated, or if its user or role is deleted. Raises ExpiredTokenException for an expired session.
     """
     access_key = load_access_key(state, caller.access_key_id)
+    may_be_renamed = access_key is not None and is_session_token(access_key) and version >= BY_ID_SINCE
     if (
         access_key is None
         or not access_key.active
         or access_key.version != caller.credential_version
         or access_key.account != caller.account
-        or access_key.principal != caller.principal
+        or (access_key.principal != caller.principal and not may_be_renamed)
         or access_key.identity != caller.identity
         or not still_stands(state, access_key)
     ):

@@ -8,7 +8,7 @@ from typing import Final, NamedTuple
 
 from keycluster.cluster.schema.groups import groups_of_user
 from keycluster.cluster.schema.identities import PolicyRecord, RoleRecord, Tags, UserRecord
-from keycluster.cluster.schema.managed_policies import attached_policy, load_default_version
+from keycluster.cluster.schema.managed_policies import attached_policy, load_default_version, policy_ids
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.sessions import SessionTermsRecord
 from keycluster.cluster.types import AccountId
@@ -32,7 +32,7 @@ class SessionPolicies(NamedTuple):
 
     policies: tuple[PolicyRecord, ...] = ()
     is_incomplete: bool = False
-    """Whether one of its managed policies has been deleted."""
+    """Whether one of its managed policies has been deleted, even if another has its ARN now."""
     tags: Tags = ()
 
 
@@ -54,4 +54,5 @@ def load_session_policies(state: StateReader, account: AccountId, terms: Session
         return NO_SESSION_POLICIES
     inline = [PolicyRecord(INLINE_SESSION_POLICY, terms.policy)] if terms.policy else []
     managed = [load_default_version(state, account, arn) for arn in terms.policy_arns]
-    return SessionPolicies((*inline, *filter(None, managed)), None in managed, terms.tags)
+    has_namesake = bool(terms.policy_ids) and terms.policy_ids != policy_ids(state, account, terms.policy_arns)
+    return SessionPolicies((*inline, *filter(None, managed)), None in managed or has_namesake, terms.tags)

@@ -38,7 +38,7 @@ from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.decision import LimitKind
 from keycluster.cluster.schema.identities import RoleRecord, Tags, UserRecord, issuer_name, owner_of, role_arn, user_arn
 from keycluster.cluster.schema.records import AccessKeyRecord, StateReader, WebIdentity
-from keycluster.cluster.schema.sessions import is_role_session, load_session_terms
+from keycluster.cluster.schema.sessions import is_session_token, load_session_terms
 
 PRINCIPALS_MAX: Final = 4_096
 
@@ -93,7 +93,7 @@ def _with_tags(tags: Tags, otherwise: Context) -> Context:
 
 def subject_of(state: StateReader, partition: str, access_key: AccessKeyRecord, budget: Budget) -> Subject | None:
     """Returns the subject that the access key acts for, or None if its user or role is deleted."""
-    has_session_token = bool(access_key.expires) and not is_role_session(access_key)
+    has_session_token = is_session_token(access_key)
     if not access_key.identity:
         return Subject(root(access_key.account, partition), budget, has_session_token=has_session_token)
     owner = owner_of(state, access_key)

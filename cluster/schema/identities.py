@@ -121,6 +121,7 @@ class IdentityRecord(Record, frozen=True):
 
     account: AccountId
     name: str
+    path: Annotated[str, Since(BY_ID_SINCE)] = ""  # Saves reading a user's large row for its ARN. Empty in older rows.
 
 
 class IdentityCountsRecord(Record, frozen=True):

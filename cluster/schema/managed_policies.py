@@ -12,7 +12,7 @@ Source of limits: "IAM and AWS STS quotas" in the IAM User Guide, at the most th
 
 import re
 from base64 import b32encode
-from collections.abc import Iterator
+from collections.abc import Iterable, Iterator
 from enum import IntEnum
 from typing import Final
 
@@ -131,6 +131,12 @@ def load_default_version(state: StateReader, account: AccountId, arn: str) -> Po
         return PolicyRecord(arn, aws_policy_document(arn))
     found = load(state, Table.POLICY_DOCUMENTS, policy_row(account, arn), DocumentRecord)
     return PolicyRecord(arn, found.document) if found is not None and found.arn == arn else None
+
+
+def policy_ids(state: StateReader, account: AccountId, arns: Iterable[str]) -> tuple[str, ...]:
+    """Returns the unique id of the policy that has each ARN now, or "" if the account has none."""
+    found = (load_policy(state, "".join(arn.split(":")[1:2]), account, arn) for arn in arns)
+    return tuple("" if policy is None else policy.unique_id for policy in found)
 
 
 def attached_policy(state: StateReader, account: AccountId, arn: str) -> PolicyRecord:

@@ -6,10 +6,11 @@ invalid from then on, however many there are. Their rows are deleted later, in b
 """
 
 from hashlib import sha256
-from typing import Final
+from typing import Annotated, Final
 
 from keycluster.cluster.schema.records import ONLY_ROW, AccessKeyRecord, Record, StateReader, Table, load
 from keycluster.cluster.types import AccountId, LogIndex
+from keycluster.cluster.versions import Since
 
 SINCE: Final = 3
 
@@ -44,6 +45,7 @@ class SessionTermsRecord(Record, frozen=True):
     policy_arns: tuple[str, ...] = ()  # Managed policies. Decisions use their current default versions.
     tags: tuple[tuple[str, str], ...] = ()  # Includes the transitive tags of the session that started this one.
     transitive_tag_keys: tuple[str, ...] = ()  # The tags that pass to sessions chained from this one.
+    policy_ids: Annotated[tuple[str, ...], Since(4)] = ()  # The unique id behind each of `policy_arns`.
 
 
 NO_TERMS: Final = SessionTermsRecord()
@@ -102,8 +104,13 @@ def load_session_terms(state: StateReader, session: AccessKeyRecord) -> SessionT
 
 
 def is_role_session(access_key: AccessKeyRecord) -> bool:
-    """Whether the access key came from assuming a role. Other temporary ones came from GetSessionToken."""
+    """Whether the access key came from assuming a role."""
     return access_key.principal.partition("/")[0].endswith(":assumed-role")
+
+
+def is_session_token(access_key: AccessKeyRecord) -> bool:
+    """Whether the access key came from GetSessionToken."""
+    return bool(access_key.expires) and not is_role_session(access_key)
 
 
 def count_sessions(state: StateReader, account: AccountId, holder: str) -> int:

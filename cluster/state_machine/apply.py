@@ -342,7 +342,7 @@ def _carry_out_callers(committed: _Committed) -> Outcome:
     """
     state, command, now = committed.state, committed.command, committed.clock.running_ns
     has_token = command.caller.is_web_identity
-    access_key = None if has_token else check_credential(state, command.caller, committed.clock.time)
+    access_key = None if has_token else check_credential(state, command.caller, committed.clock.time, committed.version)
     if committed.region is not None:
         check_confirmed(committed.region, access_key)
     if not is_remembered(command):

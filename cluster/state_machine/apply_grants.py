@@ -52,6 +52,7 @@ from keycluster.cluster.schema.grants import (
     service_identity,
     with_form,
 )
+from keycluster.cluster.schema.identities import BY_ID_SINCE
 from keycluster.cluster.schema.limits import check_length, constraint_broken
 from keycluster.cluster.schema.records import EMPTY_ROW, KeyRecord, Table, encode_record, store
 from keycluster.cluster.schema.services import linked_role_arn, name_in
@@ -251,7 +252,20 @@ def _new_grant(transition: Transition, key: KeyRecord, body: commands.CreateGran
         if body.retiring_principal or body.retiring_service_principal
         else None,
     )
-    return replace(drawn, grant_id=named_grant_id(drawn)) if drawn.name else drawn
+    return replace(drawn, grant_id=_named_id(transition, drawn)) if drawn.name else drawn
+
+
+def _named_id(transition: Transition, grant: GrantRecord) -> bytes:
+    """Leaves the principals' ARNs out of a named grant's id, so that it is found again after a rename."""
+    with_arns = named_grant_id(grant)
+    if transition.version < BY_ID_SINCE or load_grant(transition.state, grant.key_id, with_arns) is not None:
+        return with_arns
+    retiring = grant.retiring and _without_arn(grant.retiring)
+    return named_grant_id(replace(grant, grantee=_without_arn(grant.grantee), retiring=retiring))
+
+
+def _without_arn(principal: GrantPrincipal) -> GrantPrincipal:
+    return principal if principal.is_service else replace(principal, name="")
 
 
 def _grantee(transition: Transition, key: KeyRecord, body: commands.CreateGrant) -> GrantPrincipal:

@@ -16,6 +16,7 @@ from keycluster.cluster.policies import LINKED_PATH, Document, PolicyKind, unkno
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema.identities import (
     ACCESS_KEY_ID_PATTERN,
+    BY_ID_SINCE,
     HOUR_S,
     NAME_CHARACTERS_MAX,
     NAME_PATTERN,
@@ -227,7 +228,7 @@ def create_role(transition: Transition, body: commands.CreateRole) -> iam.Create
     new = _with_boundary_and_tags(transition, new, body)
     add_identity(transition, new, IdentityKind.ROLE)
     put_holder(transition.state, new, replacing=None)
-    return iam.CreateRoleResponse(role=role_description(transition.region.partition, new))
+    return iam.CreateRoleResponse(role=role_description(transition.state, transition.region.partition, new))
 
 
 def delete_role(transition: Transition, body: commands.DeleteRole) -> iam.DeleteRoleResponse:
@@ -331,7 +332,13 @@ def add_identity(transition: Transition, new: UserRecord | RoleRecord, kind: Ide
     if kind is IdentityKind.ROLE and counts.roles >= ROLES_MAX:
         raise LimitExceededException(f"Cannot exceed quota for RolesPerAccount: {ROLES_MAX}")
     _count(transition, new, 1)
-    store(transition.state, Table.IDENTITIES, new.unique_id.encode(), IdentityRecord(new.account, new.name))
+    index_identity(transition, new)
+
+
+def index_identity(transition: Transition, owner: UserRecord | RoleRecord) -> None:
+    """Maps the unique id to the current name."""
+    path = owner.path if transition.version >= BY_ID_SINCE else ""
+    store(transition.state, Table.IDENTITIES, owner.unique_id.encode(), IdentityRecord(owner.account, owner.name, path))
 
 
 def drop_identity(transition: Transition, gone: UserRecord | RoleRecord) -> None:

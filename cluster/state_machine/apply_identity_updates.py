@@ -4,9 +4,9 @@ from msgspec.structs import replace
 
 from keycluster.cluster.schema import iam_commands as commands
 from keycluster.cluster.schema.identities import (
+    BY_ID_SINCE,
     HOUR_S,
     SESSION_SECONDS_MAX,
-    IdentityRecord,
     RoleRecord,
     UserRecord,
     load_user,
@@ -18,6 +18,7 @@ from keycluster.cluster.state_machine.apply_identities import (
     DESCRIPTION_CHARACTERS_MAX,
     check_name,
     check_path,
+    index_identity,
     modifiable_role,
     targets_of,
 )
@@ -51,7 +52,7 @@ def move_user(transition: Transition, user: UserRecord, moved: UserRecord) -> No
     if namesake is not None and namesake.unique_id != user.unique_id:
         raise EntityAlreadyExistsException(f"User with name {moved.name} already exists.")
     put_holder(state, moved, replacing=user)
-    store(state, Table.IDENTITIES, user.unique_id.encode(), IdentityRecord(moved.account, moved.name))
+    index_identity(transition, moved)
     arn = user_arn(transition.region.partition, moved)
     for access_key_id in user.access_keys:
         if (access_key := load_access_key(state, access_key_id)) is not None:
@@ -80,7 +81,10 @@ def update_role_description(
     role = targets_of(transition, body.operation).role(body.role)
     changed = _described(role, body.description)
     put_holder(transition.state, changed, replacing=role)
-    return iam.UpdateRoleDescriptionResponse(role=role_description(transition.region.partition, changed))
+    described = role_description(transition.state, transition.region.partition, changed)
+    if transition.version < BY_ID_SINCE:
+        described = replace(described, assume_role_policy_document=role.trust_policy)
+    return iam.UpdateRoleDescriptionResponse(role=described)
 
 
 def _described(role: RoleRecord, description: str) -> RoleRecord:

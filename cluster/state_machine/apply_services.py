@@ -101,7 +101,7 @@ def create_service_linked_role(
     put_holder(transition.state, role, replacing=None)
     if load(transition.state, Table.ALIASES, alias_row(account, managed_alias(name)), AliasRecord) is None:
         _create_managed_key(transition, body, name)
-    return iam.CreateServiceLinkedRoleResponse(role=role_description(partition, role))
+    return iam.CreateServiceLinkedRoleResponse(role=role_description(transition.state, partition, role))
 
 
 def _create_managed_key(transition: Transition, body: commands.CreateServiceLinkedRole, name: str) -> None:

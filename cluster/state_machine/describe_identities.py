@@ -2,6 +2,7 @@
 
 from base64 import b64encode
 
+from keycluster.cluster.authorisation.principal_names import shown_policy, shown_principal
 from keycluster.cluster.schema.groups import GroupRecord, group_arn
 from keycluster.cluster.schema.identities import (
     RoleRecord,
@@ -16,7 +17,7 @@ from keycluster.cluster.schema.managed_policies import (
     VersionRecord,
     policy_arn,
 )
-from keycluster.cluster.schema.records import AccessKeyRecord, WebIdentity
+from keycluster.cluster.schema.records import AccessKeyRecord, StateReader, WebIdentity
 from keycluster.cluster.state_machine.describe import unix_seconds
 from keycluster.cluster.state_machine.iam_tags import wire_tags
 from keycluster.cluster.wire import access, iam, sts
@@ -34,14 +35,14 @@ def user_description(partition: str, user: UserRecord) -> iam.User:
     )
 
 
-def role_description(partition: str, role: RoleRecord) -> iam.Role:
+def role_description(state: StateReader, partition: str, role: RoleRecord) -> iam.Role:
     return iam.Role(
         path=role.path,
         role_name=role.name,
         role_id=role.unique_id,
         arn=role_arn(partition, role),
         create_date=unix_seconds(role.created),
-        assume_role_policy_document=role.trust_policy,
+        assume_role_policy_document=shown_policy(state, role.trust_policy, role.trusted),
         description=role.description or None,
         max_session_duration=role.session_seconds_max,
         permissions_boundary=_boundary(role.boundary),
@@ -102,7 +103,7 @@ def access_key_description(user: UserRecord, access_key: AccessKeyRecord) -> iam
     )
 
 
-def session_description(session: AccessKeyRecord) -> access.RoleSession:
+def session_description(state: StateReader, session: AccessKeyRecord) -> access.RoleSession:
     _, role_name, session_name = session.principal.split("/")
     origin = session.origin
     return access.RoleSession(
@@ -111,7 +112,7 @@ def session_description(session: AccessKeyRecord) -> access.RoleSession:
         session_name=session_name,
         created=unix_seconds(session.created),
         expires=unix_seconds(session.expires),
-        started_by=None if origin is None else origin.started_by or None,
+        started_by=None if origin is None else shown_principal(state, origin.started_by, origin.holder) or None,
         source_access_key_id=None if origin is None else origin.access_key_id or None,
     )
 

@@ -402,8 +402,9 @@ class _Connection(ConnectionHandler):
             return UnrecognizedClientException(NOT_ACTIVE_TEXT)
         if current.record.version != known.record.version:
             raise SessionInvalid
-        self._credential = current  # The row hasn't changed, but was read again.
-        return caller
+        self._credential = current  # The row was read again, or its user was renamed.
+        self._caller = current.caller(caller.source, secure=caller.secure)
+        return self._caller
 
     def _start(
         self, waiting: PendingRequest, request: Request[Raw], asked: RunningTime, came: float, calls: list[StoreCall]

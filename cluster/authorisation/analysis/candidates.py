@@ -1,7 +1,7 @@
 """Lists every principal that might have access to a key, in an order that a pagination marker can resume.
 
 The order is: the account's root, the sessions and other accounts' principals that the policies name, the account's
-users, its roles, and the remaining grantees. Another account's users, roles and policies are never read.
+users, its roles, and the remaining grantees. Of another account's users and roles, only names are read.
 """
 
 import json
@@ -10,6 +10,7 @@ from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from typing import Final
 
+from keycluster.cluster.authorisation.principal_names import current_arn
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.sharing import EVERYBODY
@@ -60,7 +61,7 @@ class Entry:
 
     position: str
     arn: str
-    """Empty if this place has no principal, or one that is listed elsewhere."""
+    """Empty if this place has no principal, a deleted one, or one that is listed elsewhere."""
     identity: str
 
 
@@ -88,7 +89,7 @@ class Candidates:
     def _by_policy(self, after: str) -> Iterator[Entry]:
         for identity in sorted(self._named):
             if identity > after:
-                yield Entry(f"1{identity}", self._named[identity], identity)
+                yield Entry(f"1{identity}", self._current(self._named[identity], identity), identity)
 
     def _users(self, after: str) -> Iterator[Entry]:
         while batch := list(users_of(self._state, self._key.account, after=after, limit=_BATCH)):
@@ -113,8 +114,11 @@ class Candidates:
                 is_own = _account_of(arn) == key.account and ":" not in identity
                 # A service is listed as its role. An identity that is an ARN matches nobody (`principal_named`).
                 is_new = arn.startswith("arn:") and not is_own and identity != arn and identity not in self._named
-                yield Entry(f"4{row[len(prefix) :].hex()}", arn if is_new else "", identity)
+                yield Entry(f"4{row[len(prefix) :].hex()}", self._current(arn, identity) if is_new else "", identity)
             last = rows[-1][0]
+
+    def _current(self, written: str, identity: str) -> str:
+        return current_arn(self._state, written, identity) or ""
 
     def load(self, entry: Entry) -> Candidate | None:
         """Returns the entry's principal with its policies, or None if it has been deleted."""

@@ -8,10 +8,10 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
+from keycluster.cluster.authorisation.principal_names import with_renamed_principals
 from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, Revocation
 from keycluster.node.audit_tools.replay.effects import Step
 from keycluster.node.audit_tools.replay.writes import WriteRecord
-from keycluster.node.policy_narrowing.principals import with_renamed_principals
 
 _FOLLOWED: Final = ("user", "group")
 _MEMBERSHIPS: Final = (Revocation.LEAVE_GROUP, Revocation.COPY_GROUP_DENIALS)

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, cast
 
 from keycluster.cluster.authorisation.authorise import is_root_by_default
+from keycluster.cluster.authorisation.principal_names import with_current_arn
 from keycluster.cluster.authorisation.resolve import NO_KEY, key_arn, resolve
 from keycluster.cluster.authorisation.sharing import is_shared, names_account, owns_key
 from keycluster.cluster.crypto.blob import BlobKey
@@ -20,6 +21,7 @@ from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.identities import BY_ID_SINCE
 from keycluster.cluster.schema.key_stores import ConnectionState, KeyStoreRecord, key_store_row
 from keycluster.cluster.schema.records import (
     ONLY_ROW,
@@ -32,7 +34,7 @@ from keycluster.cluster.schema.records import (
     key_row,
     load_region,
 )
-from keycluster.cluster.schema.sessions import is_revoked
+from keycluster.cluster.schema.sessions import is_revoked, is_session_token
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, NodeId
 from keycluster.cluster.wire.errors import (
@@ -258,9 +260,14 @@ class NodeContext:
             secret = open_secret(self.keyring, Purpose.ACCESS_KEY, record.secret_sealed, owner=row[1])
         except (GenerationUnknown, TokenInvalid) as error:
             raise_unavailable(error, f"the secret of access key {access_key_id}")
+        depends_on: tuple[Row, ...] = ()
+        if is_session_token(record):
+            depends_on = _REGION_ROW, (Table.IDENTITIES, record.identity.encode())
+            if self.region_record.version >= BY_ID_SINCE:  # Before that, `apply` accepts only the stored ARN.
+                record = with_current_arn(self.view, record)
         credential = Credential(record, secret)
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored)
-        self.cache.keep(row, credential, weight, account=record.account)
+        self.cache.keep(row, credential, weight, account=record.account, depends_on=depends_on)
         return credential
 
     def _check_session(self, session: AccessKeyRecord) -> bool:

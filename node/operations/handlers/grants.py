@@ -4,6 +4,7 @@ from collections.abc import Callable, Mapping
 from typing import Any
 
 from keycluster.cluster.authorisation.grants import principal_named
+from keycluster.cluster.authorisation.principal_names import shown_principal
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.schema import grant_commands as commands
@@ -21,7 +22,6 @@ from keycluster.cluster.schema.grants import (
     operation_names,
     parse_retirable_row,
 )
-from keycluster.cluster.schema.identities import load_identity
 from keycluster.cluster.schema.records import Table, principal_row
 from keycluster.cluster.state_machine.apply_grants import check_new_grant, parse_grant_id
 from keycluster.cluster.state_machine.describe import unix_seconds
@@ -188,10 +188,7 @@ def _entry(call: Invocation, grant: GrantRecord) -> wire.GrantListEntry:
 
 
 def _shown(call: Invocation, principal: GrantPrincipal) -> str:
-    """Returns the principal's ARN or, as AWS does, its unique id if it is deleted: the ARN may have been reused."""
-    unique_id = principal.identity.partition(":")[0]
-    is_gone = unique_id[:1].isalpha() and load_identity(call.node.view, unique_id) is None
-    return principal.identity if is_gone else principal.name
+    return shown_principal(call.node.view, principal.name, principal.identity)
 
 
 def _named(call: Invocation, arn: str) -> str:

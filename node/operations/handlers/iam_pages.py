@@ -7,7 +7,7 @@ As IAM documents, a list may return fewer items than requested, even none, and s
 from collections.abc import Callable, Iterable, Sequence
 from typing import Final, Protocol, TypeVar
 
-from keycluster.cluster.schema.identities import RoleRecord, Tags
+from keycluster.cluster.schema.identities import PATH_CHARACTERS_MAX, RoleRecord, Tags
 from keycluster.cluster.schema.managed_policies import ManagedPolicyRecord
 from keycluster.cluster.state_machine.iam_tags import wire_tags
 from keycluster.cluster.state_machine.iam_targets import Holder
@@ -88,4 +88,7 @@ def _characters(row: Holder | ManagedPolicyRecord) -> int:
     if isinstance(row, ManagedPolicyRecord):
         return unreturned // 8 + len(row.description)
     unreturned += sum(len(policy.document) + len(policy.name) for policy in row.policies) + sum(map(len, row.attached))
-    return unreturned // 8 + (len(row.trust_policy) + len(row.description) if isinstance(row, RoleRecord) else 0)
+    if not isinstance(row, RoleRecord):
+        return unreturned // 8
+    # Each trusted principal is looked up, and a rename may have made its ARN longer.
+    return unreturned // 8 + len(row.trust_policy) + len(row.description) + PATH_CHARACTERS_MAX // 2 * len(row.trusted)

@@ -64,7 +64,8 @@ def listed_user(partition: str, user: UserRecord) -> iam.User:
 
 
 def get_role(call: Invocation, request: iam.GetRoleRequest) -> iam.GetRoleResponse:
-    return iam.GetRoleResponse(role=role_description(_partition(call), find_role(call, request.role_name)))
+    role = find_role(call, request.role_name)
+    return iam.GetRoleResponse(role=role_description(call.node.view, _partition(call), role))
 
 
 def list_roles(call: Invocation, request: iam.ListRolesRequest) -> iam.ListRolesResponse:
@@ -72,7 +73,7 @@ def list_roles(call: Invocation, request: iam.ListRolesRequest) -> iam.ListRoles
     found, marker = named_page(partial(roles_of, call.node.view, call.caller.account), request)
     shown = [role for role in found if role.path.startswith(request.path_prefix or "/")]
     return iam.ListRolesResponse(
-        roles=tuple(role_description(_partition(call), replace(role, tags=())) for role in shown),
+        roles=tuple(role_description(call.node.view, _partition(call), replace(role, tags=())) for role in shown),
         is_truncated=marker is not None,
         marker=marker,
     )

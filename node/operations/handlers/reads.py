@@ -12,6 +12,7 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.policy import POLICY_NAME, default_policy
+from keycluster.cluster.authorisation.principal_names import shown_policy
 from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
@@ -165,7 +166,9 @@ def get_key_policy(call: Invocation, request: wire.GetKeyPolicyRequest) -> wire.
     policy = key.policy
     if policy is None:
         policy = default_policy(key.account, call.node.region_record.partition)
-    return wire.GetKeyPolicyResponse(policy=policy, policy_name=POLICY_NAME)
+    return wire.GetKeyPolicyResponse(
+        policy=shown_policy(call.node.view, policy, key.policy_names), policy_name=POLICY_NAME
+    )
 
 
 def list_key_policies(call: Invocation, request: wire.ListKeyPoliciesRequest) -> wire.ListKeyPoliciesResponse:

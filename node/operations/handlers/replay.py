@@ -6,24 +6,22 @@ does it.
 
 from functools import partial
 from hashlib import sha256
+from typing import Final
 
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.resources import owner_of
+from keycluster.cluster.authorisation.principal_names import current_arn, with_renamed_principals
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING
-from keycluster.cluster.schema.identities import IdentityKind
 from keycluster.cluster.schema.records import RegionRecord, StateReader
 from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
-from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, current_unique_id, stored_policy
-from keycluster.cluster.state_machine.iam_targets import holder_arn
-from keycluster.cluster.state_machine.policy_holders import find_holder_by_id
-from keycluster.cluster.types import AccountId
+from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, StoredPolicy, stored_policy
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ValidationException
 from keycluster.node.policy_narrowing.narrowing import NO_POLICY, Narrowing
-from keycluster.node.policy_narrowing.principals import with_renamed_principals
+
+_NO_ACCOUNT: Final = "000000000000"
 
 
 def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
@@ -54,26 +52,23 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
     stored = None if kind is None else stored_policy(view, region, body)
     if kind is None or stored is None:
         return body
-    names, bound = (
-        read_policy(stored.text, kind, SERVING.for_stored_policy()).names if stored.text else (),
-        dict(stored.unique_ids),
-    )
-    deleted = {named.arn for named in names if current_unique_id(view, named) != bound.get(named.arn, "")}
-    renamed = _renamed_users(view, region, {arn: bound[arn] for arn in deleted if arn in bound})
-    restored = with_renamed_principals(stored.text, lambda arn: renamed.get(arn, arn))
-    deleted -= {*renamed, *renamed.values()}
+    restored, deleted = _with_current_principals(view, stored, kind)
     narrow = Narrowing(kind, region.partition, key_arn=stored.resource).narrow
     narrowed = await trio.to_thread.run_sync(
         partial(narrow, restored, body.value or NO_POLICY, deleted=deleted), abandon_on_cancel=True
     )
+    if narrowed == restored:  # Storing it would bind its principals by name again.
+        narrowed = stored.text
     return replace(body, narrowed=narrowed, replaces=sha256(stored.text.encode()).digest())
 
 
-def _renamed_users(view: StateReader, region: RegionRecord, unique_ids: dict[str, str]) -> dict[str, str]:
-    """Returns the current ARN of each of these users that still exists, by the ARN that the policy has."""
-    found = {
-        arn: find_holder_by_id(view, AccountId(owner_of(arn)), unique_id)
-        for arn, unique_id in unique_ids.items()
-        if unique_id.startswith(IdentityKind.USER.value)
-    }
-    return {arn: holder_arn(region.partition, user) for arn, user in found.items() if user is not None}
+def _with_current_principals(view: StateReader, stored: StoredPolicy, kind: PolicyKind) -> tuple[str, set[str]]:
+    """Returns the policy with its principals' current ARNs, and the ARNs in it that stand for nobody.
+
+    Those get a placeholder for their account, because a renamed user may have taken the name of a deleted one.
+    """
+    names = read_policy(stored.text, kind, SERVING.for_stored_policy()).names if stored.text else ()
+    current = {arn: now for arn, unique_id in stored.unique_ids if (now := current_arn(view, arn, unique_id))}
+    deleted = {one.arn: one.arn.replace(one.account, _NO_ACCOUNT, 1) for one in names if one.arn not in current}
+    renamed = current | deleted
+    return with_renamed_principals(stored.text, lambda arn: renamed.get(arn, arn)), set(deleted.values())

@@ -40,7 +40,7 @@ def list_role_sessions(call: Invocation, request: access.ListRoleSessionsRequest
     found = (load_access_key(view, row[-ACCESS_KEY_ID_CHARACTERS:].decode()) for row, _ in rows[:limit])
     live = [session for session in found if session and session.expires > now and still_stands(view, session)]
     return access.ListRoleSessionsResponse(
-        sessions=tuple(map(session_description, live)),
+        sessions=tuple(session_description(view, session) for session in live),
         next_marker=rows[limit - 1][0].removeprefix(start).decode() if len(rows) > limit else None,
     )
 
