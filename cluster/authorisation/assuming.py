@@ -2,6 +2,7 @@
 
 from typing import Final
 
+from keycluster.cluster.authorisation.denials import HIDDEN_SINCE
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import Values, named_values, request_tags
 from keycluster.cluster.authorisation.stored_policies import compiled
@@ -42,6 +43,11 @@ def judge_on_role(
     if role is None:
         return question, Decision(False, Reason.NO_RESOURCE_POLICY)
     policy = trust_policy_of(role, subject.budget)
+    if subject.principal.account not in ("", account) and subject.budget.version >= HIDDEN_SINCE:
+        # A stranger's own conditions must not see the role's tags: the time that they take would reveal them.
+        trusted = Subject(subject.principal, subject.budget).decide(question, policy)
+        if not trusted.allowed and trusted.reason is not Reason.NO_IDENTITY_POLICY:
+            return question, trusted
     verdict = subject.decide(question, policy)
     if verdict.allowed and has_tags:
         tagging = subject.request(TAG_SESSION, arn, account, context)

@@ -13,9 +13,10 @@ Actions on the region itself need an operator's access key (`authorise_operator`
 from collections.abc import Callable
 from typing import Final
 
+from keycluster.cluster.authorisation.denials import denial
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.scopes import check_scope
-from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, refusal
+from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller, CreateKey
 from keycluster.cluster.schema.identities import BY_ID_SINCE, still_stands
@@ -33,10 +34,6 @@ from keycluster.cluster.wire.errors import AccessDeniedException, ExpiredTokenEx
 
 TAGGING_SINCE: Final = 3
 """The region version from which CreateKey with tags needs `kms:TagResource`."""
-
-
-class HiddenKeyDenied(AccessDeniedException):
-    """A denial that doesn't reveal whether the key exists. Its latency must not reveal that either."""
 
 
 def is_root_by_default(caller: Caller, key: KeyRecord) -> bool:
@@ -79,9 +76,7 @@ def authorise_on_key(
     question, verdict = judge_on_key(subject, action, key, arn=arn, policy=policy, context=context, grant=grant)
     if verdict.allowed:
         return verdict
-    if subject.principal.account != key.account:
-        raise unseen(subject.principal.arn, action)
-    raise AccessDeniedException(refusal(question, verdict))
+    raise denial(question, verdict)
 
 
 def judge_on(subject: Subject, action: str, resource: str, context: Context) -> tuple[AccessRequest, Decision]:
@@ -97,7 +92,7 @@ def authorise_on(subject: Subject, action: str, resource: str, context: Context)
     """Raises AccessDeniedException unless the caller may perform `action` on a resource that has no policy."""
     question, verdict = judge_on(subject, action, resource, context)
     if not verdict.allowed:
-        raise AccessDeniedException(refusal(question, verdict))
+        raise denial(question, verdict)
 
 
 def further_actions(body: Body | None, version: int) -> tuple[str, ...]:
@@ -108,15 +103,6 @@ def further_actions(body: Body | None, version: int) -> tuple[str, ...]:
     """
     needs_tagging = isinstance(body, CreateKey) and body.tags and version >= TAGGING_SINCE
     return ("kms:TagResource",) if needs_tagging else ()
-
-
-def unseen(principal: str, action: str) -> HiddenKeyDenied:
-    """Returns AWS's denial for another account's key. It is the same whether or not the key exists."""
-    return HiddenKeyDenied(
-        f"User: {principal} is not authorized to perform: {action} on this resource because the resource does "
-        "not exist in this Region, no resource-based policies allow access, or a resource-based policy explicitly "
-        "denies access"
-    )
 
 
 def check_credential(state: StateReader, caller: Caller, now: ClusterTime, version: int) -> AccessKeyRecord:

@@ -165,6 +165,10 @@ def allowing_grant(grantees: Grantees, key_id: KeyId, principal: Principal, want
     return ""
 
 
+class UnknownPrincipal(InvalidArnException):
+    """A well-formed ARN names a user or role that doesn't exist."""
+
+
 def principal_named(state: StateReader, arn: str, partition: str) -> GrantPrincipal:
     """Resolves an ARN to an existing account, user, role or role session. Raises InvalidArnException."""
     try:
@@ -181,5 +185,5 @@ def principal_named(state: StateReader, arn: str, partition: str) -> GrantPrinci
     if unique_id is None and is_aws_linked_role(state, identity):
         return GrantPrincipal(arn, arn)  # No caller has an ARN as its identity.
     if unique_id is None:
-        raise InvalidArnException(f"ARN does not refer to a valid principal: {arn}")
+        raise UnknownPrincipal(f"ARN does not refer to a valid principal: {arn}")
     return GrantPrincipal(arn, f"{unique_id}:{identity.session}" if identity.session else unique_id)

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.cluster.authorisation.authorise import unseen
+from keycluster.cluster.authorisation.denials import unseen
 from keycluster.cluster.authorisation.sharing import is_shared, owns_key
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.policies import BETWEEN_ACCOUNTS

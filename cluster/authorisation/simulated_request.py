@@ -16,7 +16,8 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.assuming import TAG_SESSION, judge_on_role, trust_policy_of, values_of_assuming
-from keycluster.cluster.authorisation.authorise import HiddenKeyDenied, judge_on, judge_on_key
+from keycluster.cluster.authorisation.authorise import judge_on, judge_on_key
+from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies, load_session_policies

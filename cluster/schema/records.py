@@ -469,7 +469,7 @@ class WebIdentity(Record, frozen=True):
 
     issuer: str  # The issuer's URL.
     claims: tuple[tuple[str, tuple[str, ...]], ...]  # Sorted by name, with all their values.
-    audience: Annotated[str, Since(3)] = ""  # The accepted audience that the token has. `apply` checks it again.
+    audience: Annotated[str, Since(3)] = ""  # The one of the token's audiences that the account must accept.
     key_fingerprint: Annotated[str, Since(3)] = ""  # The key that verified the token. `apply` checks it again.
     digest: Annotated[str, Since(4)] = ""  # SHA-256 of the token, in hex. It tells one subject's tokens apart.
 

@@ -12,13 +12,13 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.authorise import unseen
+from keycluster.cluster.authorisation.denials import denial, unseen
 from keycluster.cluster.authorisation.grants import principal_named
 from keycluster.cluster.authorisation.request_context import values_of_constraint
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.policies import Principal, refusal
+from keycluster.cluster.policies import Principal
 from keycluster.cluster.schema import grant_commands as commands
 from keycluster.cluster.schema.grant_tokens import RANDOM_BYTES, NamedGrant, make_grant_token
 from keycluster.cluster.schema.grants import (
@@ -62,7 +62,6 @@ from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire import operations
 from keycluster.cluster.wire.errors import (
     DRY_RUN_SUCCEEDED,
-    AccessDeniedException,
     DryRunOperationException,
     InvalidGrantIdException,
     LimitExceededException,
@@ -145,9 +144,8 @@ def _authorise_retiring(transition: Transition, grant: GrantRecord) -> None:
         ),
     )
     verdict = subject.decide(question, None, lambda: grant.grant_id.hex() if _names(grant, subject.principal) else "")
-    if not verdict.allowed:  # Unrelated accounts must not learn whether the grant exists.
-        told = AccessDeniedException(refusal(question, verdict))
-        raise told if is_concerned else unseen(transition.caller.principal, question.action)
+    if not verdict.allowed:
+        raise denial(question, verdict)
     transition.changed = question.resource
     transition.clearances += 1
 

@@ -108,7 +108,7 @@ def check_keeps_a_key(known: IssuerRecord | None, keys: Sequence[IssuerKey]) -> 
 
 
 def check_token_accepted(state: StateReader, account: AccountId, token: WebIdentity) -> None:
-    """Raises InvalidIdentityTokenException if a verified token's issuer, key or audience has been removed since."""
+    """Raises InvalidIdentityTokenException unless the account accepts a verified token's issuer, key and audience."""
     issuer = load_issuer(state, token.issuer)
     audiences = None if issuer is None else accepted_audiences(state, account, issuer)
     if issuer is None or audiences is None:

@@ -11,9 +11,10 @@ from typing import Final, TypeVar, cast
 from msgspec import structs
 
 from keycluster.cluster.authorisation.assuming import judge_on_role, values_of_assuming
+from keycluster.cluster.authorisation.denials import HIDDEN_SINCE, denial
 from keycluster.cluster.authorisation.principals import Subject, token_context
 from keycluster.cluster.authorisation.request_context import Sender, context_of
-from keycluster.cluster.policies import NOT_FOR_ROOTS, as_service, refusal, web_identity
+from keycluster.cluster.policies import NOT_FOR_ROOTS, as_service, web_identity
 from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema import sessions
@@ -107,7 +108,7 @@ def authorise_assuming(
         subject, body.operation, role, arn=body.role_arn, context=context, has_tags=bool(terms and terms.tags)
     )
     if role is None or not verdict.allowed:
-        raise AccessDeniedException(refusal(question, verdict))
+        raise denial(question, verdict)
     transition.clearances += 1
     return role, terms
 
@@ -161,12 +162,8 @@ def authorise_token(
     """
     shown = body.web_identity
     _check_session(body)
-    claimed = sum(len(name) + sum(map(len, values)) for name, values in shown.for_session().claims)
-    is_whole = len(shown.values("sub")) == len(shown.values("aud")) == 1
-    _check(is_whole and claimed <= WEB_IDENTITY_CHARACTERS_MAX, "identity token")
-    if now >= body.token_expires + TOKEN_SKEW_S * SECOND:
-        raise expired_token(now, body.token_expires)
-    check_token_accepted(state, caller.account, shown)
+    if region.version < HIDDEN_SINCE:
+        _check_token(state, caller.account, now, body)
     asked = _asked_terms(body)
     terms = session_terms(asked)
     role = _named_role(state, region, body.role_arn)
@@ -179,9 +176,24 @@ def authorise_token(
         subject, body.operation, role, arn=body.role_arn, context=context, has_tags=bool(asked.tags)
     )
     if role is None or role.account != caller.account or not verdict.allowed:
-        raise AccessDeniedException(refusal(question, verdict))
+        raise denial(question, verdict)
+    _check_token(state, caller.account, now, body)
     check_session_policies(state, region.version, role.account, asked)
     return role, terms
+
+
+def _check_token(
+    state: StateReader, account: AccountId, now: ClusterTime, body: commands.AssumeRoleWithWebIdentity
+) -> None:
+    """Raises KmsError unless the account accepts the token. The errors reveal the account's providers, so only a token
+    that the role trusts may get them."""
+    token = body.web_identity
+    claimed = sum(len(name) + sum(map(len, values)) for name, values in token.for_session().claims)
+    is_whole = len(token.values("sub")) == len(token.values("aud")) == 1
+    _check(is_whole and claimed <= WEB_IDENTITY_CHARACTERS_MAX, "identity token")
+    if now >= body.token_expires + TOKEN_SKEW_S * SECOND:
+        raise expired_token(now, body.token_expires)
+    check_token_accepted(state, account, token)
 
 
 def revoke_role_sessions(transition: Transition, body: commands.RevokeRoleSessions) -> RevokeRoleSessionsResponse:

@@ -26,7 +26,8 @@ import msgspec
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.authorise import HiddenKeyDenied, authorise_operator
+from keycluster.cluster.authorisation.authorise import authorise_operator
+from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.environment import Helpers

@@ -40,7 +40,7 @@ from keycluster.cluster.schema.identities import (
     unknown_issuer,
 )
 from keycluster.cluster.schema.records import StateReader, WebIdentity, region_version
-from keycluster.cluster.state_machine.apply_issuers import AUDIENCE_TEXT, NO_KEY_TEXT
+from keycluster.cluster.state_machine.apply_issuers import NO_KEY_TEXT, check_token_accepted
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.cluster.wire.errors import InvalidIdentityTokenException, ValidationException
 from keycluster.node.identity.token_signatures import ALGORITHMS, algorithms_of, is_signed_by, load_public_key
@@ -97,31 +97,29 @@ def session_name(token: VerifiedToken, requested: str | None) -> str:
 
 
 def verify_for_account(token: str, state: StateReader, account: AccountId, now: ClusterTime) -> VerifiedToken:
-    """Like `verify_token`, with the audiences that the account accepts, and the claims of the region's version."""
+    """Like `verify_token`, with the claims of the region's version. No error depends on the account.
+
+    The account only determines which of several audiences counts. `check_token_accepted` must follow.
+    """
 
     def find_issuer(url: str) -> IssuerRecord | None:
         issuer = load_issuer(state, url)
-        if issuer is None:
-            if issuers.load_provider(state, account, url) is not None:
-                raise InvalidIdentityTokenException(
-                    f"The issuer {url} is not allowed in this region: an operator must register it"
-                )
-            return None
-        audiences = issuers.accepted_audiences(state, account, issuer)
-        return None if audiences is None else replace(issuer, audiences=audiences)
+        return issuer and replace(issuer, audiences=issuers.accepted_audiences(state, account, issuer) or ())
 
-    verified = verify_token(token, find_issuer, now)
-    if region_version(state) < issuers.SINCE:
+    verified, version = verify_token(token, find_issuer, now), region_version(state)
+    if version < issuers.SINCE:  # Its commands lack the audience, and its accounts have no providers to hide.
+        check_token_accepted(state, account, verified.identity)
         return VerifiedToken(verified.identity.for_session(), verified.expires, session_name=verified.session_name)
-    if region_version(state) < BY_ID_SINCE:
+    if version < BY_ID_SINCE:
         return verified
     digest = sha256(token.strip().encode()).hexdigest()
     return replace_field(verified, identity=replace(verified.identity, digest=digest))
 
 
 def verify_token(token: str, find_issuer: Callable[[str], IssuerRecord | None], now: ClusterTime) -> VerifiedToken:
-    """Verifies a token's signature against the region's issuers, and its audience and validity period.
+    """Verifies a token's signature against the region's issuers, and its validity period.
 
+    Its audience is the first that the issuer's record lists or, failing that, one that `check_token_accepted` rejects.
     Raises `InvalidIdentityTokenException` or `ExpiredTokenException`. `now` is cluster time.
     """
     if len(token) > TOKEN_CHARACTERS_MAX:
@@ -138,9 +136,8 @@ def verify_token(token: str, find_issuer: Callable[[str], IssuerRecord | None], 
     expires = _check_times(claims, now)
     party = () if _is_empty(claims.get("azp")) else (_text(claims, "azp"),)
     addressed = () if party and _is_empty(claims.get("aud")) else _texts(claims, "aud")
-    audience = next((name for name in (*party, *addressed) if name in issuer.audiences), None)
-    if audience is None:
-        raise InvalidIdentityTokenException(AUDIENCE_TEXT)
+    audiences = (*party, *addressed)
+    audience = next((name for name in audiences if name in issuer.audiences), audiences[0])
     # As at AWS, conditions see `azp` as `aud` if it is present, and the token's own `aud` as `oaud`.
     found = _for_policies(claims) | {"sub": (_text(claims, "sub"),), "aud": party or (audience,), "oaud": addressed}
     present = tuple(sorted((name, values) for name, values in found.items() if values))
@@ -188,7 +185,9 @@ def _issuer(claims: Mapping[str, Any], find: Callable[[str], IssuerRecord | None
     url = _text(claims, "iss")
     issuer = find(url)
     if issuer is None:
-        raise unknown_issuer(url)
+        raise InvalidIdentityTokenException(
+            f"{unknown_issuer(url).message}. The issuer is not allowed in this region: an operator must register it"
+        )
     return issuer
 
 

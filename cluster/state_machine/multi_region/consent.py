@@ -7,17 +7,18 @@ other region. Nobody assumes that role: only its permissions are evaluated. The 
 from typing import Any, Final
 
 from keycluster.cluster.authorisation.authorise import authorise_on
+from keycluster.cluster.authorisation.denials import denial
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.request_context import values_of_key, values_of_new_replica
-from keycluster.cluster.policies import LOCKED_OUT, Reason, refusal, root
+from keycluster.cluster.policies import LOCKED_OUT, Reason, root
 from keycluster.cluster.schema.identities import RoleRecord, UserRecord, load_identity, load_role, load_user
 from keycluster.cluster.schema.records import KeyRecord, ReplicaOffer
 from keycluster.cluster.state_machine.apply_policies import policy_fields
 from keycluster.cluster.state_machine.multi_region.calls import creation_actions
 from keycluster.cluster.state_machine.transition import Transition
-from keycluster.cluster.wire.errors import AccessDeniedException, MalformedPolicyDocumentException
+from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 
 ROLE_PREFIX: Final = "replicas-from-"
 ADMINISTRATORS_MAX: Final = 16
@@ -70,7 +71,7 @@ def check_new_primary(transition: Transition, key: KeyRecord, region: str) -> No
     question = subject.request("kms:UpdatePrimaryRegion", transition.arn(key), key.account, context)
     decision = subject.decide(question, policy_of(key, transition.region.partition, transition.budget))
     if not decision.allowed and (role is not None or decision.reason is not Reason.NO_RESOURCE_POLICY):
-        raise AccessDeniedException(refusal(question, decision))
+        raise denial(question, decision)
 
 
 def _root(transition: Transition, key: KeyRecord) -> Subject:

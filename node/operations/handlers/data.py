@@ -17,7 +17,7 @@ from contextlib import suppress
 from functools import partial
 from typing import Final, TypeVar
 
-from keycluster.cluster.authorisation.authorise import HiddenKeyDenied
+from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.crypto.blob import (
     RANDOM_BYTES,
     Blob,

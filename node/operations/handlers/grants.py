@@ -3,9 +3,10 @@
 from collections.abc import Callable, Mapping
 from typing import Any
 
-from keycluster.cluster.authorisation.grants import principal_named
+from keycluster.cluster.authorisation.grants import UnknownPrincipal, principal_named
 from keycluster.cluster.authorisation.principal_names import shown_principal
 from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.schema import grant_commands as commands
 from keycluster.cluster.schema.grant_tokens import parse_grant_token
@@ -192,7 +193,13 @@ def _shown(call: Invocation, principal: GrantPrincipal) -> str:
 
 
 def _named(call: Invocation, arn: str) -> str:
-    return principal_named(call.node.view, arn, call.node.region_record.partition).identity
+    """Returns the identity to filter by. Another account's missing principal has no grants, like an existing one."""
+    try:
+        return principal_named(call.node.view, arn, call.node.region_record.partition).identity
+    except UnknownPrincipal:
+        if owner_of(arn) == call.caller.account:
+            raise
+        return arn
 
 
 def _refuse_service(call: Invocation, principal: str | None) -> None:

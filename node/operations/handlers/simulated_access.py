@@ -9,7 +9,7 @@ revealed about another account's policies.
 from typing import Final
 
 from keycluster.cluster.authorisation.assuming import TAG_SESSION
-from keycluster.cluster.authorisation.authorise import unseen
+from keycluster.cluster.authorisation.denials import denial, unseen
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.authorisation.simulated_request import (
@@ -22,11 +22,12 @@ from keycluster.cluster.authorisation.simulated_request import (
     find_session,
 )
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
-from keycluster.cluster.policies import Decision, PolicyKind, Reason, refusal
+from keycluster.cluster.policies import Decision, PolicyKind, Reason
 from keycluster.cluster.schema.aws_policies import is_aws_policy
 from keycluster.cluster.schema.groups import groups_of_user
 from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, load_user
 from keycluster.cluster.schema.sessions import SessionTermsRecord
+from keycluster.cluster.state_machine.apply_issuers import check_token_accepted
 from keycluster.cluster.state_machine.iam_targets import IamTargets
 from keycluster.cluster.state_machine.session_terms import check_session_policies, session_terms
 from keycluster.cluster.types import ClusterTime
@@ -111,6 +112,7 @@ def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTi
     if request.web_identity_token is None:
         return who
     token = verify_for_account(request.web_identity_token, view, call.caller.account, now)
+    check_token_accepted(view, call.caller.account, token.identity)
     tags = SessionTermsRecord(tags=token.tags, transitive_tag_keys=token.transitive_tag_keys)
     session_terms(tags)  # Rejects invalid tags, as the real request would.
     return bearer(region, call.caller, token.identity, tags, token.session_name)
@@ -160,7 +162,7 @@ def _explained(call: Invocation, found: SimulationResult, who: SimulatedCaller) 
         subject=None if who.token is None else who.token.values("sub")[0],
         resource=question.resource,
         reason=verdict.reason.value,
-        message=None if verdict.allowed else refusal(question, verdict),
+        message=None if verdict.allowed else denial(question, verdict).message,
         statement=_statement(verdict, groups, reads_policy=reads_policy),
         grant_id=verdict.grant if verdict.grant and _may(call, found.key, "kms:ListGrants") else None,
         missing=_missing(found),

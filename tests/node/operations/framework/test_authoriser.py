@@ -5,7 +5,8 @@ from typing import Any
 
 import pytest
 
-from keycluster.cluster.authorisation.authorise import HiddenKeyDenied, authorise_on_key
+from keycluster.cluster.authorisation.authorise import authorise_on_key
+from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identity_commands import DeleteUserPolicy, PutRolePolicy, PutUserPolicy
 from keycluster.cluster.schema.records import Table

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.authorisation.authorise import HiddenKeyDenied
+from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.crypto.blob import BlobKey, parse_blob
 from keycluster.cluster.crypto.encryption_context import EMPTY_CONTEXT
 from keycluster.cluster.schema.commands import Caller
