@@ -18,14 +18,14 @@ def trust_policy_of(role: RoleRecord, budget: Budget) -> Policy:
     return compiled(role.account, role.trust_policy, PolicyKind.TRUST, budget, unique_ids=role.trusted)
 
 
-def values_of_assuming(role: RoleRecord | None, session: str, external_id: str, asked: SessionTermsRecord) -> Values:
-    """Returns the condition values of a request to assume a role. `asked` has the request's own tags."""
+def values_of_assuming(role: RoleRecord | None, session: str, external_id: str, terms: SessionTermsRecord) -> Values:
+    """Returns the condition values of a request to assume a role. `terms` are those of the new session."""
     of_role = () if role is None else role.tags
     return {
         ("sts:RoleSessionName", ""): (session,),
         ("sts:ExternalId", ""): (external_id,) if external_id else (),
-        ("sts:TransitiveTagKeys", ""): asked.transitive_tag_keys,
-        **request_tags(asked.tags),
+        ("sts:TransitiveTagKeys", ""): terms.transitive_tag_keys,
+        **request_tags(terms.tags),
         **named_values("aws:ResourceTag", of_role),
         **named_values("iam:ResourceTag", of_role),
     }

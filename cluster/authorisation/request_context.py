@@ -1,6 +1,7 @@
 """Computes the values of condition keys for a request: from its parameters, its key, its sender and the time.
 
-Everything here is derived from applied rows and from the request or command, so all nodes get the same result.
+Everything here is derived from applied rows and from the request or command, so all nodes get the same result. The
+values describe the request's effect: one that it inherits or gets by default counts like one that it states.
 
 Source: AWS KMS developer guide, "AWS KMS condition keys"; IAM User Guide, "AWS global condition context keys".
 """
@@ -38,6 +39,9 @@ Values = Mapping[tuple[str, str], tuple[str, ...]]
 """Condition values, keyed by the condition key's name and its case-folded suffix: `("aws:RequestTag", "team")`."""
 
 NO_VALUES: Final[Values] = {}
+
+EFFECTS_SINCE: Final = 4
+"""The region version from which conditions also see the tags that a call inherits or affects without naming them."""
 
 _PREFIXES: Final = {"kms:ReEncryptFrom": "source_", "kms:ReEncryptTo": "destination_"}
 """The prefix of the ReEncrypt request fields that belong to each of its two keys."""

@@ -29,6 +29,7 @@ from keycluster.cluster.authorisation.principals import (
     token_context,
 )
 from keycluster.cluster.authorisation.request_context import (
+    EFFECTS_SINCE,
     NO_VALUES,
     Sender,
     Values,
@@ -221,7 +222,7 @@ def find_session(
     subject = subject_of(state, region.partition, session, SERVING)
     caller = replace(asker, principal=session.principal, identity=session.identity, access_key_id=access_key_id)
     terms = load_session_terms(state, session) or NO_TERMS
-    passed = SessionTermsRecord(tags=tuple(tag for tag in terms.tags if tag[0] in terms.transitive_tag_keys))
+    passed = SessionTermsRecord(tags=terms.transitive_tags, transitive_tag_keys=terms.transitive_tag_keys)
     return None if subject is None else SimulatedCaller(caller, subject, None, passed, session.created)
 
 
@@ -313,7 +314,8 @@ class SimulatedRequest:
         token, passed = self.who.token, self.who.passed_tags
         said = self.asked.conditions.values_for(self.asked.action, NO_VALUES)
         given = tuple((part, values[0]) for (name, part), values in said.items() if name == "aws:RequestTag")
-        asked = SessionTermsRecord(tags=given) if token is None else passed
+        inherited = passed if self.region.version >= EFFECTS_SINCE else NO_TERMS
+        asked = replace(inherited, tags=inherited.tags + given) if token is None else passed
         context = self._context(
             {**values_of_assuming(role, self.who.session_name or SESSION, "", asked), **said}, NO_VALUES
         )

@@ -151,6 +151,8 @@ class AssumeRole(Body, frozen=True, tag=122):
     policy_arns: Annotated[tuple[str, ...], Since(3)] = ()
     tags: Annotated[tuple[tuple[str, str], ...], Since(3)] = ()
     transitive_tag_keys: Annotated[tuple[str, ...], Since(3)] = ()
+    inherited_tags: Annotated[tuple[tuple[str, str], ...], Since(4)] = ()
+    """The calling session's transitive tags, for the audit record. `apply` reads them from that session's row."""
 
 
 class AssumeRoleWithWebIdentity(Body, frozen=True, tag=123):

@@ -79,7 +79,7 @@ IDENTITY_OPERATIONS: Final = (
         "AssumeRole",
         _WRITE,
         "Assumes a role, and returns temporary credentials for it.",
-        (*_SESSION, "external_id", *_SESSION_POLICIES, "tags", "transitive_tag_keys"),
+        (*_SESSION, "external_id", *_SESSION_POLICIES, "tags", "transitive_tag_keys", "incoming_transitive_tags"),
         refused=(
             "serial_number",
             "token_code",

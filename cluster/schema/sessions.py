@@ -47,6 +47,10 @@ class SessionTermsRecord(Record, frozen=True):
     transitive_tag_keys: tuple[str, ...] = ()  # The tags that pass to sessions chained from this one.
     policy_ids: Annotated[tuple[str, ...], Since(4)] = ()  # The unique id behind each of `policy_arns`.
 
+    @property
+    def transitive_tags(self) -> tuple[tuple[str, str], ...]:
+        return tuple(tag for tag in self.tags if tag[0] in self.transitive_tag_keys)
+
 
 NO_TERMS: Final = SessionTermsRecord()
 

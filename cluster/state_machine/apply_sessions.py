@@ -5,16 +5,18 @@ A session is an access key that expires. `session_rows.py` stores and deletes it
 Error messages are AWS's.
 """
 
+from collections.abc import Callable
 from dataclasses import replace
 from typing import Final, TypeVar, cast
 
 from msgspec import structs
 
+from keycluster.cluster.authorisation import resources
 from keycluster.cluster.authorisation.assuming import judge_on_role, values_of_assuming
 from keycluster.cluster.authorisation.denials import HIDDEN_SINCE, denial
 from keycluster.cluster.authorisation.principals import Subject, token_context
-from keycluster.cluster.authorisation.request_context import Sender, context_of
-from keycluster.cluster.policies import NOT_FOR_ROOTS, as_service, web_identity
+from keycluster.cluster.authorisation.request_context import EFFECTS_SINCE, NO_VALUES, Sender, Values, context_of
+from keycluster.cluster.policies import NOT_FOR_ROOTS, Context, as_service, web_identity
 from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema import sessions
@@ -55,6 +57,7 @@ from keycluster.cluster.state_machine import session_rows
 from keycluster.cluster.state_machine.apply_identities import check_new_credential, find_role
 from keycluster.cluster.state_machine.apply_issuers import check_token_accepted
 from keycluster.cluster.state_machine.describe_identities import new_session, new_web_session, session_credentials
+from keycluster.cluster.state_machine.iam_targets import identity_values
 from keycluster.cluster.state_machine.session_origin import (
     origin_of_access_key,
     origin_of_session_token,
@@ -100,17 +103,34 @@ def authorise_assuming(
     if subject.principal.is_root:
         raise AccessDeniedException(NOT_FOR_ROOTS)
     _check_session(body)
-    asked = _asked_terms(body)
-    terms = session_terms(asked, sessions.load_session_terms(state, access_key))
-    role = _named_role(state, transition.region, body.role_arn)
-    context = transition.context(values_of_assuming(role, body.session, body.external_id, asked))
-    question, verdict = judge_on_role(
-        subject, body.operation, role, arn=body.role_arn, context=context, has_tags=bool(terms and terms.tags)
-    )
-    if role is None or not verdict.allowed:
-        raise denial(question, verdict)
+    terms = session_terms(_asked_terms(body), sessions.load_session_terms(state, access_key))
+    role = _authorise_session(state, transition.region, subject, body, terms, context_with=transition.context)
     transition.clearances += 1
     return role, terms
+
+
+def _authorise_session(
+    state: StateReader,
+    region: RegionRecord,
+    subject: Subject,
+    body: _Asks,
+    terms: sessions.SessionTermsRecord | None,
+    *,
+    context_with: Callable[[Values], Context],
+) -> RoleRecord:
+    """Returns the role if `subject` may have a session of it with `terms`, which are then stored as they are."""
+    role = _named_role(state, region, body.role_arn)
+    tested = (terms or sessions.NO_TERMS) if region.version >= EFFECTS_SINCE else _asked_terms(body)
+    external_id = body.external_id if isinstance(body, commands.AssumeRole) else ""
+    context = context_with(values_of_assuming(role, body.session, external_id, tested))
+    request, decision = judge_on_role(
+        subject, body.operation, role, arn=body.role_arn, context=context, has_tags=bool(terms and terms.tags)
+    )
+    # A token counts only in the account whose provider accepted it.
+    is_misdirected = subject.principal.is_web_identity and resources.owner_of(subject.principal.arn) != request.account
+    if role is None or is_misdirected or not decision.allowed:
+        raise denial(request, decision)
+    return role
 
 
 def assume_role_with_web_identity(
@@ -166,17 +186,13 @@ def authorise_token(
         _check_token(state, caller.account, now, body)
     asked = _asked_terms(body)
     terms = session_terms(asked)
-    role = _named_role(state, region, body.role_arn)
     sender = Sender(region.region, now, caller, None, state)
-    context = token_context(
-        shown, context_of(lambda: sender, of_request=values_of_assuming(role, body.session, "", asked))
-    )
     subject = Subject(web_identity(issuer_arn(region.partition, caller.account, shown.issuer)), Budget(region.version))
-    question, verdict = judge_on_role(
-        subject, body.operation, role, arn=body.role_arn, context=context, has_tags=bool(asked.tags)
-    )
-    if role is None or role.account != caller.account or not verdict.allowed:
-        raise denial(question, verdict)
+
+    def context_with(values: Values) -> Context:
+        return token_context(shown, context_of(lambda: sender, of_request=values))
+
+    role = _authorise_session(state, region, subject, body, terms, context_with=context_with)
     _check_token(state, caller.account, now, body)
     check_session_policies(state, region.version, role.account, asked)
     return role, terms
@@ -223,7 +239,8 @@ def _find_session(transition: Transition, access_key_id: str) -> tuple[RoleRecor
             transition.clearances += 1
             return role, session
         if session.account == account:
-            transition.authorise_on(role_arn(partition, role), _REVOKE)
+            values = identity_values(role) if transition.version >= EFFECTS_SINCE else NO_VALUES
+            transition.authorise_on(role_arn(partition, role), _REVOKE, values)
             return role, session
     transition.authorise_on(f"arn:{partition}:iam::{account}:role/", _REVOKE)
     raise NoSuchEntityException(

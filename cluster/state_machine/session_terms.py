@@ -29,7 +29,7 @@ def session_terms(asked: SessionTermsRecord, of_caller: SessionTermsRecord | Non
         return None
     if len(asked.policy_arns) > POLICY_ARNS_MAX:
         raise ValidationException(f"A session can have at most {POLICY_ARNS_MAX} managed session policies")
-    inherited = tuple(tag for tag in (of_caller or NO_TERMS).tags if tag[0] in passed_on)
+    inherited = (of_caller or NO_TERMS).transitive_tags
     if len(asked.tags) + len(inherited) > TAGS_MAX:
         raise ValidationException(f"A session can have at most {TAGS_MAX} tags, including inherited ones")
     terms = SessionTermsRecord(

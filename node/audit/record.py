@@ -121,7 +121,7 @@ def _nothing(_request: object) -> tuple[Any, ...]:
 def _getter(names: Sequence[str]) -> Callable[[Any], tuple[Any, ...]]:
     if not names:
         return _nothing
-    if "principal_tags" in names:  # An identity token's tags aren't request fields. `writes.with_implied` adds them.
+    if {"principal_tags", "incoming_transitive_tags"} & set(names):  # Not request fields: see `writes.with_implied`.
         return lambda request: tuple(getattr(request, name, None) for name in names)
     if len(names) == 1:
         get = attrgetter(names[0])

@@ -87,13 +87,9 @@ _OF_SESSION: Final[dict[str, Callable[[Any], Any]]] = {
     "policy_arns": lambda body: [{"arn": arn} for arn in body.policy_arns],
     "principal_tags": lambda body: dict(body.tags),
     "transitive_tag_keys": lambda body: body.transitive_tag_keys,
+    "incoming_transitive_tags": lambda body: dict(body.inherited_tags),
 }
 """Converters for the session policies and tags in the commands that assume a role."""
-
-_IMPLIED: Final = frozenset(
-    {"key_id", "grant_id", "user_name", "role_session_name", "principal_tags", "transitive_tag_keys"}
-)
-"""Fields that a request may omit because a grant token, an identity token or the caller implies them."""
 
 _UNSHOWN: Final = frozenset(name.title().replace("_", "") for name in SECRET_TEXTS | GRANT_TOKENS)
 
@@ -124,9 +120,9 @@ def parameters_of_command(body: CommandBody) -> tuple[Any, ...]:
 
 
 def with_implied(operation: Operation, parameters: tuple[Any, ...], body: CommandBody) -> tuple[Any, ...]:
-    """Returns a request's parameters, with the implied ones filled in from its command."""
+    """Returns a request's parameters, with the values that it inherited or got by default taken from its command."""
     named = zip(operation.recorded, parameters, strict=True)
-    return tuple(_field(body, name) if value is None and name in _IMPLIED else value for name, value in named)
+    return tuple((_field(body, name) or None) if value is None else value for name, value in named)
 
 
 def _field(body: CommandBody, name: str) -> Any:

@@ -13,12 +13,14 @@ from typing import Final
 from msgspec import Struct
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.request_context import EFFECTS_SINCE
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Purpose
 from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema.commands import Caller, CommandBody, web_identity_caller
-from keycluster.cluster.schema.identities import HOUR_S, IdentityKind
-from keycluster.cluster.schema.sessions import TOKEN_SECONDS_DEFAULT
+from keycluster.cluster.schema.identities import HOUR_S, IdentityKind, Tags
+from keycluster.cluster.schema.records import load_access_key
+from keycluster.cluster.schema.sessions import NO_TERMS, TOKEN_SECONDS_DEFAULT, load_session_terms
 from keycluster.cluster.state_machine.apply_sessions import authorise_token
 from keycluster.cluster.state_machine.iam_tags import stored_tags
 from keycluster.cluster.types import AccountId
@@ -114,11 +116,19 @@ def assume_role(call: Invocation, request: sts.AssumeRoleRequest) -> commands.As
         policy_arns=policy_arns_of(request.policy_arns),
         tags=tuple((tag.key, tag.value) for tag in request.tags or ()),
         transitive_tag_keys=request.transitive_tag_keys or (),
+        inherited_tags=_inherited_tags(call),
     )
 
 
+def _inherited_tags(call: Invocation) -> Tags:
+    session = load_access_key(call.node.view, call.caller.access_key_id)
+    if session is None or call.node.region_record.version < EFFECTS_SINCE:
+        return ()
+    return (load_session_terms(call.node.view, session) or NO_TERMS).transitive_tags
+
+
 def get_session_token(call: Invocation, request: sts.GetSessionTokenRequest) -> commands.GetSessionToken:
-    seconds = request.duration_seconds or TOKEN_SECONDS_DEFAULT
+    seconds = request.duration_seconds or (TOKEN_SECONDS_DEFAULT if call.caller.identity else HOUR_S)
     return commands.GetSessionToken(seconds, _credential(call, for_session=True))
 
 

@@ -83,6 +83,12 @@ def _iam_target(call: Invocation, reference: str) -> tuple[str, Values] | None:
     return found[0] if found else (arn, NO_VALUES) if kind == "oidc-provider" else None
 
 
+def _values_of(call: Invocation, arn: str) -> Values:
+    """Returns the condition values of one of the account's users or roles, such as its tags."""
+    target = _iam_target(call, arn)
+    return NO_VALUES if target is None else target[1]
+
+
 def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTime) -> SimulatedCaller:
     """Returns the principal to simulate. Raises AccessDeniedException unless the caller may simulate it.
 
@@ -100,7 +106,7 @@ def _who(call: Invocation, request: access.SimulateAccessRequest, now: ClusterTi
             f"User: {call.caller.principal} is not authorized to perform: {action} on resource: {arn} because no "
             f"resource-based policy allows the {action} action"
         )
-    call.authorise_on(arn)
+    call.authorise_on(arn, _values_of(call, arn))
     if who is None:
         raise NoSuchEntityException(f"There is no {arn}.")
     terms = _session_terms(request)
@@ -123,9 +129,8 @@ def _existing_session(
 ) -> SimulatedCaller:
     region, account = call.node.region_record, call.caller.account
     who = find_session(call.node.view, region, now, call.caller, access_key_id)
-    call.authorise_on(
-        f"arn:{region.partition}:iam::{account}:role/" if who is None else who.subject.principal.identity_arn
-    )
+    arn = f"arn:{region.partition}:iam::{account}:role/" if who is None else who.subject.principal.identity_arn
+    call.authorise_on(arn, _values_of(call, arn))
     if who is None:
         raise NoSuchEntityException(
             f"The account has no session with the access key id {access_key_id}. It may have expired or been revoked."
@@ -198,7 +203,9 @@ def _may_read(call: Invocation, found: SimulationResult) -> bool:
     if not found.role:
         return _may(call, found.key, "kms:GetKeyPolicy")
     try:
-        call.node.authoriser.check_on(call.caller, "iam:GetRole", found.role, None)
+        call.node.authoriser.check_on(
+            call.caller, "iam:GetRole", found.role, None, of_resource=_values_of(call, found.role)
+        )
     except AccessDeniedException:
         return False
     return True
