@@ -1,6 +1,6 @@
 """Shows stored references to users and roles under their current names.
 
-Rows keep the ARN that was written, beside the unique id that it stood for. That ARN may since have passed to a namesake,
+Rows keep the ARN that was written, beside the unique id that it stood for. That ARN may have passed to a namesake,
 who would get the permission if a client stored what it had read. So it is never shown: as in AWS, a reference appears
 as the current ARN or, once its user or role is deleted, as the unique id.
 """

@@ -269,11 +269,13 @@ IDENTITY_OPERATIONS: Final = (
     _iam("TagOpenIDConnectProvider", _WRITE, "Adds or replaces a provider's tags.", (*_PROVIDER, "tags")),
     _iam("UntagOpenIDConnectProvider", _WRITE, "Removes tags from a provider.", (*_PROVIDER, "tag_keys")),
     _iam("ListOpenIDConnectProviderTags", _READ, "Lists a provider's tags (paginated).", (*_PROVIDER, *_PAGE)),
-    _own("ListRoleSessions", _READ, "Lists the sessions of one or all roles (paginated).", (*_ROLE, "limit", "marker")),
+    _own(
+        "ListRoleSessions", _READ, "Lists a role's or the account's sessions (paginated).", (*_ROLE, "limit", "marker")
+    ),
     _own(
         "RevokeRoleSessions",
         _WRITE,
-        "Revokes one or all sessions of a role, and those chained from them. On return, no node accepts them.",
+        "Revokes one session or all of a role's, and those chained from them. On return, no node accepts them.",
         (*_ROLE, *_KEY),
     ),
 )

@@ -64,7 +64,7 @@ class Table(IntEnum):
     SOURCE_SESSIONS = 36  # source hash 16 ‖ log index u64 ‖ access key id; the row is empty. See `sessions.py`.
     REVOCATIONS = 37  # source hash 16
     SESSION_COUNTS = 38  # account 12 ‖ hash 16 of a role's unique id or of a caller
-    ACCOUNT_SESSIONS = 39  # account 12 ‖ role's unique id ‖ access key id; the row is empty.
+    ACCOUNT_SESSIONS = 39  # account 12 ‖ unique id of the role or user, if any ‖ access key id; the row is empty.
     GRANTS = 40  # key id ‖ grant id 32. Tables 40 to 44 are defined in `grants.py`.
     KEY_GRANTS = 41  # 1 u8, or 0 if the key is deleted ‖ key id
     GRANTEES = 42  # key id ‖ principal hash 16. Tells a request whether any grant may apply to it.

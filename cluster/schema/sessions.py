@@ -13,11 +13,19 @@ from keycluster.cluster.types import AccountId, LogIndex
 from keycluster.cluster.versions import Since
 
 SINCE: Final = 3
+TOKENS_INDEXED_SINCE: Final = 4
+"""From this version on, credentials from GetSessionToken are listed, can be revoked, and have their own quota."""
 
 ROLE_SESSIONS_MAX: Final = 25_000
 """The limit on sessions per role: half of the account's limit."""
 CALLER_SESSIONS_MAX: Final = 12_500
 """The limit per caller, across all roles of an account: a quarter of the account's limit, and half of a role's."""
+TOKENS_MAX: Final = 50_000
+"""The limit on an account's credentials from GetSessionToken. Anybody may get them, so role sessions don't share it."""
+TOKENS_RESERVED: Final = 10
+"""A user or root can have this many even beyond `TOKENS_MAX`, so that others can't lock it out."""
+TOKENS_HOLDER: Final = "session tokens"
+"""The name under which SESSION_COUNTS has their number."""
 SOURCES_MAX: Final = 32
 """The most credentials, roles and sessions that one session may descend from.
 
@@ -68,7 +76,7 @@ class SessionCountRecord(Record, frozen=True):
 
 
 class SessionMigrationRecord(Record, frozen=True):
-    """Exists until all sessions from before version 3 are in the indexes."""
+    """Exists until all sessions from older versions are in the indexes."""
 
     after: bytes  # The last row of SESSION_ENDS that was migrated.
 
@@ -86,9 +94,9 @@ def parse_source_session_row(row: bytes) -> tuple[LogIndex, str]:
     return LogIndex(int.from_bytes(row[SOURCE_BYTES : SOURCE_BYTES + 8], "big")), row[SOURCE_BYTES + 8 :].decode()
 
 
-def account_session_row(account: AccountId, role_id: str = "", access_key_id: str = "") -> bytes:
-    """Returns a row key in ACCOUNT_SESSIONS or, without the later arguments, the prefix for an account or a role."""
-    return f"{account}{role_id}{access_key_id}".encode()
+def account_session_row(account: AccountId, identity: str = "", access_key_id: str = "") -> bytes:
+    """Returns a row key in ACCOUNT_SESSIONS or, without the later arguments, an account's or identity's prefix."""
+    return f"{account}{identity}{access_key_id}".encode()
 
 
 def session_count_row(account: AccountId, holder: str) -> bytes:

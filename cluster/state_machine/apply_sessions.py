@@ -49,6 +49,7 @@ from keycluster.cluster.schema.records import (
     RegionRecord,
     SessionOrigin,
     StateReader,
+    Table,
     WebIdentity,
     load_access_key,
 )
@@ -57,7 +58,7 @@ from keycluster.cluster.state_machine import session_rows
 from keycluster.cluster.state_machine.apply_identities import check_new_credential, find_role
 from keycluster.cluster.state_machine.apply_issuers import check_token_accepted
 from keycluster.cluster.state_machine.describe_identities import new_session, new_web_session, session_credentials
-from keycluster.cluster.state_machine.iam_targets import identity_values
+from keycluster.cluster.state_machine.iam_targets import holder_arn, identity_values
 from keycluster.cluster.state_machine.session_origin import (
     origin_of_access_key,
     origin_of_session_token,
@@ -215,37 +216,45 @@ def _check_token(
 def revoke_role_sessions(transition: Transition, body: commands.RevokeRoleSessions) -> RevokeRoleSessionsResponse:
     """Revokes one session, or all sessions of a role.
 
-    The caller needs the permission on the role, unless it revokes a session that its own credential started.
+    The caller needs the permission on the role, user or root, unless its own credential started the session.
     """
     if bool(body.role) == bool(body.access_key_id):
         raise ValidationException("Give either a RoleName or the AccessKeyId of a session")
     if body.role:
         role = find_role(transition, body.role, _REVOKE)
         session_rows.revoke_source(transition, role.unique_id)
-    else:
-        role, session = _find_session(transition, body.access_key_id)
-        session_rows.revoke_session(transition, session)
-    return RevokeRoleSessionsResponse(role_arn=role_arn(transition.region.partition, role))
+        return RevokeRoleSessionsResponse(role_arn=role_arn(transition.region.partition, role))
+    arn, session = _find_session(transition, body.access_key_id)
+    session_rows.revoke_session(transition, session)
+    if sessions.is_session_token(session):
+        return RevokeRoleSessionsResponse(role_arn="", user_arn=arn)
+    return RevokeRoleSessionsResponse(role_arn=arn)
 
 
-def _find_session(transition: Transition, access_key_id: str) -> tuple[RoleRecord, AccessKeyRecord]:
-    """Returns a session's role and the session, if the caller may revoke it."""
+def _find_session(transition: Transition, access_key_id: str) -> tuple[str, AccessKeyRecord]:
+    """Returns the ARN of a session's role, user or root, and the session, if the caller may revoke it."""
     state, partition, account = transition.state, transition.region.partition, transition.caller.account
     session = load_access_key(state, access_key_id)
-    role = None if session is None else owner_of(state, session)
-    if session and isinstance(role, RoleRecord) and session.expires > transition.now and still_stands(state, session):
+    if session is not None and _is_revocable(transition, session):
+        owner = owner_of(state, session)
+        arn = session.principal if owner is None else holder_arn(partition, owner)
         if transition.caller.access_key_id in sessions.sources_of(session):
-            transition.authorised.append(role_arn(partition, role))
+            transition.authorised.append(arn)
             transition.clearances += 1
-            return role, session
+            return arn, session
         if session.account == account:
-            values = identity_values(role) if transition.version >= EFFECTS_SINCE else NO_VALUES
-            transition.authorise_on(role_arn(partition, role), _REVOKE, values)
-            return role, session
+            values = NO_VALUES if owner is None or transition.version < EFFECTS_SINCE else identity_values(owner)
+            transition.authorise_on(arn, _REVOKE, values)
+            return arn, session
     transition.authorise_on(f"arn:{partition}:iam::{account}:role/", _REVOKE)
     raise NoSuchEntityException(
         f"The account has no session with the access key id {access_key_id}. It may have expired or been revoked."
     )
+
+
+def _is_revocable(transition: Transition, session: AccessKeyRecord) -> bool:
+    is_listed = sessions.is_role_session(session) or transition.version >= sessions.TOKENS_INDEXED_SINCE
+    return is_listed and session.expires > transition.now and still_stands(transition.state, session)
 
 
 def _named_role(state: StateReader, region: RegionRecord, arn: str) -> RoleRecord | None:
@@ -296,7 +305,7 @@ def _store_session(
     transition: Transition, session: AccessKeyRecord, role: RoleRecord | None, terms: sessions.SessionTermsRecord | None
 ) -> None:
     session_rows.make_room(transition, session)
-    _check_quotas(transition.state, session, role)
+    _check_quotas(transition, session, role)
     session_rows.add_session(transition, session, terms)
 
 
@@ -308,10 +317,17 @@ def _origin(transition: Transition, role: RoleRecord, shown: WebIdentity | None)
     return origin_of_access_key(transition, role, cast(AccessKeyRecord, transition.access_key))
 
 
-def _check_quotas(state: StateReader, session: AccessKeyRecord, role: RoleRecord | None) -> None:
+def _check_quotas(transition: Transition, session: AccessKeyRecord, role: RoleRecord | None) -> None:
     """Raises ThrottlingException if a session quota is used up. SDKs retry it, and sessions expire meanwhile."""
-    account, origin = session.account, session.origin
-    if load_identity_counts(state, account).sessions >= SESSIONS_MAX:
+    state, account, origin = transition.state, session.account, session.origin
+    tokens = sessions.count_sessions(state, account, sessions.TOKENS_HOLDER)
+    if role is None and transition.version >= sessions.TOKENS_INDEXED_SINCE:
+        if tokens >= sessions.TOKENS_MAX and not _has_reserved_token(state, session):
+            raise ThrottlingException(
+                f"The account has {sessions.TOKENS_MAX:,} credentials from GetSessionToken, and beyond that a caller "
+                f"may have only {sessions.TOKENS_RESERVED}. Reuse them until they expire."
+            )
+    elif load_identity_counts(state, account).sessions - tokens >= SESSIONS_MAX:
         raise ThrottlingException(f"The account has {SESSIONS_MAX:,} sessions, as many as it may have at a time")
     if origin is None:
         return
@@ -324,6 +340,13 @@ def _check_quotas(state: StateReader, session: AccessKeyRecord, role: RoleRecord
         raise ThrottlingException(
             f"The role {role.name} has {sessions.ROLE_SESSIONS_MAX:,} sessions, the limit for one role"
         )
+
+
+def _has_reserved_token(state: StateReader, session: AccessKeyRecord) -> bool:
+    own = sessions.account_session_row(session.account, session.identity, SESSION_KEY_PREFIX)
+    return (
+        len(state.scan(Table.ACCOUNT_SESSIONS, prefix=own, limit=sessions.TOKENS_RESERVED)) < sessions.TOKENS_RESERVED
+    )
 
 
 # Validation.

@@ -18,6 +18,7 @@ from keycluster.cluster.schema.managed_policies import (
     policy_arn,
 )
 from keycluster.cluster.schema.records import AccessKeyRecord, StateReader, WebIdentity
+from keycluster.cluster.schema.sessions import is_role_session
 from keycluster.cluster.state_machine.describe import unix_seconds
 from keycluster.cluster.state_machine.iam_tags import wire_tags
 from keycluster.cluster.wire import access, iam, sts
@@ -104,7 +105,7 @@ def access_key_description(user: UserRecord, access_key: AccessKeyRecord) -> iam
 
 
 def session_description(state: StateReader, session: AccessKeyRecord) -> access.RoleSession:
-    _, role_name, session_name = session.principal.split("/")
+    role_name, session_name = session.principal.split("/")[1:] if is_role_session(session) else ("", "")
     origin = session.origin
     return access.RoleSession(
         access_key_id=session.access_key_id,

@@ -32,6 +32,8 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.schema.sessions import (
     SINCE,
+    TOKENS_HOLDER,
+    TOKENS_INDEXED_SINCE,
     RevocationRecord,
     SessionCountRecord,
     SessionMigrationRecord,
@@ -39,6 +41,7 @@ from keycluster.cluster.schema.sessions import (
     account_session_row,
     count_sessions,
     is_role_session,
+    is_session_token,
     load_migration,
     parse_source_session_row,
     session_count_row,
@@ -47,7 +50,7 @@ from keycluster.cluster.schema.sessions import (
     source_session_row,
 )
 from keycluster.cluster.state_machine.transition import Transition
-from keycluster.cluster.types import ClusterTime, LogIndex
+from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 
 BATCH: Final = 32
 """The most sessions that one command deletes or migrates. A session in a long chain counts as several (`_weight`)."""
@@ -63,6 +66,7 @@ def add_session(transition: Transition, session: AccessKeyRecord, terms: Session
     state.put(Table.SESSION_ENDS, session_end_row(session.expires, session.access_key_id), EMPTY_ROW)
     _count_in_account(state, session, 1)
     _add_to_indexes(state, session)
+    _index_token(transition, session)
 
 
 def drop_session(transition: Transition, session: AccessKeyRecord) -> None:
@@ -76,6 +80,9 @@ def drop_session(transition: Transition, session: AccessKeyRecord) -> None:
     for table, row in _index_rows(session):
         state.delete(table, row)
     _count_in_quotas(state, session, -1)
+    if is_session_token(session) and state.get(Table.ACCOUNT_SESSIONS, _account_row(session)) is not None:
+        state.delete(Table.ACCOUNT_SESSIONS, _account_row(session))
+        _count(state, session.account, TOKENS_HOLDER, -1)
 
 
 def revoke_session(transition: Transition, session: AccessKeyRecord) -> None:
@@ -99,7 +106,7 @@ def make_room(transition: Transition, new: AccessKeyRecord) -> None:
 
 
 def clean_up(transition: Transition) -> None:
-    """Indexes a batch of sessions from before version 3, and deletes a batch of expired or revoked ones."""
+    """Indexes a batch of sessions from older versions, and deletes a batch of expired or revoked ones."""
     migration = load_migration(transition.state)
     if migration is not None:
         _migrate(transition, migration)
@@ -118,18 +125,19 @@ def needs_cleanup(state: StateReader) -> bool:
 
 
 def begin_migration(state: StateWriter) -> None:
-    """Starts indexing the existing sessions. Called when the region is upgraded to version 3."""
+    """Starts indexing the existing sessions. Called when the region is upgraded to version 3 or 4."""
     if state.scan(Table.SESSION_ENDS, limit=1):
         store(state, Table.SESSION_MIGRATION, ONLY_ROW, SessionMigrationRecord(b""))
 
 
 def _migrate(transition: Transition, migration: SessionMigrationRecord) -> None:
-    """Indexes a batch of sessions from before version 3. They don't record which credential started them."""
+    """Indexes a batch of older sessions. Those from before version 3 don't record which credential started them."""
     state = transition.state
     rows = state.scan(Table.SESSION_ENDS, after=migration.after or None, limit=BATCH)
     for row, _ in rows:
         session = _session(state, parse_session_end_row(row)[1])
         if session.origin is not None:
+            _index_token(transition, session)
             continue
         if load_identity(state, session.identity) is None:
             drop_session(transition, session)
@@ -203,7 +211,20 @@ def _index_rows(session: AccessKeyRecord) -> list[tuple[Table, bytes]]:
     rows = [(Table.SOURCE_SESSIONS, source_session_row(one, origin.index, access_key_id)) for one in origin.sources]
     if not is_role_session(session):
         return rows
-    return [*rows, (Table.ACCOUNT_SESSIONS, account_session_row(session.account, session.identity, access_key_id))]
+    return [*rows, (Table.ACCOUNT_SESSIONS, _account_row(session))]
+
+
+def _account_row(session: AccessKeyRecord) -> bytes:
+    return account_session_row(session.account, session.identity, session.access_key_id)
+
+
+def _index_token(transition: Transition, session: AccessKeyRecord) -> None:
+    """Lists and counts credentials from GetSessionToken, unless that has been done."""
+    state, row = transition.state, _account_row(session)
+    is_wanted = transition.version >= TOKENS_INDEXED_SINCE and is_session_token(session)
+    if is_wanted and state.get(Table.ACCOUNT_SESSIONS, row) is None:
+        state.put(Table.ACCOUNT_SESSIONS, row, EMPTY_ROW)
+        _count(state, session.account, TOKENS_HOLDER, 1)
 
 
 def _count_in_account(state: StateWriter, session: AccessKeyRecord, change: int) -> None:
@@ -216,8 +237,12 @@ def _count_in_quotas(state: StateWriter, session: AccessKeyRecord, change: int) 
         return
     role = session.identity if is_role_session(session) else ""
     for holder in filter(None, (role, session.origin.holder)):
-        row, count = session_count_row(session.account, holder), count_sessions(state, session.account, holder) + change
-        if count:
-            store(state, Table.SESSION_COUNTS, row, SessionCountRecord(count))
-        else:
-            state.delete(Table.SESSION_COUNTS, row)
+        _count(state, session.account, holder, change)
+
+
+def _count(state: StateWriter, account: AccountId, holder: str, change: int) -> None:
+    row, count = session_count_row(account, holder), count_sessions(state, account, holder) + change
+    if count:
+        store(state, Table.SESSION_COUNTS, row, SessionCountRecord(count))
+    else:
+        state.delete(Table.SESSION_COUNTS, row)

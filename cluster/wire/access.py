@@ -261,7 +261,7 @@ class SearchKeysResponse(Shape, frozen=True, kw_only=True):
 
 class ListRoleSessionsRequest(Shape, frozen=True, kw_only=True):
     role_name: RoleNameText | None = None
-    """The role whose sessions to list. If absent, all roles of the caller's account."""
+    """The role whose sessions to list. If absent, all of the account's, including those from GetSessionToken."""
     limit: Annotated[int, Range(1, 1000)] | None = None
     """A page has at most 100 sessions. It may have fewer than `limit`, or none, and still not be the last."""
     marker: Annotated[str, Length(1, 64), Pattern(r"^[A-Z2-7]+$")] | None = None
@@ -274,6 +274,7 @@ class RoleSession(Shape, frozen=True, kw_only=True):
     access_key_id: str
     role_name: str
     session_name: str
+    """Both names are empty for credentials from GetSessionToken, which act as `started_by`."""
     created: UnixSeconds
     expires: UnixSeconds
     started_by: str | None = None
@@ -290,7 +291,7 @@ class ListRoleSessionsResponse(Shape, frozen=True, kw_only=True):
 
 
 class RevokeRoleSessionsRequest(Shape, frozen=True, kw_only=True):
-    """Revokes role sessions. Exactly one of the fields must be set."""
+    """Revokes sessions. Exactly one of the fields must be set."""
 
     role_name: RoleNameText | None = None
     """Revokes all current sessions of this role."""
@@ -300,3 +301,6 @@ class RevokeRoleSessionsRequest(Shape, frozen=True, kw_only=True):
 
 class RevokeRoleSessionsResponse(Shape, frozen=True, kw_only=True):
     role_arn: str
+    """Empty for credentials from GetSessionToken."""
+    user_arn: str | None = None
+    """The user or root whose credentials from GetSessionToken were revoked."""

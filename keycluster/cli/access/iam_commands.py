@@ -36,7 +36,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     iam_policies.add_to(_group(group, "policy", "manage the inline policies of users, roles and groups"))
     iam_managed_policies.add_to(_group(group, "managed-policy", "manage policies that can be shared and have versions"))
     _add_access_keys(_group(group, "access-key", "manage a user's access keys (at most two)"))
-    _add_sessions(_group(group, "session", "list and revoke the temporary credentials of roles"))
+    _add_sessions(_group(group, "session", "list and revoke temporary credentials"))
     iam_issuers.add_commands(_group(group, "issuer", "manage the issuers of identity tokens (operators only)"))
     iam_providers.add_commands(_group(group, "oidc-provider", "manage the audiences that the account accepts"))
     region_command(group, "whoami", "show the caller's ARN", iam_credentials.whoami)
@@ -75,9 +75,7 @@ def _add_access_keys(keys: "argparse._SubParsersAction[argparse.ArgumentParser]"
 
 def _add_sessions(sessions: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     listed = region_command(sessions, "list", "list sessions, and who started them", iam_sessions.list_sessions)
-    listed.add_argument(
-        "--role", metavar="NAME", help="list only this role's sessions (default: all roles in the account)"
-    )
+    listed.add_argument("--role", metavar="NAME", help="list only this role's sessions (default: all in the account)")
     revoke = region_command(
         sessions,
         "revoke",

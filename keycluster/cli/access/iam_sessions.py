@@ -1,4 +1,4 @@
-"""`keycluster iam session …`: lists and revokes the sessions of the account's roles."""
+"""`keycluster iam session …`: lists and revokes the account's sessions."""
 
 import argparse
 from typing import TYPE_CHECKING
@@ -25,7 +25,7 @@ def list_sessions(options: argparse.Namespace, output: Output) -> None:
     rows = [
         [
             session.access_key_id,
-            f"{session.role_name}/{session.session_name}",
+            f"{session.role_name}/{session.session_name}" if session.role_name else "(GetSessionToken)",
             session.started_by or "unknown",
             session.source_access_key_id or "-",
             when(session.created),
@@ -43,10 +43,12 @@ def revoke(options: argparse.Namespace, output: Output) -> None:
         options, lambda client: client.revoke_role_sessions(role_name=role, access_key_id=access_key_id)
     )
     if access_key_id:
-        lines = [f"revoked session {access_key_id} of {answer.role_arn}, and all sessions chained from it"]
+        owner = answer.user_arn or answer.role_arn
+        lines = [f"revoked session {access_key_id} of {owner}, and all sessions chained from it"]
     else:
         lines = [f"revoked all sessions of {answer.role_arn}, and all sessions chained from them"]
-    lines.append("callers that the role trusts can start new sessions")
+    callers = "its long-term access keys" if answer.user_arn else "callers that the role trusts"
+    lines.append(f"{callers} can start new sessions")
     output.result(answer, lines=lines)
 
 

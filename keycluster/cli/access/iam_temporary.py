@@ -132,6 +132,8 @@ def get_session_token(options: argparse.Namespace, output: Output) -> None:
             given.secret_access_key,
             session_token=given.session_token,
             expires=given.expiration,
+            revoke=lambda client: client.revoke_role_sessions(access_key_id=given.access_key_id),
+            revoke_command=f"iam session revoke {given.access_key_id}",
         )
 
     hand_over(options, output, create)

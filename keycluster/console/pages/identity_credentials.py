@@ -74,7 +74,7 @@ async def confirm_revocation(page: Page) -> Response:
         "identities/confirm.html",
         button="Revoke session" if session else "Revoke sessions",
         back=url("/identities/roles", role) if role else "/identities/sessions",
-        text=f"{subject} working immediately. Principals that the role trusts can still start new sessions.",
+        text=f"{subject} working immediately. New sessions can still be started.",
         command=shown,
     )
 

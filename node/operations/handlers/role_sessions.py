@@ -1,4 +1,4 @@
-"""Handlers that list and revoke the sessions of an account's roles. AWS has no such operations."""
+"""Handlers that list and revoke an account's sessions. AWS has no such operations."""
 
 from typing import Final
 
@@ -17,7 +17,7 @@ ACCESS_KEY_ID_CHARACTERS: Final = 20
 
 
 def list_role_sessions(call: Invocation, request: access.ListRoleSessionsRequest) -> access.ListRoleSessionsResponse:
-    """Lists role sessions, reading at most `PAGE_MAX` rows. Expired and revoked sessions are left out, so a page may be
+    """Lists sessions, reading at most `PAGE_MAX` rows. Expired and revoked sessions are left out, so a page may be
     short or empty."""
     view, account, region = call.node.view, call.caller.account, call.node.region_record
     role_id = ""

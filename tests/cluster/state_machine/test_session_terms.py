@@ -2,12 +2,17 @@
 
 import pytest
 
+from keycluster.cluster.raft.messages import EntryKind, encode_version
+from keycluster.cluster.schema import sessions
 from keycluster.cluster.schema.commands import Tick
-from keycluster.cluster.schema.identity_commands import GetSessionToken
+from keycluster.cluster.schema.identity_commands import GetSessionToken, RevokeRoleSessions
 from keycluster.cluster.schema.records import Table
+from keycluster.cluster.state_machine import apply_sessions
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.versions import version_of
+from tests.support.context_on_memory import ACCOUNT
 from tests.support.identity_machine import MAY_TAKE_ROLES, IdentityMachine
+from tests.support.session_machine import SessionMachine
 
 
 def test_only_sessions_with_policies_or_tags_need_version_3():
@@ -44,3 +49,36 @@ def test_expired_sessions_leave_no_rows():
         Table.ACCOUNT_SESSIONS,
     )
     assert [machine.state.count(table) for table in tables] == [0] * 5
+
+
+def tokens_until_throttled(machine, caller) -> int:
+    codes = [
+        machine.apply(GetSessionToken(900, machine.credential("ASIA")), caller=caller).error_code for _ in range(9)
+    ]
+    assert codes[-1] == "ThrottlingException"
+    return codes.count(None)
+
+
+def test_session_tokens_use_up_neither_role_sessions_nor_another_callers_reserve(monkeypatch):
+    monkeypatch.setattr(apply_sessions, "SESSIONS_MAX", 1)
+    monkeypatch.setattr(sessions, "TOKENS_MAX", 6)
+    monkeypatch.setattr(sessions, "TOKENS_RESERVED", 2)
+    machine = SessionMachine()
+    callers = machine.traveller("greedy"), machine.alice, machine.caller
+    assert [tokens_until_throttled(machine, caller) for caller in callers] == [6, 2, 2]
+    machine.assume("a", machine.alice)
+    assert machine.code(machine.new_session("a"), caller=machine.alice) == "ThrottlingException"
+
+
+def test_session_tokens_from_version_3_are_indexed_once_after_the_upgrade():
+    machine = SessionMachine(version=3)
+    old = [machine.made(GetSessionToken(900, machine.credential("ASIA")), caller=machine.alice) for _ in range(40)]
+    machine.apply_payload(encode_version(4), EntryKind.VERSION)
+    machine.ok(RevokeRoleSessions("", old[0].access_key_id))
+    machine.ok(GetSessionToken(900, machine.credential("ASIA")))
+    machine.clean_up()
+    counted = sessions.count_sessions(machine.state, ACCOUNT, sessions.TOKENS_HOLDER)
+    assert machine.state.count(Table.ACCOUNT_SESSIONS) == counted == 40
+    machine.pass_time(901)
+    machine.clean_up()
+    assert machine.state.count(Table.ACCOUNT_SESSIONS) == machine.state.count(Table.SESSION_COUNTS) == 0
