@@ -59,6 +59,8 @@ def test_operations_of_iam_and_sts_are_aws_s(operation: Operation) -> None:
     ours = {xform_name(member) for member in members}
     if not operation.is_signed:
         ours |= {"principal_tags", "transitive_tag_keys"}  # CloudTrail records the token's tags as parameters.
+    if operation.title == "AssumeRole":
+        ours |= {"incoming_transitive_tags"}  # And the inherited ones.
     assert {*operation.recorded, *operation.refused} <= ours
     assert not set(operation.recorded) & set(operation.refused)
 

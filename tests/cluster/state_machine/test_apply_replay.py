@@ -1,19 +1,23 @@
 """ReplayRevocation works in any account, but only for an operator and only until a restore is confirmed."""
 
 import json
+import re
 from hashlib import sha256
 
 import pytest
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.policy import default_policy
+from keycluster.cluster.authorisation.principal_names import shown_policy
 from keycluster.cluster.schema import commands, iam_commands
 from keycluster.cluster.schema.identities import load_user
+from keycluster.cluster.schema.identity_commands import DeleteUser
 from keycluster.cluster.schema.organisations import AddAccountToOrganisation, load_membership
 from keycluster.cluster.schema.records import KeyState, Table, alias_row, load_access_key
 from keycluster.cluster.schema.replay_commands import Revocation
 from keycluster.cluster.schema.rotation import Renewal, load_rotation
 from keycluster.cluster.types import SECOND
+from keycluster.node.operations.handlers.replay import with_narrowed_policy
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.iam_machine import IamMachine
 from tests.support.identity_machine import IdentityMachine
@@ -146,3 +150,18 @@ def test_deleting_a_user_releases_its_policies_and_groups():
     assert changes(machine, revocation(Revocation.DELETE_USER, "ann", account=ACCOUNT))
     assert changes(machine, deletion)
     assert not {Table.ATTACHMENTS, Table.GROUP_MEMBERS, Table.POLICY_VERSIONS} & machine.rows().keys()
+
+
+@pytest.mark.parametrize(("later", "left"), [("kms:*", ["Encrypt", "Sign"]), ("kms:*crypt", ["Encrypt"])])
+async def test_narrowing_gives_a_deleted_users_statement_to_nobody_who_took_its_name(later, left):
+    machine, root = IdentityMachine(), allow("kms:*", ACCOUNT)
+    ann, bob = machine.create_user("ann"), machine.create_user("bob")
+    key = machine.create_key(policy=policy(root, allow("kms:Decrypt", ann), allow(["kms:Encrypt", "kms:Sign"], bob)))
+    machine.ok(DeleteUser("ann"))
+    machine.ok(iam_commands.UpdateUser("bob", "ann", None, machine.user("bob").unique_id))
+    restore(machine)
+    body = revocation(Revocation.NARROW_KEY_POLICY, key.key_id, value=policy(root, allow(later, ann)))
+    machine.ok(await with_narrowed_policy(body, machine.state, machine.region))
+    key = machine.key(key.key_id)
+    statements = json.loads(shown_policy(machine.state, key.policy, key.policy_names))["Statement"]
+    assert re.findall(r"kms:(\w+)", str([one for one in statements if ann in str(one)])) == left

@@ -238,12 +238,12 @@ ELSEWHERE = replace(token(aud=AUDIENCE, sub=SUBJECT), issuer="https://example.co
 NOT_TRUSTED: dict[str, tuple[str, dict[str, Any]]] = {
     "another service account": (DENIED, {"web_identity": token(aud=AUDIENCE, sub="system:serviceaccount:payments:b")}),
     "another audience": (DENIED, {"web_identity": token(aud="vault", sub="system:serviceaccount:payments:api")}),
-    "no subject": ("ValidationException", {"web_identity": token(aud=AUDIENCE)}),
+    "no subject": (DENIED, {"web_identity": token(aud=AUDIENCE)}),
     "another role": (DENIED, {"role_arn": f"arn:aws:iam::{ACCOUNT}:role/open"}),
     "a role that isn't there": (DENIED, {"role_arn": f"arn:aws:iam::{ACCOUNT}:role/nobody"}),
-    "an unknown issuer": ("InvalidIdentityTokenException", {"web_identity": ELSEWHERE}),
+    "an unknown issuer": (DENIED, {"web_identity": ELSEWHERE}),
     "an expired token": ("ExpiredTokenException", {"token_expires": 0}),
-    "too much said": ("ValidationException", {"web_identity": token(aud=AUDIENCE, sub="s" * 8_192)}),
+    "too much said": ("ValidationException", {"web_identity": token(aud=AUDIENCE, sub=SUBJECT, amr="a" * 8_192)}),
 }
 
 

@@ -4,6 +4,7 @@ from itertools import pairwise
 
 import pytest
 
+from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import (
     Caller,
     CreateAccessKey,
@@ -20,6 +21,7 @@ from keycluster.cluster.wire.operations import CreateKeyResponse
 from tests.support.context_on_memory import OTHER_ACCOUNT
 from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import OPERATOR_KEY, KeyMachine, caller_of, new_access_key
+from tests.support.session_machine import SessionMachine
 
 ID = b"i" * 16
 HASH = b"h" * 32
@@ -200,3 +202,13 @@ def test_id_used_again_after_it_expired_is_remembered_on_its_own() -> None:
         machine.ok(EnableKey(key.key_id))
     machine.ok(machine.new_create_key(), request_id=ID, params_hash=HASH)
     assert len(machine.rows()[Table.KEYS]) == made
+
+
+def test_an_outcome_from_version_3_is_found_after_the_upgrade_and_only_by_its_credential() -> None:
+    machine = SessionMachine(version=3)
+    other_key = machine.caller_with(machine.create_access_key("alice"))
+    how = {"request_id": b"r" * 16, "params_hash": bytes(32)}
+    first = machine.ok(machine.new_session("a"), caller=machine.alice, **how)
+    machine.apply_payload(encode_version(4), EntryKind.VERSION)
+    assert machine.ok(machine.new_session("a"), caller=machine.alice, **how) == first
+    assert machine.code(machine.new_session("a"), caller=other_key, **how) == "RequestAlreadyExecutedException"

@@ -180,9 +180,19 @@ def test_repeated_request_id_cannot_change_who_wrote_or_when(node) -> None:
     node.ask(node.root(OWNER), "EnableKey", KeyId=request["KeyId"])
     retry = node.call(node.root(OWNER), "DisableKey", **request).records[OWNER]
     assert (retry["eventID"], ours(retry)["appliedAt"]) == (first["eventID"], ours(first)["appliedAt"])
-    for caller in (other_key, replace(node.root(OWNER), source="192.0.2.2")):
-        repeat = node.call(caller, "DisableKey", **request).records[OWNER]
-        assert ours(repeat)["repeatOf"] == first["eventID"] != repeat["eventID"]
+    repeat = node.call(replace(node.root(OWNER), source="192.0.2.2"), "DisableKey", **request).records[OWNER]
+    assert ours(repeat)["repeatOf"] == first["eventID"] != repeat["eventID"]
+    refused = node.call(other_key, "DisableKey", **request).records[OWNER]
+    assert refused["errorCode"] == "RequestAlreadyExecutedException"
+    assert refused["eventID"] != first["eventID"]
+
+
+def test_record_of_a_write_has_the_defaults_that_took_effect(node) -> None:
+    record = node.call(node.root(OWNER), "ScheduleKeyDeletion", KeyId=node.key()).records[OWNER]
+    assert record["requestParameters"]["pendingWindowInDays"] == 30
+    for caller, seconds in ((node.root(OWNER), 3_600), (node.nobody(OWNER), 43_200)):
+        record = node.call(caller, "sts:GetSessionToken").records[OWNER]
+        assert record["requestParameters"] == {"durationSeconds": seconds}
 
 
 @pytest.mark.parametrize(

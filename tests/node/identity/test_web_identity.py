@@ -12,11 +12,12 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.identities import TOKEN_SKEW_S, IssuerKey
+from keycluster.cluster.schema.records import Table, store
+from keycluster.cluster.state_machine.apply_issuers import AUDIENCE_TEXT, check_token_accepted
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.errors import ExpiredTokenException, InvalidIdentityTokenException, ValidationException
 from keycluster.node.identity.token_signatures import ALGORITHMS
 from keycluster.node.identity.web_identity import (
-    AUDIENCE_TEXT,
     NO_KEY_TEXT,
     NOT_A_TOKEN_TEXT,
     NOT_GENUINE_TEXT,
@@ -27,7 +28,7 @@ from keycluster.node.identity.web_identity import (
     session_name,
     verify_token,
 )
-from tests.support.context_on_memory import NOW
+from tests.support.context_on_memory import ACCOUNT, NOW, MemoryState
 from tests.support.token_issuer import AUDIENCE, SUBJECT, URL, TokenIssuer, encoded
 
 ISSUER = TokenIssuer()
@@ -36,7 +37,11 @@ HEADER, CLAIMS, SIGNATURE = GOOD.split(".")
 
 
 def verified(token: str, now: ClusterTime = NOW, issuer: TokenIssuer = ISSUER) -> VerifiedToken:
-    return verify_token(token, issuer.find, now)
+    """Makes the checks of the node and of `apply`, for an account without a provider of its own."""
+    state, found = MemoryState(), verify_token(token, issuer.find, now)
+    store(state, Table.ISSUERS, URL.encode(), issuer.record)
+    check_token_accepted(state, ACCOUNT, found.identity)
+    return found
 
 
 def refused(token: str, *, issuer: TokenIssuer = ISSUER) -> str:

@@ -276,6 +276,48 @@ def test_session_tags_override_the_roles_and_only_transitive_ones_pass_on(accoun
     assert (explained["DeniedAction"], explained["Missing"]) == (TAG, "trust policy")
 
 
+@pytest.mark.parametrize("key", ["team", "project"])
+@pytest.mark.parametrize(
+    "limit",
+    [
+        {"ForAllValues:StringEquals": {"aws:TagKeys": "project"}},
+        {"ForAllValues:StringEquals": {"sts:TransitiveTagKeys": "project"}},
+        {"Null": {"aws:RequestTag/team": "true"}},
+        {"StringEquals": {"aws:RequestTag/project": "red"}},
+    ],
+)
+def test_an_inherited_tag_is_authorised_and_recorded_like_a_requested_one(account, limit, key):
+    role = account.role(allow("*"), trust=trusting({"AWS": OWNER}, Condition=limit))
+    tagged = {"Tags": tags(**{key: "red"}), "TransitiveTagKeys": [key]}
+    hop = account.session(account.role(allow("sts:*")), **tagged)
+    chained = account.assuming(role, hop)
+    assert chained.code == account.assuming(role, **tagged).code == ("" if key == "project" else DENIED)
+    simulated = account.ask("SimulateAccess", Principal=hop.access_key_id, ActionName=ASSUME, Resource=role)
+    assert simulated["Allowed"] is not bool(chained.code)
+    for record in (chained.records[OWNER], *chained.from_journal.values()):
+        assert record["requestParameters"]["incomingTransitiveTags"] == {key: "red"}
+
+
+@pytest.mark.parametrize("noun", ["User", "Role"])
+def test_a_protected_tag_cannot_be_changed_under_another_spelling(account, node, noun):
+    named = {f"{noun}Name": account.user()[0] if noun == "User" else account.role(allow("*")).rpartition("/")[2]}
+    account.ask(f"iam:Tag{noun}", **named, Tags=tags(team="red"))
+    _, user = account.user(allow("*"), deny("*", Condition={"ForAnyValue:StringEquals": {"aws:TagKeys": "team"}}))
+    for key, code in (("TEAM", DENIED), ("other", "")):
+        assert node.call(user, f"iam:Tag{noun}", **named, Tags=tags(**{key: "blue"})).code == code
+        assert node.call(user, f"iam:Untag{noun}", **named, TagKeys=[key]).code == code
+
+
+@pytest.mark.parametrize(("team", "code"), [("red", DENIED), ("blue", "")])
+def test_a_roles_tags_count_however_a_request_reaches_the_role(account, node, team, code):
+    role = account.role(allow("*"), Tags=tags(team=team))
+    session = account.session(role).access_key_id
+    _, user = account.user(allow("*"), deny("*", Condition={"StringEquals": {"aws:ResourceTag/team": "red"}}))
+    for principal in (role, session):
+        assert node.call(user, "SimulateAccess", Principal=principal, ActionName="kms:ListKeys").code == code
+    assert node.call(user, "RevokeRoleSessions", AccessKeyId=session).code == code
+
+
 def test_both_policies_must_allow_tagging_and_can_test_the_tags(account):
     only_red = {
         "StringEquals": {"aws:RequestTag/team": "red", "aws:ResourceTag/stage": "test"},
@@ -402,8 +444,26 @@ def test_a_session_token_has_the_callers_permissions_except_for_iam(account, nod
         "ListAccessKeys": {},
     }.items():
         assert node.call(session, operation, **fields).code == DENIED, operation
-    assert node.call(account.root, "RevokeRoleSessions", AccessKeyId=session.access_key_id).code.startswith("NoSuch")
-    account.ask("ListRoleSessions")
+
+
+@pytest.mark.parametrize("is_root", [False, True])
+def test_a_session_token_is_listed_and_can_be_revoked(account, node, is_root):
+    def listed():
+        pages = [account.ask("ListRoleSessions")]
+        while "NextMarker" in pages[-1]:
+            pages.append(account.ask("ListRoleSessions", Marker=pages[-1]["NextMarker"]))
+        return {one["AccessKeyId"]: one for page in pages for one in page["Sessions"]}
+
+    caller = node.operator if is_root else account.user()[1]
+    session, spared = (account.holder(node.call(caller, "sts:GetSessionToken")) for _ in range(2))
+    named = {"AccessKeyId": session.access_key_id}
+    assert listed()[session.access_key_id]["StartedBy"] == caller.principal
+    _, only_roles = account.user(allow("iam:*", Resource=f"arn:aws:iam::{OWNER}:role/*"))
+    assert node.call(only_roles, "RevokeRoleSessions", **named).code == DENIED
+    assert node.call(node.root(GUEST), "RevokeRoleSessions", **named).code == "NoSuchEntityException"
+    assert node.ask(node.admin(OWNER), "RevokeRoleSessions", **named)["UserArn"] == caller.principal
+    assert [node.call(one, "sts:GetCallerIdentity").code for one in (session, spared, caller)] == [INVALID, "", ""]
+    assert session.access_key_id not in listed()
 
 
 def test_a_session_token_follows_its_user_and_is_revoked_with_its_access_key(account, node):
@@ -415,6 +475,8 @@ def test_a_session_token_follows_its_user_and_is_revoked_with_its_access_key(acc
     chained = account.session(account.role(allow("*"), MaxSessionDuration=7_200), session, DurationSeconds=7_200)
     account.ask("iam:UpdateUser", UserName=name, NewUserName=f"new-{name}")
     assert account.denial(session)
+    identity = node.call(node.caller(session.access_key_id), "ListKeys").records[OWNER]["userIdentity"]
+    assert identity["userName"] == f"new-{name}"
     account.ask("iam:UpdateAccessKey", UserName=f"new-{name}", AccessKeyId=user.access_key_id, Status="Inactive")
     for caller in (session, chained):
         assert node.call(caller, "sts:GetCallerIdentity").code == INVALID
