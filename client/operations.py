@@ -1457,13 +1457,13 @@ class Operations(Calls):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> access.ListRoleSessionsResponse:
-        """Lists the sessions of one or all roles (paginated)."""
+        """Lists a role's or the account's sessions (paginated)."""
         request = access.ListRoleSessionsRequest(role_name=role_name, limit=limit, marker=marker)
         return await self._call(_LIST_ROLE_SESSIONS, request, timeout)
 
     async def revoke_role_sessions(
         self, *, role_name: str | None = None, access_key_id: str | None = None, timeout: float | None = None
     ) -> access.RevokeRoleSessionsResponse:
-        """Revokes one or all sessions of a role, and those chained from them. On return, no node accepts them."""
+        """Revokes one session or all of a role's, and those chained from them. On return, no node accepts them."""
         request = access.RevokeRoleSessionsRequest(role_name=role_name, access_key_id=access_key_id)
         return await self._call(_REVOKE_ROLE_SESSIONS, request, timeout)

@@ -1398,7 +1398,7 @@ class SyncOperations(BlockingMethods[Operations]):
         marker: str | None = None,
         timeout: float | None = None,
     ) -> access.ListRoleSessionsResponse:
-        """Lists the sessions of one or all roles (paginated)."""
+        """Lists a role's or the account's sessions (paginated)."""
         return self._run(
             lambda client: client.list_role_sessions(role_name=role_name, limit=limit, marker=marker, timeout=timeout)
         )
@@ -1406,7 +1406,7 @@ class SyncOperations(BlockingMethods[Operations]):
     def revoke_role_sessions(
         self, *, role_name: str | None = None, access_key_id: str | None = None, timeout: float | None = None
     ) -> access.RevokeRoleSessionsResponse:
-        """Revokes one or all sessions of a role, and those chained from them. On return, no node accepts them."""
+        """Revokes one session or all of a role's, and those chained from them. On return, no node accepts them."""
         return self._run(
             lambda client: client.revoke_role_sessions(
                 role_name=role_name, access_key_id=access_key_id, timeout=timeout
