@@ -13,11 +13,12 @@ Source: AWS KMS developer guide, "Default key policy"; IAM User Guide, "Grammar 
 """
 
 import json
+from functools import partial
 from typing import Any, Final
 
-from keycluster.cluster.authorisation.stored_policies import compiled
+from keycluster.cluster.authorisation.stored_policies import NotCompiledYet, compiled
 from keycluster.cluster.policies import Policy, PolicyKind
-from keycluster.cluster.policies.budget import Budget
+from keycluster.cluster.policies.budget import EVENT_LOOP_STEPS_MAX, SERVING, Budget, Meter, OverBudget
 from keycluster.cluster.schema.limits import check_policy_size
 from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.types import AccountId
@@ -49,17 +50,27 @@ def default_policy(account: AccountId, partition: str) -> str:
     )
 
 
-def policy_of(key: KeyRecord, partition: str, budget: Budget) -> Policy:
+def policy_of(key: KeyRecord, partition: str, budget: Budget, allowance: Meter | None = None) -> Policy:
     """Returns the key's compiled policy.
 
     A policy stored by version 1 is equivalent to the default policy, even if the current, stricter parser rejects it.
     """
     if key.policy is not None:
         try:
-            return compiled(key.account, key.policy, PolicyKind.KEY, budget, unique_ids=key.policy_names)
+            return compiled(
+                key.account, key.policy, PolicyKind.KEY, budget, unique_ids=key.policy_names, allowance=allowance
+            )
         except MalformedPolicyDocumentException:
             check_policy(key.policy, key.account, partition)
     return compiled(key.account, default_policy(key.account, partition), PolicyKind.KEY, budget)
+
+
+def policy_for_handler(key: KeyRecord, partition: str) -> Policy:
+    """Like `policy_of`, but raises NotCompiledYet instead of compiling a large policy on the event loop."""
+    try:
+        return policy_of(key, partition, SERVING, Meter(EVENT_LOOP_STEPS_MAX))
+    except OverBudget:
+        raise NotCompiledYet(partial(policy_of, key, partition, SERVING)) from None
 
 
 def check_policy(policy: str, account: AccountId, partition: str) -> None:

@@ -19,7 +19,7 @@ from keycluster.cluster.authorisation.assuming import TAG_SESSION, judge_on_role
 from keycluster.cluster.authorisation.authorise import judge_on, judge_on_key
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
-from keycluster.cluster.authorisation.policy import policy_of
+from keycluster.cluster.authorisation.policy import policy_for_handler
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies, load_session_policies
 from keycluster.cluster.authorisation.principals import (
     Subject,
@@ -334,7 +334,7 @@ class SimulatedRequest:
             key = resolve(self.state, reference, self.who.caller, self.region, action=action, aliases=True)
         except HiddenKeyDenied:
             return self._hidden(reference)
-        of_key, policy = values_of_key(key), policy_of(key, self.region.partition, SERVING)
+        of_key, policy = values_of_key(key), policy_for_handler(key, self.region.partition)
         body = _new_grant(asked) if action == "kms:CreateGrant" else _PLAIN.get(action)
         of_request = {
             **_values_of_use(asked, reference),

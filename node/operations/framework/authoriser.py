@@ -141,6 +141,11 @@ class Authoriser:
             self._kept[permission] = kept
             self._verdict_bytes += size
 
+    def precompile(self, caller: Caller) -> None:
+        """Raises NotCompiledYet before a key is looked up, so that the delay doesn't reveal whether the key exists."""
+        if caller.identity:
+            self._subject(caller)
+
     def allows(self, caller: Caller, action: str, key: CachedKey) -> bool:
         """Whether the caller may perform `action` on `key`, in a request that names the key by its id and has no other
         parameters. The decision isn't cached, so a search through many keys doesn't displace those in use."""

@@ -12,6 +12,7 @@ from collections.abc import Awaitable, Callable, Iterable
 from typing import Any, cast
 
 from keycluster.cluster.authorisation.authorise import is_root_by_default
+from keycluster.cluster.authorisation.policy import policy_for_handler
 from keycluster.cluster.authorisation.principal_names import with_current_arn
 from keycluster.cluster.authorisation.resolve import NO_KEY, key_arn, resolve
 from keycluster.cluster.authorisation.sharing import is_shared, names_account, owns_key
@@ -142,7 +143,7 @@ class NodeContext:
         InvalidArnException or AccessDeniedException.
         """
         key_id = self._resolutions.get(f"{caller.account} {text}")
-        key = None if key_id is None else self.cached_key(key_id)
+        key = None if key_id is None else self.cached_key(key_id, in_handler=True)
         if key is None:
             key = self._find(text, caller, action)
         if not is_root_by_default(caller, key.record):
@@ -160,13 +161,16 @@ class NodeContext:
             return None
 
     def _find(self, text: str, caller: Caller, action: str) -> CachedKey:
-        record = resolve(self.view, text, caller, self.region_record, action=action, aliases=True, own_key=self.key)
+        self.authoriser.precompile(caller)
+        record = resolve(
+            self.view, text, caller, self.region_record, action=action, aliases=True, own_key=self._own_key
+        )
         if len(text) <= RESOLUTION_CHARS_MAX:
             if len(self._resolutions) >= self._resolutions_max:
                 for old in oldest_of(self._resolutions):
                     del self._resolutions[old]
             self._resolutions[f"{caller.account} {text}"] = record.key_id
-        key = self.cached_key(record.key_id)
+        key = self.cached_key(record.key_id, in_handler=True)
         require(key is not None, f"key {record.key_id} was resolved and isn't there")
         return cast(CachedKey, key)
 
@@ -179,10 +183,11 @@ class NodeContext:
         """
         key: CachedKey | None = self.cache.get((_KEYS, key_row(key_id)))
         if key is None or not names_account(key.record, caller.account):
+            self.authoriser.precompile(caller)
             is_own, is_known = owns_key(self.view, caller.account, key_id), is_shared(self.view, caller, key_id)
             if not is_own and not is_known:
                 return None
-            key = self.cached_key(key_id)
+            key = self.cached_key(key_id, in_handler=True)
             require(key is not None, f"account {caller.account} knows key {key_id}, which isn't there")
             key = cast(CachedKey, key)
         if not is_root_by_default(caller, key.record):
@@ -197,8 +202,15 @@ class NodeContext:
         key = self.cached_key(key_id)
         return None if key is None else key.record
 
-    def cached_key(self, key_id: KeyId) -> CachedKey | None:
-        """Returns a key of any account, through the cache. The calling code must authorise its use."""
+    def _own_key(self, key_id: KeyId) -> KeyRecord | None:
+        key = self.cached_key(key_id, in_handler=True)
+        return None if key is None else key.record
+
+    def cached_key(self, key_id: KeyId, *, in_handler: bool = False) -> CachedKey | None:
+        """Returns a key of any account, through the cache. The calling code must authorise its use.
+
+        With `in_handler`, raises NotCompiledYet if the key's policy is large and not cached.
+        """
         row = (_KEYS, key_row(key_id))
         kept: CachedKey | None = self.cache.get(row)
         if kept is not None:
@@ -208,8 +220,10 @@ class NodeContext:
             return None
         record = decode_record(stored, KeyRecord)
         arn = key_arn(self.region_record, record.account, key_id)
+        is_compiled_now = in_handler and record.policy is not None
+        policy = policy_for_handler(record, self.region_record.partition) if is_compiled_now else None
         # A weak reference, because the consensus object refers to this cache.
-        key = CachedKey(record, arn, self.keyring, weakref.proxy(self.consensus))
+        key = CachedKey(record, arn, self.keyring, weakref.proxy(self.consensus), _policy=policy)
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + _BACKING_KEY_BYTES * len(record.backing_keys)
         weight += _BYTES_PER_PUBLIC_KEY_BYTE * len(record.public_key) + key.extra_bytes
         self.cache.keep(row, key, weight, account=record.account)

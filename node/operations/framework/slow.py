@@ -28,7 +28,7 @@ class Cost(Enum):
     AUDIT_TRAIL = "audit trail"
     """Waits up to a second for a helper process that reads the trail."""
     POLICIES = "policies"
-    """Compiles a caller's policies, which holds the GIL."""
+    """Compiles the policies of a caller or a key, which holds the GIL."""
     ANALYSIS = "analysis"
     """The same for further policies of a request. Its queue is short, because waiting requests hold earlier results."""
 
@@ -68,7 +68,7 @@ def in_thread(call: Invocation, name: Hashable, cost: Cost, work: Callable[[], T
 
 
 def compilation(needed: NotCompiledYet, *, is_first: bool) -> NotComputedYet:
-    """Returns the job that compiles a principal's policies. They stay in memory as long as its result does."""
+    """Returns the job that compiles policies. They stay in memory as long as its result does."""
     work = needed.work
     return NotComputedYet(work, Cost.POLICIES if is_first else Cost.ANALYSIS, lambda helpers: helpers.compute(work))
 

@@ -23,7 +23,7 @@ from keycluster.cluster.authorisation.analysis.bounds import (
     actions_on,
 )
 from keycluster.cluster.authorisation.analysis.candidates import Candidate, Candidates, named_in
-from keycluster.cluster.authorisation.policy import POLICIES_SINCE, check_policy, policy_of
+from keycluster.cluster.authorisation.policy import POLICIES_SINCE, check_policy, policy_for_handler
 from keycluster.cluster.authorisation.policy_problems import located, unsupported_character, warnings_of
 from keycluster.cluster.authorisation.principals import subject_of
 from keycluster.cluster.authorisation.request_context import (
@@ -117,12 +117,12 @@ def preview_key_policy(call: Invocation, request: access.PreviewKeyPolicyRequest
     proposed = replace(key, policy=text, policy_names=names, shared_with=accounts_allowed(document, key.account))
     pages = _Pages(call, key, (proposed, compile_policy(document, dict(names))))
     old, new = pages.analyses
-    response = replace(response, locks_out_caller=_locks_out(call, new))
     if request.calls is not None:
-        return replace(response, calls=pages.calls(request.calls))
+        return replace(response, calls=pages.calls(request.calls), locks_out_caller=_locks_out(call, new))
 
     def row(candidate: Candidate) -> _Row:
-        before, after = PrincipalAnalysis(old, candidate), PrincipalAnalysis(new, candidate)
+        before = PrincipalAnalysis(old, candidate)
+        after = before.under(new)
 
         def cell(action: str) -> _Cell | None:
             was, will = before.decision(action), after.decision(action)
@@ -136,7 +136,13 @@ def preview_key_policy(call: Invocation, request: access.PreviewKeyPolicyRequest
         return cell
 
     changes, marker = pages.page(row, actions_on(key), request.principal_filter, request.marker)
-    return replace(response, warnings=warnings if request.marker is None else (), changes=changes, next_marker=marker)
+    return replace(
+        response,
+        warnings=warnings if request.marker is None else (),
+        changes=changes,
+        next_marker=marker,
+        locks_out_caller=_locks_out(call, new),
+    )
 
 
 def _read_proposal(
@@ -170,6 +176,7 @@ def _authorised_key(call: Invocation, reference: str) -> KeyRecord:
         call.details.denied_reference = reference
         raise
     arn = key_arn(call.node.region_record, key.account, key.key_id)
+    call.node.cached_key(key.key_id, in_handler=True)  # If this needs a thread, no decision is made twice.
     call.authorise_on(arn, values_of_key(key))
     for action in ("kms:GetKeyPolicy", "kms:ListGrants"):
         call.node.resolve(arn, call.caller, action=action)
@@ -202,7 +209,7 @@ class _Pages:
         self._charged: set[Policy] = set()
         self.analyses: list[KeyAnalysis] = []
         sender, named = Sender(region.region, now, call.caller, None, node.view), dict[str, str]()
-        for key, policy in ((stored, policy_of(stored, region.partition, SERVING)), *proposed):
+        for key, policy in ((stored, policy_for_handler(stored, region.partition)), *proposed):
             analysis = KeyAnalysis(region, key, policy, sender, self._work)
             named |= named_in(analysis.text, policy.document, key.policy_names, region.partition)
             self.analyses.append(analysis)

@@ -114,12 +114,14 @@ def _scan(call: Invocation, progress: _Progress) -> None:
 def _test_candidates(call: Invocation, request: SearchKeysRequest, progress: _Progress, *, lists_aliases: bool) -> bool:
     """Tests one slice of the queued keys. Returns whether the page is full, and then ends it at its last match."""
     for _ in range(min(SLICE_CANDIDATES, len(progress.candidates))):
-        position, key_id = progress.candidates.pop()
+        position, key_id = progress.candidates[-1]
         record = load_key(call.node.view, KeyId(key_id))
         # The key may have been deleted since the scan, whose index rows weren't authenticated either.
         if record is None or record.account != call.caller.account:
+            progress.candidates.pop()
             continue
         found = _match(call, request, record, lists_aliases=lists_aliases)
+        progress.candidates.pop()  # Only now, because `_match` may raise NotCompiledYet.
         if found is not None:
             progress.found.append(found)
             progress.found_bytes += len(msgspec.msgpack.encode(found))

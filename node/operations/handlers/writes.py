@@ -115,7 +115,7 @@ def _check_policy(call: Invocation, policy: str) -> None:
     region = call.node.region_record
     if region.version < POLICIES_SINCE:
         check_policy(policy, call.caller.account, region.partition)
-    else:
+    elif not call.computed:  # Otherwise an earlier run of the handler has checked it.
         read_new_policy(policy, PolicyKind.KEY, SERVING.version)
 
 

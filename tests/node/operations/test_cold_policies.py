@@ -1,0 +1,33 @@
+"""A node compiles large policies in a thread, and still serves the request that needs them."""
+
+import threading
+
+import pytest
+
+from keycluster.cluster.authorisation import stored_policies
+from tests.support.expensive_requests import document, largest
+from tests.support.node.audit.audited_node import OWNER, audited_node
+
+pytestmark = pytest.mark.slow
+
+
+def test_no_large_policy_is_compiled_on_the_event_loop(tmp_path, monkeypatch):
+    async def current_thread():
+        return threading.get_ident()
+
+    def noting(*given, **named):
+        threads.append(threading.get_ident())
+        return compile_policy(*given, **named)
+
+    compile_policy, threads, statements = stored_policies.compile_policy, [], largest("statements")
+    with audited_node(tmp_path) as node:
+        root = node.root(OWNER)
+        key = node.ask(root, "CreateKey", Policy=document(statements, {"AWS": OWNER}))["KeyMetadata"]["Arn"]
+        node.ask(root, "iam:CreateUser", UserName="ann")
+        node.ask(root, "iam:PutUserPolicy", UserName="ann", PolicyName="p", PolicyDocument=document(statements))
+        ann = node.caller(node.ask(root, "iam:CreateAccessKey", UserName="ann")["AccessKey"]["AccessKeyId"])
+        stored_policies.CACHE.clear()
+        monkeypatch.setattr(stored_policies, "compile_policy", noting)
+        assert node.ask(ann, "Encrypt", KeyId=key, Plaintext=b"x")["CiphertextBlob"]
+        assert threads
+        assert node.run(current_thread) not in threads
