@@ -324,7 +324,7 @@ def raise_version(state: StateWriter, version: int) -> None:
     region, clock = load_region(state), load_clock(state)
     if region is None or not region.version < version <= KNOWN.newest:
         raise InvariantBroken(f"this release knows {KNOWN}, and the region's rises to {version}: install a newer one")
-    if region.version < sessions.SINCE <= version:
+    if any(region.version < since <= version for since in (sessions.SINCE, sessions.TOKENS_INDEXED_SINCE)):
         session_rows.begin_migration(state)
     uses_since = region.uses_since or (ClusterTime(0) if clock is None else clock.time)
     if region.version < WITH_REGION_ID <= version:
