@@ -1,7 +1,7 @@
 """Stored policies: the limits on storing them, and a cache of their compiled forms.
 
 The cache is shared by the event loop and by threads. It is keyed by a policy's text, so no entry is ever stale, and no
-decision depends on it. A miss costs at most `READ_STEPS_MAX`, except for `apply` in a region before version 4.
+decision depends on it. A miss costs at most `STORED_READ_STEPS_MAX`, except for `apply` before region version 4.
 """
 
 from collections import Counter, OrderedDict

@@ -27,6 +27,8 @@ READ_STEPS_MAX: Final = 5_000_000
 
 A request pays this when the policy is not cached.
 """
+STORED_READ_STEPS_MAX: Final = 4 * READ_STEPS_MAX
+"""The same for a stored policy. It is higher, so that large policies from releases without a limit stay in effect."""
 EVENT_LOOP_STEPS_MAX: Final = 1_000_000
 """The most steps for compiling a key policy, or a principal's policies, on the event loop. Not replicated."""
 UNLIMITED: Final = 1 << 62
@@ -94,7 +96,7 @@ class Budget:
         return Meter(READ_STEPS_MAX if self.version >= SINCE else UNLIMITED, is_legacy=self.is_legacy)
 
     def for_stored_policy(self) -> Meter:
-        return Meter(UNLIMITED if self.is_legacy else READ_STEPS_MAX, is_legacy=self.is_legacy)
+        return Meter(UNLIMITED if self.is_legacy else STORED_READ_STEPS_MAX, is_legacy=self.is_legacy)
 
 
 SERVING: Final = Budget(KNOWN.newest, is_on_event_loop=True)

@@ -15,7 +15,7 @@ from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import (
     ACTION_CHARACTERS,
     POLICY_STEPS_MAX,
-    READ_STEPS_MAX,
+    STORED_READ_STEPS_MAX,
     UNLIMITED,
     Meter,
     OverBudget,
@@ -130,7 +130,7 @@ class Policy:
 
 def unreadable_policy(kind: PolicyKind, characters: int, name: str) -> Policy:
     """Returns the stand-in for a stored policy that is too costly to read. Every decision with it is over budget."""
-    document = Document(kind, (), (), POLICY_STEPS_MAX + 1, 0, READ_STEPS_MAX + 1, characters, CURRENT)
+    document = Document(kind, (), (), POLICY_STEPS_MAX + 1, 0, STORED_READ_STEPS_MAX + 1, characters, CURRENT)
     return Policy(document, name, []).with_rules(_over_budget)
 
 

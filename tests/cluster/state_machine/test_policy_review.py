@@ -94,7 +94,7 @@ def test_a_user_whose_policies_are_too_costly_only_together_is_named():
 
 @pytest.mark.parametrize(
     ("version", "actions"),
-    [(3, [f"kms:*?{'x' * 50}{number}*" for number in range(100)]), (2, "kms:" + "?" * 2_000)],
+    [(3, [f"kms:*?{'x' * 50}{number}*" for number in range(100)]), (2, "kms:" + "?" * 8_000)],
     ids=["costly to match", "costly to read"],
 )
 def test_only_its_accounts_root_can_replace_a_key_policy_whose_actions_exceed_the_budget(version, actions):
@@ -109,6 +109,15 @@ def test_only_its_accounts_root_can_replace_a_key_policy_whose_actions_exceed_th
     machine.ok(replacing)
     machine.ok(DisableKey(key))
     assert not listed(machine)
+
+
+def test_a_long_list_of_addresses_from_version_2_is_named_and_stays_in_effect():
+    machine = IamMachine(version=2)
+    ranges = [f"2001:db8:{number:x}::/48" for number in range(1_400)]
+    key = machine.create_key(policy=document([deny(Condition={"IpAddress": {"aws:SourceIp": ranges}})], "*")).key_id
+    upgrade(machine)
+    assert listed(machine) == {f"key/{key}"}
+    machine.ok(DisableKey(key))
 
 
 def test_an_open_trust_policy_is_rejected_from_version_4_on_and_a_stored_one_is_named():
