@@ -65,8 +65,14 @@ def policy_of(key: KeyRecord, partition: str, budget: Budget, allowance: Meter |
     return compiled(key.account, default_policy(key.account, partition), PolicyKind.KEY, budget)
 
 
-def policy_for_handler(key: KeyRecord, partition: str) -> Policy:
-    """Like `policy_of`, but raises NotCompiledYet instead of compiling a large policy on the event loop."""
+def policy_for_handler(key: KeyRecord, partition: str, account: AccountId) -> Policy:
+    """Like `policy_of`, but raises NotCompiledYet instead of compiling a large policy on the event loop.
+
+    Only a calling `account` that owns the key, or that its policy names, waits like that. The wait could outlast the
+    fixed delay of a denial, and so tell a stranger that the key exists.
+    """
+    if account != key.account and account not in key.shared_with:
+        return policy_of(key, partition, SERVING)
     try:
         return policy_of(key, partition, SERVING, Meter(EVENT_LOOP_STEPS_MAX))
     except OverBudget:

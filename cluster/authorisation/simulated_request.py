@@ -334,7 +334,7 @@ class SimulatedRequest:
             key = resolve(self.state, reference, self.who.caller, self.region, action=action, aliases=True)
         except HiddenKeyDenied:
             return self._hidden(reference)
-        of_key, policy = values_of_key(key), policy_for_handler(key, self.region.partition)
+        of_key, policy = values_of_key(key), policy_for_handler(key, self.region.partition, self.who.caller.account)
         body = _new_grant(asked) if action == "kms:CreateGrant" else _PLAIN.get(action)
         of_request = {
             **_values_of_use(asked, reference),

@@ -9,6 +9,7 @@ Only the event loop's thread may use this module. Nothing here waits.
 
 import weakref
 from collections.abc import Awaitable, Callable, Iterable
+from functools import partial
 from typing import Any, cast
 
 from keycluster.cluster.authorisation.authorise import is_root_by_default
@@ -143,7 +144,7 @@ class NodeContext:
         InvalidArnException or AccessDeniedException.
         """
         key_id = self._resolutions.get(f"{caller.account} {text}")
-        key = None if key_id is None else self.cached_key(key_id, in_handler=True)
+        key = None if key_id is None else self.cached_key(key_id, caller=caller)
         if key is None:
             key = self._find(text, caller, action)
         if not is_root_by_default(caller, key.record):
@@ -163,14 +164,20 @@ class NodeContext:
     def _find(self, text: str, caller: Caller, action: str) -> CachedKey:
         self.authoriser.precompile(caller)
         record = resolve(
-            self.view, text, caller, self.region_record, action=action, aliases=True, own_key=self._own_key
+            self.view,
+            text,
+            caller,
+            self.region_record,
+            action=action,
+            aliases=True,
+            own_key=partial(self.key, caller=caller),
         )
         if len(text) <= RESOLUTION_CHARS_MAX:
             if len(self._resolutions) >= self._resolutions_max:
                 for old in oldest_of(self._resolutions):
                     del self._resolutions[old]
             self._resolutions[f"{caller.account} {text}"] = record.key_id
-        key = self.cached_key(record.key_id, in_handler=True)
+        key = self.cached_key(record.key_id, caller=caller)
         require(key is not None, f"key {record.key_id} was resolved and isn't there")
         return cast(CachedKey, key)
 
@@ -187,7 +194,7 @@ class NodeContext:
             is_own, is_known = owns_key(self.view, caller.account, key_id), is_shared(self.view, caller, key_id)
             if not is_own and not is_known:
                 return None
-            key = self.cached_key(key_id, in_handler=True)
+            key = self.cached_key(key_id, caller=caller)
             require(key is not None, f"account {caller.account} knows key {key_id}, which isn't there")
             key = cast(CachedKey, key)
         if not is_root_by_default(caller, key.record):
@@ -197,19 +204,15 @@ class NodeContext:
                 return None
         return key
 
-    def key(self, key_id: KeyId) -> KeyRecord | None:
+    def key(self, key_id: KeyId, *, caller: Caller | None = None) -> KeyRecord | None:
         """Returns the record of a key in any account, without authorising anything."""
-        key = self.cached_key(key_id)
+        key = self.cached_key(key_id, caller=caller)
         return None if key is None else key.record
 
-    def _own_key(self, key_id: KeyId) -> KeyRecord | None:
-        key = self.cached_key(key_id, in_handler=True)
-        return None if key is None else key.record
-
-    def cached_key(self, key_id: KeyId, *, in_handler: bool = False) -> CachedKey | None:
+    def cached_key(self, key_id: KeyId, *, caller: Caller | None = None) -> CachedKey | None:
         """Returns a key of any account, through the cache. The calling code must authorise its use.
 
-        With `in_handler`, raises NotCompiledYet if the key's policy is large and not cached.
+        With the `caller` of a request, may raise NotCompiledYet if the key's policy is large and not cached.
         """
         row = (_KEYS, key_row(key_id))
         kept: CachedKey | None = self.cache.get(row)
@@ -220,8 +223,9 @@ class NodeContext:
             return None
         record = decode_record(stored, KeyRecord)
         arn = key_arn(self.region_record, record.account, key_id)
-        is_compiled_now = in_handler and record.policy is not None
-        policy = policy_for_handler(record, self.region_record.partition) if is_compiled_now else None
+        policy = None
+        if caller is not None and record.policy is not None:
+            policy = policy_for_handler(record, self.region_record.partition, caller.account)
         # A weak reference, because the consensus object refers to this cache.
         key = CachedKey(record, arn, self.keyring, weakref.proxy(self.consensus), _policy=policy)
         weight = _ENTRY_BYTES + _BYTES_PER_ROW_BYTE * len(stored) + _BACKING_KEY_BYTES * len(record.backing_keys)

@@ -176,7 +176,7 @@ def _authorised_key(call: Invocation, reference: str) -> KeyRecord:
         call.details.denied_reference = reference
         raise
     arn = key_arn(call.node.region_record, key.account, key.key_id)
-    call.node.cached_key(key.key_id, in_handler=True)  # If this needs a thread, no decision is made twice.
+    call.node.cached_key(key.key_id, caller=call.caller)  # If this needs a thread, no decision is made twice.
     call.authorise_on(arn, values_of_key(key))
     for action in ("kms:GetKeyPolicy", "kms:ListGrants"):
         call.node.resolve(arn, call.caller, action=action)
@@ -209,7 +209,7 @@ class _Pages:
         self._charged: set[Policy] = set()
         self.analyses: list[KeyAnalysis] = []
         sender, named = Sender(region.region, now, call.caller, None, node.view), dict[str, str]()
-        for key, policy in ((stored, policy_for_handler(stored, region.partition)), *proposed):
+        for key, policy in ((stored, policy_for_handler(stored, region.partition, stored.account)), *proposed):
             analysis = KeyAnalysis(region, key, policy, sender, self._work)
             named |= named_in(analysis.text, policy.document, key.policy_names, region.partition)
             self.analyses.append(analysis)

@@ -5,8 +5,11 @@ import threading
 import pytest
 
 from keycluster.cluster.authorisation import stored_policies
+from keycluster.cluster.authorisation.denials import HiddenKeyDenied
+from tests.support.context_on_memory import OTHER_ACCOUNT
 from tests.support.expensive_requests import document, largest
 from tests.support.node.audit.audited_node import OWNER, audited_node
+from tests.support.policy_region import PolicyRegion
 
 pytestmark = pytest.mark.slow
 
@@ -31,3 +34,14 @@ def test_no_large_policy_is_compiled_on_the_event_loop(tmp_path, monkeypatch):
         assert node.ask(ann, "Encrypt", KeyId=key, Plaintext=b"x")["CiphertextBlob"]
         assert threads
         assert node.run(current_thread) not in threads
+
+
+def test_a_stranger_is_denied_without_waiting_for_a_thread():
+    region = PolicyRegion()
+    stranger = region.user("stranger", account=OTHER_ACCOUNT)
+    key = region.key(policy=document(largest("statements"), "*", "cold"))
+    stored_policies.CACHE.clear()
+    with pytest.raises(stored_policies.NotCompiledYet):
+        region.context.resolve(key, region.root, action="kms:Encrypt")
+    with pytest.raises(HiddenKeyDenied):
+        region.context.resolve(key, stranger, action="kms:Encrypt")
