@@ -215,7 +215,7 @@ def _read(text: str, kind: PolicyKind, reading: Meter, version: int) -> Document
     try:
         return reader.read(value, len(text))
     except InvalidPrincipal as error:
-        raise _invalid_principal(kind, error, f"{reader.location}: {error} is not valid here.") from None
+        raise _invalid_principal(kind, error, f"{reader.location}: {error} is not valid here.{error.advice}") from None
     except UnknownKey as error:
         advice = _UNKNOWN_KEY_ADVICE if version >= EXTENDED_SINCE else ""
         raise _malformed(str(error), f"({reader.location}){advice}") from None

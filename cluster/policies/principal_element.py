@@ -24,6 +24,7 @@ _SESSION_ARN: Final = re.compile(
 )
 _PROVIDER_ARN: Final = re.compile(r"arn:aws[a-z-]*:iam::[0-9]{12}:oidc-provider/([!-)+->@-~]{1,255})")
 _SERVICE: Final = re.compile(r"[a-z0-9.-]{1,100}\.amazonaws\.com(\.cn)?")
+_UNIQUE_ID_ADVICE: Final = " A stored policy shows a deleted user or role by its unique id: remove it, or give an ARN."
 
 
 class InvalidPrincipal(ValueError):
@@ -31,6 +32,7 @@ class InvalidPrincipal(ValueError):
 
     def __init__(self, kind: str, name: str) -> None:
         super().__init__(f'"{kind}":"{name}"')
+        self.advice = _UNIQUE_ID_ADVICE if name.startswith(("AIDA", "AROA")) else ""
 
 
 class NamedPrincipals(Struct, frozen=True, gc=False):
