@@ -22,7 +22,7 @@ ROOT, GITHUB = {"AWS": ACCOUNT}, "token.actions.githubusercontent.com"
 CHEAP, DENIED = document([]), "AccessDeniedException"
 
 
-def trail_patterns(count=1_000):
+def trail_patterns(count=4_000):
     return document([deny(Action="cloudtrail:" + "?*" * count)])
 
 
@@ -58,10 +58,10 @@ def test_costly_identity_policies_deny_and_are_named_until_they_are_replaced_one
     machine.ok(iam.AttachUserPolicy("ann", managed))
 
     def writes(text):
+        yield iam.CreatePolicyVersion(managed, min(text, trail_patterns(1_000), key=len), True)  # At most 6 kB.
         yield PutRolePolicy("app", "one", text)
         yield from (PutUserPolicy("ann", name, text) for name in ("one", "two"))
         yield iam.PutGroupPolicy("staff", "one", text)
-        yield iam.CreatePolicyVersion(managed, text, True)
 
     for write in writes(trail_patterns()):
         machine.ok(write)
@@ -113,7 +113,7 @@ def test_only_its_accounts_root_can_replace_a_key_policy_whose_actions_exceed_th
 
 def test_a_long_list_of_addresses_from_version_2_is_named_and_stays_in_effect():
     machine = IamMachine(version=2)
-    ranges = [f"2001:db8:{number:x}::/48" for number in range(1_400)]
+    ranges = [f"2001:db8:{number:x}::/48" for number in range(1_000)]
     key = machine.create_key(policy=document([deny(Condition={"IpAddress": {"aws:SourceIp": ranges}})], "*")).key_id
     upgrade(machine)
     assert listed(machine) == {f"key/{key}"}
