@@ -48,6 +48,7 @@ http {{
 REPLICAS = """
 variable "router" {}
 variable "away" {}
+variable "existing" {}
 
 provider "aws" {
   alias                   = "away"
@@ -71,6 +72,11 @@ resource "aws_kms_replica_key" "replica" {
   primary_key_arn = aws_kms_key.primary.arn
   description     = "replica"
   tags            = { site = "away" }
+}
+
+resource "aws_kms_replica_key" "of_existing" {
+  provider        = aws.away
+  primary_key_arn = var.existing
 }
 
 resource "aws_kms_external_key" "primary" {
@@ -105,22 +111,36 @@ def is_listening(port):
         return probe.connect_ex(("127.0.0.1", port)) == 0
 
 
+def key_like_a_managed_one(kms):
+    """Its id has an 8 where a UUID has its version. The provider rejects a replica that is reported as AWS managed."""
+    while True:
+        key = kms.create_key(MultiRegion=True)["KeyMetadata"]
+        if key["KeyId"][14] == "8":
+            return key["Arn"]
+
+
 def test_opentofu_applies_and_destroys_replicas(tmp_path):
     with workstation(tmp_path, "tofu", "nginx", options=TWO_REGIONS) as shell:
         port, (home_url, away_url) = free_port(), (shell.region.nodes(name)[0].aws for name in (REGION, AWAY))
         shell.save({"nginx.conf": ROUTER.format(port=port, away=AWAY, away_url=away_url, home_url=home_url)})
         with shell.start('nginx -e stderr -p "$PWD" -c nginx.conf'):
             wait_for(lambda: is_listening(port))
+            existing = key_like_a_managed_one(shell.boto3("kms"))
             workspace = Workspace(
-                shell, "replicas", {"main.tf": REPLICAS}, router=f"http://127.0.0.1:{port}", away=AWAY
+                shell,
+                "replicas",
+                {"main.tf": REPLICAS},
+                router=f"http://127.0.0.1:{port}",
+                away=AWAY,
+                existing=existing,
             )
-            assert "Resources: 4 added" in workspace.apply()
+            assert "Resources: 5 added" in workspace.apply()
             state = workspace.state()
             for kind in ("aws_kms_replica_key", "aws_kms_replica_external_key"):
                 key_id = state[f"{kind}.replica"]["key_id"]
                 script = f"echo -n {kind} | keycluster encrypt --key {key_id} | keycluster decrypt --region {AWAY}"
                 assert shell.run(script).endswith(kind)
-            assert "Resources: 4 destroyed" in workspace.destroy()
+            assert "Resources: 5 destroyed" in workspace.destroy()
 
 
 def test_aws_cli_rotates_imported_material(tmp_path):

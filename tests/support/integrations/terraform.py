@@ -16,6 +16,7 @@ def install_provider(shell):
     shell.save({"home/.tofurc": f"provider_installation {{\ndev_overrides {{\n{overrides}\n}}\n}}\n"})
     # With the default of 25 attempts, an internal error would show as a timeout, without its message.
     shell.variables |= {"TF_CLI_ARGS": "-no-color", "TF_INPUT": "0", "AWS_MAX_ATTEMPTS": "5"}
+    shell.variables["GOGC"] = "400"  # Each start of the provider allocates its whole schema.
 
 
 class Workspace:
