@@ -25,9 +25,12 @@ from keycluster.cluster.policies.budget import (
 from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE, ConditionKey, Source, ValueType, fold
 from keycluster.cluster.policies.operators import OPERATORS, Operator, parse_date
 from keycluster.cluster.policies.patterns import (
+    TOKEN_STEPS,
     FindKey,
+    Glob,
     Matcher,
     Template,
+    Token,
     ValueOf,
     Variable,
     has_variables,
@@ -53,6 +56,10 @@ IF_EXISTS: Final = "IfExists"
 SEARCHES_MAX: Final = 100
 """The most scans of multi-valued keys that a policy may cause: one per pattern, and one per condition without patterns.
 The limit matters because an encryption context can have 1,600 names."""
+
+_TAG_KEYS: Final = frozenset({"aws:TagKeys", "sts:TransitiveTagKeys"})
+"""The keys whose values are tag keys. Policies read the tag `TEAM` as `team`, so a test that forbids one spelling must
+forbid all, and a test that allows a tag's value must hold for each of its spellings in a request."""
 
 _LOOSE: Final = {"kms:EncryptionContext": "encryption context", "aws:RequestTag": "tag"}
 """The keys for which AWS KMS rejects `ForAllValues`, and the words that its error message uses for them."""
@@ -88,13 +95,23 @@ class Operands(Struct, frozen=True, gc=False):
 
     @classmethod
     def compile(
-        cls, operator: Operator, templates: Sequence[Template], meter: Meter, *, with_variables: bool
+        cls,
+        operator: Operator,
+        templates: Sequence[Template],
+        meter: Meter,
+        *,
+        with_variables: bool,
+        ignore_case: bool = False,
     ) -> "Operands":
-        """Raises ValueError for a string that isn't of the operator's type."""
-        if not with_variables:
-            return cls(operator, operator.compare(templates, meter), ())
-        fixed = [template for template in templates if not has_variables(template)]
-        return cls(operator, operator.compare(fixed, meter), tuple(filter(has_variables, templates)))
+        """Raises ValueError for a string that isn't of the operator's type. `ignore_case` spares variables."""
+        fixed, variable = templates, tuple(filter(has_variables, templates)) if with_variables else ()
+        if variable:
+            fixed = [template for template in templates if not has_variables(template)]
+        if not ignore_case:
+            return cls(operator, operator.compare(fixed, meter), variable)
+        meter.spend(TOKEN_STEPS * len(fixed))
+        folded = [tuple(map(_folded, template)) for template in fixed]
+        return cls(operator, operator.compare(folded, meter).of_folded(), variable)
 
     def matcher(self, question: AccessRequest, meter: Meter) -> Matcher:
         if not self.variable:
@@ -116,6 +133,12 @@ class Operands(Struct, frozen=True, gc=False):
         return self.fixed.either(self.operator.compare([one for one in resolved if one is not None], meter))
 
 
+def _folded(token: Token) -> Token:
+    if isinstance(token, Glob):
+        return Glob(fold(token.text))
+    return fold(token) if isinstance(token, str) else token
+
+
 def _ordinary_value(variable: Variable) -> str:
     return "x" * max(ORDINARY_CHARACTERS, len(variable.default or ""))
 
@@ -127,6 +150,8 @@ class _Comparison(Struct, frozen=True, gc=False):
     quantifier: str
     if_exists: bool
     steps_per_value: int
+    needs_all: bool
+    """Whether all values must match, if a key without a quantifier has several."""
 
     def holds(self, question: AccessRequest, meter: Meter) -> bool:
         values, operands = self.key.values(question, self.part), self.operands
@@ -142,7 +167,7 @@ class _Comparison(Struct, frozen=True, gc=False):
             return negated not in outcomes
         if self.quantifier == ANY:
             return (not negated) in outcomes
-        return any(outcomes) != negated
+        return (all(outcomes) if self.needs_all else any(outcomes)) != negated
 
 
 class _Absence(Struct, frozen=True, gc=False):
@@ -273,13 +298,18 @@ class ConditionReader:
         if key.name == _VALID_TO.name and ValueType.DATE not in operator.types and keys.version >= EXTENDED_SINCE:
             key = _VALID_TO
         self._check(key, operator, quantifier, values=len(values))
-        operands = self._operands(operator, list(dict.fromkeys(values)), keys)
+        forbids, guards_tags = keys.is_allow == operator.is_negated, not self._reading.is_legacy
+        ignore_case = guards_tags and forbids and key.name in _TAG_KEYS and "String" in written
+        needs_all = guards_tags and not forbids and key.name == "aws:RequestTag"
+        operands = self._operands(operator, list(dict.fromkeys(values)), keys, ignore_case=ignore_case)
         per_value = VALUE_STEPS + (operator.parse_steps if key.type is ValueType.STRING else 0)
         characters = count * ORDINARY_LIST_CHARACTERS if key.is_multi_valued else ORDINARY_CHARACTERS
         steps = count * per_value + operands.ordinary_steps(count, characters, self._reading)
-        return _Comparison(key, part, operands, quantifier, if_exists, per_value), steps
+        return _Comparison(key, part, operands, quantifier, if_exists, per_value, needs_all), steps
 
-    def _operands(self, operator: Operator, values: Sequence[str], keys: StatementKeys) -> Operands:
+    def _operands(
+        self, operator: Operator, values: Sequence[str], keys: StatementKeys, *, ignore_case: bool
+    ) -> Operands:
         text = "".join(values)
         steps = len(values) * operator.read_steps + text.count(":") * operator.read_colon_steps
         self._reading.spend(steps + legacy_steps([text], self._reading))
@@ -292,7 +322,9 @@ class ConditionReader:
         if operator.check is not None:
             for template in templates:
                 operator.check(template)
-        return Operands.compile(operator, templates, self._reading, with_variables=find_variable is not None)
+        return Operands.compile(
+            operator, templates, self._reading, with_variables=find_variable is not None, ignore_case=ignore_case
+        )
 
     def _check(self, key: ConditionKey, operator: Operator, quantifier: str, *, values: int) -> None:
         """Raises IneffectiveCondition if the operator would never match this key, match too much, or be too slow."""

@@ -40,6 +40,7 @@ POSITION_STEPS: Final = 100
 TOKEN_STEPS: Final = 1_500
 SUBSTITUTED_CHARACTER_STEPS: Final = 2
 """The cost per character of substituting a string's variables, in addition to `TOKEN_STEPS` per token."""
+FOLDED_CHARACTER_STEPS: Final = 5
 SPLIT_STEPS: Final = 700
 PARTS_STEPS: Final = 500
 """The cost of comparing the literal parts of one pattern in `matches_parts`."""
@@ -104,6 +105,15 @@ class Matcher(Struct, frozen=True, gc=False):
             lambda value: first(value) or second(value),
             self.steps + other.steps,
             self.steps_per_character + other.steps_per_character,
+        )
+
+    def of_folded(self) -> "Matcher":
+        """Returns a matcher that converts a value's ASCII letters to lower case first."""
+        predicate = self._predicate
+        return Matcher(
+            lambda value: predicate(value.encode(errors="replace").lower().decode()),  # Faster than `fold`.
+            self.steps + SPLIT_STEPS,
+            self.steps_per_character + FOLDED_CHARACTER_STEPS,
         )
 
     def cost(self, values: int, characters: int) -> int:

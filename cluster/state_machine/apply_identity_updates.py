@@ -1,11 +1,7 @@
 """Applies the commands that change the name, path, description, session limit or tags of a user or role."""
 
-from collections.abc import Callable
-
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.request_context import EFFECTS_SINCE, Values
-from keycluster.cluster.policies import fold
 from keycluster.cluster.schema import iam_commands as commands
 from keycluster.cluster.schema.identities import (
     BY_ID_SINCE,
@@ -13,12 +9,11 @@ from keycluster.cluster.schema.identities import (
     SESSION_SECONDS_MAX,
     RoleRecord,
     UserRecord,
-    load_role,
     load_user,
     user_arn,
 )
 from keycluster.cluster.schema.limits import check_length, check_range
-from keycluster.cluster.schema.records import StateReader, Table, access_key_row, load_access_key, store
+from keycluster.cluster.schema.records import Table, access_key_row, load_access_key, store
 from keycluster.cluster.state_machine.apply_identities import (
     DESCRIPTION_CHARACTERS_MAX,
     check_name,
@@ -32,7 +27,6 @@ from keycluster.cluster.state_machine.iam_tags import with_tags, without_tags
 from keycluster.cluster.state_machine.iam_targets import identity_values, request_tag_values, tag_key_values
 from keycluster.cluster.state_machine.policy_holders import put_holder
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Transition
-from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import iam
 from keycluster.cluster.wire.errors import EntityAlreadyExistsException, KMSInternalException
 
@@ -99,49 +93,26 @@ def _described(role: RoleRecord, description: str) -> RoleRecord:
 
 
 def tag_user(transition: Transition, body: commands.TagUser) -> iam.TagUserResponse:
-    values = _with_stored_keys(transition, load_user, body.user, request_tag_values(body.tags))
-    user = targets_of(transition, body.operation).user(body.user, values)
+    user = targets_of(transition, body.operation).user(body.user, request_tag_values(body.tags))
     put_holder(transition.state, replace(user, tags=with_tags(user.tags, body.tags, ignore_case=True)), replacing=user)
     return iam.TagUserResponse()
 
 
 def tag_role(transition: Transition, body: commands.TagRole) -> iam.TagRoleResponse:
-    values = _with_stored_keys(transition, load_role, body.role, request_tag_values(body.tags))
-    role = targets_of(transition, body.operation).role(body.role, values)
+    role = targets_of(transition, body.operation).role(body.role, request_tag_values(body.tags))
     put_holder(transition.state, replace(role, tags=with_tags(role.tags, body.tags, ignore_case=True)), replacing=role)
     return iam.TagRoleResponse()
 
 
 def untag_user(transition: Transition, body: commands.UntagUser) -> iam.UntagUserResponse:
-    values = _with_stored_keys(transition, load_user, body.user, tag_key_values(body.tag_keys))
-    user = targets_of(transition, body.operation).user(body.user, values)
+    user = targets_of(transition, body.operation).user(body.user, tag_key_values(body.tag_keys))
     left = without_tags(user.tags, body.tag_keys, ignore_case=True)
     put_holder(transition.state, replace(user, tags=left), replacing=user)
     return iam.UntagUserResponse()
 
 
 def untag_role(transition: Transition, body: commands.UntagRole) -> iam.UntagRoleResponse:
-    values = _with_stored_keys(transition, load_role, body.role, tag_key_values(body.tag_keys))
-    role = targets_of(transition, body.operation).role(body.role, values)
+    role = targets_of(transition, body.operation).role(body.role, tag_key_values(body.tag_keys))
     left = without_tags(role.tags, body.tag_keys, ignore_case=True)
     put_holder(transition.state, replace(role, tags=left), replacing=role)
     return iam.UntagRoleResponse()
-
-
-def _with_stored_keys(
-    transition: Transition,
-    load: Callable[[StateReader, AccountId, str], UserRecord | RoleRecord | None],
-    name: str,
-    values: Values,
-) -> Values:
-    """Adds the stored spelling of each replaced or removed tag to `aws:TagKeys`.
-
-    Tag keys ignore case and conditions don't, so removing `TEAM` would otherwise evade a Deny that protects `team`.
-    """
-    owner = load(transition.state, transition.caller.account, name)
-    if owner is None or transition.version < EFFECTS_SINCE:
-        return values
-    given = values["aws:TagKeys", ""]
-    folded = set(map(fold, given))
-    affected = (key for key, _ in owner.tags if fold(key) in folded)
-    return {**values, **tag_key_values(dict.fromkeys((*given, *affected)))}

@@ -298,14 +298,39 @@ def test_an_inherited_tag_is_authorised_and_recorded_like_a_requested_one(accoun
         assert record["requestParameters"]["incomingTransitiveTags"] == {key: "red"}
 
 
-@pytest.mark.parametrize("noun", ["User", "Role"])
-def test_a_protected_tag_cannot_be_changed_under_another_spelling(account, node, noun):
-    named = {f"{noun}Name": account.user()[0] if noun == "User" else account.role(allow("*")).rpartition("/")[2]}
-    account.ask(f"iam:Tag{noun}", **named, Tags=tags(team="red"))
-    _, user = account.user(allow("*"), deny("*", Condition={"ForAnyValue:StringEquals": {"aws:TagKeys": "team"}}))
-    for key, code in (("TEAM", DENIED), ("other", "")):
-        assert node.call(user, f"iam:Tag{noun}", **named, Tags=tags(**{key: "blue"})).code == code
-        assert node.call(user, f"iam:Untag{noun}", **named, TagKeys=[key]).code == code
+@pytest.mark.parametrize(
+    "statements",
+    [
+        [allow("*"), deny("*", Condition={"ForAnyValue:StringEquals": {"aws:TagKeys": "Team"}})],
+        [allow("*", Condition={"ForAllValues:StringNotLike": {"aws:TagKeys": "Te*"}})],
+        [allow("*", Condition={"ForAllValues:StringEquals": {"aws:TagKeys": "Other"}})],
+    ],
+)
+def test_a_forbidden_tag_cannot_be_changed_under_another_spelling(account, node, statements):
+    role, (name, user) = account.role(allow("*")), account.user(*statements)
+    for key, code in (("Team", DENIED), ("tEAM", DENIED), ("Other", "")):
+        calls = (
+            node.call(user, "iam:TagUser", UserName=name, Tags=tags(**{key: "blue"})),
+            node.call(user, "iam:UntagUser", UserName=name, TagKeys=[key]),
+            node.call(user, "TagResource", KeyId=account.key, Tags=[{"TagKey": key, "TagValue": "blue"}]),
+            account.assuming(role, user, Tags=tags(**{key: "blue"})),
+        )
+        assert {call.code for call in calls} == {code}
+
+
+@pytest.mark.parametrize(
+    "statements",
+    [
+        [allow("*", Condition={"StringEquals": {"aws:RequestTag/team": "red"}})],
+        [allow("*"), deny("*", Condition={"StringNotEquals": {"aws:RequestTag/team": "red"}})],
+        [allow("*"), deny("*", Condition={"StringEquals": {"aws:RequestTag/team": "blue"}})],
+    ],
+)
+def test_a_second_spelling_does_not_bring_in_a_forbidden_value(account, node, statements):
+    _, user = account.user(*statements)
+    for value, code in (("blue", DENIED), ("red", "")):
+        both = [{"TagKey": "team", "TagValue": "red"}, {"TagKey": "TEAM", "TagValue": value}]
+        assert node.call(user, "CreateKey", Tags=both).code == code
 
 
 @pytest.mark.parametrize(("team", "code"), [("red", DENIED), ("blue", "")])
