@@ -1,9 +1,10 @@
 """The command that repeats a revocation after a restore, with tag 210."""
 
 from enum import StrEnum
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.versions import Since
 
 SINCE: Final = 3
 
@@ -80,3 +81,4 @@ class ReplayRevocation(Body, frozen=True, tag=210):
     event_id: str  # The event id of the audit record that is replayed.
     narrowed: str = ""  # The policy to store, as the proposer computed it from `value`. Empty deletes it.
     replaces: bytes = b""  # SHA-256 of the policy that the proposer narrowed.
+    rebinds: Annotated[bool, Since(4)] = False  # Even an unchanged text is stored, if its ARNs mean others now.

@@ -8,6 +8,7 @@ enable a key, add a grant, an access key or an identity, or widen a policy.
 effect, or whose target isn't in the backup, changes nothing.
 """
 
+from base64 import b32encode
 from collections.abc import Callable
 from dataclasses import dataclass
 from functools import partial
@@ -26,6 +27,7 @@ from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.aws_policies import ALLOWS_NOTHING
 from keycluster.cluster.schema.grants import load_grant
 from keycluster.cluster.schema.identities import (
+    BY_ID_SINCE,
     POLICIES_BYTES_MAX,
     IdentityKind,
     PolicyRecord,
@@ -57,6 +59,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.schema.replay_commands import NOUNS, ROTATED_TO, ReplayRevocation, Revocation
 from keycluster.cluster.schema.rotation import Renewal, change_rotation, load_rotation
+from keycluster.cluster.schema.services import is_aws_linked_role
 from keycluster.cluster.state_machine import apply_grants, apply_identities, apply_imports, replay_issuers
 from keycluster.cluster.state_machine.apply_links import put_link
 from keycluster.cluster.state_machine.apply_managed_policies import put_version
@@ -301,7 +304,7 @@ class _Replay:
     def narrow_policy(self) -> Change | None:
         stored, managed = self.stored_policy(), self._managed_policy
         text = self.body.narrowed or ("" if managed is None else ALLOWS_NOTHING)
-        if stored is None or stored.text == text:
+        if stored is None or (stored.text == text and not self._binds_others(stored)):
             return None
         if sha256(stored.text.encode()).digest() != self.body.replaces:
             raise DependencyTimeoutException(PROPOSER_BEHIND)
@@ -323,6 +326,14 @@ class _Replay:
             owner = replace(owner, policies=self._policies_of(owner))
         return None if owner is None else Change(stored.resource, partial(_put_identity, owner))
 
+    def _binds_others(self, stored: StoredPolicy) -> bool:
+        """Whether storing the same text again would make it apply to a user or role that it doesn't apply to now."""
+        if not self.body.rebinds:
+            return False
+        bound = dict(stored.unique_ids)
+        names = read_policy(stored.text, POLICY_KINDS[self.body.kind], self._budget.for_stored_policy()).names
+        return any(current_unique_id(self.state, named) not in (None, bound.get(named.arn)) for named in names)
+
     @property
     def _budget(self) -> Budget:
         return Budget(self.region.version)
@@ -343,9 +354,16 @@ class _Replay:
         return tuple(sorted(policies, key=lambda policy: policy.name))
 
     def _unique_ids(self, document: Document) -> tuple[tuple[str, str], ...]:
-        """Resolves the policy's principals, except those created after the backup, whose names then match nobody."""
-        found = ((named.arn, current_unique_id(self.state, named)) for named in document.names)
+        """Resolves the policy's principals. Those created after the backup match nobody."""
+        found = ((named.arn, current_unique_id(self.state, named) or self._lost_id(named)) for named in document.names)
         return tuple((arn, unique_id) for arn, unique_id in found if unique_id is not None)
+
+    def _lost_id(self, named: NamedIdentity) -> str | None:
+        """Returns an id that nobody has, so that the principal is shown as deleted and not as a later namesake."""
+        if self.region.version < BY_ID_SINCE or is_aws_linked_role(self.state, named):
+            return None
+        kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
+        return kind.value + b32encode(sha256(named.arn.encode()).digest()).decode()[:17]
 
     # Users, roles and access keys.
 

@@ -36,6 +36,8 @@ _EXCLUSIVE: Final = (
 narrows access further."""
 _DEPENDENT: Final = (Revocation.COPY_GROUP_DENIALS, Revocation.DELETE_POLICY)
 """Revocations whose effect depends on what other revocations have changed."""
+_WITH_PRINCIPALS: Final = (Revocation.NARROW_KEY_POLICY, Revocation.NARROW_TRUST_POLICY)
+"""These depend on earlier phases too: a rename or deletion changes whom a policy's ARNs stand for."""
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 
 
@@ -168,7 +170,7 @@ def _link_tasks(writes: Sequence[Write]) -> None:
     of_groups: dict[tuple[str, str], list[Task]] = {}
     for turn, task in enumerate(tasks, start=1):
         step = task.step
-        task.is_dependent = step.kind in _DEPENDENT and task.status is Status.TO_REPLAY
+        task.is_dependent = step.kind in (*_DEPENDENT, *_WITH_PRINCIPALS) and task.status is Status.TO_REPLAY
         task.turn = turn if step.kind is Revocation.RENAME_USER else 0
         if step.kind in (Revocation.COPY_POLICY_DENIALS, Revocation.SET_BOUNDARY) and step.name in documents:
             task.step = step._replace(value=documents[step.name])

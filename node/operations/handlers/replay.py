@@ -14,6 +14,7 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.principal_names import current_arn, with_renamed_principals
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING
+from keycluster.cluster.schema.identities import BY_ID_SINCE
 from keycluster.cluster.schema.records import RegionRecord, StateReader
 from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
 from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, StoredPolicy, stored_policy
@@ -57,9 +58,10 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
     narrowed = await trio.to_thread.run_sync(
         partial(narrow, restored, body.value or NO_POLICY, deleted=deleted), abandon_on_cancel=True
     )
-    if narrowed == restored:  # Storing it would bind its principals by name again.
-        narrowed = stored.text
-    return replace(body, narrowed=narrowed, replaces=sha256(stored.text.encode()).digest())
+    body = replace(body, replaces=sha256(stored.text.encode()).digest())
+    if narrowed == restored:  # Nothing is revoked, so the principals keep their unique ids.
+        return replace(body, narrowed=stored.text)
+    return replace(body, narrowed=narrowed, rebinds=bool(stored.unique_ids) and region.version >= BY_ID_SINCE)
 
 
 def _with_current_principals(view: StateReader, stored: StoredPolicy, kind: PolicyKind) -> tuple[str, set[str]]:

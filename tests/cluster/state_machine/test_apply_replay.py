@@ -22,7 +22,7 @@ from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.iam_machine import IamMachine
 from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import caller_of, new_access_key
-from tests.support.policy_region import allow, policy
+from tests.support.policy_region import allow, deny, policy
 from tests.support.replay_steps import changes, restore, revocation
 
 OPERATOR, NEW_ROOT = "AKIANEWOPERATOR00000", "AKIANEWROOT000000000"
@@ -165,3 +165,21 @@ async def test_narrowing_gives_a_deleted_users_statement_to_nobody_who_took_its_
     key = machine.key(key.key_id)
     statements = json.loads(shown_policy(machine.state, key.policy, key.policy_names))["Statement"]
     assert re.findall(r"kms:(\w+)", str([one for one in statements if ann in str(one)])) == left
+
+
+async def test_a_deny_reaches_a_recreated_user_and_shows_a_lost_one_as_deleted():
+    async def replays() -> bool:
+        body = revocation(Revocation.NARROW_KEY_POLICY, key_id, value=later)
+        return changes(machine, await with_narrowed_policy(body, machine.state, machine.region))
+
+    def names_ann() -> bool:
+        return ann in shown_policy(machine.state, machine.key(key_id).policy, machine.key(key_id).policy_names)
+
+    machine, ann = IdentityMachine(), f"arn:aws:iam::{ACCOUNT}:user/ann"
+    key_id, later = machine.create_key().key_id, policy(allow("kms:*", ACCOUNT), deny("kms:Decrypt", ann))
+    restore(machine)
+    assert [await replays(), await replays()] == [True, False]
+    machine.create_user("ann")
+    assert not names_ann()
+    assert [await replays(), await replays()] == [True, False]
+    assert machine.key(key_id).policy_names == ((ann, machine.user("ann").unique_id),)
