@@ -36,6 +36,7 @@ from keycluster.cluster.schema.grants import (
     GrantRecord,
     KeyGrantsRecord,
     form_of,
+    grant_id_in,
     grant_row,
     grantee_grant_row,
     grantee_row,
@@ -70,6 +71,8 @@ from keycluster.cluster.wire.errors import (
 )
 
 GONE_PER_TICK: Final = 128  # Deleting this many grants takes a few milliseconds.
+SIMILAR_GRANTS_MAX: Final = 16
+"""The most grants of one grantee, operations and constraint that are searched for an id derived from a former ARN."""
 INDEX_BYTES: Final = BLOCK_BYTES
 """The bytes charged to the account's quota for one grant's index rows."""
 SOURCE_ARN_CHARACTERS_MAX: Final = 512  # This limit and the next two are AWS's.
@@ -258,6 +261,15 @@ def _named_id(transition: Transition, grant: GrantRecord) -> bytes:
     with_arns = named_grant_id(grant)
     if transition.version < BY_ID_SINCE or load_grant(transition.state, grant.key_id, with_arns) is not None:
         return with_arns
+    wanted, similar = _id_without_arns(grant), grantee_grant_row(grant)[:-GRANT_ID_BYTES]
+    for row, _ in transition.state.scan(Table.GRANTEE_GRANTS, prefix=similar, limit=SIMILAR_GRANTS_MAX):
+        older = load_grant(transition.state, grant.key_id, grant_id_in(row))
+        if older is not None and _id_without_arns(older) == wanted:
+            return older.grant_id
+    return wanted
+
+
+def _id_without_arns(grant: GrantRecord) -> bytes:
     retiring = grant.retiring and _without_arn(grant.retiring)
     return named_grant_id(replace(grant, grantee=_without_arn(grant.grantee), retiring=retiring))
 

@@ -22,7 +22,6 @@ from keycluster.cluster.schema import identity_commands as commands
 from keycluster.cluster.schema import sessions
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.identities import (
-    BY_ID_SINCE,
     HOUR_S,
     NAME_CHARACTERS_MAX,
     NAME_PATTERN,
@@ -42,7 +41,6 @@ from keycluster.cluster.schema.identities import (
     still_stands,
 )
 from keycluster.cluster.schema.limits import check_range, constraint_broken
-from keycluster.cluster.schema.managed_policies import policy_ids
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import (
     AccessKeyRecord,
@@ -295,8 +293,6 @@ def _begin_session(
         web_identity=shown,
         origin=_origin(transition, role, shown),
     )
-    if terms is not None and transition.version >= BY_ID_SINCE:
-        terms = structs.replace(terms, policy_ids=policy_ids(transition.state, role.account, terms.policy_arns))
     _store_session(transition, begun, role, terms)
     return begun
 

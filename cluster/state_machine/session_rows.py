@@ -10,11 +10,13 @@ from msgspec.structs import replace
 
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.identities import (
+    BY_ID_SINCE,
     load_identity,
     load_identity_counts,
     parse_session_end_row,
     session_end_row,
 )
+from keycluster.cluster.schema.managed_policies import policy_ids
 from keycluster.cluster.schema.records import (
     EMPTY_ROW,
     ONLY_ROW,
@@ -43,6 +45,7 @@ from keycluster.cluster.schema.sessions import (
     is_role_session,
     is_session_token,
     load_migration,
+    load_session_terms,
     parse_source_session_row,
     session_count_row,
     session_terms_row,
@@ -62,11 +65,18 @@ def add_session(transition: Transition, session: AccessKeyRecord, terms: Session
     state = transition.state
     store(state, Table.ACCESS_KEYS, access_key_row(session.access_key_id), session)
     if terms is not None:
-        store(state, Table.SESSION_TERMS, session_terms_row(session.account, session.access_key_id), terms)
+        _store_terms(transition, session, terms)
     state.put(Table.SESSION_ENDS, session_end_row(session.expires, session.access_key_id), EMPTY_ROW)
     _count_in_account(state, session, 1)
     _add_to_indexes(state, session)
     _index_token(transition, session)
+
+
+def _store_terms(transition: Transition, session: AccessKeyRecord, terms: SessionTermsRecord) -> None:
+    """Binds the session to the managed policies that have its ARNs now, unless it is bound already."""
+    if transition.version >= BY_ID_SINCE and not terms.policy_ids:
+        terms = replace(terms, policy_ids=policy_ids(transition.state, session.account, terms.policy_arns))
+    store(transition.state, Table.SESSION_TERMS, session_terms_row(session.account, session.access_key_id), terms)
 
 
 def drop_session(transition: Transition, session: AccessKeyRecord) -> None:
@@ -138,6 +148,8 @@ def _migrate(transition: Transition, migration: SessionMigrationRecord) -> None:
         session = _session(state, parse_session_end_row(row)[1])
         if session.origin is not None:
             _index_token(transition, session)
+            if transition.version >= BY_ID_SINCE and (terms := load_session_terms(state, session)) is not None:
+                _store_terms(transition, session, terms)
             continue
         if load_identity(state, session.identity) is None:
             drop_session(transition, session)

@@ -18,6 +18,7 @@ from keycluster.cluster.schema.commands import Caller, CommandBody
 from keycluster.cluster.schema.identity_commands import PutRolePolicy, PutUserPolicy
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
 from keycluster.cluster.types import AccountId
+from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
 from keycluster.cluster.wire.operations import CreateKeyRequest, Shape
 from keycluster.node.operations.registry import response_type
@@ -46,8 +47,8 @@ def policy(*statements: dict[str, Any]) -> str:
 
 
 class PolicyRegion(ApplyingContext):
-    def __init__(self) -> None:
-        self.identities = IdentityMachine()
+    def __init__(self, version: int = KNOWN.newest) -> None:
+        self.identities = IdentityMachine(version=version)
         super().__init__(self.identities)
         self.root = self.machine.caller
         self.other_root = self.machine.other

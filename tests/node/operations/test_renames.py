@@ -9,8 +9,10 @@ from typing import Any
 import msgspec
 import pytest
 
-from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.raft.messages import EntryKind, encode_version
+from keycluster.cluster.schema.commands import Caller, Tick
 from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import EntityAlreadyExistsException, MalformedPolicyDocumentException
 from keycluster.node.operations.registry import request_type
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
@@ -46,8 +48,8 @@ class Identity:
 class History:
     """Changes a region and its model in step. Each way to give access has its own key, or the role `target`."""
 
-    def __init__(self, seed: int) -> None:
-        self.draw, self.region = random.Random(seed), PolicyRegion()
+    def __init__(self, seed: int, version: int = KNOWN.newest) -> None:
+        self.draw, self.region = random.Random(seed), PolicyRegion(version)
         self.roots = {ACCOUNT: self.region.root, OTHER_ACCOUNT: self.region.other_root}
         self.brokers = {one: self.region.user("broker", allow("sts:*"), account=one) for one in self.roots}
         by_pattern = allow("kms:Encrypt", "*", Condition={"ArnLike": {"aws:PrincipalArn": PATTERN}})
@@ -212,3 +214,22 @@ def test_permissions_and_shown_names_follow_unique_ids(seed: int, check) -> None
     for _ in range(60):
         history.step()
         check(history)
+
+
+@pytest.mark.parametrize("seed", range(3))
+def test_rows_from_version_3_follow_unique_ids_too(seed: int) -> None:
+    history = History(seed, version=3)
+    history.replace_policy()
+    while len(history.alive) < 4:
+        with suppress(EntityAlreadyExistsException):
+            history.create()
+            history.grant(history.alive[-1])
+            history.name_in_policies(history.alive[-1])
+    history.region.machine.apply_payload(encode_version(KNOWN.newest), EntryKind.VERSION)
+    history.region.change(Tick(), caller=history.region.machine.region_speaks)
+    for _ in range(30):
+        history.step()
+        for one in history.alive:
+            history.grant(one)
+        history.check_permissions()
+    history.check_names()
