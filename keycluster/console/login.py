@@ -164,6 +164,8 @@ class Login:
         return await self._start_session(request, _continue_to("/"), self._region(query), credentials)
 
     async def _to_provider(self, oidc: OidcClient, request: Request, query: Fields) -> Response:
+        if request.headers.get("sec-fetch-site") in ("cross-site", "same-site"):
+            return self._form(request, query)  # Another site could repeat a failing login until the limit is reached.
         roles = self._settings.oidc.roles if self._settings.oidc else ()
         role, region = query.choice("role", roles, roles[0]), self._region(query).name
         next_path = local_path(query.text("next"))

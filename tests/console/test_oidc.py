@@ -90,8 +90,13 @@ def test_requests_that_another_site_can_cause_lock_no_login(sso):
     assert sso.log_in(sso.operator.root).get("/").path == "/"
 
 
+@pytest.mark.parametrize(("site", "starts"), [("cross-site", False), ("same-site", False), ("same-origin", True)])
+def test_only_the_console_itself_sends_a_browser_to_the_provider(sso, site, starts):
+    response = sso.browser().http.get("/login/oidc", headers={"Sec-Fetch-Site": site}, follow_redirects=False)
+    assert response.status_code == (303 if starts else 200)
+
+
 def test_refused_tokens_are_limited_and_do_not_lock_access_keys(sso, provider, monkeypatch):
-    """Another site can send a browser through the provider again and again."""
     monkeypatch.setattr(provider, "claims", {"sub": "bob"})
     monkeypatch.setattr("keycluster.console.login_limit.FAILURES_MAX", 2)
     assert [sso.browser().get("/login/oidc").status for _ in range(3)][-1] == 429

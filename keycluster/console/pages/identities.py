@@ -1,5 +1,6 @@
 """Users, groups and roles: their lists and pages, creating and deleting them, and group membership."""
 
+import re
 from typing import Any, Final
 
 from starlette.responses import Response
@@ -89,6 +90,7 @@ async def show(page: Page) -> Response:
 
 def _trust_problem(text: str) -> str:
     """Returns the reason why a stored trust policy would now be rejected, or "" if there is none."""
+    text = re.sub(r'"(AIDA|AROA)[A-Z2-7]{17}"', '"000000000000"', text)  # Deleted principals, which don't parse.
     try:
         return trust_problem(read_policy(text, PolicyKind.TRUST, SERVING.for_stored_policy()))
     except LimitExceededException as error:
