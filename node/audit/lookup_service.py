@@ -101,6 +101,8 @@ class _Report:
     size: int = _ENTRY_BYTES
     computed_at: float | None = None
     failure: Failed | None = None
+    yields_until: float = -math.inf
+    """It isn't refreshed before this time, because a caller is polling for a report of other days."""
     running: trio.Event | None = None
     """Set when the computation ends. None if there is none."""
     progress: Progress = field(default_factory=lambda: Progress(0, 0))
@@ -202,7 +204,11 @@ class TrailLookup:
         name, days = (question.account, type(question)), _days_of(question)
         report = self._reports[name] = self._reports.pop(name, _Report(days))
         may_refresh = isinstance(question, Verify) or question.may_refresh
-        if may_refresh and report.running is None and trio.current_time() >= self._paused_until.get(name, -math.inf):
+        now = trio.current_time()
+        if report.days != days:
+            report.yields_until = now + FRESH_S_MIN
+        starts_at = max(self._paused_until.get(name, now), report.yields_until if report.days == days else now)
+        if may_refresh and report.running is None and now >= starts_at:
             if sum(other.running is not None for other in self._reports.values()) >= REPORTS_WAITING_MAX:
                 raise ThrottlingException("Too many audit reports are waiting at this node.")
             if report.days != days:

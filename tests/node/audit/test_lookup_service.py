@@ -124,3 +124,13 @@ async def test_neither_other_days_nor_eviction_shortens_the_pause(autojump_clock
         assert helpers.accounts == ["a", "b"]
         await trio.sleep(FRESH_S_MIN)
         assert (await status("a", 2)).computed_at == 2
+
+
+async def test_callers_that_poll_for_different_days_take_turns(autojump_clock):
+    seen = set()
+    async with running() as (_, ask):
+        for days in 15 * (1, 7):
+            response = await ask(messages.Verify("a", float(days), days, None, None))
+            seen.add(msgspec.msgpack.decode(response, type=ReportParts).status.computed_at)
+            await trio.sleep(days // 7)
+    assert seen == {None, 1, 7}
