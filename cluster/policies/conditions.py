@@ -23,7 +23,7 @@ from keycluster.cluster.policies.budget import (
     Meter,
 )
 from keycluster.cluster.policies.condition_keys import EXTENDED_SINCE, ConditionKey, Source, ValueType, fold
-from keycluster.cluster.policies.operators import OPERATORS, Operator, parse_date
+from keycluster.cluster.policies.operators import FOLD_STEPS, OPERATORS, Operator, parse_date
 from keycluster.cluster.policies.patterns import (
     TOKEN_STEPS,
     FindKey,
@@ -150,6 +150,7 @@ class _Comparison(Struct, frozen=True, gc=False):
     quantifier: str
     if_exists: bool
     steps_per_value: int
+    ignores_case: bool
     needs_all: bool
     """Whether all values must match, if a key without a quantifier has several."""
 
@@ -159,6 +160,8 @@ class _Comparison(Struct, frozen=True, gc=False):
         meter.spend(TEST_STEPS + self.steps_per_value * len(values))
         if not (any(values) if self.quantifier else values):
             return self.if_exists or (self.quantifier == ALL if self.quantifier else negated)
+        if self.ignores_case:
+            meter.spend(FOLD_STEPS * sum(len(value) for value in values if not value.isascii()))
         matcher = operands.matcher(question, meter)
         if len(values) == 1:
             return matcher.matches(values[0], meter) != negated
@@ -305,7 +308,7 @@ class ConditionReader:
         per_value = VALUE_STEPS + (operator.parse_steps if key.type is ValueType.STRING else 0)
         characters = count * ORDINARY_LIST_CHARACTERS if key.is_multi_valued else ORDINARY_CHARACTERS
         steps = count * per_value + operands.ordinary_steps(count, characters, self._reading)
-        return _Comparison(key, part, operands, quantifier, if_exists, per_value, needs_all), steps
+        return _Comparison(key, part, operands, quantifier, if_exists, per_value, ignore_case, needs_all), steps
 
     def _operands(
         self, operator: Operator, values: Sequence[str], keys: StatementKeys, *, ignore_case: bool

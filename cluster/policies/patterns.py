@@ -21,7 +21,7 @@ from msgspec import Struct
 
 from keycluster.cluster.policies.access_request import AccessRequest
 from keycluster.cluster.policies.budget import Meter
-from keycluster.cluster.policies.condition_keys import ConditionKey
+from keycluster.cluster.policies.condition_keys import ConditionKey, fold
 
 Match = Callable[[str], bool]
 FindKey = Callable[[str, bool], tuple[ConditionKey, str]]
@@ -40,7 +40,6 @@ POSITION_STEPS: Final = 100
 TOKEN_STEPS: Final = 1_500
 SUBSTITUTED_CHARACTER_STEPS: Final = 2
 """The cost per character of substituting a string's variables, in addition to `TOKEN_STEPS` per token."""
-FOLDED_CHARACTER_STEPS: Final = 5
 SPLIT_STEPS: Final = 700
 PARTS_STEPS: Final = 500
 """The cost of comparing the literal parts of one pattern in `matches_parts`."""
@@ -108,13 +107,9 @@ class Matcher(Struct, frozen=True, gc=False):
         )
 
     def of_folded(self) -> "Matcher":
-        """Returns a matcher that converts a value's ASCII letters to lower case first."""
+        """Returns a matcher that folds a value's case first. Its cost is that for ASCII values."""
         predicate = self._predicate
-        return Matcher(
-            lambda value: predicate(value.encode(errors="replace").lower().decode()),  # Faster than `fold`.
-            self.steps + SPLIT_STEPS,
-            self.steps_per_character + FOLDED_CHARACTER_STEPS,
-        )
+        return Matcher(lambda value: predicate(fold(value)), self.steps + LOOKUP_STEPS, self.steps_per_character + 1)
 
     def cost(self, values: int, characters: int) -> int:
         """Returns the steps needed to match `values` values with a total length of `characters`."""

@@ -301,14 +301,14 @@ def test_an_inherited_tag_is_authorised_and_recorded_like_a_requested_one(accoun
 @pytest.mark.parametrize(
     "statements",
     [
-        [allow("*"), deny("*", Condition={"ForAnyValue:StringEquals": {"aws:TagKeys": "Team"}})],
-        [allow("*", Condition={"ForAllValues:StringNotLike": {"aws:TagKeys": "Te*"}})],
+        [allow("*"), deny("*", Condition={"ForAnyValue:StringEquals": {"aws:TagKeys": "Équipe"}})],
+        [allow("*", Condition={"ForAllValues:StringNotLike": {"aws:TagKeys": "Éq*"}})],
         [allow("*", Condition={"ForAllValues:StringEquals": {"aws:TagKeys": "Other"}})],
     ],
 )
 def test_a_forbidden_tag_cannot_be_changed_under_another_spelling(account, node, statements):
     role, (name, user) = account.role(allow("*")), account.user(*statements)
-    for key, code in (("Team", DENIED), ("tEAM", DENIED), ("Other", "")):
+    for key, code in (("Équipe", DENIED), ("éQUIPE", DENIED), ("Other", "")):
         calls = (
             node.call(user, "iam:TagUser", UserName=name, Tags=tags(**{key: "blue"})),
             node.call(user, "iam:UntagUser", UserName=name, TagKeys=[key]),
