@@ -134,12 +134,13 @@ def _needs_repair(question: AccessRequest, policy: Policy, meter: Meter) -> bool
     principal = question.principal
     if not principal.is_root or principal.account != question.account or meter.limit == UNLIMITED:
         return False
-    estimate = Meter(POLICY_STEPS_MAX, is_legacy=meter.is_legacy)
+    estimate = Meter(meter.limit, is_legacy=meter.is_legacy)
     try:
-        estimate.spend(sum(rule.steps for rules in policy.rules("kms:PutKeyPolicy", estimate) for rule in rules))
+        steps = sum(rule.steps for rules in policy.rules("kms:PutKeyPolicy", estimate) for rule in rules)
+        estimate.spend(steps)
     except OverBudget:
         return True
-    return False
+    return steps > POLICY_STEPS_MAX
 
 
 def _denial(

@@ -111,6 +111,17 @@ def test_only_its_accounts_root_can_replace_a_key_policy_whose_actions_exceed_th
     assert not listed(machine)
 
 
+def test_the_root_cannot_take_over_a_listed_key_that_its_administrator_can_still_manage():
+    machine = IamMachine(version=3)
+    admin = machine.traveller("admin")
+    text = document([deny(Action=[f"kms:*a?{number}*" for number in range(170)])], {"AWS": admin.principal})
+    key = machine.create_key(policy=text, bypasses_lockout_check=True).key_id
+    upgrade(machine)
+    assert listed(machine) == {f"key/{key}"}
+    assert machine.code(PutKeyPolicy(key, document([], ROOT))) == DENIED
+    machine.ok(PutKeyPolicy(key, document([], {"AWS": admin.principal})), caller=admin)
+
+
 def test_a_long_list_of_addresses_from_version_2_is_named_and_stays_in_effect():
     machine = IamMachine(version=2)
     ranges = [f"2001:db8:{number:x}::/48" for number in range(1_000)]
