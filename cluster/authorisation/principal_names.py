@@ -21,7 +21,9 @@ from keycluster.cluster.schema.identities import (
 )
 from keycluster.cluster.schema.records import AccessKeyRecord, StateReader
 
-_JSON_TOKEN: Final = re.compile(r'("(?:[^"\\]|\\.)*+")(\s*:)?|[{}]')
+_STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"')
+_JSON_TOKEN: Final = re.compile(rf"({_STRING.pattern})\s*:|(?:{_STRING.pattern}(?!\s*:)[\s,]*+)++|[{{}}]")
+"""A field's name, a run of string values, or a brace. One match for a whole list keeps large policies cheap."""
 _PRINCIPAL_PATHS: Final = (["Statement", "Principal", "AWS"], ["Statement", "NotPrincipal", "AWS"])
 
 
@@ -66,16 +68,19 @@ def with_renamed_principals(policy: str, rename: Callable[[str], str]) -> str:
     """
     path: list[str] = []  # The current field of each enclosing object.
 
+    def rewrite_principal(string: re.Match[str]) -> str:
+        old = _decoded(string[0])
+        return string[0] if (new := rename(old)) == old else json.dumps(new)
+
     def rewrite(token: re.Match[str]) -> str:
-        string, is_field_name = token.groups()
         if token[0] == "{":
             path.append("")
         elif token[0] == "}":
             path.pop()
-        elif is_field_name:
-            path[-1] = json.loads(string)
-        elif path in _PRINCIPAL_PATHS and (new := rename(old := json.loads(string))) != old:
-            return json.dumps(new)
+        elif token[1]:
+            path[-1] = _decoded(token[1])
+        elif path in _PRINCIPAL_PATHS:
+            return _STRING.sub(rewrite_principal, token[0])
         return token[0]
 
     try:
@@ -83,3 +88,7 @@ def with_renamed_principals(policy: str, rename: Callable[[str], str]) -> str:
     except (ValueError, RecursionError):
         return policy
     return _JSON_TOKEN.sub(rewrite, policy)
+
+
+def _decoded(string: str) -> str:
+    return str(json.loads(string)) if "\\" in string else string[1:-1]

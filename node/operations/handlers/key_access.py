@@ -40,6 +40,7 @@ from keycluster.cluster.authorisation.request_context import (
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
+from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
 from keycluster.cluster.policies import Document, Policy, PolicyKind, compile_policy, read_policy
 from keycluster.cluster.policies.budget import SERVING
@@ -240,13 +241,24 @@ class _Pages:
         given, first, after, begun = take(node.keyring, listing, marker).split(" ") if marker else (digest, 0, "", "")
         if given != digest:
             raise InvalidMarkerException("The key policy or the request has changed since the first page: start again")
+
+        def marker_at(done: int, position: str) -> str:
+            return give(node.keyring, node.region_record.generation, listing, f"{digest} {done} {after} {position}")
+
+        has_analysed = False
         for entry in self._candidates.entries(after):
             self._work.spend(ENTRY_STEPS)
             is_selected = entry.arn and (selected or "").lower() in entry.arn.lower()
-            candidate = self._candidates.load(entry) if is_selected else None
+            try:
+                candidate = self._candidates.load(entry) if is_selected else None
+            except NotCompiledYet:
+                if not has_analysed:
+                    raise
+                return tuple(found), marker_at(0, entry.position)  # A rerun would repeat the page's work.
             done = len(actions)
             if candidate is not None:
                 start = int(first) if entry.position == begun else 0
+                has_analysed = True
                 self._charge(candidate)
                 cells, done = self._cells(row(candidate), actions, start)
                 if cells:
@@ -255,8 +267,7 @@ class _Pages:
             if done == len(actions):
                 after, done = entry.position, 0
             if self._is_full:
-                position = f"{digest} {done} {after} {entry.position}"
-                return tuple(found), give(node.keyring, node.region_record.generation, listing, position)
+                return tuple(found), marker_at(done, entry.position)
         return tuple(found), None
 
     def _cells(self, row: _Row, actions: tuple[str, ...], start: int) -> tuple[tuple[access.ActionAccess, ...], int]:
@@ -286,11 +297,16 @@ class _Pages:
 
     def calls(self, calls: Iterable[access.RecordedCall]) -> tuple[access.ActionAccess, ...]:
         """Decides calls under both policies, until the page is full."""
-        decided = []
+        decided: list[access.ActionAccess] = []
         for recorded in calls:
             action, known = recorded.action_name, _known(recorded, self.analyses[0])
             self._work.spend(ENTRY_STEPS + 2_000 * len(known.values))
-            candidate = self._candidates.caller(recorded.account, recorded.principal_id)
+            try:
+                candidate = self._candidates.caller(recorded.account, recorded.principal_id)
+            except NotCompiledYet:
+                if not decided:
+                    raise
+                break
             was = will = _DELETED
             if candidate is not None:
                 self._charge(candidate)
