@@ -18,10 +18,14 @@ class TenantClaim(NamedTuple):
     example: str
     prefix: re.Pattern[str] | None = None
     """Matches a value up to the end of the customer's name, after which wildcards are safe. If None, they never are."""
+    is_customisable: bool = False
+    """Whether customers can leave their name out of the value. Then even an exact value must match `prefix`."""
 
 
-def _subject(example: str, prefix: str = r"[^:]+:[^:/]+[:/]") -> tuple[TenantClaim, ...]:
-    return (TenantClaim("oidc:sub", example, re.compile(prefix)),)
+def _subject(
+    example: str, prefix: str = r"[^:]+:[^:/]+[:/]", *, is_customisable: bool = False
+) -> tuple[TenantClaim, ...]:
+    return (TenantClaim("oidc:sub", example, re.compile(prefix), is_customisable),)
 
 
 def _audience(example: str) -> tuple[TenantClaim, ...]:
@@ -32,6 +36,7 @@ def _audience(example: str) -> tuple[TenantClaim, ...]:
 _GITHUB: Final = _subject(
     "repo:OWNER/REPOSITORY:*",
     r"(?:[^:]+:[^:]*:)*(?:repo|(?:repository|repository_owner|enterprise)(?:_id)?|(?:job_)?workflow_ref):[^:/@]+[:/@]",
+    is_customisable=True,
 )
 _TURBONOMIC: Final = (
     "oidc.op1.openshiftapps.com/2c51blsaqa9gkjt0o9rt11mle8mmropu",

@@ -54,36 +54,48 @@ def trust_problem(document: Document) -> str:
 
 
 def _issuers(statement: Statement) -> list[str]:
-    return [fold(issuer(provider)) for provider in statement.named.providers]
+    return list(dict.fromkeys(fold(issuer(provider)) for provider in statement.named.providers))
+
+
+def _tenant_claims(name: str) -> tuple[TenantClaim, ...]:
+    return SHARED_ISSUERS.get(name.removesuffix("/"), ())
 
 
 def _open_issuers(statement: Statement) -> Iterator[str]:
     for name in _issuers(statement) if statement.admits_tokens else ():
-        claims = SHARED_ISSUERS.get(name.rstrip("/"), ())
+        claims = _tenant_claims(name)
         if claims and not any(_restricts(one, name, claim) for one in statement.conditions for claim in claims):
-            key, example, _ = claims[0]
+            key, example, *_ = claims[0]
             yield (
-                f"doesn't limit the role to one customer of the shared issuer {name}. Add a StringEquals or StringLike "
+                f"lacks the required customer test for the shared issuer {name}. Add a StringEquals or StringLike "
                 f'condition on {key.replace("oidc", name)}, such as "{example}". Each value must name the customer in '
-                "full before any wildcard or variable. ForAllValues, IfExists, Null and negated operators don't count"
+                "full before any wildcard or variable. IfExists, Null and negated operators don't count"
             )
 
 
 def _restricts(condition: WrittenCondition, name: str, claim: TenantClaim) -> bool:
-    opening = _OPENINGS.get(condition.operator.removeprefix(ANY))
+    operator = condition.operator.removeprefix(ANY)
+    opening = _OPENINGS.get(operator.removeprefix(ALL) if claim.key in _IN_EVERY_TOKEN else operator)
     if opening is None or condition.key.name != claim.key or condition.part not in ("", name):
         return False
-    return all(
-        claim.prefix is not None and claim.prefix.match(value, 0, found.start())
-        for value in condition.values
-        if (found := opening.search(value))
-    )
+    return all(_names_customer(value, opening.search(value), claim) for value in condition.values)
+
+
+def _names_customer(value: str, opening: re.Match[str] | None, claim: TenantClaim) -> bool:
+    if opening is None and not claim.is_customisable:
+        return True
+    fixed = f"{value}:" if opening is None else value[: opening.start()]
+    return claim.prefix is not None and claim.prefix.match(fixed) is not None
 
 
 def _optional_claims(statement: Statement) -> Iterator[str]:
     """Finds an Allow that a mistyped claim would open to all of an issuer's tokens. No list has all issuers' claims."""
-    tested = [one for one in statement.conditions if _is_claim(one) and one.key.name not in _OF_NO_SUBJECT]
-    if statement.admits_tokens and tested and all(map(_is_optional, tested)):
+    if not statement.admits_tokens or all(map(_tenant_claims, _issuers(statement))):  # `_open_issuers` covers those.
+        return
+    claims = [one for one in statement.conditions if _is_claim(one) and one.key.name not in _OF_NO_SUBJECT]
+    required = {one.key.name for one in claims if one.operator == "Null" and "true" not in map(fold, one.values)}
+    tested = [one for one in claims if one.operator != "Null"]
+    if tested and all(_is_optional(one) and one.key.name not in required for one in tested):
         yield (
             f"admits every token that lacks {_quoted(tested[0].name)}, because {tested[0].operator} matches a missing "
             "claim. Check its name. Then drop ForAllValues and IfExists, or require the claim with a Null condition"
@@ -115,7 +127,7 @@ def _why_absent(condition: WrittenCondition, statement: Statement, issuers: froz
     if _is_claim(condition):
         if condition.part not in issuers and not (statement.is_deny and named.everybody):
             return "the statement's Principal doesn't name that issuer"
-        is_mistyped = key.name in _SPELLED_OUT and condition.part.rstrip("/") in SHARED_ISSUERS
+        is_mistyped = key.name in _SPELLED_OUT and _tenant_claims(condition.part)
         return f"that claim is called {_SPELLED_OUT[key.name]}" if is_mistyped else ""
     is_of_keys = key.name.startswith("kms:") and key.source is not Source.QUESTION
     if is_of_keys or (key.actions and not any(action.startswith("sts:") for action in key.actions)):

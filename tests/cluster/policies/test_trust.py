@@ -12,8 +12,9 @@ from tests.support.cluster.policies.context import ACCOUNT, ISSUER, ROLE, decide
 from tests.support.paths import TESTS
 
 GITHUB, ACTION = "token.actions.githubusercontent.com", "sts:AssumeRoleWithWebIdentity"
+PULUMI = "api.pulumi.com/oidc"
 SUB, OURS = f"{GITHUB}:sub", "repo:example/shop:*"
-OPEN, NEVER = "doesn't limit the role to one customer", "can never match"
+OPEN, NEVER = "lacks the required customer test", "can never match"
 
 
 def provider(issuer):
@@ -52,8 +53,10 @@ def test_each_shared_issuer_needs_its_claim_and_the_errors_example_is_accepted(l
         {"StringLike": {SUB: "environment:production:*"}},
         {"StringEquals": {SUB: f"${{{SUB}}}"}},
         {"StringLike": {SUB: "repo:${sts:RoleSessionName}/*"}},
-        *({operator: {SUB: OURS}} for operator in ("ForAllValues:StringLike", "StringLikeIfExists", "StringNotLike")),
+        *({operator: {SUB: OURS}} for operator in ("StringLikeIfExists", "StringNotLike")),
         {"Null": {SUB: "false"}},
+        {"StringEquals": {SUB: "environment:production"}},
+        {"ForAllValues:StringLike": {f"{GITHUB}:job_workflow_ref": "example/*"}},
         {"ForAllValues:StringLike": {f"{GITHUB}:subject": OURS}},
     ],
     ids=str,
@@ -73,6 +76,10 @@ def test_one_ineffective_statement_among_several_is_named(condition):
         (trusting({"StringNotEquals": {"kms:KeySpec": "a"}}, **OF_ACCOUNT), NEVER),
         (trusting({"StringEquals": {"sts:Exter\x1bnalId": "a"}}, **OF_ACCOUNT), r"\x1b"),
         (trusting({"ForAllValues:StringLike": {f"{ISSUER}:gruops": "a"}}, ISSUER), "every token that lacks"),
+        *(
+            (trusting({"ForAllValues:StringLike": {f"{ISSUER}:gruops": "a"}, "Null": null}, ISSUER), "every token that")
+            for null in ({f"{ISSUER}:sub": False}, {f"{ISSUER}:gruops": True})
+        ),
     ],
 )
 def test_a_key_that_can_never_match_is_named(statement, told):
@@ -83,6 +90,8 @@ def test_a_key_that_can_never_match_is_named(statement, told):
     "statement",
     [
         trusting({}, ISSUER),
+        trusting({"ForAllValues:StringEquals": {SUB: ["repo:example/shop:pull_request", "repository_owner:example"]}}),
+        trusting({"StringEquals": {f"{PULUMI}:aud": "a"}, "StringNotEqualsIfExists": {f"{PULUMI}:env": "b"}}, PULUMI),
         trusting({}, f"{GITHUB}/enterprise"),
         trusting({}, Action="sts:TagSession"),
         trusting({"StringNotLike": {SUB: OURS}}, Effect="Deny", Principal="*"),
