@@ -95,8 +95,10 @@ def test_parts_that_the_user_may_not_read_say_so(site, account):
 
 def test_a_roles_page_warns_of_a_trust_policy_that_would_now_be_rejected(account, browser, monkeypatch):
     provider = {"Federated": f"arn:aws:iam::{account.id}:oidc-provider/ci.example.net"}
+    provider["AWS"] = account.client.iam.create_user(user_name="gone").user.arn
     trusting = policy({"Effect": "Allow", "Action": "sts:AssumeRoleWithWebIdentity", "Principal": provider})
     account.client.iam.create_role(role_name="ci", assume_role_policy_document=trusting)
+    account.client.iam.delete_user(user_name="gone")
     assert "Replace this" not in browser.get("/identities/roles/ci").text
     monkeypatch.setitem(SHARED_ISSUERS, "ci.example.net", SHARED_ISSUERS["gitlab.com"])  # Only in the console.
     assert "condition on ci.example.net:sub" in checked(browser.get("/identities/roles/ci")).text

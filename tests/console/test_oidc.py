@@ -90,9 +90,9 @@ def test_requests_that_another_site_can_cause_lock_no_login(sso):
     assert sso.log_in(sso.operator.root).get("/").path == "/"
 
 
-@pytest.mark.parametrize(("site", "starts"), [("cross-site", False), ("same-site", False), ("same-origin", True)])
-def test_only_the_console_itself_sends_a_browser_to_the_provider(sso, site, starts):
-    response = sso.browser().http.get("/login/oidc", headers={"Sec-Fetch-Site": site}, follow_redirects=False)
+@pytest.mark.parametrize(("sender", "starts"), [("cross-site", False), ("same-site", False), ("same-origin", True)])
+def test_only_the_console_itself_sends_a_browser_to_the_provider(sso, sender, starts):
+    response = sso.browser().http.get("/login/oidc", headers={"Sec-Fetch-Site": sender}, follow_redirects=False)
     assert response.status_code == (303 if starts else 200)
 
 
