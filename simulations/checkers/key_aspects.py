@@ -25,6 +25,7 @@ from keycluster.simulations.checkers.key_model import (
     Key,
     KeyModel,
     tag_pairs,
+    without_identities,
 )
 
 ASPECTS: Final[dict[str, frozenset[str]]] = {
@@ -130,7 +131,7 @@ _READS: Final[dict[str, Callable[[Members, Members], dict[str, Any]]]] = {
         "material": None,
         "deletion_date": None,
     },
-    "GetKeyPolicy": lambda value, _: {"policy": value["Policy"]},
+    "GetKeyPolicy": lambda value, _: {"policy": without_identities(value["Policy"])},
     "GetKeyRotationStatus": lambda value, _: {
         "rotation_days": value["RotationPeriodInDays"] if value["KeyRotationEnabled"] else None
     },

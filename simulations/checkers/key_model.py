@@ -8,6 +8,7 @@ The region's own actions are modelled as calls too: `CompleteKeyDeletion`, whose
 `RotateKeyAutomatically`. Code that advances time far enough to trigger them must record them.
 """
 
+import re
 from collections.abc import Callable
 from typing import Any, Final, NamedTuple
 
@@ -161,7 +162,7 @@ _CHANGES: Final[dict[str, Callable[[Key, Call], Key]]] = {
     "EnableKeyRotation": _enable_rotation,
     "GetParametersForImport": lambda key, call: key,
     "ImportKeyMaterial": lambda key, call: key._replace(state=ENABLED),
-    "PutKeyPolicy": lambda key, call: key._replace(policy=call.arguments["Policy"]),
+    "PutKeyPolicy": lambda key, call: key._replace(policy=without_identities(call.arguments["Policy"])),
     "RotateKeyOnDemand": _rotate,
     "ScheduleKeyDeletion": _schedule_deletion,
     "TagResource": _tag,
@@ -202,8 +203,13 @@ def _taught_material(key: Key, material: str | None) -> Key | None:
     return key if key.material == material else None
 
 
+def without_identities(policy: str) -> str:
+    """Blanks a policy's users and roles. A deleted one is shown by its id, and a key's model doesn't see deletions."""
+    return re.sub(r'"(arn:aws:iam::\d+:(user|role)/[^"]+|(AIDA|AROA)[A-Z2-7]{17})"', '""', policy)
+
+
 def _policy_got(key: Key, call: Call) -> Key | None:
-    return key if key.policy in (None, call.value["Policy"]) else None
+    return key if key.policy in (None, without_identities(call.value["Policy"])) else None
 
 
 def _tags_listed(key: Key, call: Call) -> Key | None:
@@ -310,7 +316,7 @@ def _created(state: Key, call: Call) -> Key | None:
     made = Key(
         state=PENDING_IMPORT if arguments.get("Origin") == "EXTERNAL" else ENABLED,
         description=arguments.get("Description") or "",
-        policy=arguments.get("Policy"),
+        policy=arguments.get("Policy") and without_identities(arguments["Policy"]),
         tags=tuple(sorted(tag_pairs(arguments.get("Tags") or ()).items())),
     )
     return _described(made, call) if call.is_ok else made

@@ -78,6 +78,7 @@ class _Life:
     def key_policy(self, *principals: str) -> Shape:
         """Returns a PutKeyPolicy request for the default policy plus permission for these principals to use the key."""
         document = json.loads(default_policy(AccountId(self.account), "aws"))
+        document["Id"] = self.name  # Tells policies apart for the checkers, which ignore their users and roles.
         document["Statement"] += [_allowing(Principal={"AWS": principal}) for principal in principals]
         return wire.PutKeyPolicyRequest(key_id=self.key.key_id, policy=json.dumps(document))
 
