@@ -5,7 +5,7 @@ Everything here is derived from applied rows, so all nodes get the same result.
 
 from collections.abc import Callable
 from contextlib import suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import lru_cache, partial
 from typing import Final
 
@@ -76,14 +76,30 @@ class Subject:
             return Decision(False, self.barred)
         if self.has_session_token and question.action.startswith("iam:"):
             return Decision(False, Reason.NOT_FOR_IAM)
-        return decide(
-            question,
-            self.budget.for_decision(),
-            resource_policy=resource_policy,
-            identity_policies=self.policies,
-            limits=self.limits,
-            grant=grant,
-        )
+        if not self.budget.is_legacy:
+            question = replace(question, context=partial(_unambiguous, question.context))
+        try:
+            return decide(
+                question,
+                self.budget.for_decision(),
+                resource_policy=resource_policy,
+                identity_policies=self.policies,
+                limits=self.limits,
+                grant=grant,
+            )
+        except _AmbiguousTag:
+            return Decision(False, Reason.AMBIGUOUS_TAG)
+
+
+class _AmbiguousTag(Exception):
+    """A request sets `team` and `TEAM` to different values. A test that one of them passes would let in both."""
+
+
+def _unambiguous(context: Context, name: str, part: str) -> tuple[str, ...]:
+    values = context(name, part)
+    if name == "aws:RequestTag" and len(set(values)) > 1:
+        raise _AmbiguousTag
+    return values
 
 
 def _with_tags(tags: Tags, otherwise: Context) -> Context:

@@ -11,6 +11,7 @@ Source: IAM User Guide, "Condition operators", "Creating a condition with multip
 """
 
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from typing import Final, Protocol
 
 from msgspec import Struct
@@ -59,7 +60,7 @@ The limit matters because an encryption context can have 1,600 names."""
 
 _TAG_KEYS: Final = frozenset({"aws:TagKeys", "sts:TransitiveTagKeys"})
 """The keys whose values are tag keys. Policies read the tag `TEAM` as `team`, so a test that forbids one spelling must
-forbid all, and a test that allows a tag's value must hold for each of its spellings in a request."""
+forbid all."""
 
 _LOOSE: Final = {"kms:EncryptionContext": "encryption context", "aws:RequestTag": "tag"}
 """The keys for which AWS KMS rejects `ForAllValues`, and the words that its error message uses for them."""
@@ -95,23 +96,13 @@ class Operands(Struct, frozen=True, gc=False):
 
     @classmethod
     def compile(
-        cls,
-        operator: Operator,
-        templates: Sequence[Template],
-        meter: Meter,
-        *,
-        with_variables: bool,
-        ignore_case: bool = False,
+        cls, operator: Operator, templates: Sequence[Template], meter: Meter, *, with_variables: bool
     ) -> "Operands":
-        """Raises ValueError for a string that isn't of the operator's type. `ignore_case` spares variables."""
-        fixed, variable = templates, tuple(filter(has_variables, templates)) if with_variables else ()
-        if variable:
-            fixed = [template for template in templates if not has_variables(template)]
-        if not ignore_case:
-            return cls(operator, operator.compare(fixed, meter), variable)
-        meter.spend(TOKEN_STEPS * len(fixed))
-        folded = [tuple(map(_folded, template)) for template in fixed]
-        return cls(operator, operator.compare(folded, meter).of_folded(), variable)
+        """Raises ValueError for a string that isn't of the operator's type."""
+        if not with_variables:
+            return cls(operator, operator.compare(templates, meter), ())
+        fixed = [template for template in templates if not has_variables(template)]
+        return cls(operator, operator.compare(fixed, meter), tuple(filter(has_variables, templates)))
 
     def matcher(self, question: AccessRequest, meter: Meter) -> Matcher:
         if not self.variable:
@@ -133,10 +124,26 @@ class Operands(Struct, frozen=True, gc=False):
         return self.fixed.either(self.operator.compare([one for one in resolved if one is not None], meter))
 
 
-def _folded(token: Token) -> Token:
-    if isinstance(token, Glob):
-        return Glob(fold(token.text))
-    return fold(token) if isinstance(token, str) else token
+def _ignoring_case(operator: Operator) -> Operator:
+    """Returns a string operator that folds the case of both sides, including the values of variables."""
+
+    def compare(templates: Sequence[Template], meter: Meter) -> Matcher:
+        folded = [tuple(_folded(token, meter) for token in template) for template in templates]
+        return operator.compare(folded, meter).of_folded()
+
+    return replace(operator, compare=compare)
+
+
+def _folded(token: Token, meter: Meter) -> Token:
+    if isinstance(token, Variable):
+        return token
+    text = token.text if isinstance(token, Glob) else token
+    meter.spend(TOKEN_STEPS + _folding_steps([text]))
+    return Glob(fold(text)) if isinstance(token, Glob) else fold(text)
+
+
+def _folding_steps(texts: Sequence[str]) -> int:
+    return FOLD_STEPS * sum(len(text) for text in texts if not text.isascii())
 
 
 def _ordinary_value(variable: Variable) -> str:
@@ -151,8 +158,6 @@ class _Comparison(Struct, frozen=True, gc=False):
     if_exists: bool
     steps_per_value: int
     ignores_case: bool
-    needs_all: bool
-    """Whether all values must match, if a key without a quantifier has several."""
 
     def holds(self, question: AccessRequest, meter: Meter) -> bool:
         values, operands = self.key.values(question, self.part), self.operands
@@ -161,7 +166,7 @@ class _Comparison(Struct, frozen=True, gc=False):
         if not (any(values) if self.quantifier else values):
             return self.if_exists or (self.quantifier == ALL if self.quantifier else negated)
         if self.ignores_case:
-            meter.spend(FOLD_STEPS * sum(len(value) for value in values if not value.isascii()))
+            meter.spend(_folding_steps(values))
         matcher = operands.matcher(question, meter)
         if len(values) == 1:
             return matcher.matches(values[0], meter) != negated
@@ -170,7 +175,7 @@ class _Comparison(Struct, frozen=True, gc=False):
             return negated not in outcomes
         if self.quantifier == ANY:
             return (not negated) in outcomes
-        return (all(outcomes) if self.needs_all else any(outcomes)) != negated
+        return any(outcomes) != negated
 
 
 class _Absence(Struct, frozen=True, gc=False):
@@ -301,18 +306,16 @@ class ConditionReader:
         if key.name == _VALID_TO.name and ValueType.DATE not in operator.types and keys.version >= EXTENDED_SINCE:
             key = _VALID_TO
         self._check(key, operator, quantifier, values=len(values))
-        forbids, guards_tags = keys.is_allow == operator.is_negated, not self._reading.is_legacy
-        ignore_case = guards_tags and forbids and key.name in _TAG_KEYS and "String" in written
-        needs_all = guards_tags and not forbids and key.name == "aws:RequestTag"
-        operands = self._operands(operator, list(dict.fromkeys(values)), keys, ignore_case=ignore_case)
+        forbids = keys.is_allow == operator.is_negated
+        ignore_case = forbids and key.name in _TAG_KEYS and "String" in written and not self._reading.is_legacy
+        operator = _ignoring_case(operator) if ignore_case else operator
+        operands = self._operands(operator, list(dict.fromkeys(values)), keys)
         per_value = VALUE_STEPS + (operator.parse_steps if key.type is ValueType.STRING else 0)
         characters = count * ORDINARY_LIST_CHARACTERS if key.is_multi_valued else ORDINARY_CHARACTERS
         steps = count * per_value + operands.ordinary_steps(count, characters, self._reading)
-        return _Comparison(key, part, operands, quantifier, if_exists, per_value, ignore_case, needs_all), steps
+        return _Comparison(key, part, operands, quantifier, if_exists, per_value, ignore_case), steps
 
-    def _operands(
-        self, operator: Operator, values: Sequence[str], keys: StatementKeys, *, ignore_case: bool
-    ) -> Operands:
+    def _operands(self, operator: Operator, values: Sequence[str], keys: StatementKeys) -> Operands:
         text = "".join(values)
         steps = len(values) * operator.read_steps + text.count(":") * operator.read_colon_steps
         self._reading.spend(steps + legacy_steps([text], self._reading))
@@ -325,9 +328,7 @@ class ConditionReader:
         if operator.check is not None:
             for template in templates:
                 operator.check(template)
-        return Operands.compile(
-            operator, templates, self._reading, with_variables=find_variable is not None, ignore_case=ignore_case
-        )
+        return Operands.compile(operator, templates, self._reading, with_variables=find_variable is not None)
 
     def _check(self, key: ConditionKey, operator: Operator, quantifier: str, *, values: int) -> None:
         """Raises IneffectiveCondition if the operator would never match this key, match too much, or be too slow."""

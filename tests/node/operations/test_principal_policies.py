@@ -302,6 +302,7 @@ def test_an_inherited_tag_is_authorised_and_recorded_like_a_requested_one(accoun
     "statements",
     [
         [allow("*"), deny("*", Condition={"ForAnyValue:StringEquals": {"aws:TagKeys": "Équipe"}})],
+        [allow("*"), deny("*", Condition={"ForAnyValue:StringLike": {"aws:TagKeys": "${aws:PrincipalTag/a, 'Éq'}*"}})],
         [allow("*", Condition={"ForAllValues:StringNotLike": {"aws:TagKeys": "Éq*"}})],
         [allow("*", Condition={"ForAllValues:StringEquals": {"aws:TagKeys": "Other"}})],
     ],
@@ -322,12 +323,15 @@ def test_a_forbidden_tag_cannot_be_changed_under_another_spelling(account, node,
     "statements",
     [
         [allow("*", Condition={"StringEquals": {"aws:RequestTag/team": "red"}})],
+        [allow("*", Condition={"ForAnyValue:StringNotEquals": {"aws:RequestTag/team": "blue"}})],
+        [allow("*", Condition={"StringEquals": {"aws:PrincipalTag/team": "${aws:RequestTag/team}"}})],
         [allow("*"), deny("*", Condition={"StringNotEquals": {"aws:RequestTag/team": "red"}})],
         [allow("*"), deny("*", Condition={"StringEquals": {"aws:RequestTag/team": "blue"}})],
     ],
 )
 def test_a_second_spelling_does_not_bring_in_a_forbidden_value(account, node, statements):
-    _, user = account.user(*statements)
+    name, user = account.user(*statements)
+    account.ask("iam:TagUser", UserName=name, Tags=tags(team="red"))
     for value, code in (("blue", DENIED), ("red", "")):
         both = [{"TagKey": "team", "TagValue": "red"}, {"TagKey": "TEAM", "TagValue": value}]
         assert node.call(user, "CreateKey", Tags=both).code == code
