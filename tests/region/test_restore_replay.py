@@ -10,8 +10,10 @@ from pathlib import Path
 import pytest
 import trio
 
+from keycluster import SyncKeyClient
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.audit_tools.reading.catalogue import WRITES
+from tests.support.policy_region import allow, policy
 from tests.support.region import every_iam_write
 from tests.support.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Scene
 from tests.support.region.machines import WAIT_S_MAX, Machines
@@ -177,3 +179,35 @@ async def check_keys(scene):
     assert found["saved"].key_state == "Disabled"
     assert 19 < (found["doomed"].deletion_date - time.time()) / 86_400 <= 20
     assert found["expiring"].valid_to == scene.expiry
+
+
+def test_a_policy_waits_for_the_renames_that_give_its_names_their_meaning(machines: Machines) -> None:
+    """After the swap, the same text names the other user."""
+
+    def swap_names(client):
+        for old, new in ("xt", "yx", "ty"):
+            client.iam.update_user(user_name=old, new_user_name=new)
+
+    configure(machines, "a")
+    machines.run("init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
+    machines.start("a")
+    machines.until_serves("a", "voter")
+    with SyncKeyClient.from_endpoints(machines.endpoints) as client:
+        x, y = (client.iam.create_user(user_name=name).user.arn for name in "xy")
+        text = policy(allow("kms:*Policy", x.split(":")[4]), allow("kms:Decrypt", x))
+        key = client.create_key(policy=text).key_metadata.key_id
+        machines.run("backup", "region.backup")
+        swap_names(client)
+        client.put_key_policy(key_id=key, policy=text)
+        client.deliver_audit_records()
+    until_signed(machines, "a")
+    machines.kill("a")
+    restore(machines, "region.backup", "b")
+    listed = json.loads(machines.run(*CONFIRM, "--json"))["Writes"]
+    assert [write["Status"] for write in listed if write["Operation"] == "PutKeyPolicy"] == ["to replay"]
+    assert "not confirmed" in machines.run(*CONFIRM, "--replay", "--yes", status=1)
+    with SyncKeyClient.from_endpoints(machines.endpoints) as client:
+        swap_names(client)
+        assert y in client.get_key_policy(key_id=key).policy
+        machines.run(*CONFIRM, "--replay", "--yes")
+        assert "Decrypt" not in client.get_key_policy(key_id=key).policy

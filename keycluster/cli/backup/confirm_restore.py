@@ -91,7 +91,10 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     if options.replay and output.json and not options.yes:
         raise CommandFailed("--replay with --json needs --yes", status=MISTAKEN)
     review = _review(options)
-    _send(options, review.tasks(Status.TO_REPLAY, Status.UNSIGNED), dry_run=True)
+    planned = review.tasks(Status.TO_REPLAY, Status.UNSIGNED)
+    _send(options, [task for task in planned if not task.needs_renames], dry_run=True)
+    if not review.has_open_renames():
+        _send(options, [task for task in planned if task.needs_renames], dry_run=True)
     if not output.json:
         review.print(output)
     if not options.replay:
@@ -104,7 +107,11 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
         _ask(len(tasks), will_confirm=not review.obstacles())
     tasks += (task for task in review.tasks(Status.NOTHING_TO_REVOKE) if task.is_dependent)
     for phase in sorted({task.phase for task in tasks}):
-        _send(options, [task for task in tasks if task.phase == phase], dry_run=False)
+        due, must_wait = [task for task in tasks if task.phase == phase], review.has_open_renames()
+        for task in due:
+            if task.needs_renames and must_wait:
+                task.status, task.note = Status.FAILED, "a rename has failed: rename that user, and replay again"
+        _send(options, [task for task in due if task.status is not Status.FAILED], dry_run=False)
     obstacles = review.obstacles()
     if not obstacles:
         _confirm(options)

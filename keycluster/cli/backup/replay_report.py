@@ -41,6 +41,10 @@ class Review:
     def tasks(self, *statuses: Status) -> list[Task]:
         return [task for write in self.writes for task in write.tasks if task.status in statuses]
 
+    def has_open_renames(self) -> bool:
+        """Whether a user doesn't have the name yet by which the planned policies refer to it."""
+        return any(task.step.kind is Revocation.RENAME_USER for task in self.tasks(Status.TO_REPLAY, Status.FAILED))
+
     def obstacles(self) -> list[str]:
         """The reasons not to confirm the restore."""
         counts = Counter(write.status for write in self.writes)

@@ -13,7 +13,7 @@ from keycluster.cluster.schema.replay_commands import BY_ID, Revocation
 from keycluster.node.audit_tools.reading.events import CALL
 from keycluster.node.audit_tools.replay.effects import RULES, Effect, Incomplete, Rule, Step
 from keycluster.node.audit_tools.replay.materials import follow_materials
-from keycluster.node.audit_tools.replay.renames import Entry, follow_renames
+from keycluster.node.audit_tools.replay.renames import WITH_PRINCIPALS, Entry, follow_renames
 from keycluster.node.audit_tools.replay.writes import Moment, WriteRecord
 
 MARGIN: Final = timedelta(minutes=1)
@@ -36,8 +36,6 @@ _EXCLUSIVE: Final = (
 narrows access further."""
 _DEPENDENT: Final = (Revocation.COPY_GROUP_DENIALS, Revocation.DELETE_POLICY)
 """Revocations whose effect depends on what other revocations have changed."""
-_WITH_PRINCIPALS: Final = (Revocation.NARROW_KEY_POLICY, Revocation.NARROW_TRUST_POLICY)
-"""These depend on earlier phases too: a rename or deletion changes whom a policy's ARNs stand for."""
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 
 
@@ -77,6 +75,11 @@ class Task:
     that."""
     turn: int = 0
     """The position of a rename, which may take a name that an earlier one gives up."""
+
+    @property
+    def needs_renames(self) -> bool:
+        """Whether the step names users as they are called after all renames, and so means others until then."""
+        return self.step.kind in WITH_PRINCIPALS
 
     @property
     def phase(self) -> tuple[int, int]:
@@ -170,7 +173,7 @@ def _link_tasks(writes: Sequence[Write]) -> None:
     of_groups: dict[tuple[str, str], list[Task]] = {}
     for turn, task in enumerate(tasks, start=1):
         step = task.step
-        task.is_dependent = step.kind in (*_DEPENDENT, *_WITH_PRINCIPALS) and task.status is Status.TO_REPLAY
+        task.is_dependent = step.kind in _DEPENDENT and task.status is Status.TO_REPLAY
         task.turn = turn if step.kind is Revocation.RENAME_USER else 0
         if step.kind in (Revocation.COPY_POLICY_DENIALS, Revocation.SET_BOUNDARY) and step.name in documents:
             task.step = step._replace(value=documents[step.name])

@@ -8,11 +8,12 @@ from collections.abc import Sequence
 from dataclasses import dataclass
 from typing import Final, NamedTuple
 
-from keycluster.cluster.authorisation.principal_names import with_renamed_principals
+from keycluster.cluster.authorisation.principal_names import arn_of_nobody, with_renamed_principals
 from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, Revocation
 from keycluster.node.audit_tools.replay.effects import Step
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
+WITH_PRINCIPALS: Final = (Revocation.NARROW_KEY_POLICY, Revocation.NARROW_TRUST_POLICY)
 _FOLLOWED: Final = ("user", "group")
 _MEMBERSHIPS: Final = (Revocation.LEAVE_GROUP, Revocation.COPY_GROUP_DENIALS)
 
@@ -46,24 +47,35 @@ def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...]]:
     for place, entry in reversed(list(enumerate(entries))):
         if later:
             resolved[place] = tuple(_with_last_arns(step, later) for step in resolved[place])
-        if entry.record.event.operation == "iam:UpdateUser" and entry.is_trusted and not entry.is_ignored:
+        # A deletion matters only if a later rename can reuse the name.
+        followed = ("iam:UpdateUser", "iam:DeleteUser") if later else ("iam:UpdateUser",)
+        if entry.record.event.operation in followed and entry.is_trusted and not entry.is_ignored:
             later.insert(0, entry.record)
     return resolved
 
 
-def _with_last_arns(step: Step, renames: Sequence[WriteRecord]) -> Step:
-    """Applies the renames that followed a key policy or trust policy to its principals. They are replayed first."""
+def _with_last_arns(step: Step, later: Sequence[WriteRecord]) -> Step:
+    """Applies the renames that followed a key policy or trust policy to its principals. They are replayed first.
+
+    A user that was deleted, and whose name a rename then took, gets an ARN that stands for nobody.
+    """
 
     def last_arn(arn: str) -> str:
         prefix, is_user, rest = arn.partition(":user/")
         path, _, name = f"/{rest}".rpartition("/")
-        for record in renames if is_user else ():
-            asked, is_own = record.parameters, prefix.endswith(f":{record.event.recipient_account_id}")
-            if is_own and _text(asked, "userName").lower() == name.lower():
+        is_deleted = False
+        for record in later if is_user else ():
+            if not prefix.endswith(f":{record.event.recipient_account_id}"):
+                continue
+            asked = record.parameters
+            if is_deleted and _text(asked, "newUserName").lower() == name.lower():
+                return arn_of_nobody(arn)
+            if not is_deleted and _text(asked, "userName").lower() == name.lower():
+                is_deleted = record.event.operation == "iam:DeleteUser"
                 name, path = _text(asked, "newUserName") or name, (_text(asked, "newPath") or f"{path}/")[:-1]
         return f"{prefix}:user{path}/{name}" if is_user else arn
 
-    if step.value is None or step.kind not in (Revocation.NARROW_KEY_POLICY, Revocation.NARROW_TRUST_POLICY):
+    if step.value is None or step.kind not in WITH_PRINCIPALS:
         return step
     return step._replace(value=with_renamed_principals(step.value, last_arn))
 

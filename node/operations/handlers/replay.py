@@ -6,12 +6,11 @@ does it.
 
 from functools import partial
 from hashlib import sha256
-from typing import Final
 
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.principal_names import current_arn, with_renamed_principals
+from keycluster.cluster.authorisation.principal_names import arn_of_nobody, current_arn, with_renamed_principals
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.identities import BY_ID_SINCE
@@ -21,8 +20,6 @@ from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, StoredPo
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ValidationException
 from keycluster.node.policy_narrowing.narrowing import NO_POLICY, Narrowing
-
-_NO_ACCOUNT: Final = "000000000000"
 
 
 def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
@@ -65,12 +62,9 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
 
 
 def _with_current_principals(view: StateReader, stored: StoredPolicy, kind: PolicyKind) -> tuple[str, set[str]]:
-    """Returns the policy with its principals' current ARNs, and the ARNs in it that stand for nobody.
-
-    Those get a placeholder for their account, because a renamed user may have taken the name of a deleted one.
-    """
+    """Returns the policy with its principals' current ARNs, and the ARNs in it that stand for nobody."""
     names = read_policy(stored.text, kind, SERVING.for_stored_policy()).names if stored.text else ()
     current = {arn: now for arn, unique_id in stored.unique_ids if (now := current_arn(view, arn, unique_id))}
-    deleted = {one.arn: one.arn.replace(one.account, _NO_ACCOUNT, 1) for one in names if one.arn not in current}
+    deleted = {one.arn: arn_of_nobody(one.arn) for one in names if one.arn not in current}
     renamed = current | deleted
     return with_renamed_principals(stored.text, lambda arn: renamed.get(arn, arn)), set(deleted.values())

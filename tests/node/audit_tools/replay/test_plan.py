@@ -195,9 +195,3 @@ def test_a_deletion_after_a_rotation_is_marked_unless_the_material_is_pending(pl
         on_material(5, "DeleteImportedKeyMaterial", "b"),
     )
     assert material_steps(plan(*records)) == [("c", None), ("b", "rotated-to")]
-
-
-def test_a_key_policy_is_compared_again_after_the_renames(plan):
-    """A dry run before them may find the same ARN in both policies, although it stands for two users."""
-    (written,) = plan(write(1, "PutKeyPolicy", KEY | {"policy": "{}"}))
-    assert [task.is_dependent for task in written.tasks] == [True]

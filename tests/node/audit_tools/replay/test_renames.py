@@ -70,3 +70,5 @@ def test_a_policy_names_its_principals_as_they_are_called_after_the_replay():
     found = principals(put("ann"), rename("ann", "bob"), put("bob"), move, put("ann"))
     assert found == [f"{USER}/x/bob", f"{USER}/x/bob", f"{USER}/team/ann"]
     assert principals(put("ann"), rename("ann", "bob", is_ignored=True)) == [f"{USER}/team/ann"]
+    assert principals(put("ann"), delete("ann"), create("ann", "AIDA2"), rename("ann", "eve")) == [f"{USER}/team/ann"]
+    assert ACCOUNT not in principals(put("ann"), delete("ann"), rename("bob", "ann"))[0]
