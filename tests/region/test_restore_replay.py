@@ -209,5 +209,6 @@ def test_a_policy_waits_for_the_renames_that_give_its_names_their_meaning(machin
     with SyncKeyClient.from_endpoints(machines.endpoints) as client:
         swap_names(client)
         assert y in client.get_key_policy(key_id=key).policy
-        machines.run(*CONFIRM, "--replay", "--yes")
+        client.deliver_audit_records()
+        machines.run(*CONFIRM, "--replay", "--yes", "--accept-unsigned")
         assert "Decrypt" not in client.get_key_policy(key_id=key).policy

@@ -42,7 +42,7 @@ class Review:
         return [task for write in self.writes for task in write.tasks if task.status in statuses]
 
     def has_open_renames(self) -> bool:
-        """Whether a user doesn't have the name yet by which the planned policies refer to it."""
+        """Whether a user doesn't have its last name yet."""
         return any(task.step.kind is Revocation.RENAME_USER for task in self.tasks(Status.TO_REPLAY, Status.FAILED))
 
     def obstacles(self) -> list[str]:

@@ -78,7 +78,7 @@ class Task:
 
     @property
     def needs_renames(self) -> bool:
-        """Whether the step names users as they are called after all renames, and so means others until then."""
+        """Whether the result may test users' ARNs in a condition, which wouldn't follow a later rename."""
         return self.step.kind in WITH_PRINCIPALS
 
     @property

@@ -4,16 +4,19 @@ Records name users and groups, and the backup may know them by older names. The 
 also have the unique id. Steps refer to it wherever a name could mislead.
 """
 
+import re
 from collections.abc import Sequence
 from dataclasses import dataclass
+from functools import partial
 from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.principal_names import arn_of_nobody, with_renamed_principals
-from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, Revocation
+from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, USER_BY_ID, Revocation
 from keycluster.node.audit_tools.replay.effects import Step
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
 WITH_PRINCIPALS: Final = (Revocation.NARROW_KEY_POLICY, Revocation.NARROW_TRUST_POLICY)
+_USER_ARN: Final = re.compile(r"arn:[^:]+:iam::([0-9]{12}):user(?:/.*)?/([^/]+)")
 _FOLLOWED: Final = ("user", "group")
 _MEMBERSHIPS: Final = (Revocation.LEAVE_GROUP, Revocation.COPY_GROUP_DENIALS)
 
@@ -42,42 +45,7 @@ def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...]]:
     """Returns each entry's steps with unique ids in place of ambiguous names. `entries` must be in time order."""
     history = _History()
     found = [history.add(entry) for entry in entries]
-    resolved = [tuple(filter(None, (history.resolved(step, entities) for step, entities in steps))) for steps in found]
-    later: list[WriteRecord] = []
-    for place, entry in reversed(list(enumerate(entries))):
-        if later:
-            resolved[place] = tuple(_with_last_arns(step, later) for step in resolved[place])
-        # A deletion matters only if a later rename can reuse the name.
-        followed = ("iam:UpdateUser", "iam:DeleteUser") if later else ("iam:UpdateUser",)
-        if entry.record.event.operation in followed and entry.is_trusted and not entry.is_ignored:
-            later.insert(0, entry.record)
-    return resolved
-
-
-def _with_last_arns(step: Step, later: Sequence[WriteRecord]) -> Step:
-    """Applies the renames that followed a key policy or trust policy to its principals. They are replayed first.
-
-    A user that was deleted, and whose name a rename then took, gets an ARN that stands for nobody.
-    """
-
-    def last_arn(arn: str) -> str:
-        prefix, is_user, rest = arn.partition(":user/")
-        path, _, name = f"/{rest}".rpartition("/")
-        is_deleted = False
-        for record in later if is_user else ():
-            if not prefix.endswith(f":{record.event.recipient_account_id}"):
-                continue
-            asked = record.parameters
-            if is_deleted and _text(asked, "newUserName").lower() == name.lower():
-                return arn_of_nobody(arn)
-            if not is_deleted and _text(asked, "userName").lower() == name.lower():
-                is_deleted = record.event.operation == "iam:DeleteUser"
-                name, path = _text(asked, "newUserName") or name, (_text(asked, "newPath") or f"{path}/")[:-1]
-        return f"{prefix}:user{path}/{name}" if is_user else arn
-
-    if step.value is None or step.kind not in WITH_PRINCIPALS:
-        return step
-    return step._replace(value=with_renamed_principals(step.value, last_arn))
+    return [tuple(filter(None, (history.resolved(step, entities) for step, entities in steps))) for steps in found]
 
 
 class _History:
@@ -94,14 +62,17 @@ class _History:
         if verb == "Create":
             self._current[name] = _Entity(_text(record.response.get(noun), f"{noun}Id"))
         found = [
-            (step, {one: self._current.setdefault(one, _Entity()) for one in _names(step)}) for step in entry.steps
+            (step, {one: self._current.setdefault(one, _Entity()) for one in (*_names(step), *_principals(step))})
+            for step in entry.steps
         ]
         if verb == "Delete":
             self._current.pop(name, _Entity()).is_deleted = noun == "user" and not entry.is_ignored
         if verb == "Update":
             new = (account, noun, _text(record.parameters, f"new{noun.title()}Name").lower() or name[2])
-            self._current[new] = entity = self._current.pop(name, _Entity())
-            entity.unique_id = _text(record.response, f"{noun}Id")
+            entity, unique_id = self._current.pop(name, _Entity()), _text(record.response, f"{noun}Id")
+            if entity.unique_id not in ("", unique_id):  # A rename in the restored region, which has older names.
+                entity = _Entity()
+            self._current[new], entity.unique_id = entity, unique_id
             self._renamed |= {name, new}
         return found
 
@@ -119,7 +90,17 @@ class _History:
                 step = step._replace(value=self._current[name].unique_id or None)
             elif entity.is_deleted and step.kind is not Revocation.DELETE_USER:
                 return None
+        if step.value is not None and step.kind in WITH_PRINCIPALS:
+            return step._replace(value=with_renamed_principals(step.value, partial(self._principal, entities)))
         return step
+
+    def _principal(self, entities: dict[_Name, _Entity], arn: str) -> str:
+        """Returns a reference to the user that the ARN stood for when the policy was written."""
+        name = _user_in(arn)
+        if name is None or name not in self._renamed:
+            return arn
+        unique_id = entities[name].unique_id  # Unknown if the user was deleted, and a rename then took its name.
+        return arn.partition(":user/")[0] + USER_BY_ID + unique_id if unique_id else arn_of_nobody(arn)
 
 
 def _verb_and_name(record: WriteRecord) -> tuple[str, _Name]:
@@ -140,6 +121,19 @@ def _names(step: Step) -> list[_Name]:
         return []
     group = [(step.account, "group", step.name.lower())] if step.kind in _MEMBERSHIPS else []
     return [(step.account, noun, name.lower()), *group]
+
+
+def _principals(step: Step) -> list[_Name]:
+    """Returns the users that the step's key policy or trust policy names."""
+    arns: dict[str, str] = {}
+    if step.value is not None and step.kind in WITH_PRINCIPALS:
+        with_renamed_principals(step.value, lambda arn: arns.setdefault(arn, arn))
+    return list(filter(None, map(_user_in, arns)))
+
+
+def _user_in(arn: str) -> _Name | None:
+    found = _USER_ARN.fullmatch(arn)
+    return None if found is None else (found[1], "user", found[2].lower())
 
 
 def _text(fields: object, name: str) -> str:

@@ -15,7 +15,7 @@ from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.identities import BY_ID_SINCE
 from keycluster.cluster.schema.records import RegionRecord, StateReader
-from keycluster.cluster.schema.replay_commands import ReplayRevocation, Revocation
+from keycluster.cluster.schema.replay_commands import USER_BY_ID, ReplayRevocation, Revocation
 from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, StoredPolicy, stored_policy
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ValidationException
@@ -51,14 +51,18 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
     if kind is None or stored is None:
         return body
     restored, deleted = _with_current_principals(view, stored, kind)
+    later = with_renamed_principals(body.value or NO_POLICY, partial(_resolved, view))
     narrow = Narrowing(kind, region.partition, key_arn=stored.resource).narrow
-    narrowed = await trio.to_thread.run_sync(
-        partial(narrow, restored, body.value or NO_POLICY, deleted=deleted), abandon_on_cancel=True
-    )
+    narrowed = await trio.to_thread.run_sync(partial(narrow, restored, later, deleted=deleted), abandon_on_cancel=True)
     body = replace(body, replaces=sha256(stored.text.encode()).digest())
     if narrowed == restored:  # Nothing is revoked, so the principals keep their unique ids.
         return replace(body, narrowed=stored.text)
     return replace(body, narrowed=narrowed, rebinds=bool(stored.unique_ids) and region.version >= BY_ID_SINCE)
+
+
+def _resolved(view: StateReader, arn: str) -> str:
+    """Returns the current ARN of a user that is named by its unique id, if the backup has that user."""
+    return current_arn(view, arn, arn.partition(USER_BY_ID)[2]) or arn
 
 
 def _with_current_principals(view: StateReader, stored: StoredPolicy, kind: PolicyKind) -> tuple[str, set[str]]:

@@ -56,7 +56,7 @@ def test_an_unproven_rename_redirects_nothing():
     assert targets(rename("ann", "bob", is_trusted=False), delete("bob")) == [("bob", None)]
 
 
-def test_a_policy_names_its_principals_as_they_are_called_after_the_replay():
+def test_a_policy_names_its_principals_by_the_ids_that_they_had():
     def put(name):
         return entry("PutKeyPolicy", {"keyId": "k", "policy": policy(allow("kms:*", f"{USER}/team/{name}"))})
 
@@ -67,8 +67,13 @@ def test_a_policy_names_its_principals_as_they_are_called_after_the_replay():
         return [str(json.loads(document)["Statement"][0]["Principal"]["AWS"]).strip("[']") for document in documents]
 
     move = entry("iam:UpdateUser", {"userName": "bob", "newPath": "/x/"}, {"userId": "AIDA1"})
-    found = principals(put("ann"), rename("ann", "bob"), put("bob"), move, put("ann"))
-    assert found == [f"{USER}/x/bob", f"{USER}/x/bob", f"{USER}/team/ann"]
-    assert principals(put("ann"), rename("ann", "bob", is_ignored=True)) == [f"{USER}/team/ann"]
-    assert principals(put("ann"), delete("ann"), create("ann", "AIDA2"), rename("ann", "eve")) == [f"{USER}/team/ann"]
+    first, second = f"{USER}/by-id/AIDA1", f"{USER}/by-id/AIDA2"
+    found = principals(
+        put("ann"), rename("ann", "bob"), put("bob"), move, create("ann", "AIDA2"), put("ann"), put("cat")
+    )
+    assert found == [first, first, second, f"{USER}/team/cat"]
+    assert principals(rename("ann", "bob", is_ignored=True), put("bob")) == [first]
+    assert principals(put("ann"), rename("ann", "bob", is_trusted=False)) == [f"{USER}/team/ann"]
     assert ACCOUNT not in principals(put("ann"), delete("ann"), rename("bob", "ann"))[0]
+    swap = rename("x", "t"), rename("y", "x", "AIDA2"), rename("t", "y")
+    assert principals(put("x"), *swap, put("x"), *swap) == [first, second]  # Repeated in the restored region.
