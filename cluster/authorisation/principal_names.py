@@ -55,11 +55,6 @@ def shown_policy(state: StateReader, policy: str, unique_ids: Iterable[tuple[str
     return with_renamed_principals(policy, lambda arn: changed.get(arn, arn)) if changed else policy
 
 
-def arn_of_nobody(arn: str) -> str:
-    """Moves a deleted user's or role's ARN to a placeholder account, so that a policy can also name its namesake."""
-    return re.sub(r"::[0-9]{12}:", "::000000000000:", arn, count=1)
-
-
 def with_current_arn(state: StateReader, access_key: AccessKeyRecord) -> AccessKeyRecord:
     """Updates the ARN of a user's credentials from GetSessionToken. They are too many for a rename to rewrite."""
     arn = current_arn(state, access_key.principal, access_key.identity)

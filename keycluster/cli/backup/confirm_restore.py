@@ -91,7 +91,10 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     if options.replay and output.json and not options.yes:
         raise CommandFailed("--replay with --json needs --yes", status=MISTAKEN)
     review = _review(options)
-    _send(options, review.tasks(Status.TO_REPLAY, Status.UNSIGNED), dry_run=True)
+    planned = review.tasks(Status.TO_REPLAY, Status.UNSIGNED)
+    _send(options, [task for task in planned if not task.needs_renames], dry_run=True)
+    if not review.has_open_renames():
+        _send(options, [task for task in planned if task.needs_renames], dry_run=True)
     if not output.json:
         review.print(output)
     if not options.replay:

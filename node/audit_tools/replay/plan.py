@@ -78,7 +78,7 @@ class Task:
 
     @property
     def needs_renames(self) -> bool:
-        """Whether the result may test users' ARNs in a condition, which wouldn't follow a later rename."""
+        """Whether the result depends on users' names, because it compares principals with conditions on ARNs."""
         return self.step.kind in WITH_PRINCIPALS
 
     @property

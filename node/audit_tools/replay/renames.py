@@ -10,7 +10,7 @@ from dataclasses import dataclass
 from functools import partial
 from typing import Final, NamedTuple
 
-from keycluster.cluster.authorisation.principal_names import arn_of_nobody, with_renamed_principals
+from keycluster.cluster.authorisation.principal_names import with_renamed_principals
 from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, USER_BY_ID, Revocation
 from keycluster.node.audit_tools.replay.effects import Step
 from keycluster.node.audit_tools.replay.writes import WriteRecord
@@ -53,6 +53,8 @@ class _History:
         self._current: dict[_Name, _Entity] = {}
         self._renamed: set[_Name] = set()
         """The names that a rename has given up or taken."""
+        self._former: dict[_Name, _Entity] = {}
+        """The first to give up each name. It has that name in the restored region, whose writes are listed too."""
 
     def add(self, entry: Entry) -> list[tuple[Step, dict[_Name, _Entity]]]:
         """Returns each step of the next write, with the entities that its names stand for at that time."""
@@ -61,10 +63,7 @@ class _History:
         account, noun, _ = name
         if verb == "Create":
             self._current[name] = _Entity(_text(record.response.get(noun), f"{noun}Id"))
-        found = [
-            (step, {one: self._current.setdefault(one, _Entity()) for one in (*_names(step), *_principals(step))})
-            for step in entry.steps
-        ]
+        found = [(step, self._entities_of(step)) for step in entry.steps]
         if verb == "Delete":
             self._current.pop(name, _Entity()).is_deleted = noun == "user" and not entry.is_ignored
         if verb == "Update":
@@ -73,8 +72,15 @@ class _History:
             if entity.unique_id not in ("", unique_id):  # A rename in the restored region, which has older names.
                 entity = _Entity()
             self._current[new], entity.unique_id = entity, unique_id
+            self._former.setdefault(name, entity)
             self._renamed |= {name, new}
         return found
+
+    def _entities_of(self, step: Step) -> dict[_Name, _Entity]:
+        return {
+            name: self._current.get(name) or self._former.get(name) or self._current.setdefault(name, _Entity())
+            for name in (*_names(step), *_principals(step))
+        }
 
     def resolved(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
         """Returns the step to replay, or None if it could only reach a later user of the same name."""
@@ -99,8 +105,11 @@ class _History:
         name = _user_in(arn)
         if name is None or name not in self._renamed:
             return arn
-        unique_id = entities[name].unique_id  # Unknown if the user was deleted, and a rename then took its name.
-        return arn.partition(":user/")[0] + USER_BY_ID + unique_id if unique_id else arn_of_nobody(arn)
+        entity = entities[name]
+        if not entity.unique_id and not entity.is_deleted:
+            return arn
+        # The ARN stays in the account, so that the account can still give such a key an administrator.
+        return arn.partition(":user/")[0] + USER_BY_ID + (entity.unique_id or "deleted")
 
 
 def _verb_and_name(record: WriteRecord) -> tuple[str, _Name]:

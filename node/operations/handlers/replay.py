@@ -10,7 +10,7 @@ from hashlib import sha256
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.principal_names import arn_of_nobody, current_arn, with_renamed_principals
+from keycluster.cluster.authorisation.principal_names import current_arn, with_renamed_principals
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.identities import BY_ID_SINCE
@@ -69,6 +69,7 @@ def _with_current_principals(view: StateReader, stored: StoredPolicy, kind: Poli
     """Returns the policy with its principals' current ARNs, and the ARNs in it that stand for nobody."""
     names = read_policy(stored.text, kind, SERVING.for_stored_policy()).names if stored.text else ()
     current = {arn: now for arn, unique_id in stored.unique_ids if (now := current_arn(view, arn, unique_id))}
-    deleted = {one.arn: arn_of_nobody(one.arn) for one in names if one.arn not in current}
+    # A placeholder account keeps a deleted principal apart from a user that has taken its name.
+    deleted = {one.arn: one.arn.replace(one.account, "000000000000", 1) for one in names if one.arn not in current}
     renamed = current | deleted
     return with_renamed_principals(stored.text, lambda arn: renamed.get(arn, arn)), set(deleted.values())

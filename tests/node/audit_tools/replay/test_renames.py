@@ -74,6 +74,9 @@ def test_a_policy_names_its_principals_by_the_ids_that_they_had():
     assert found == [first, first, second, f"{USER}/team/cat"]
     assert principals(rename("ann", "bob", is_ignored=True), put("bob")) == [first]
     assert principals(put("ann"), rename("ann", "bob", is_trusted=False)) == [f"{USER}/team/ann"]
-    assert ACCOUNT not in principals(put("ann"), delete("ann"), rename("bob", "ann"))[0]
+    assert principals(put("ann"), delete("ann"), rename("bob", "ann")) == [f"{USER}/by-id/deleted"]
+    undone = delete("ann")._replace(is_ignored=True), rename("bob", "ann", is_ignored=True)
+    assert principals(put("ann"), *undone) == [f"{USER}/team/ann"]
+    assert principals(rename("ann", "bob"), put("ann")) == [first]  # Only the restored region can still name it so.
     swap = rename("x", "t"), rename("y", "x", "AIDA2"), rename("t", "y")
     assert principals(put("x"), *swap, put("x"), *swap) == [first, second]  # Repeated in the restored region.
