@@ -152,8 +152,16 @@ def plan_replay(
         write.is_in_backup = write.last.time < begin
         if not (is_exact and write.last.time < backup_time - SAME_TIME):
             recent.append(write)
+    # A node of the old region may still be running after the restore.
+    old_writers = {one.record.event.chain.incarnation for one in writes if one.first.time < restore_time}
     history = [
-        Entry(one.record, one.steps, one.is_signed or (accepts_unsigned and not one.is_ignored), one.is_ignored)
+        Entry(
+            one.record,
+            one.steps,
+            is_trusted=one.is_signed or (accepts_unsigned and not one.is_ignored),
+            is_ignored=one.is_ignored,
+            is_after_restore=one.record.event.chain.incarnation not in old_writers,
+        )
         for one in recent
     ]
     for write, steps in zip(recent, follow_renames(follow_materials(history)), strict=True):

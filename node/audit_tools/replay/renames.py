@@ -17,6 +17,7 @@ from keycluster.node.audit_tools.replay.writes import WriteRecord
 
 WITH_PRINCIPALS: Final = (Revocation.NARROW_KEY_POLICY, Revocation.NARROW_TRUST_POLICY)
 _USER_ARN: Final = re.compile(r"arn:[^:]+:iam::([0-9]{12}):user(?:/.*)?/([^/]+)")
+_NO_ID: Final = "deleted"
 _FOLLOWED: Final = ("user", "group")
 _MEMBERSHIPS: Final = (Revocation.LEAVE_GROUP, Revocation.COPY_GROUP_DENIALS)
 
@@ -30,6 +31,8 @@ class Entry(NamedTuple):
     is_trusted: bool
     """Whether the write is known to have happened. A forged rename must not redirect a revocation."""
     is_ignored: bool
+    is_after_restore: bool = False
+    """Whether the restored region made the write. Until a replay, its users have the names in the backup."""
 
 
 @dataclass(slots=True)
@@ -39,6 +42,8 @@ class _Entity:
     unique_id: str = ""
     is_deleted: bool = False
     """Whether the replay will delete it."""
+    is_lost: bool = False
+    """Whether the old region created it after the backup."""
 
 
 def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...]]:
@@ -55,32 +60,53 @@ class _History:
         """The names that a rename has given up or taken."""
         self._former: dict[_Name, _Entity] = {}
         """The first to give up each name. It has that name in the restored region, whose writes are listed too."""
+        self._taken: set[_Name] = set()
+        """The names that the replay will give to a renamed user."""
 
     def add(self, entry: Entry) -> list[tuple[Step, dict[_Name, _Entity]]]:
         """Returns each step of the next write, with the entities that its names stand for at that time."""
         record = entry.record
         verb, name = _verb_and_name(record) if entry.is_trusted else ("", ("", "", ""))
-        account, noun, _ = name
+        noun = name[1]
         if verb == "Create":
-            self._current[name] = _Entity(_text(record.response.get(noun), f"{noun}Id"))
-        found = [(step, self._entities_of(step)) for step in entry.steps]
+            unique_id = _text(record.response.get(noun), f"{noun}Id")
+            self._current[name] = _Entity(unique_id, is_lost=not entry.is_after_restore)
+        found = [
+            (step, {one: self._holder(one, entry, step) for one in (*_names(step), *_principals(step))})
+            for step in entry.steps
+        ]
         if verb == "Delete":
-            self._current.pop(name, _Entity()).is_deleted = noun == "user" and not entry.is_ignored
+            entity = self._current.pop(name, _Entity())
+            entity.is_deleted = noun == "user" and not entry.is_ignored
+            if entry.is_ignored:
+                self._former.setdefault(name, entity)
         if verb == "Update":
-            new = (account, noun, _text(record.parameters, f"new{noun.title()}Name").lower() or name[2])
-            entity, unique_id = self._current.pop(name, _Entity()), _text(record.response, f"{noun}Id")
-            if entity.unique_id not in ("", unique_id):  # A rename in the restored region, which has older names.
-                entity = _Entity()
-            self._current[new], entity.unique_id = entity, unique_id
-            self._former.setdefault(name, entity)
-            self._renamed |= {name, new}
+            self._rename(name, entry)
         return found
 
-    def _entities_of(self, step: Step) -> dict[_Name, _Entity]:
-        return {
-            name: self._current.get(name) or self._former.get(name) or self._current.setdefault(name, _Entity())
-            for name in (*_names(step), *_principals(step))
-        }
+    def _rename(self, name: _Name, entry: Entry) -> None:
+        (account, noun, old), record = name, entry.record
+        new = (account, noun, _text(record.parameters, f"new{noun.title()}Name").lower() or old)
+        unique_id = _text(record.response, f"{noun}Id")
+        candidates = self._current.pop(name, None), self._former.get(name) if entry.is_after_restore else None
+        entity = next((one for one in candidates if one and one.unique_id in ("", unique_id)), _Entity())
+        if new in self._current:  # The record of its deletion is not trusted, so the restored region keeps it.
+            self._former.setdefault(new, self._current[new])
+        self._current[new], entity.unique_id = entity, unique_id
+        self._former.setdefault(name, entity)
+        self._renamed |= {name, new}
+        if not entry.is_ignored:
+            self._taken.add(new)
+
+    def _holder(self, name: _Name, entry: Entry, step: Step) -> _Entity:
+        """Returns the entity that has the name in the region that made the write."""
+        current, former = self._current.get(name), self._former.get(name)
+        if former is None:
+            return self._current.setdefault(name, _Entity())
+        if not entry.is_after_restore:
+            # Without a trusted record of who took the name, the write must not reach the one that gave it up.
+            return current or _Entity(_NO_ID)
+        return former if current is None or (current.is_lost and step.kind in WITH_PRINCIPALS) else current
 
     def resolved(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
         """Returns the step to replay, or None if it could only reach a later user of the same name."""
@@ -106,10 +132,10 @@ class _History:
         if name is None or name not in self._renamed:
             return arn
         entity = entities[name]
-        if not entity.unique_id and not entity.is_deleted:
+        if not (entity.unique_id or entity.is_deleted or name in self._taken):
             return arn
         # The ARN stays in the account, so that the account can still give such a key an administrator.
-        return arn.partition(":user/")[0] + USER_BY_ID + (entity.unique_id or "deleted")
+        return arn.partition(":user/")[0] + USER_BY_ID + (entity.unique_id or _NO_ID)
 
 
 def _verb_and_name(record: WriteRecord) -> tuple[str, _Name]:

@@ -33,6 +33,10 @@ def delete(name):
     return entry("iam:DeleteUser", {"userName": name})
 
 
+def restored(entry):
+    return entry._replace(is_after_restore=True)
+
+
 def targets(*entries):
     steps = (step for steps in follow_renames(entries) for step in steps)
     return [
@@ -56,6 +60,11 @@ def test_an_unproven_rename_redirects_nothing():
     assert targets(rename("ann", "bob", is_trusted=False), delete("bob")) == [("bob", None)]
 
 
+def test_the_deletion_of_an_unproven_namesake_spares_the_renamed_user():
+    unproven = create("ann", "AIDA2")._replace(is_trusted=False)
+    assert targets(rename("ann", "bob"), unproven, delete("ann")) == [("id:deleted", None)]
+
+
 def test_a_policy_names_its_principals_by_the_ids_that_they_had():
     def put(name):
         return entry("PutKeyPolicy", {"keyId": "k", "policy": policy(allow("kms:*", f"{USER}/team/{name}"))})
@@ -77,6 +86,12 @@ def test_a_policy_names_its_principals_by_the_ids_that_they_had():
     assert principals(put("ann"), delete("ann"), rename("bob", "ann")) == [f"{USER}/by-id/deleted"]
     undone = delete("ann")._replace(is_ignored=True), rename("bob", "ann", is_ignored=True)
     assert principals(put("ann"), *undone) == [f"{USER}/team/ann"]
-    assert principals(rename("ann", "bob"), put("ann")) == [first]  # Only the restored region can still name it so.
+    kept = put("ann"), undone[0], rename("bob", "ann")
+    assert principals(*kept) == [f"{USER}/by-id/deleted"]
+    assert principals(*kept, restored(rename("ann", "kept", "AIDA2"))) == [second]
+    kept = put("ann"), undone[0]._replace(is_trusted=False), rename("bob", "ann")
+    assert principals(*kept, restored(rename("ann", "kept", "AIDA2"))) == [second]
+    assert principals(rename("ann", "bob"), put("ann"), restored(put("ann"))) == [f"{USER}/by-id/deleted", first]
+    assert principals(rename("ann", "bob"), create("ann", "AIDA2"), restored(put("ann"))) == [first]
     swap = rename("x", "t"), rename("y", "x", "AIDA2"), rename("t", "y")
-    assert principals(put("x"), *swap, put("x"), *swap) == [first, second]  # Repeated in the restored region.
+    assert principals(put("x"), *swap, put("x"), *map(restored, swap)) == [first, second]
