@@ -99,7 +99,7 @@ class Write:
     rule: Rule
     steps: tuple[Step, ...]
     missing: str
-    """The name of the field that its record lacks, or ""."""
+    """What its record lacks, such as the name of a field, or ""."""
     first: Moment
     last: Moment
     """Time of the write's last record. Later than `first` if the request was retried, possibly executing again."""
@@ -152,20 +152,20 @@ def plan_replay(
         write.is_in_backup = write.last.time < begin
         if not (is_exact and write.last.time < backup_time - SAME_TIME):
             recent.append(write)
-    # A node of the old region may still be running after the restore.
-    old_writers = {one.record.event.chain.incarnation for one in writes if one.first.time < restore_time}
     history = [
         Entry(
             one.record,
             one.steps,
             is_trusted=one.is_signed or (accepts_unsigned and not one.is_ignored),
             is_ignored=one.is_ignored,
-            is_after_restore=one.record.event.chain.incarnation not in old_writers,
+            is_after_restore=one.first.time >= restore_time,
         )
         for one in recent
     ]
     for write, steps in zip(recent, follow_renames(follow_materials(history)), strict=True):
-        for step in () if write.is_ignored else steps:
+        if steps is None:
+            write.missing = "unique id, and several users or groups have had a name in it"
+        for step in () if write.is_ignored else steps or ():
             slots.setdefault(step.slot, []).append((write, step))
     for entries in slots.values():
         _plan_slot(entries, accepts_unsigned=accepts_unsigned)

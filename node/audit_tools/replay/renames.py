@@ -1,7 +1,8 @@
 """Follows users and groups through renames, so that each step of a replay reaches the one that its write was about.
 
 Records name users and groups, and the backup may know them by older names. The records of a creation and of a rename
-also have the unique id. Steps refer to it wherever a name could mislead.
+also have the unique id. Steps refer to it wherever a name could mislead. If the records don't show whom a name means,
+the write is left to the operator.
 """
 
 import re
@@ -32,7 +33,7 @@ class Entry(NamedTuple):
     """Whether the write is known to have happened. A forged rename must not redirect a revocation."""
     is_ignored: bool
     is_after_restore: bool = False
-    """Whether the restored region made the write. Until a replay, its users have the names in the backup."""
+    """Whether the restored region may have made the write. Until a replay, its users have the names in the backup."""
 
 
 @dataclass(slots=True)
@@ -42,73 +43,101 @@ class _Entity:
     unique_id: str = ""
     is_deleted: bool = False
     """Whether the replay will delete it."""
-    is_lost: bool = False
-    """Whether the old region created it after the backup."""
 
 
-def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...]]:
-    """Returns each entry's steps with unique ids in place of ambiguous names. `entries` must be in time order."""
+_Found = list[tuple[Step, dict[_Name, _Entity | None]]]
+"""A write's steps, each with the entities that its names stand for. None means that a name could mean several."""
+
+
+def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...] | None]:
+    """Returns each entry's steps with unique ids in place of names that changed. `entries` must be in time order.
+
+    An entry's result is None if it revokes something, and the records don't show from whom.
+    """
     history = _History()
     found = [history.add(entry) for entry in entries]
-    return [tuple(filter(None, (history.resolved(step, entities) for step, entities in steps))) for steps in found]
+    return [history.resolved(steps) for steps in found]
 
 
 class _History:
     def __init__(self) -> None:
         self._current: dict[_Name, _Entity] = {}
+        self._holders: dict[_Name, list[_Entity]] = {}
+        """All that have had each name, oldest first."""
         self._renamed: set[_Name] = set()
         """The names that a rename has given up or taken."""
-        self._former: dict[_Name, _Entity] = {}
-        """The first to give up each name. It has that name in the restored region, whose writes are listed too."""
         self._taken: set[_Name] = set()
-        """The names that the replay will give to a renamed user."""
+        """The names that the replay may give to a renamed user."""
 
-    def add(self, entry: Entry) -> list[tuple[Step, dict[_Name, _Entity]]]:
+    def add(self, entry: Entry) -> _Found:
         """Returns each step of the next write, with the entities that its names stand for at that time."""
-        record = entry.record
-        verb, name = _verb_and_name(record) if entry.is_trusted else ("", ("", "", ""))
+        verb, name = _verb_and_name(entry.record)
         noun = name[1]
-        if verb == "Create":
-            unique_id = _text(record.response.get(noun), f"{noun}Id")
-            self._current[name] = _Entity(unique_id, is_lost=not entry.is_after_restore)
-        found = [
-            (step, {one: self._holder(one, entry, step) for one in (*_names(step), *_principals(step))})
-            for step in entry.steps
+        if verb == "Create" and entry.is_trusted:
+            self._give(name, _Entity(_text(entry.record.response.get(noun), f"{noun}Id")))
+        elif verb == "Create" and name in self._holders:
+            self._holders[name].append(_Entity(_NO_ID))
+        is_either_region = entry.is_after_restore and verb not in ("Create", "Update")
+        holder = self._only_holder if is_either_region else self._holder
+        found: _Found = [
+            (step, {one: holder(one) for one in (*_names(step), *_principals(step))}) for step in entry.steps
         ]
-        if verb == "Delete":
-            entity = self._current.pop(name, _Entity())
+        if verb == "Delete" and entry.is_trusted and (entity := holder(name)):
+            self._current.pop(name, None)
             entity.is_deleted = noun == "user" and not entry.is_ignored
-            if entry.is_ignored:
-                self._former.setdefault(name, entity)
-        if verb == "Update":
+        if verb == "Update" and entry.is_trusted:
             self._rename(name, entry)
         return found
+
+    def _give(self, name: _Name, entity: _Entity) -> _Entity:
+        self._current[name] = entity
+        self._holders.setdefault(name, []).append(entity)
+        return entity
 
     def _rename(self, name: _Name, entry: Entry) -> None:
         (account, noun, old), record = name, entry.record
         new = (account, noun, _text(record.parameters, f"new{noun.title()}Name").lower() or old)
         unique_id = _text(record.response, f"{noun}Id")
-        candidates = self._current.pop(name, None), self._former.get(name) if entry.is_after_restore else None
-        entity = next((one for one in candidates if one and one.unique_id in ("", unique_id)), _Entity())
-        if new in self._current:  # The record of its deletion is not trusted, so the restored region keeps it.
-            self._former.setdefault(new, self._current[new])
-        self._current[new], entity.unique_id = entity, unique_id
-        self._former.setdefault(name, entity)
+        current = self._holder(name)
+        candidates = [current, *(self._holders[name] if entry.is_after_restore else ())]
+        entity = next((one for known in (unique_id, "") for one in candidates if one.unique_id == known), _Entity())
+        if entity is current or not entry.is_after_restore:
+            self._current.pop(name, None)
+        self._give(new, entity).unique_id = unique_id
         self._renamed |= {name, new}
         if not entry.is_ignored:
             self._taken.add(new)
 
-    def _holder(self, name: _Name, entry: Entry, step: Step) -> _Entity:
-        """Returns the entity that has the name in the region that made the write."""
-        current, former = self._current.get(name), self._former.get(name)
-        if former is None:
-            return self._current.setdefault(name, _Entity())
-        if not entry.is_after_restore:
-            # Without a trusted record of who took the name, the write must not reach the one that gave it up.
-            return current or _Entity(_NO_ID)
-        return former if current is None or (current.is_lost and step.kind in WITH_PRINCIPALS) else current
+    def _holder(self, name: _Name) -> _Entity:
+        """Returns the entity that has the name in the old region."""
+        if name in self._current:
+            return self._current[name]
+        # Without a trusted record of who took the name, a write must not reach the one that gave it up.
+        return _Entity(_NO_ID) if name in self._renamed else self._give(name, _Entity())
 
-    def resolved(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
+    def _only_holder(self, name: _Name) -> _Entity | None:
+        """Returns the entity that has the name in the old or the restored region, or None if they may differ."""
+        if name not in self._renamed:
+            return self._holder(name)
+        first, *others = self._holders[name]
+        return first if all(other is first for other in others) else None
+
+    def resolved(self, found: _Found) -> tuple[Step, ...] | None:
+        """Returns a write's steps to replay, or None if a revocation among them could reach the wrong user or group."""
+        steps = []
+        for step, named in found:
+            entities = {name: one for name, one in named.items() if one and self._can_name(name, one)}
+            if len(entities) == len(named):
+                steps.append(self._resolved_step(step, entities))
+            elif not step.is_undo:
+                return None
+        return tuple(filter(None, steps))
+
+    def _can_name(self, name: _Name, entity: _Entity) -> bool:
+        """False for a user that the replay keeps, if its unique id is unknown and another may get its name."""
+        return bool(entity.unique_id) or entity.is_deleted or name not in self._taken or name[1] != "user"
+
+    def _resolved_step(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
         """Returns the step to replay, or None if it could only reach a later user of the same name."""
         for place, name in enumerate(_names(step)):
             entity, noun = entities[name], name[1]
@@ -132,7 +161,7 @@ class _History:
         if name is None or name not in self._renamed:
             return arn
         entity = entities[name]
-        if not (entity.unique_id or entity.is_deleted or name in self._taken):
+        if not (entity.unique_id or entity.is_deleted):
             return arn
         # The ARN stays in the account, so that the account can still give such a key an administrator.
         return arn.partition(":user/")[0] + USER_BY_ID + (entity.unique_id or _NO_ID)

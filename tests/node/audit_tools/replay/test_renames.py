@@ -65,6 +65,13 @@ def test_the_deletion_of_an_unproven_namesake_spares_the_renamed_user():
     assert targets(rename("ann", "bob"), unproven, delete("ann")) == [("id:deleted", None)]
 
 
+def test_a_reused_name_is_not_guessed_after_the_restore():
+    """Either region may have made the write, and the name means another user in each."""
+    for freeing in (rename("ann", "old", "AIDA2"), delete("ann")):
+        late = map(restored, (untag("ann"), delete("ann")))
+        assert follow_renames([freeing, rename("bob", "ann"), *late])[2:] == [None, None]
+
+
 def test_a_policy_names_its_principals_by_the_ids_that_they_had():
     def put(name):
         return entry("PutKeyPolicy", {"keyId": "k", "policy": policy(allow("kms:*", f"{USER}/team/{name}"))})
@@ -87,11 +94,11 @@ def test_a_policy_names_its_principals_by_the_ids_that_they_had():
     undone = delete("ann")._replace(is_ignored=True), rename("bob", "ann", is_ignored=True)
     assert principals(put("ann"), *undone) == [f"{USER}/team/ann"]
     kept = put("ann"), undone[0], rename("bob", "ann")
-    assert principals(*kept) == [f"{USER}/by-id/deleted"]
+    assert follow_renames(kept)[0] is None
     assert principals(*kept, restored(rename("ann", "kept", "AIDA2"))) == [second]
     kept = put("ann"), undone[0]._replace(is_trusted=False), rename("bob", "ann")
     assert principals(*kept, restored(rename("ann", "kept", "AIDA2"))) == [second]
     assert principals(rename("ann", "bob"), put("ann"), restored(put("ann"))) == [f"{USER}/by-id/deleted", first]
-    assert principals(rename("ann", "bob"), create("ann", "AIDA2"), restored(put("ann"))) == [first]
+    assert follow_renames([rename("ann", "bob"), create("ann", "AIDA2"), restored(put("ann"))])[-1] is None
     swap = rename("x", "t"), rename("y", "x", "AIDA2"), rename("t", "y")
     assert principals(put("x"), *swap, put("x"), *map(restored, swap)) == [first, second]
