@@ -36,6 +36,7 @@ _EXCLUSIVE: Final = (
 narrows access further."""
 _DEPENDENT: Final = (Revocation.COPY_GROUP_DENIALS, Revocation.DELETE_POLICY)
 """Revocations whose effect depends on what other revocations have changed."""
+_AMBIGUOUS: Final = "unique id for a reused name: repeat the write after the replay, then confirm without --trail"
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 
 
@@ -99,7 +100,7 @@ class Write:
     rule: Rule
     steps: tuple[Step, ...]
     missing: str
-    """What its record lacks, such as the name of a field, or ""."""
+    """The data that its record lacks, such as the name of a field, or ""."""
     first: Moment
     last: Moment
     """Time of the write's last record. Later than `first` if the request was retried, possibly executing again."""
@@ -164,7 +165,9 @@ def plan_replay(
     ]
     for write, steps in zip(recent, follow_renames(follow_materials(history)), strict=True):
         if steps is None:
-            write.missing = "unique id, and several users or groups have had a name in it"
+            write.missing = _AMBIGUOUS
+            # It can't supersede the old region's writes, so another replay would overwrite the operator's repeat of it.
+            write.is_ignored &= write.first.time < restore_time
         for step in () if write.is_ignored else steps or ():
             slots.setdefault(step.slot, []).append((write, step))
     for entries in slots.values():

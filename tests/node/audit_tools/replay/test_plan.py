@@ -195,3 +195,15 @@ def test_a_deletion_after_a_rotation_is_marked_unless_the_material_is_pending(pl
         on_material(5, "DeleteImportedKeyMaterial", "b"),
     )
     assert material_steps(plan(*records)) == [("c", None), ("b", "rotated-to")]
+
+
+def test_an_ambiguous_write_after_the_restore_cannot_be_ignored(plan):
+    """The replay would set the old region's value again, and then confirm the restore."""
+
+    def rename(seconds, old, new, unique_id):
+        names = {"userName": old, "newUserName": new}
+        return write(seconds, "iam:UpdateUser", names, responseElements={"userId": unique_id})
+
+    late = event("2025-12-01T12:01:00", "iam:UntagUser", {"userName": "ann", "tagKeys": ["team"]}, eventID="late")
+    writes = plan(rename(1, "ann", "old", "AIDA1"), rename(2, "bob", "ann", "AIDA2"), late, ignored={"late"})
+    assert [one.status for one in writes] == [Status.TO_REPLAY, Status.TO_REPLAY, Status.INCOMPLETE]
