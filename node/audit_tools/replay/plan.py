@@ -36,7 +36,10 @@ _EXCLUSIVE: Final = (
 narrows access further."""
 _DEPENDENT: Final = (Revocation.COPY_GROUP_DENIALS, Revocation.DELETE_POLICY)
 """Revocations whose effect depends on what other revocations have changed."""
-_AMBIGUOUS: Final = "unique id for a reused name: repeat the write after the replay, then confirm without --trail"
+_AMBIGUOUS: Final = (
+    "unique id, and the replay may give its name to another user. Instead of using --ignore, check the user that it "
+    'meant, and confirm without --trail: see "Reused names" in docs/restore-replay.md'
+)
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 
 
