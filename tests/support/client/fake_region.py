@@ -33,7 +33,21 @@ REGION = "us-east-1"
 AnyRequest = frames.Request[msgspec.Raw]
 Handler = Callable[[AnyRequest], object]
 """Returns a response or a KmsError, or raises `Drop` or `Hold`."""
-Held = tuple[TLSStream, AnyRequest]
+
+
+class ReplyStream:
+    """The sending side of a connection, which a test shares with the task that responds to health checks."""
+
+    def __init__(self, stream: TLSStream) -> None:
+        self._stream = stream
+        self._lock = anyio.Lock()
+
+    async def send(self, frame: bytes) -> None:
+        async with self._lock:
+            await self._stream.send(frame)
+
+
+Held = tuple[ReplyStream, AnyRequest]
 """A request that has no response yet, and the stream that it arrived on."""
 
 
@@ -192,12 +206,13 @@ class FakeNode:
             return
         self.log_ins += 1
         self.streams.append(stream)
+        sender = ReplyStream(stream)
         while True:
             batch = frames.decode_requests(await next_body())
             self.batches.append(batch)
-            replies = [reply for request in batch if (reply := self._answer(stream, request)) is not None]
+            replies = [reply for request in batch if (reply := self._answer(sender, request)) is not None]
             if replies:
-                await stream.send(frames.encode_replies(replies))
+                await sender.send(frames.encode_replies(replies))
 
     async def _log_in(self, stream: TLSStream, next_body: Callable[[], Awaitable[bytes]]) -> bool:
         hello = frames.decode_client_greeting(await next_body())
@@ -223,7 +238,7 @@ class FakeNode:
         await stream.send(frames.encode_greeting(welcome))
         return True
 
-    def _answer(self, stream: TLSStream, request: AnyRequest) -> frames.Reply[object] | None:
+    def _answer(self, stream: ReplyStream, request: AnyRequest) -> frames.Reply[object] | None:
         try:
             answer = self.handler(request)
         except Hold:
