@@ -63,7 +63,7 @@ def read_named(element: str | Mapping[str, Iterable[str]], *, trust: bool) -> Na
                 everybody = True
             elif kind == "AWS" and (account := _ACCOUNT.fullmatch(name) or _ACCOUNT_ARN.fullmatch(name)):
                 accounts.add(account[account.lastindex or 0])
-            elif kind == "AWS" and (identity := _identity(name)):
+            elif kind == "AWS" and (identity := named_identity(name)):
                 identities.append(identity)
             elif kind == "Federated" and trust and _PROVIDER_ARN.fullmatch(name):
                 providers.append(name)
@@ -74,7 +74,8 @@ def read_named(element: str | Mapping[str, Iterable[str]], *, trust: bool) -> Na
     return NamedPrincipals(everybody, frozenset(accounts), tuple(identities), tuple(providers), tuple(services))
 
 
-def _identity(arn: str) -> NamedIdentity | None:
+def named_identity(arn: str) -> NamedIdentity | None:
+    """Parses the ARN of a user, role or role session. Returns None for any other string."""
     if found := _IDENTITY_ARN.fullmatch(arn):
         account, kind, path, name = found.groups()
         return NamedIdentity(arn, account, is_role=kind == "role", name=name, path=path)

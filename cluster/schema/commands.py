@@ -568,6 +568,7 @@ class Receipt(Part, frozen=True):
     access_key_id: str  # This and `source` are from the attempt that was executed.
     source: str
     resources: tuple[str, ...] = ()  # ARNs of the keys and roles that it was authorised for or created.
+    unique_ids: Annotated[tuple[tuple[str, str], ...], Since(4)] = ()  # Of the users, roles and groups named, by ARN.
 
 
 class Outcome(Part, frozen=True):

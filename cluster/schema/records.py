@@ -584,6 +584,8 @@ class ChangeRecord(Record, frozen=True):
     """A copy of `Receipt.resources`."""
     response: Annotated[bytes, Since(3)] = b""
     """A copy of `Outcome.ok`."""
+    unique_ids: Annotated[tuple[tuple[str, str], ...], Since(4)] = ()
+    """A copy of `Receipt.unique_ids`."""
 
 
 class WrapRecord(Record, frozen=True):

@@ -54,8 +54,8 @@ class Revocation(StrEnum):
 
 ROTATED_TO: Final = "rotated-to"
 """Marks material that its key may have been rotated to after the backup. Deleting it made the whole key unusable."""
-USER_BY_ID: Final = ":user/by-id/"
-"""In the ARN of a replayed policy's principal, precedes a unique id. The node substitutes that user's current ARN."""
+WITH_ID: Final = " id:"
+"""May follow a principal's ARN in a replayed policy, with the unique id that the ARN stood for. No ARN has a space."""
 BY_ID: Final = "id:"
 """This prefix and a unique id can stand in place of the name of a user, role or group. No name has a colon."""
 NOUNS: Final = {

@@ -14,7 +14,7 @@ from keycluster.cluster.schema.groups import (
     load_group,
     member_ids,
 )
-from keycluster.cluster.schema.identities import PolicyRecord, UserRecord, load_identity_counts, load_user
+from keycluster.cluster.schema.identities import PolicyRecord, load_identity_counts
 from keycluster.cluster.schema.records import Table, store
 from keycluster.cluster.state_machine.apply_identities import (
     check_name,
@@ -25,7 +25,6 @@ from keycluster.cluster.state_machine.apply_identities import (
     targets_of,
 )
 from keycluster.cluster.state_machine.describe_identities import group_description
-from keycluster.cluster.state_machine.iam_targets import not_found
 from keycluster.cluster.state_machine.policy_holders import check_total_cost, delete_holder, put_holder
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Transition
 from keycluster.cluster.wire import iam
@@ -76,8 +75,8 @@ def delete_group(transition: Transition, body: commands.DeleteGroup) -> iam.Dele
 
 def add_user_to_group(transition: Transition, body: commands.AddUserToGroup) -> iam.AddUserToGroupResponse:
     """Adds a user to a group. As in AWS, adding it again succeeds and changes nothing."""
-    group = targets_of(transition, body.operation).group(body.group)
-    user = _member(transition, body.user)
+    targets = targets_of(transition, body.operation)
+    group, user = targets.group(body.group), targets.group_member(body.user)
     if group.unique_id not in user.groups:
         if len(user.groups) >= USER_GROUPS_MAX:
             raise LimitExceededException(f"Cannot exceed quota for GroupsPerUser: {USER_GROUPS_MAX}")
@@ -91,8 +90,8 @@ def remove_user_from_group(
     transition: Transition, body: commands.RemoveUserFromGroup
 ) -> iam.RemoveUserFromGroupResponse:
     """Removes a user from a group. As in AWS, this succeeds if the user isn't in it."""
-    group = targets_of(transition, body.operation).group(body.group)
-    user = _member(transition, body.user)
+    targets = targets_of(transition, body.operation)
+    group, user = targets.group(body.group), targets.group_member(body.user)
     left = tuple(other for other in user.groups if other != group.unique_id)
     put_holder(transition.state, replace(user, groups=left), replacing=user)
     return iam.RemoveUserFromGroupResponse()
@@ -107,14 +106,6 @@ def put_group_policy(transition: Transition, body: commands.PutGroupPolicy) -> i
 def delete_group_policy(transition: Transition, body: commands.DeleteGroupPolicy) -> iam.DeleteGroupPolicyResponse:
     delete_inline_policy(transition, targets_of(transition, body.operation).group(body.group), body.policy_name)
     return iam.DeleteGroupPolicyResponse()
-
-
-def _member(transition: Transition, name: str) -> UserRecord:
-    """Returns a user without authorising anything on it: permission on the group is enough."""
-    user = load_user(transition.state, transition.caller.account, name)
-    if user is None:
-        raise not_found("user", name)
-    return user
 
 
 def _check_name_and_path(transition: Transition, group: GroupRecord) -> None:

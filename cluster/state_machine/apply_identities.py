@@ -268,7 +268,8 @@ def targets_of(transition: Transition, action: str) -> IamTargets:
     def authorise(arn: str, values: Values) -> None:
         transition.authorise_on(arn, action, values)
 
-    return IamTargets(transition.state, transition.region.partition, transition.caller.account, authorise)
+    partition, account = transition.region.partition, transition.caller.account
+    return IamTargets(transition.state, partition, account, authorise, transition.unique_ids)
 
 
 def _user(transition: Transition, name: str, action: str) -> UserRecord:
@@ -400,7 +401,14 @@ def check_attachable(transition: Transition, arn: str) -> None:
 
 def _whom_it_trusts(transition: Transition, trust_policy: str) -> tuple[tuple[str, str], ...]:
     """Validates a trust policy, and returns the value for `RoleRecord.trusted`."""
-    return identities_behind(transition.state, read_new_trust_policy(trust_policy, transition.version))
+    return bind_principals(transition, read_new_trust_policy(trust_policy, transition.version))
+
+
+def bind_principals(transition: Transition, document: Document) -> tuple[tuple[str, str], ...]:
+    """Returns `identities_behind` for a policy that is being stored, and adds them to the write's audit record."""
+    found = identities_behind(transition.state, document)
+    transition.unique_ids.update(found)
+    return found
 
 
 def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str, str], ...]:

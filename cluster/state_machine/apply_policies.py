@@ -7,7 +7,7 @@ from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import LOCKED_OUT, PolicyKind, compile_policy
-from keycluster.cluster.state_machine.apply_identities import identities_behind
+from keycluster.cluster.state_machine.apply_identities import bind_principals
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
@@ -34,11 +34,11 @@ def policy_fields(
         check_policy(text, account, partition)
         return {"policy": text}
     document = read_new_policy(text, PolicyKind.KEY, transition.version)
-    names = identities_behind(transition.state, document)
+    names = bind_principals(transition, document)
     if not bypasses_lockout_check:
         subject = transition.subject
         context = transition.context(of_key)
-        question = subject.request("kms:PutKeyPolicy", arn, account, context)
-        if not subject.decide(question, compile_policy(document, dict(names))).allowed:
+        request = subject.request("kms:PutKeyPolicy", arn, account, context)
+        if not subject.decide(request, compile_policy(document, dict(names))).allowed:
             raise MalformedPolicyDocumentException(LOCKED_OUT)
     return {"policy": text, "policy_names": names, "shared_with": accounts_allowed(document, account)}

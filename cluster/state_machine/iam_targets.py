@@ -8,8 +8,8 @@ Source: Service Authorization Reference, "Actions, resources, and condition keys
 
 import re
 from collections.abc import Callable, Iterable
-from dataclasses import dataclass
-from typing import Final
+from dataclasses import dataclass, field
+from typing import Final, TypeVar
 
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.policies import fold
@@ -30,6 +30,7 @@ from keycluster.cluster.wire.errors import InvalidInputException, NoSuchEntityEx
 
 Holder = UserRecord | RoleRecord | GroupRecord
 """Anything that can have inline policies and attached managed policies."""
+_Holder = TypeVar("_Holder", bound=Holder)
 
 _POLICY_ARN: Final = re.compile(
     r"arn:[a-z-]+:iam::(aws|[0-9]{12}):policy(/[\w+=,.@/-]{0,511})?/[\w+=,.@-]{1,128}", re.ASCII
@@ -48,6 +49,8 @@ class IamTargets:
     account: AccountId
     authorise: Callable[[str, Values], None]
     """Raises AccessDeniedException unless the request is allowed on an ARN, given these condition values."""
+    unique_ids: dict[str, str] = field(default_factory=dict)
+    """Receives the unique id of each user, role and group that is found, by ARN."""
 
     def arn(self, resource: str) -> str:
         return f"arn:{self.partition}:iam::{self.account}:{resource}"
@@ -58,7 +61,14 @@ class IamTargets:
             self.authorise(self.arn(f"user/{name}"), values)
             raise not_found("user", name)
         self.authorise(user_arn(self.partition, user), {**identity_values(user), **values})
-        return user
+        return self._found(user)
+
+    def group_member(self, name: str) -> UserRecord:
+        """Returns a user without authorising anything on it: permission on the group is enough."""
+        user = load_user(self.state, self.account, name)
+        if user is None:
+            raise not_found("user", name)
+        return self._found(user)
 
     def role(self, name: str, values: Values = NO_VALUES) -> RoleRecord:
         role = load_role(self.state, self.account, name)
@@ -66,14 +76,18 @@ class IamTargets:
             self.authorise(self.arn(f"role/{name}"), values)
             raise not_found("role", name)
         self.authorise(role_arn(self.partition, role), {**identity_values(role), **values})
-        return role
+        return self._found(role)
 
     def group(self, name: str, values: Values = NO_VALUES) -> GroupRecord:
         group = load_group(self.state, self.account, name)
         self.authorise(self.arn(f"group/{name}") if group is None else group_arn(self.partition, group), values)
         if group is None:
             raise not_found("group", name)
-        return group
+        return self._found(group)
+
+    def _found(self, holder: _Holder) -> _Holder:
+        self.unique_ids[holder_arn(self.partition, holder)] = holder.unique_id
+        return holder
 
     def policy(self, arn: str, values: Values = NO_VALUES) -> ManagedPolicyRecord:
         """Returns one of the account's managed policies, or an AWS managed one."""

@@ -10,6 +10,7 @@ from typing import Final
 from keycluster.cluster.authorisation.resources import is_resource
 from keycluster.cluster.schema import commands, import_commands, issuer_commands, link_commands, rotation_commands
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, Command, Outcome, Receipt
+from keycluster.cluster.schema.identities import BY_ID_SINCE
 from keycluster.cluster.schema.multi_region_commands import ReceiveKeyReport
 from keycluster.cluster.schema.records import ChangeRecord, Table, store
 from keycluster.cluster.state_machine.transition import Transition
@@ -74,8 +75,10 @@ def note_change(transition: Transition, command: Command, encoded: bytes, respon
         return None
     named = (transition.changed, *transition.authorised, getattr(command.body, "role_arn", ""))
     event, resources = _new_event(transition, command), tuple(dict.fromkeys(filter(is_resource, named)))
-    store(transition.state, Table.CHANGES, event, ChangeRecord(now, transition.changed, encoded, resources, response))
-    return Receipt(event, now, caller.access_key_id, caller.source, resources)
+    unique_ids = tuple(sorted(transition.unique_ids.items())) if transition.version >= BY_ID_SINCE else ()
+    change = ChangeRecord(now, transition.changed, encoded, resources, response, unique_ids)
+    store(transition.state, Table.CHANGES, event, change)
+    return Receipt(event, now, caller.access_key_id, caller.source, resources, unique_ids)
 
 
 def _is_audited(command: Command, response: bytes) -> bool:

@@ -86,6 +86,7 @@ class Transition:
     body: Body | None = None  # The command's body, which supplies condition values.
     known_subject: Subject | None = None  # Caches `subject`.
     authorised: list[str] = field(default_factory=list)  # The resources that were authorised, for the journal.
+    unique_ids: dict[str, str] = field(default_factory=dict)  # Of the users, roles and groups named, for the journal.
 
     def __post_init__(self) -> None:
         if self.version >= row_charges.SINCE:

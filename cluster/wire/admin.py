@@ -367,7 +367,8 @@ class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):
     account: AccountText | None = None
     target: Annotated[str, Length(1, 2_048)] | None = None
     name: Annotated[str, Length(1, 4_096)] | None = None
-    value: Annotated[str, Length(0, 32_768)] | None = None
+    value: Annotated[str, Length(0, 65_536)] | None = None
+    """Holds the largest policy, with a unique id after each principal."""
     time: Annotated[int, Range(0, 2**32 - 1)] | None = None
     """Unix seconds."""
     event_id: Annotated[str, Length(1, 64)] | None = None

@@ -262,6 +262,8 @@ def _additional(record: AuditRecord, writer: CloudTrailWriter, previous: str) ->
         ours["appliedAt"] = precise_time(record.time)
     if record.repeat_of:
         ours["repeatOf"] = uuid_text(record.repeat_of)
+    if record.unique_ids:
+        ours["uniqueIds"] = [{"arn": arn, "id": unique_id} for arn, unique_id in record.unique_ids]
     if record.truncated:
         ours["truncated"] = [".".join(map(_camel, name.split("."))) for name in record.truncated]
     additional: dict[str, Any] = {"keycluster": ours}

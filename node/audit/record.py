@@ -112,6 +112,8 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     """Names of the fields that were truncated (`truncation.py`)."""
     is_minimal: bool = False
     """Whether the details are missing because they couldn't be encoded or decoded."""
+    unique_ids: tuple[tuple[str, str], ...] = ()
+    """The ARN and unique id of each user, role and group that a write named."""
 
 
 def _nothing(_request: object) -> tuple[Any, ...]:

@@ -180,6 +180,7 @@ class AuditRecorder:
             shown=writes.shown_of_command(command, change.response),
             event=event,
             is_region=caller.is_region,
+            unique_ids=change.unique_ids,
             caller=self._recorded(caller) if caller.identity else None,
         )
         resources = change.resources or filter(is_resource, (change.key, getattr(body, "role_arn", "")))
@@ -304,7 +305,8 @@ def _identified(record: AuditRecord, receipt: Receipt, caller: Caller) -> AuditR
     """
     if (receipt.access_key_id, receipt.source) != (caller.access_key_id, caller.source):
         return replace(record, repeat_of=receipt.event)
-    return replace(record, event=receipt.event, time=receipt.time or record.time, is_applied=bool(receipt.time))
+    time, is_applied = receipt.time or record.time, bool(receipt.time)
+    return replace(record, event=receipt.event, time=time, is_applied=is_applied, unique_ids=receipt.unique_ids)
 
 
 def _with(key: str, *found: Resources) -> Resources:

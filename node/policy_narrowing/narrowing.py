@@ -6,9 +6,9 @@ from becoming unmanageable.
 """
 
 import json
-from collections.abc import Collection, Iterable, Iterator, Sequence
+from collections.abc import Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, replace
-from typing import Final
+from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import (
@@ -24,8 +24,9 @@ from keycluster.cluster.policies import (
 )
 from keycluster.cluster.policies.budget import SERVING, Meter, OverBudget
 from keycluster.cluster.policies.document import CURRENT
+from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.wire.errors import KmsError, LimitExceededException, MalformedPolicyDocumentException
-from keycluster.node.policy_narrowing.statements import EVERYBODY, Statement
+from keycluster.node.policy_narrowing.statements import EVERYBODY, USER_ID, Statement
 
 STATEMENTS_MAX: Final = 1_000
 """Limit on the statements in a result. It is more than fit in any policy."""
@@ -41,42 +42,76 @@ _NOTHING: Final = {PolicyKind.KEY: "kms:ListKeys", PolicyKind.TRUST: "sts:Assume
 """Actions for a placeholder Deny. A policy needs a statement, and this one has no effect if nothing is allowed."""
 
 
+class Identity(NamedTuple):
+    """A user or role that exists in the restored region."""
+
+    arn: str
+    unique_id: str
+
+
+class BoundPolicy(NamedTuple):
+    """A policy, and the identities that its principals stand for."""
+
+    text: str
+    """`NO_POLICY` if the policy is absent."""
+    identities: Mapping[str, Identity]
+    """By the ARN in the text. A user or role that isn't listed was deleted, or created after the backup."""
+
+
 @dataclass(frozen=True, slots=True)
 class Narrowing:
     """Narrows one policy."""
 
     kind: PolicyKind
     partition: str
+    restored: BoundPolicy
+    later: BoundPolicy
     key_arn: str = ""
     """The ARN of the key, for a key policy."""
 
-    def narrow(self, restored: str, later: str, *, deleted: Collection[str] = ()) -> str:
-        """Returns the narrowed policy, or `restored` itself if `later` revokes nothing. `NO_POLICY` means an absent
-        one.
+    def narrow(self) -> str | None:
+        """Returns the narrowed policy with its principals' current ARNs, or None if `restored` needs no change.
 
-        `deleted` lists the ARNs in `restored` of users and roles that no longer exist; a new identity with the same
-        name must not get their permissions. Raises LimitExceededException or MalformedPolicyDocumentException if the
-        result can't be written as a policy.
+        Raises LimitExceededException or MalformedPolicyDocumentException if the result can't be written as a policy.
         """
         try:
-            return self._narrow(restored, later, deleted, Meter(STEPS_MAX))
+            return self._narrow(Meter(STEPS_MAX))
         except OverBudget:
             raise LimitExceededException("The two policies can't be combined: they have too many patterns") from None
 
-    def _narrow(self, restored: str, later: str, deleted: Collection[str], meter: Meter) -> str:
-        old = list(_without(self._read(restored, meter), deleted))
-        new = self._read(later, meter)
+    def _narrow(self, meter: Meter) -> str | None:
+        old, new = (list(self._current(policy, meter)) for policy in (self.restored, self.later))
         allows = _common_allows(_with_effect(old, "Allow"), _with_effect(new, "Allow"), meter)
-        denies = _with_effect(old, "Deny")
         added = _new_denies(new, old, meter)
-        if not added and allows == _with_effect(old, "Allow"):
-            return restored
-        statements = [*_distinct(allows, meter), *denies, *added]
+        if added or allows != _with_effect(old, "Allow"):
+            statements = [*_distinct(allows, meter), *_with_effect(old, "Deny"), *added]
+        elif self.kind is PolicyKind.KEY and self._has_lost_administrator(self.restored, meter):
+            statements = old
+        else:
+            return None
         if self.kind is PolicyKind.KEY:
             statements = self._manageable(statements, new, meter)
-        if len(statements) == len(old) and all(one in old for one in statements):
-            return restored
+        if all(one in old for one in statements) and all(one in statements for one in old):
+            return None
         return self._write(statements, meter)
+
+    def _current(self, policy: BoundPolicy, meter: Meter) -> Iterator[Statement]:
+        """Yields the statements with their principals' current ARNs, and without those that don't exist."""
+        unique_ids, known = self._unique_ids, policy.identities
+        for statement in self._read(policy.text, meter):
+            left = frozenset(
+                (kind, known[name].arn if name in known else name)
+                for kind, name in statement.principals
+                if name in known or named_identity(name) is None
+            )
+            if left:
+                yield replace(statement, principals=left, unique_ids=unique_ids)
+            elif statement.excludes_principals:
+                yield replace(statement, principals=frozenset({EVERYBODY}), excludes_principals=False)
+
+    @property
+    def _unique_ids(self) -> dict[str, str]:
+        return dict((*self.restored.identities.values(), *self.later.identities.values()))
 
     def _manageable(self, statements: list[Statement], later: Sequence[Statement], meter: Meter) -> list[Statement]:
         """Ensures that some principal can replace the key policy, since not even an operator could otherwise.
@@ -93,10 +128,41 @@ class Narrowing:
             *_distinct([*_with_effect(statements, "Allow"), *rescues], meter),
             *_with_effect(statements, "Deny"),
         ]
-        if not rescues or self._has_administrator(statements, meter):
+        if self._has_administrator(statements, meter):
+            return statements
+        if self._has_lost_administrator(self.later, meter):
+            return self._with_root_as_administrator(statements, meter)
+        if not rescues:
             return statements
         kept = [one for one in statements if one.effect == "Allow" or PUT_KEY_POLICY not in one.actions]
         return kept + _new_denies(later, kept, meter)
+
+    def _has_lost_administrator(self, policy: BoundPolicy, meter: Meter) -> bool:
+        """Whether the policy leaves kms:PutKeyPolicy to a user or role of the key's account that doesn't exist."""
+        return any(
+            (named := named_identity(name)) is not None and named.account == self._account
+            for statement in self._read(policy.text, meter)
+            if PUT_KEY_POLICY in statement.actions and (statement.effect == "Allow" or statement.excludes_principals)
+            for _, name in statement.principals
+            if name not in policy.identities
+        )
+
+    def _with_root_as_administrator(self, statements: Sequence[Statement], meter: Meter) -> list[Statement]:
+        """Lets the account's root stand in for a lost administrator, as whom it could have acted anyway."""
+
+        def for_root(elements: dict[str, str]) -> Statement:
+            only_root = {"Principal": {"AWS": self._account}, "Condition": {"StringEquals": {USER_ID: self._account}}}
+            return Statement.read({**only_root, **elements}, self.partition, meter)
+
+        rescue = for_root({"Sid": "RootAfterRestore", "Effect": "Allow", "Action": PUT_KEY_POLICY})
+        allows, denies = (
+            _distinct([*_with_effect(statements, "Allow"), rescue], meter),
+            _with_effect(statements, "Deny"),
+        )
+        if self._has_administrator(allows + denies, meter):
+            return allows + denies
+        exempting = [one.except_for(self._account) if PUT_KEY_POLICY in one.actions else one for one in denies]
+        return [*allows, *exempting, for_root({"Effect": "Deny", "NotAction": PUT_KEY_POLICY})]
 
     def _has_administrator(self, statements: Sequence[Statement], meter: Meter) -> bool:
         """Whether the key's account is certain to be able to replace this policy.
@@ -105,17 +171,16 @@ class Narrowing:
         """
         document = read_policy(self._write(statements, meter), self.kind, SERVING.for_stored_policy())
         limited_to = (arn for one in statements for values in one.conditions.values() for arn in values)
-        arns = sorted({*(named.arn for named in document.names), *limited_to})
-        unique_ids = {arn: f"ID{number}" for number, arn in enumerate(arns)}
+        unique_ids = {arn: f"ID{number}" for number, arn in enumerate(sorted(limited_to))} | self._unique_ids
         policy = compile_policy(document, unique_ids)
         own = [compile_policy(read_policy(_ADMINISTRATOR, PolicyKind.IDENTITY, SERVING.for_stored_policy()), {})]
-        questions = (
+        requests = (
             AccessRequest(principal, PUT_KEY_POLICY, self.key_arn, self._account, lambda _key, _part: ())
             for principal in self._principals(unique_ids)
         )
-        for question in questions:
+        for request in requests:
             deciding = SERVING.for_decision()
-            if decide(question, deciding, resource_policy=policy, identity_policies=own).allowed:
+            if decide(request, deciding, resource_policy=policy, identity_policies=own).allowed:
                 return True
             meter.spend(deciding.used)
         return False
@@ -176,15 +241,6 @@ def _new_denies(statements: Iterable[Statement], present: Iterable[Statement], m
         for deny in _with_effect(statements, "Deny")
         if deny.actions and not any(deny.is_within(other, meter) for other in denies)
     ]
-
-
-def _without(statements: Iterable[Statement], deleted: Collection[str]) -> Iterator[Statement]:
-    for statement in statements:
-        left = frozenset(principal for principal in statement.principals if principal[1] not in deleted)
-        if left:
-            yield replace(statement, principals=left)
-        elif statement.excludes_principals:
-            yield replace(statement, principals=frozenset({EVERYBODY}), excludes_principals=False)
 
 
 def _common_allows(old: Sequence[Statement], new: Sequence[Statement], meter: Meter) -> list[Statement]:

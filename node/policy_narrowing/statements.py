@@ -5,7 +5,7 @@ as with two resource patterns that partly overlap, it applies to fewer requests.
 """
 
 import re
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
 
@@ -13,6 +13,7 @@ from keycluster.cluster.authorisation.assuming import TAG_SESSION
 from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.elements import READ_LIST_STEPS, condition_values, strings
 from keycluster.cluster.policies.patterns import glob, matches_any
+from keycluster.cluster.schema.identities import IdentityKind, kind_of
 from keycluster.cluster.schema.operations import OPERATIONS
 
 ACTIONS: Final = frozenset(
@@ -21,11 +22,11 @@ ACTIONS: Final = frozenset(
 """All actions that a region evaluates."""
 EVERYBODY: Final = ("AWS", "*")
 IF_EXISTS: Final = "IfExists"
-PRINCIPAL_ARN: Final = ("StringEquals", "aws:PrincipalArn")
+USER_ID: Final = "aws:userid"
 ARN_PARTS: Final = 6
 
 _SERVICES: Final = {"*", *(action.partition(":")[0] for action in ACTIONS)}
-_USER_OR_ROLE: Final = re.compile(r"(arn:[^:]+:iam::[0-9]{12}:)(?:user|role)/[^$]+")
+_USER_OR_ROLE: Final = re.compile(r"(arn:[^:]+:iam::[0-9]{12}:)(?:user|role)/.+")
 
 Principals = frozenset[tuple[str, str]]
 """Pairs such as ("AWS", ARN). An account is named by the ARN of its root."""
@@ -48,6 +49,8 @@ class Statement:
     action_element: dict[str, Any] = field(compare=False)
     """Action or NotAction as written, with wildcards."""
     sid: str = field(compare=False, default="")
+    unique_ids: Mapping[str, str] = field(compare=False, default_factory=dict)
+    """The unique ids of all users and roles in the policies that are being intersected, by ARN."""
 
     @classmethod
     def read(cls, written: dict[str, Any], partition: str, meter: Meter) -> "Statement":
@@ -110,16 +113,27 @@ class Statement:
             resources=resources,
             excludes_resources=excludes_resources,
             conditions=conditions,
+            unique_ids=self.unique_ids or other.unique_ids,
         )
         principals = _common_principals(self.principals, other.principals)
         if principals:
             yield replace(common, principals=principals)
         # Naming an account delegates the decision to identity policies. Naming one of its users allows that user
-        # without any. The intersection is the account, with a condition on the user.
+        # without any. The intersection is the account, with a condition on the unique id, since a name can move.
         for root, arns in _members(self.principals, other.principals, principals).items():
-            limited = _both(conditions, {PRINCIPAL_ARN: frozenset(arns)})
+            user_ids = (_user_id_pattern(common.unique_ids[arn]) for arn in arns)
+            limited = _both(conditions, {("StringLike", USER_ID): frozenset(user_ids)})
             if limited is not None:
                 yield replace(common, principals=frozenset({("AWS", root)}), conditions=limited)
+
+    def except_for(self, user_id: str) -> "Statement":
+        """Returns a statement that doesn't apply to the principal with this `aws:userid`."""
+        test = ("StringNotEquals", USER_ID)
+        return replace(self, conditions=self.conditions | {test: self.conditions.get(test, frozenset()) | {user_id}})
+
+
+def _user_id_pattern(unique_id: str) -> str:
+    return f"{unique_id}:*" if kind_of(unique_id) is IdentityKind.ROLE else unique_id
 
 
 def _principals(element: str | dict[str, Any], partition: str) -> Principals:

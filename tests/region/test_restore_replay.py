@@ -2,6 +2,7 @@
 
 import gzip
 import json
+import random
 import shutil
 import time
 from collections.abc import Iterator
@@ -12,6 +13,7 @@ import trio
 
 from keycluster import SyncKeyClient
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire.iam import Tag
 from keycluster.node.audit_tools.reading.catalogue import WRITES
 from tests.support.policy_region import allow, policy
 from tests.support.region import every_iam_write
@@ -181,34 +183,65 @@ async def check_keys(scene):
     assert found["expiring"].valid_to == scene.expiry
 
 
-def test_a_policy_waits_for_the_renames_that_give_its_names_their_meaning(machines: Machines) -> None:
-    """After the swap, the same text names the other user."""
+class NameHistory:
+    """Three users whose names move at random, and the writes that refer to them by name."""
 
-    def swap_names(client):
-        for old, new in ("xt", "yx", "ty"):
-            client.iam.update_user(user_name=old, new_user_name=new)
+    def __init__(self, client, seed):
+        self.client, self.random = client, random.Random(seed)
+        self.names = [f"{letter}{seed}" for letter in "abcd"]
+        users = [client.iam.create_user(user_name=name).user for name in self.names[:3]]
+        self.ids = {user.user_name: user.user_id for user in users}
+        self.in_backup, self.account = set(self.ids.values()), users[0].arn.split(":")[4]
+        self.key = client.create_key(policy=self.allowing(*self.ids)).key_metadata.key_id
 
+    def allowing(self, *names):
+        uses = (allow("kms:Decrypt", f"arn:aws:iam::{self.account}:user/{name}") for name in names)
+        return policy(allow("kms:*Policy", self.account), *uses)
+
+    def rename(self, old, new):
+        self.client.iam.update_user(user_name=old, new_user_name=new)
+        self.ids[new] = self.ids.pop(old)
+
+    def step(self):
+        iam, (name, other) = self.client.iam, self.random.sample(sorted(self.ids), 2)
+        [free] = set(self.names) - self.ids.keys()
+        match self.random.choice(["rename", "rename", "swap", "replace", "tag", "tag", "policy"]):
+            case "rename":
+                self.rename(name, free)
+            case "swap":
+                for old, new in ((name, free), (other, name), (free, other)):
+                    self.rename(old, new)
+            case "replace":
+                iam.delete_user(user_name=name)
+                self.ids[name] = iam.create_user(user_name=name).user.user_id
+            case "tag":
+                iam.tag_user(user_name=name, tags=[Tag(key="team", value=str(self.random.random()))])
+            case "policy":
+                self.client.put_key_policy(key_id=self.key, policy=self.allowing(name, other))
+
+    def state(self, client):
+        """The name and tags of each user of the backup that is left, and whether the key policy names it."""
+        text = client.get_key_policy(key_id=self.key).policy
+        left = [user for user in client.iam.list_users().users if user.user_id in self.in_backup]
+        tags = {user.user_id: client.iam.list_user_tags(user_name=user.user_name).tags for user in left}
+        return {user.user_id: (user.user_name, tags[user.user_id], f'"{user.arn}"' in text) for user in left}
+
+
+def test_one_replay_follows_any_history_of_names(machines: Machines) -> None:
     configure(machines, "a")
     machines.run("init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
     machines.start("a")
     machines.until_serves("a", "voter")
     with SyncKeyClient.from_endpoints(machines.endpoints) as client:
-        x, y = (client.iam.create_user(user_name=name).user.arn for name in "xy")
-        text = policy(allow("kms:*Policy", x.split(":")[4]), allow("kms:Decrypt", x))
-        key = client.create_key(policy=text).key_metadata.key_id
+        histories = [NameHistory(client, seed) for seed in range(20)]
         machines.run("backup", "region.backup")
-        swap_names(client)
-        client.put_key_policy(key_id=key, policy=text)
+        for history in histories * 10:
+            history.step()
+        at_loss = [history.state(client) for history in histories]
         client.deliver_audit_records()
     until_signed(machines, "a")
     machines.kill("a")
     restore(machines, "region.backup", "b")
-    listed = json.loads(machines.run(*CONFIRM, "--json"))["Writes"]
-    assert [write["Status"] for write in listed if write["Operation"] == "PutKeyPolicy"] == ["to replay"]
-    assert "not confirmed" in machines.run(*CONFIRM, "--replay", "--yes", status=1)
+    machines.run(*CONFIRM, "--replay", "--yes")
     with SyncKeyClient.from_endpoints(machines.endpoints) as client:
-        swap_names(client)
-        assert y in client.get_key_policy(key_id=key).policy
-        client.deliver_audit_records()
-        machines.run(*CONFIRM, "--replay", "--yes", "--accept-unsigned")
-        assert "Decrypt" not in client.get_key_policy(key_id=key).policy
+        assert [history.state(client) for history in histories] == at_loss

@@ -87,6 +87,7 @@ def _confirm(options: argparse.Namespace) -> None:
 
 def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     from keycluster.node.audit_tools.replay.plan import Status
+    from keycluster.node.audit_tools.replay.rounds import in_rounds
 
     if options.replay and output.json and not options.yes:
         raise CommandFailed("--replay with --json needs --yes", status=MISTAKEN)
@@ -106,11 +107,14 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     if not options.yes:
         _ask(len(tasks), will_confirm=not review.obstacles())
     tasks += (task for task in review.tasks(Status.NOTHING_TO_REVOKE) if task.is_dependent)
-    for phase in sorted({task.phase for task in tasks}):
-        due, must_wait = [task for task in tasks if task.phase == phase], review.has_open_renames()
+    for due in in_rounds(tasks):
+        must_wait = review.has_open_renames()
         for task in due:
             if task.needs_renames and must_wait:
-                task.status, task.note = Status.FAILED, "a rename has failed: rename that user, and replay again"
+                task.status, task.note = (
+                    Status.FAILED,
+                    "a rename has failed: ignore it or free its name, and replay again",
+                )
         _send(options, [task for task in due if task.status is not Status.FAILED], dry_run=False)
     obstacles = review.obstacles()
     if not obstacles:
@@ -118,11 +122,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     lines = [*review.outcome(tasks), *([] if obstacles else [CONFIRMED])]
     output.result(review.as_json(is_confirmed=not obstacles), lines=lines)
     if obstacles:
-        raise CommandFailed(
-            f"the restore is not confirmed: {'; '.join(obstacles)}",
-            hint="run this again with --accept-unsigned or --ignore EVENT, or repeat those revocations yourself and "
-            "then run `keycluster confirm-restore` without --trail",
-        )
+        raise CommandFailed(f"the restore is not confirmed: {'; '.join(obstacles)}", hint=review.advice())
     return 0
 
 
@@ -273,6 +273,7 @@ async def _send_one(client: "KeyClient", task: "Task", *, dry_run: bool, seconds
     ) as refusal:  # These errors concern only this revocation. Any other error aborts the replay.
         task.status, task.note = Status.FAILED, refusal.message or refusal.code
         return
+    task.resource = response.resource or ""
     if not response.changed and not task.contradicts:
         task.status = Status.NOTHING_TO_REVOKE
     elif not dry_run:

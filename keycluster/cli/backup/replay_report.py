@@ -10,7 +10,7 @@ from keycluster.cli.common.output import Output, printable
 from keycluster.cluster.schema.replay_commands import Revocation
 from keycluster.node.audit_tools.checking.coverage import Gap
 from keycluster.node.audit_tools.replay.effects import Effect
-from keycluster.node.audit_tools.replay.plan import Status, Task, Write
+from keycluster.node.audit_tools.replay.plan import OPEN, Status, Task, Write
 
 COLUMNS: Final = ("TIME", "ACCOUNT", "CALLER", "OPERATION", "TARGET", "EFFECT", "SIGNED", "STATUS", "EVENT")
 TARGET_CHARACTERS_MAX: Final = 80
@@ -50,6 +50,13 @@ class Review:
         counts = Counter(write.status for write in self.writes)
         found = [f"{text} ({counts[status]:,})" for status, text in OBSTACLES.items() if counts[status]]
         return [*found, f"the trail is damaged or incomplete ({len(self.problems):,})"] if self.problems else found
+
+    def advice(self) -> str:
+        """The ways to get past the obstacles."""
+        ways = ["add --accept-unsigned if the unsigned records are genuine"] if self.tasks(Status.UNSIGNED) else []
+        if any(write.status in OPEN and not write.is_ambiguous for write in self.writes):
+            ways.append("add --ignore EVENT for a write that shouldn't count")
+        return ", or ".join([*ways, "repeat the missing revocations yourself, and then confirm without --trail"])
 
     def print(self, output: Output) -> None:
         """Prints the writes as a table, followed by notes and warnings."""
@@ -134,6 +141,7 @@ def _as_json(write: Write) -> dict[str, Any]:
         "Operation": event.operation,
         "Target": _target(write) or None,
         "Parameters": write.record.parameters,
+        "UniqueIds": {one.arn: one.id for one in event.chain.unique_ids},
         "Effect": write.effect.value,
         "Signed": write.is_signed,
         "Status": write.status.value,

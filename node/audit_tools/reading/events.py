@@ -90,6 +90,11 @@ class Response(Struct, rename="camel", frozen=True, gc=False):
     changed: bool | None = None
 
 
+class UniqueId(Struct, frozen=True, gc=False):
+    arn: str
+    id: str
+
+
 class Chain(Struct, rename="camel", frozen=True, gc=False):
     """A record's position in the hash chain of its writer and account."""
 
@@ -99,6 +104,8 @@ class Chain(Struct, rename="camel", frozen=True, gc=False):
     """The time of a successful write in the Raft log. Regions at version 2 don't record it."""
     repeat_of: str = ""
     """The event id of the write that this call repeated, without effect."""
+    unique_ids: tuple[UniqueId, ...] = ()
+    """The users, roles and groups that a write named. Regions before version 4 don't record them."""
 
 
 class Additional(Struct, frozen=True, gc=False):

@@ -13,7 +13,7 @@ from keycluster.cluster.schema.replay_commands import BY_ID, Revocation
 from keycluster.node.audit_tools.reading.events import CALL
 from keycluster.node.audit_tools.replay.effects import RULES, Effect, Incomplete, Rule, Step
 from keycluster.node.audit_tools.replay.materials import follow_materials
-from keycluster.node.audit_tools.replay.renames import WITH_PRINCIPALS, Entry, follow_renames
+from keycluster.node.audit_tools.replay.renames import DELETIONS, WITH_PRINCIPALS, Ambiguous, Entry, follow_renames
 from keycluster.node.audit_tools.replay.writes import Moment, WriteRecord
 
 MARGIN: Final = timedelta(minutes=1)
@@ -21,7 +21,6 @@ MARGIN: Final = timedelta(minutes=1)
 response. Replaying a write that is already in the backup changes nothing."""
 SAME_TIME: Final = timedelta(milliseconds=1)
 
-_DELETIONS: Final = (Revocation.DELETE_USER, Revocation.DELETE_ROLE)
 _EXCLUSIVE: Final = (
     Revocation.SET_TAG,
     Revocation.SET_PROVIDER_TAG,
@@ -34,10 +33,10 @@ _EXCLUSIVE: Final = (
 )
 """Revocations that overwrite a single value, so that only the last one counts. All other kinds accumulate: each only
 narrows access further."""
-_DEPENDENT: Final = (Revocation.COPY_GROUP_DENIALS, Revocation.DELETE_POLICY)
-"""Revocations whose effect depends on what other revocations have changed."""
+_DEPENDENT: Final = (Revocation.COPY_GROUP_DENIALS, Revocation.DELETE_POLICY, Revocation.NARROW_KEY_POLICY)
+"""Revocations whose effect depends on what other revocations have changed, such as deleting a key's administrator."""
 _AMBIGUOUS: Final = (
-    "unique id, and the replay may give its name to another user. Instead of using --ignore, check the user that it "
+    "unique id for {name}, and the replay may give that name to another. Instead of using --ignore, check whom it "
     'meant, and confirm without --trail: see "Reused names" in docs/restore-replay.md'
 )
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)
@@ -77,22 +76,24 @@ class Task:
     is_dependent: bool = False
     """Whether to replay this trusted step even if a dry run finds nothing to revoke, because earlier phases may change
     that."""
-    turn: int = 0
-    """The position of a rename, which may take a name that an earlier one gives up."""
+    resource: str = ""
+    """The ARN of the resource that the step changes, once a dry run has found it."""
 
     @property
     def needs_renames(self) -> bool:
-        """Whether the result depends on users' names, because it compares principals with conditions on ARNs."""
+        """Whether the result depends on users' names, because a Deny on an ARN may lock out an administrator."""
         return self.step.kind in WITH_PRINCIPALS
 
     @property
-    def phase(self) -> tuple[int, int]:
+    def phase(self) -> int:
         """The replay order: users and roles are deleted and renamed before policies name them, and tags are removed
         before others are added."""
         kind = self.step.kind
-        if kind in _DELETIONS or kind is Revocation.RENAME_USER:
-            return 0, self.turn
-        return 3 if kind in _DEPENDENT else 1 if self.step.value is None else 2, 0
+        if kind in DELETIONS:
+            return 0
+        if kind is Revocation.RENAME_USER:
+            return 1
+        return 4 if kind in _DEPENDENT else 2 if self.step.value is None else 3
 
 
 @dataclass(slots=True)
@@ -109,6 +110,7 @@ class Write:
     """Time of the write's last record. Later than `first` if the request was retried, possibly executing again."""
     is_signed: bool
     is_ignored: bool = False
+    is_ambiguous: bool = False
     is_in_backup: bool = False
     """Whether the write precedes the backup's time (within `MARGIN`), so that the backup probably has it."""
     tasks: list[Task] = field(default_factory=list)
@@ -167,12 +169,13 @@ def plan_replay(
         for one in recent
     ]
     for write, steps in zip(recent, follow_renames(follow_materials(history)), strict=True):
-        if steps is None:
-            write.missing = _AMBIGUOUS
+        if isinstance(steps, Ambiguous):
+            write.is_ambiguous, write.missing = True, _AMBIGUOUS.format(name=steps.name)
             # It can't supersede the old region's writes, so another replay would overwrite the operator's repeat of it.
             write.is_ignored &= write.first.time < restore_time
-        for step in () if write.is_ignored else steps or ():
-            slots.setdefault(step.slot, []).append((write, step))
+        elif not write.is_ignored:
+            for step in steps:
+                slots.setdefault(step.slot, []).append((write, step))
     for entries in slots.values():
         _plan_slot(entries, accepts_unsigned=accepts_unsigned)
     _link_tasks(recent)
@@ -185,10 +188,9 @@ def _link_tasks(writes: Sequence[Write]) -> None:
     trusted = [task.step for task in tasks if task.status is Status.TO_REPLAY]
     documents = {step.target: step.value for step in trusted if step.kind is Revocation.NARROW_MANAGED_POLICY}
     of_groups: dict[tuple[str, str], list[Task]] = {}
-    for turn, task in enumerate(tasks, start=1):
+    for task in tasks:
         step = task.step
         task.is_dependent = step.kind in _DEPENDENT and task.status is Status.TO_REPLAY
-        task.turn = turn if step.kind is Revocation.RENAME_USER else 0
         if step.kind in (Revocation.COPY_POLICY_DENIALS, Revocation.SET_BOUNDARY) and step.name in documents:
             task.step = step._replace(value=documents[step.name])
         is_attached = step.kind is Revocation.COPY_POLICY_DENIALS and step.target.startswith("group/")
@@ -244,8 +246,8 @@ def _plan_slot(entries: Sequence[tuple[Write, Step]], *, accepts_unsigned: bool)
     def is_trusted(write: Write) -> bool:
         return write.is_signed or accepts_unsigned
 
-    namesakes = [(write, step) for write, step in entries if step.kind in _DELETIONS and step.is_undo and step.value]
-    others = [write for write, step in entries if not (step.kind in _DELETIONS and step.is_undo and step.value)]
+    namesakes = [(write, step) for write, step in entries if step.kind in DELETIONS and step.is_undo and step.value]
+    others = [write for write, step in entries if not (step.kind in DELETIONS and step.is_undo and step.value)]
     # Only each writer's last record is needed to decide whether a step is superseded.
     newest = {write.first.writer: write.first for write in others}.values()
     newest_trusted = {write.first.writer: write.first for write in others if is_trusted(write)}.values()

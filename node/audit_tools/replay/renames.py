@@ -1,8 +1,8 @@
-"""Follows users and groups through renames, so that each step of a replay reaches the one that its write was about.
+"""Makes each step of a replay reach the user, role or group that its write was about, whatever its name is now.
 
-Records name users and groups, and the backup may know them by older names. The records of a creation and of a rename
-also have the unique id. Steps refer to it wherever a name could mislead. If the records don't show whom a name means,
-the write is left to the operator.
+From region version 4 on, a record has the unique id behind each name, and steps refer to that. Older records have it
+only for a creation or a rename, so their names are followed through those. If that doesn't show whom a name means, the
+write is left to the operator.
 """
 
 import re
@@ -12,18 +12,21 @@ from functools import partial
 from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.principal_names import with_renamed_principals
-from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, USER_BY_ID, Revocation
+from keycluster.cluster.policies import LINKED_PATH
+from keycluster.cluster.policies.principal_element import named_identity
+from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, WITH_ID, Revocation
 from keycluster.node.audit_tools.replay.effects import Step
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
+DELETIONS: Final = (Revocation.DELETE_USER, Revocation.DELETE_ROLE)
 WITH_PRINCIPALS: Final = (Revocation.NARROW_KEY_POLICY, Revocation.NARROW_TRUST_POLICY)
-_USER_ARN: Final = re.compile(r"arn:[^:]+:iam::([0-9]{12}):user(?:/.*)?/([^/]+)")
+_GROUP_ARN: Final = re.compile(r"arn:[^:]+:iam::([0-9]{12}):group(?:/.*)?/([^/]+)")
 _NO_ID: Final = "deleted"
-_FOLLOWED: Final = ("user", "group")
+_FOLLOWED: Final = ("user", "role", "group")
 _MEMBERSHIPS: Final = (Revocation.LEAVE_GROUP, Revocation.COPY_GROUP_DENIALS)
 
 _Name = tuple[str, str, str]
-"""An account, "user" or "group", and a name in lower case."""
+"""An account, one of `_FOLLOWED`, and a name in lower case."""
 
 
 class Entry(NamedTuple):
@@ -38,22 +41,26 @@ class Entry(NamedTuple):
 
 @dataclass(slots=True)
 class _Entity:
-    """One user or group, under whichever name."""
+    """One user, role or group, under whichever name."""
 
     unique_id: str = ""
     is_deleted: bool = False
     """Whether the replay will delete it."""
 
 
+class Ambiguous(NamedTuple):
+    """Stands for the steps of a revocation whose record doesn't show from whom it revokes."""
+
+    name: str
+    """The name that could mean several, as in `user/ann`."""
+
+
 _Found = list[tuple[Step, dict[_Name, _Entity | None]]]
 """A write's steps, each with the entities that its names stand for. None means that a name could mean several."""
 
 
-def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...] | None]:
-    """Returns each entry's steps with unique ids in place of names that changed. `entries` must be in time order.
-
-    An entry's result is None if it revokes something, and the records don't show from whom.
-    """
+def follow_renames(entries: Sequence[Entry]) -> list[tuple[Step, ...] | Ambiguous]:
+    """Returns each entry's steps with unique ids in place of names. `entries` must be in time order."""
     history = _History()
     found = [history.add(entry) for entry in entries]
     return [history.resolved(steps) for steps in found]
@@ -68,26 +75,46 @@ class _History:
         """The names that a rename has given up or taken."""
         self._taken: set[_Name] = set()
         """The names that the replay may give to a renamed user."""
+        self._seen_ids: set[str] = set()
+        """The unique ids that can't belong to an entity which is only known by its name."""
 
     def add(self, entry: Entry) -> _Found:
         """Returns each step of the next write, with the entities that its names stand for at that time."""
         verb, name = _verb_and_name(entry.record)
         noun = name[1]
+        recorded = {one: self._recorded(one, unique_id, entry) for one, unique_id in _unique_ids(entry.record).items()}
+        own_id = _text(entry.record.response.get(noun, entry.record.response), f"{noun}Id")
+        self._seen_ids.add(own_id)
         if verb == "Create" and entry.is_trusted:
-            self._give(name, _Entity(_text(entry.record.response.get(noun), f"{noun}Id")))
+            self._give(name, _Entity(own_id))
         elif verb == "Create" and name in self._holders:
             self._holders[name].append(_Entity(_NO_ID))
         is_either_region = entry.is_after_restore and verb not in ("Create", "Update")
         holder = self._only_holder if is_either_region else self._holder
         found: _Found = [
-            (step, {one: holder(one) for one in (*_names(step), *_principals(step))}) for step in entry.steps
+            (step, {one: recorded.get(one) or holder(one) for one in (*_names(step), *_principals(step))})
+            for step in entry.steps
         ]
-        if verb == "Delete" and entry.is_trusted and (entity := holder(name)):
-            self._current.pop(name, None)
+        if verb == "Delete" and entry.is_trusted and (entity := recorded.get(name) or holder(name)):
+            if self._current.get(name, entity).unique_id == entity.unique_id:
+                self._current.pop(name, None)
             entity.is_deleted = noun == "user" and not entry.is_ignored
-        if verb == "Update" and entry.is_trusted:
+        if verb == "Update" and noun != "role" and entry.is_trusted:
             self._rename(name, entry)
         return found
+
+    def _recorded(self, name: _Name, unique_id: str, entry: Entry) -> _Entity:
+        """Returns the entity with a recorded unique id, which earlier records may have shown only by its name."""
+        holders = self._holders.get(name, [])
+        named = holders[0] if holders and entry.is_after_restore else self._current.get(name)
+        is_same = named is not None and not named.unique_id and unique_id not in self._seen_ids
+        entity = named if named is not None and is_same else _Entity(unique_id)
+        if entry.is_trusted:
+            entity.unique_id = unique_id
+            self._seen_ids.add(unique_id)
+            if not holders:
+                self._give(name, entity)
+        return entity
 
     def _give(self, name: _Name, entity: _Entity) -> _Entity:
         self._current[name] = entity
@@ -122,15 +149,15 @@ class _History:
         first, *others = self._holders[name]
         return first if all(other is first for other in others) else None
 
-    def resolved(self, found: _Found) -> tuple[Step, ...] | None:
-        """Returns a write's steps to replay, or None if a revocation among them could reach the wrong user or group."""
+    def resolved(self, found: _Found) -> tuple[Step, ...] | Ambiguous:
+        """Returns a write's steps to replay, unless a revocation among them could reach the wrong user or group."""
         steps = []
         for step, named in found:
             entities = {name: one for name, one in named.items() if one and self._can_name(name, one)}
             if len(entities) == len(named):
                 steps.append(self._resolved_step(step, entities))
             elif not step.is_undo:
-                return None
+                return Ambiguous("/".join(min(named.keys() - entities.keys())[1:]))
         return tuple(filter(None, steps))
 
     def _can_name(self, name: _Name, entity: _Entity) -> bool:
@@ -139,9 +166,10 @@ class _History:
 
     def _resolved_step(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
         """Returns the step to replay, or None if it could only reach a later user of the same name."""
+        is_creation = step.kind in DELETIONS and step.is_undo  # It protects the new entity from a deletion by name.
         for place, name in enumerate(_names(step)):
             entity, noun = entities[name], name[1]
-            if noun == "user" and name not in self._renamed:
+            if name not in self._renamed and (is_creation or not entity.unique_id):
                 continue
             if entity.unique_id and place:
                 step = step._replace(name=BY_ID + entity.unique_id)
@@ -156,15 +184,17 @@ class _History:
         return step
 
     def _principal(self, entities: dict[_Name, _Entity], arn: str) -> str:
-        """Returns a reference to the user that the ARN stood for when the policy was written."""
-        name = _user_in(arn)
-        if name is None or name not in self._renamed:
-            return arn
-        entity = entities[name]
-        if not (entity.unique_id or entity.is_deleted):
-            return arn
-        # The ARN stays in the account, so that the account can still give such a key an administrator.
-        return arn.partition(":user/")[0] + USER_BY_ID + (entity.unique_id or _NO_ID)
+        """Returns the ARN with the unique id that it stood for when the policy was written, if that is known."""
+        name = _name_in(arn)
+        entity = _Entity() if name is None else entities[name]
+        unique_id = entity.unique_id or (_NO_ID if entity.is_deleted and name in self._renamed else "")
+        return arn + WITH_ID + unique_id if unique_id else arn
+
+
+def _unique_ids(record: WriteRecord) -> dict[_Name, str]:
+    """Returns the recorded unique ids. A service-linked role stands for its service, so it is known by its name."""
+    recorded = (one for one in record.event.chain.unique_ids if f":role{LINKED_PATH}" not in one.arn)
+    return {name: one.id for one in recorded if (name := _name_in(one.arn))}
 
 
 def _verb_and_name(record: WriteRecord) -> tuple[str, _Name]:
@@ -177,7 +207,7 @@ def _verb_and_name(record: WriteRecord) -> tuple[str, _Name]:
 
 
 def _names(step: Step) -> list[_Name]:
-    """Returns the step's target if it is a user or group, and then the group of a membership."""
+    """Returns the step's target if it is a user, role or group, and then the group of a membership."""
     noun, _, name = (
         f"{NOUNS[step.kind]}/{step.target}".partition("/") if step.kind in NOUNS else step.target.partition("/")
     )
@@ -188,16 +218,18 @@ def _names(step: Step) -> list[_Name]:
 
 
 def _principals(step: Step) -> list[_Name]:
-    """Returns the users that the step's key policy or trust policy names."""
+    """Returns the users and roles that the step's key policy or trust policy names."""
     arns: dict[str, str] = {}
     if step.value is not None and step.kind in WITH_PRINCIPALS:
         with_renamed_principals(step.value, lambda arn: arns.setdefault(arn, arn))
-    return list(filter(None, map(_user_in, arns)))
+    return list(filter(None, map(_name_in, arns)))
 
 
-def _user_in(arn: str) -> _Name | None:
-    found = _USER_ARN.fullmatch(arn)
-    return None if found is None else (found[1], "user", found[2].lower())
+def _name_in(arn: str) -> _Name | None:
+    if named := named_identity(arn):
+        return named.account, "role" if named.is_role else "user", named.name.lower()
+    found = _GROUP_ARN.fullmatch(arn)
+    return None if found is None else (found[1], "group", found[2].lower())
 
 
 def _text(fields: object, name: str) -> str:

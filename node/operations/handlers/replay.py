@@ -4,22 +4,22 @@ Narrowing a stored policy, so that it no longer allows the revoked access, is to
 does it.
 """
 
-from functools import partial
+from collections.abc import Iterable
 from hashlib import sha256
 
 import trio
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.principal_names import current_arn, with_renamed_principals
-from keycluster.cluster.policies import PolicyKind, read_policy
-from keycluster.cluster.policies.budget import SERVING
-from keycluster.cluster.schema.identities import BY_ID_SINCE
+from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.policies.principal_element import named_identity
+from keycluster.cluster.schema.identities import BY_ID_SINCE, UNIQUE_ID_PATTERN
 from keycluster.cluster.schema.records import RegionRecord, StateReader
-from keycluster.cluster.schema.replay_commands import USER_BY_ID, ReplayRevocation, Revocation
-from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, StoredPolicy, stored_policy
+from keycluster.cluster.schema.replay_commands import WITH_ID, ReplayRevocation, Revocation
+from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, current_unique_id, stored_policy
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ValidationException
-from keycluster.node.policy_narrowing.narrowing import NO_POLICY, Narrowing
+from keycluster.node.policy_narrowing.narrowing import NO_POLICY, BoundPolicy, Identity, Narrowing
 
 
 def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
@@ -50,26 +50,31 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
     stored = None if kind is None else stored_policy(view, region, body)
     if kind is None or stored is None:
         return body
-    restored, deleted = _with_current_principals(view, stored, kind)
-    later = with_renamed_principals(body.value or NO_POLICY, partial(_resolved, view))
-    narrow = Narrowing(kind, region.partition, key_arn=stored.resource).narrow
-    narrowed = await trio.to_thread.run_sync(partial(narrow, restored, later, deleted=deleted), abandon_on_cancel=True)
+    restored = _bound(view, stored.text, stored.unique_ids)
+    narrowing = Narrowing(kind, region.partition, restored, _later(view, body.value or NO_POLICY), stored.resource)
+    narrowed = await trio.to_thread.run_sync(narrowing.narrow, abandon_on_cancel=True)
     body = replace(body, replaces=sha256(stored.text.encode()).digest())
-    if narrowed == restored:  # Nothing is revoked, so the principals keep their unique ids.
+    if narrowed is None:
         return replace(body, narrowed=stored.text)
     return replace(body, narrowed=narrowed, rebinds=bool(stored.unique_ids) and region.version >= BY_ID_SINCE)
 
 
-def _resolved(view: StateReader, arn: str) -> str:
-    """Returns the current ARN of a user that is named by its unique id, if the backup has that user."""
-    return current_arn(view, arn, arn.partition(USER_BY_ID)[2]) or arn
+def _later(view: StateReader, text: str) -> BoundPolicy:
+    """Binds a replayed policy's principals: by the unique id that follows the ARN, or by name if none does."""
+    unique_ids: list[tuple[str, str]] = []
+
+    def bind(principal: str) -> str:
+        arn, _, recorded = principal.partition(WITH_ID)
+        named = named_identity(arn)
+        unique_id = None if named is None else recorded or current_unique_id(view, named)
+        if unique_id is not None and UNIQUE_ID_PATTERN.fullmatch(unique_id):
+            unique_ids.append((arn, unique_id))
+        return arn
+
+    plain = with_renamed_principals(text, bind)
+    return _bound(view, plain, unique_ids)
 
 
-def _with_current_principals(view: StateReader, stored: StoredPolicy, kind: PolicyKind) -> tuple[str, set[str]]:
-    """Returns the policy with its principals' current ARNs, and the ARNs in it that stand for nobody."""
-    names = read_policy(stored.text, kind, SERVING.for_stored_policy()).names if stored.text else ()
-    current = {arn: now for arn, unique_id in stored.unique_ids if (now := current_arn(view, arn, unique_id))}
-    # A placeholder account keeps a deleted principal apart from a user that has taken its name.
-    deleted = {one.arn: one.arn.replace(one.account, "000000000000", 1) for one in names if one.arn not in current}
-    renamed = current | deleted
-    return with_renamed_principals(stored.text, lambda arn: renamed.get(arn, arn)), set(deleted.values())
+def _bound(view: StateReader, text: str, unique_ids: Iterable[tuple[str, str]]) -> BoundPolicy:
+    found = ((written, current_arn(view, written, unique_id), unique_id) for written, unique_id in unique_ids)
+    return BoundPolicy(text, {written: Identity(arn, unique_id) for written, arn, unique_id in found if arn})

@@ -167,19 +167,17 @@ async def test_narrowing_gives_a_deleted_users_statement_to_nobody_who_took_its_
     assert re.findall(r"kms:(\w+)", str([one for one in statements if ann in str(one)])) == left
 
 
-async def test_a_deny_reaches_a_recreated_user_and_shows_a_lost_one_as_deleted():
-    async def replays() -> bool:
-        body = revocation(Revocation.NARROW_KEY_POLICY, key_id, value=later)
+async def test_a_deny_reaches_a_recreated_user_although_the_text_is_the_same():
+    async def replays(principal) -> bool:
+        body = revocation(Revocation.NARROW_KEY_POLICY, key_id, value=policy(root, deny("kms:Decrypt", principal)))
         return changes(machine, await with_narrowed_policy(body, machine.state, machine.region))
 
-    def names_ann() -> bool:
-        return ann in shown_policy(machine.state, machine.key(key_id).policy, machine.key(key_id).policy_names)
-
-    machine, ann = IdentityMachine(), f"arn:aws:iam::{ACCOUNT}:user/ann"
-    key_id, later = machine.create_key().key_id, policy(allow("kms:*", ACCOUNT), deny("kms:Decrypt", ann))
+    machine, root = IdentityMachine(), allow("kms:*", ACCOUNT)
+    key_id, ann = machine.create_key().key_id, machine.create_user("ann")
+    first = f"{ann} id:{machine.user('ann').unique_id}"
     restore(machine)
-    assert [await replays(), await replays()] == [True, False]
+    assert [await replays(first), await replays(first)] == [True, False]
+    machine.ok(DeleteUser("ann"))
     machine.create_user("ann")
-    assert not names_ann()
-    assert [await replays(), await replays()] == [True, False]
+    assert [await replays(first), await replays(ann), await replays(ann)] == [False, True, False]
     assert machine.key(key_id).policy_names == ((ann, machine.user("ann").unique_id),)

@@ -73,6 +73,8 @@ def test_allowed_in_its_own_account(node, name: str) -> None:
     check_form(name, prepared, call)
     if not call.code and not record["readOnly"] and name not in WITHOUT_COMMAND:
         check_journal(call)
+        if operation.service is Service.IAM and name not in ("iam:CreateUser", "iam:CreateRole", "iam:CreateGroup"):
+            check_unique_ids(prepared, call)
     if not call.code and operation.plane is Plane.OPERATOR and not record["readOnly"] and call.response:
         assert record["responseElements"], f"add {name} to OPERATOR_RESPONSES: {sorted(OPERATOR_RESPONSES)}"
 
@@ -139,6 +141,14 @@ def test_called_by_another_account(node, name: str, is_shared: bool) -> None:
             other = node.call(node.admin(GUEST), name, **request)
             assert other.records.keys() == {GUEST}
             assert comparable(other.records[GUEST], missing) == comparable(own, named[0])
+
+
+def check_unique_ids(prepared: Prepared, call: Call) -> None:
+    """A replay needs the unique id behind each name. That of a creation is in its response."""
+    names = {value for field, value in prepared.request.items() if field in ("UserName", "RoleName", "GroupName")}
+    for record in (call.records[OWNER], call.from_journal[OWNER]):
+        recorded = record["additionalEventData"]["keycluster"].get("uniqueIds", [])
+        assert names <= {one["arn"].rpartition("/")[2] for one in recorded}
 
 
 def comparable(record: dict[str, Any], arn: str) -> str:

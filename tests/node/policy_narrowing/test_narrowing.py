@@ -18,7 +18,7 @@ from keycluster.cluster.policies import (
     web_identity,
 )
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
-from keycluster.node.policy_narrowing.narrowing import NO_POLICY, Narrowing
+from keycluster.node.policy_narrowing.narrowing import NO_POLICY, BoundPolicy, Identity, Narrowing
 from tests.support.cluster.policies.context import decide, read_policy
 
 ACCOUNT, OTHER = "111122223333", "444455556666"
@@ -90,8 +90,14 @@ def allowed(kind, text):
     return {request for request in requests if is_allowed(*request)}
 
 
-def narrow(kind, restored, later, **options):
-    return Narrowing(kind, "aws", KEYS[0]).narrow(restored, later, **options)
+def narrow(kind, restored, later, *, deleted=(), lost=()):
+    """The principals `deleted` of the restored policy, and `lost` of the later one, don't exist."""
+
+    def bound(text, missing):
+        return BoundPolicy(text, {arn: Identity(arn, IDS[arn]) for arn in IDS.keys() - missing})
+
+    narrowed = Narrowing(kind, "aws", bound(restored, deleted), bound(later, lost), KEYS[0]).narrow()
+    return restored if narrowed is None else narrowed
 
 
 def some(*values):
@@ -193,6 +199,34 @@ def test_the_namesake_of_a_deleted_user_gets_nothing():
     assert ALICE not in narrow(PolicyKind.KEY, restored, later, deleted={ALICE})
 
 
+def test_an_account_is_narrowed_to_a_user_and_not_to_its_name(monkeypatch):
+    monkeypatch.setitem(CALLERS, "namesake", user(ALICE, "AIDAOTHER"))
+    monkeypatch.setitem(CALLERS, "renamed", user(f"{ALICE}2", IDS[ALICE]))
+    narrowed = narrow(PolicyKind.KEY, policy(allow("kms:*", ACCOUNT)), policy(allow("kms:*", ALICE)))
+    assert {caller for caller, *_ in allowed(PolicyKind.KEY, narrowed)} == {"alice", "renamed"}
+
+
+def test_a_key_whose_only_administrator_was_deleted_gets_the_later_one():
+    narrowed = narrow(PolicyKind.KEY, policy(allow("kms:*", ALICE)), policy(allow("kms:*", ADMIN)), deleted={ALICE})
+    assert {request[:2] for request in allowed(PolicyKind.KEY, narrowed)} == {("admin", "kms:PutKeyPolicy")}
+
+
+@pytest.mark.parametrize("former", [ACCOUNT, ALICE])
+@pytest.mark.parametrize(
+    "denials",
+    [
+        [],
+        [allow("kms:*", Effect="Deny", NotPrincipal={"AWS": ADMIN})],
+        [allow("kms:*", "*", Effect="Deny", Condition={"ArnNotEquals": {"aws:PrincipalArn": ADMIN}})],
+    ],
+)
+def test_only_the_root_stands_in_for_an_administrator_that_the_backup_lacks(former, denials):
+    later = policy(allow("kms:*", ADMIN), *denials)
+    narrowed = narrow(PolicyKind.KEY, policy(allow("kms:*", former)), later, lost={ADMIN})
+    assert {request[:2] for request in allowed(PolicyKind.KEY, narrowed)} == {("root", "kms:PutKeyPolicy")}
+    assert narrow(PolicyKind.KEY, narrowed, later, lost={ADMIN}) == narrowed
+
+
 def test_policies_that_cannot_be_combined_are_refused():
     def denials(first):
         resources = [f"{KEYS[0]}{'x' * 200}{number}" for number in range(first, first + 80)]
@@ -209,9 +243,7 @@ def test_tagging_a_session_is_revoked_like_any_other_action():
     def trusting(*actions):
         return policy(*({"Effect": "Allow", "Principal": {"AWS": ACCOUNT}, "Action": action} for action in actions))
 
-    narrowed = Narrowing(PolicyKind.TRUST, "aws").narrow(
-        trusting("sts:AssumeRole", "sts:TagSession"), trusting("sts:AssumeRole")
-    )
+    narrowed = narrow(PolicyKind.TRUST, trusting("sts:AssumeRole", "sts:TagSession"), trusting("sts:AssumeRole"))
     assert "sts:AssumeRole" in narrowed
     assert "sts:TagSession" not in narrowed
 
@@ -221,6 +253,6 @@ def test_other_services_and_unknown_keys_do_not_stop_a_revocation():
         allow("kms:Decrypt", Condition={"StringEquals": {"aws:SourceVpce": "vpce-1"}}),
         allow("s3:*", Effect="Deny", Condition={"Null": {"s3:prefix": "true"}}),
     )
-    narrowed = Narrowing(PolicyKind.IDENTITY, "aws").narrow(policy(allow("kms:Encrypt"), *kept), policy(*kept))
+    narrowed = narrow(PolicyKind.IDENTITY, policy(allow("kms:Encrypt"), *kept), policy(*kept))
     assert "kms:Encrypt" not in narrowed
     assert "aws:SourceVpce" in narrowed

@@ -3,8 +3,9 @@
 import json
 from types import SimpleNamespace
 
+from keycluster.node.audit_tools.reading.events import Chain, UniqueId
 from keycluster.node.audit_tools.replay.effects import RULES
-from keycluster.node.audit_tools.replay.renames import Entry, follow_renames
+from keycluster.node.audit_tools.replay.renames import Ambiguous, Entry, follow_renames
 from tests.support.policy_region import allow, policy
 
 ACCOUNT = "123456789012"
@@ -12,7 +13,7 @@ USER = f"arn:aws:iam::{ACCOUNT}:user"
 
 
 def entry(operation, parameters, response=None, *, is_trusted=True, is_ignored=False):
-    event = SimpleNamespace(operation=operation, recipient_account_id=ACCOUNT, key="")
+    event = SimpleNamespace(operation=operation, recipient_account_id=ACCOUNT, key="", chain=Chain())
     record = SimpleNamespace(event=event, parameters=parameters, response=response or {})
     return Entry(record, tuple(RULES[operation].steps(record)), is_trusted, is_ignored)
 
@@ -35,6 +36,12 @@ def delete(name):
 
 def restored(entry):
     return entry._replace(is_after_restore=True)
+
+
+def with_id(entry, unique_id):
+    """Makes it a record of region version 4."""
+    entry.record.event.chain = Chain(unique_ids=(UniqueId(f"{USER}/{entry.record.parameters['userName']}", unique_id),))
+    return entry
 
 
 def targets(*entries):
@@ -69,7 +76,7 @@ def test_a_reused_name_is_not_guessed_after_the_restore():
     """Either region may have made the write, and the name means another user in each."""
     for freeing in (rename("ann", "old", "AIDA2"), delete("ann")):
         late = map(restored, (untag("ann"), delete("ann")))
-        assert follow_renames([freeing, rename("bob", "ann"), *late])[2:] == [None, None]
+        assert follow_renames([freeing, rename("bob", "ann"), *late])[2:] == [Ambiguous("user/ann")] * 2
 
 
 def test_a_policy_names_its_principals_by_the_ids_that_they_had():
@@ -80,25 +87,44 @@ def test_a_policy_names_its_principals_by_the_ids_that_they_had():
         documents = (
             step.value for steps in follow_renames(entries) for step in steps if step.kind == "NarrowKeyPolicy"
         )
-        return [str(json.loads(document)["Statement"][0]["Principal"]["AWS"]).strip("[']") for document in documents]
+        named = (str(json.loads(document)["Statement"][0]["Principal"]["AWS"]).strip("[']") for document in documents)
+        return [principal.rpartition(" id:")[2] for principal in named]
 
     move = entry("iam:UpdateUser", {"userName": "bob", "newPath": "/x/"}, {"userId": "AIDA1"})
-    first, second = f"{USER}/by-id/AIDA1", f"{USER}/by-id/AIDA2"
+    first, second = "AIDA1", "AIDA2"
     found = principals(
         put("ann"), rename("ann", "bob"), put("bob"), move, create("ann", "AIDA2"), put("ann"), put("cat")
     )
     assert found == [first, first, second, f"{USER}/team/cat"]
     assert principals(rename("ann", "bob", is_ignored=True), put("bob")) == [first]
     assert principals(put("ann"), rename("ann", "bob", is_trusted=False)) == [f"{USER}/team/ann"]
-    assert principals(put("ann"), delete("ann"), rename("bob", "ann")) == [f"{USER}/by-id/deleted"]
+    assert principals(put("ann"), delete("ann"), rename("bob", "ann")) == ["deleted"]
     undone = delete("ann")._replace(is_ignored=True), rename("bob", "ann", is_ignored=True)
     assert principals(put("ann"), *undone) == [f"{USER}/team/ann"]
     kept = put("ann"), undone[0], rename("bob", "ann")
-    assert follow_renames(kept)[0] is None
+    assert follow_renames(kept)[0] == Ambiguous("user/ann")
     assert principals(*kept, restored(rename("ann", "kept", "AIDA2"))) == [second]
     kept = put("ann"), undone[0]._replace(is_trusted=False), rename("bob", "ann")
     assert principals(*kept, restored(rename("ann", "kept", "AIDA2"))) == [second]
-    assert principals(rename("ann", "bob"), put("ann"), restored(put("ann"))) == [f"{USER}/by-id/deleted", first]
-    assert follow_renames([rename("ann", "bob"), create("ann", "AIDA2"), restored(put("ann"))])[-1] is None
+    assert principals(rename("ann", "bob"), put("ann"), restored(put("ann"))) == ["deleted", first]
+    assert follow_renames([rename("ann", "bob"), create("ann", "AIDA2"), restored(put("ann"))])[-1] == Ambiguous(
+        "user/ann"
+    )
     swap = rename("x", "t"), rename("y", "x", "AIDA2"), rename("t", "y")
     assert principals(put("x"), *swap, put("x"), *map(restored, swap)) == [first, second]
+
+
+def test_a_recorded_id_needs_no_history():
+    late = with_id(untag("bob"), "AIDA1")
+    assert targets(rename("ann", "bob", is_trusted=False, is_ignored=True), late) == [("user/id:AIDA1", None)]
+    reused = rename("bob", "old"), rename("ann", "bob", "AIDA2")
+    assert targets(*reused, restored(late)) == [("user/id:AIDA1", None)]
+
+
+def test_records_from_before_and_after_an_upgrade_have_one_target():
+    """Otherwise the later write wouldn't supersede the earlier one."""
+    late = with_id(untag("ann"), "AIDA1")
+    assert targets(untag("ann"), late) == targets(untag("ann"), restored(late)) == [("user/id:AIDA1", None)] * 2
+    assert targets(untag("ann"), late._replace(is_trusted=False)) == [("user/ann", None)] * 2
+    namesake = restored(create("ann", "AIDA1")), restored(late)
+    assert targets(delete("ann"), *namesake)[0] == ("ann", None)

@@ -1,0 +1,34 @@
+"""Orders the tasks of a replay into rounds. The tasks of one round are independent, and can be sent concurrently."""
+
+from collections.abc import Iterator, Sequence
+from dataclasses import replace
+
+from keycluster.cluster.schema.replay_commands import BY_ID, Revocation
+from keycluster.node.audit_tools.replay.plan import Task
+
+
+def in_rounds(tasks: Sequence[Task]) -> Iterator[list[Task]]:
+    """Yields the rounds in order. Each task must have had its dry run."""
+    for phase in sorted({task.phase for task in tasks}):
+        due = [task for task in tasks if task.phase == phase]
+        yield [task for task in due if not _takes_name(task)]
+        yield from _rename_rounds(list(filter(_takes_name, due)))
+
+
+def _takes_name(task: Task) -> bool:
+    return task.step.kind is Revocation.RENAME_USER and bool(task.step.name)
+
+
+def _rename_rounds(renames: list[Task]) -> Iterator[list[Task]]:
+    """Renames each user once its new name is free. In a cycle, such as a swap, one first takes a temporary name."""
+    while renames:
+        holders = {(task.step.account, task.resource.rpartition("/")[2].lower()): task for task in renames}
+        blockers = [holders.get((task.step.account, task.step.name.lower()), task) for task in renames]
+        free = [task for task, blocker in zip(renames, blockers, strict=True) if blocker is task]
+        renames = [task for task, blocker in zip(renames, blockers, strict=True) if blocker is not task]
+        if free:
+            yield free
+        else:
+            moved = blockers[0]
+            moved.resource, unique_id = "", moved.step.target.rpartition(BY_ID)[2]
+            yield [replace(moved, step=moved.step._replace(name=unique_id))]
