@@ -54,6 +54,8 @@ class Revocation(StrEnum):
 
 ROTATED_TO: Final = "rotated-to"
 """Marks material that its key may have been rotated to after the backup. Deleting it made the whole key unusable."""
+KEEP_MANAGEABLE: Final = "keep-manageable"
+"""The name in a NarrowKeyPolicy without a policy. It only gives the key an administrator if its own was deleted."""
 WITH_ID: Final = " id:"
 """May follow a principal's ARN in a replayed policy, with the unique id that the ARN stood for. No ARN has a space."""
 BY_ID: Final = "id:"

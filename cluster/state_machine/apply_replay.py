@@ -379,6 +379,8 @@ class _Replay:
         owner = self._identity
         if not isinstance(owner, UserRecord | RoleRecord) or owner.unique_id == self.body.value:
             return None
+        if self.region.version >= BY_ID_SINCE and owner.created > self.region.held_before:  # Only its name is old.
+            return None
         return Change(self._identity_arn(owner), partial(_delete_identity, owner))
 
     def suspend_access_key(self) -> Change | None:

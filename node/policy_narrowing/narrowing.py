@@ -25,6 +25,7 @@ from keycluster.cluster.policies import (
 from keycluster.cluster.policies.budget import SERVING, Meter, OverBudget
 from keycluster.cluster.policies.document import CURRENT
 from keycluster.cluster.policies.principal_element import named_identity
+from keycluster.cluster.schema.identities import UNIQUE_ID_PATTERN
 from keycluster.cluster.wire.errors import KmsError, LimitExceededException, MalformedPolicyDocumentException
 from keycluster.node.policy_narrowing.statements import EVERYBODY, USER_ID, Statement
 
@@ -55,7 +56,7 @@ class BoundPolicy(NamedTuple):
     text: str
     """`NO_POLICY` if the policy is absent."""
     identities: Mapping[str, Identity]
-    """By the ARN in the text. A user or role that isn't listed was deleted, or created after the backup."""
+    """Maps the ARNs and unique ids in the text. One that isn't listed was deleted, or created after the backup."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -107,7 +108,8 @@ class Narrowing:
             if left:
                 yield replace(statement, principals=left, unique_ids=unique_ids)
             elif statement.excludes_principals:
-                yield replace(statement, principals=frozenset({EVERYBODY}), excludes_principals=False)
+                for_all = replace(statement, principals=frozenset({EVERYBODY}), excludes_principals=False)
+                yield for_all.except_for("deleted")  # Exempts nobody, but shows that somebody was exempt.
 
     @property
     def _unique_ids(self) -> dict[str, str]:
@@ -119,50 +121,59 @@ class Narrowing:
         If the two policies have no administrator in common, those of the later one get kms:PutKeyPolicy, but only in
         combination with an identity policy that their account must give them.
         """
-        if self._has_administrator(statements, meter):
+        common = [one for one in later if one.effect == "Deny" and _binds_all_alike(one)]
+
+        def is_manageable(candidate: list[Statement]) -> bool:
+            # The later policy's administrators had to get past these too, so they are no reason for a rescue.
+            return self._has_administrator([one for one in candidate if one not in common], meter)
+
+        if is_manageable(statements):
             return statements
         written = {"Sid": "AfterRestore", "Effect": "Allow", "Principal": {"AWS": self._account}}
         account = Statement.read(written | {"Action": PUT_KEY_POLICY}, self.partition, meter)
         rescues = [rescue for allow in _with_effect(later, "Allow") for rescue in account.intersect(allow, meter)]
-        statements = [
-            *_distinct([*_with_effect(statements, "Allow"), *rescues], meter),
-            *_with_effect(statements, "Deny"),
-        ]
-        if self._has_administrator(statements, meter):
-            return statements
-        if self._has_lost_administrator(self.later, meter):
-            return self._with_root_as_administrator(statements, meter)
-        if not rescues:
-            return statements
-        kept = [one for one in statements if one.effect == "Allow" or PUT_KEY_POLICY not in one.actions]
-        return kept + _new_denies(later, kept, meter)
+        allows = _distinct([*_with_effect(statements, "Allow"), *rescues], meter)
+        denies = _with_effect(statements, "Deny")
+        is_lost = self._has_lost_administrator(self.later, meter)
+        if is_manageable(allows + denies) or not (rescues or is_lost):
+            return allows + denies
+        eased = (one.without_action(PUT_KEY_POLICY) if _blocks(one) and one not in later else one for one in denies)
+        denies = [one for one in eased if one.actions]
+        denies += _new_denies(later, denies, meter)
+        if is_lost and not is_manageable(allows + denies):
+            return _distinct([*allows, *self._root_allows(meter)], meter) + self._exempting_root(denies, meter)
+        return allows + denies
 
     def _has_lost_administrator(self, policy: BoundPolicy, meter: Meter) -> bool:
-        """Whether the policy leaves kms:PutKeyPolicy to a user or role of the key's account that doesn't exist."""
-        return any(
-            (named := named_identity(name)) is not None and named.account == self._account
-            for statement in self._read(policy.text, meter)
-            if PUT_KEY_POLICY in statement.actions and (statement.effect == "Allow" or statement.excludes_principals)
-            for _, name in statement.principals
-            if name not in policy.identities
-        )
+        """Whether the policy may leave kms:PutKeyPolicy to a user or role that doesn't exist."""
+        for statement in self._read(policy.text, meter):
+            values = (value for values in statement.conditions.values() for value in values)
+            named = {unique_id for value in values for unique_id in unique_ids_in(value)}
+            if statement.effect == "Allow" or statement.excludes_principals:
+                named.update(arn for arn in self._own_principals(statement) if named_identity(arn))
+            if PUT_KEY_POLICY in statement.actions and named.difference(policy.identities):
+                return True
+        return False
 
-    def _with_root_as_administrator(self, statements: Sequence[Statement], meter: Meter) -> list[Statement]:
-        """Lets the account's root stand in for a lost administrator, as whom it could have acted anyway."""
+    def _own_principals(self, statement: Statement) -> list[str]:
+        return [name for _, name in statement.principals if name == "*" or name.split(":")[4:5] == [self._account]]
 
-        def for_root(elements: dict[str, str]) -> Statement:
-            only_root = {"Principal": {"AWS": self._account}, "Condition": {"StringEquals": {USER_ID: self._account}}}
-            return Statement.read({**only_root, **elements}, self.partition, meter)
+    def _root_allows(self, meter: Meter) -> Iterator[Statement]:
+        """Lets the account's root stand in for the later administrators, as whom it could have acted anyway."""
+        written = {"Sid": "RootAfterRestore", "Effect": "Allow", "Principal": {"AWS": self._account}}
+        rescue = Statement.read(written | {"Action": PUT_KEY_POLICY}, self.partition, meter)
+        only_root = {("StringEquals", USER_ID): frozenset({self._account})}
+        for allow in _with_effect(self._read(self.later.text, meter), "Allow"):
+            if PUT_KEY_POLICY in allow.actions and self._own_principals(allow):
+                yield replace(rescue, conditions=allow.request_conditions | only_root)
 
-        rescue = for_root({"Sid": "RootAfterRestore", "Effect": "Allow", "Action": PUT_KEY_POLICY})
-        allows, denies = (
-            _distinct([*_with_effect(statements, "Allow"), rescue], meter),
-            _with_effect(statements, "Deny"),
-        )
-        if self._has_administrator(allows + denies, meter):
-            return allows + denies
-        exempting = [one.except_for(self._account) if PUT_KEY_POLICY in one.actions else one for one in denies]
-        return [*allows, *exempting, for_root({"Effect": "Deny", "NotAction": PUT_KEY_POLICY})]
+    def _exempting_root(self, denies: Sequence[Statement], meter: Meter) -> list[Statement]:
+        """Lets the root's kms:PutKeyPolicy past the Deny statements that may have exempted an administrator."""
+        parts: list[Statement] = []
+        for deny in denies:
+            is_split = _blocks(deny) and _tells_principals_apart(deny)
+            parts += (deny.except_for(self._account), deny.without_action(PUT_KEY_POLICY)) if is_split else (deny,)
+        return _distinct([one for one in parts if one.actions], meter)
 
     def _has_administrator(self, statements: Sequence[Statement], meter: Meter) -> bool:
         """Whether the key's account is certain to be able to replace this policy.
@@ -193,6 +204,8 @@ class Narrowing:
                 yield user(arn, unique_id)
             elif arn.startswith(f"{prefix}role/"):
                 yield session(arn, unique_id, "administrator")
+            elif (named := named_identity(arn)) and named.session and named.account == self._account:
+                yield session(f"{prefix}role/{named.name}", unique_id, named.session)
 
     @property
     def _account(self) -> str:
@@ -228,6 +241,22 @@ class Narrowing:
         except KmsError as refusal:
             raise type(refusal)(f"The two policies can't be combined: {refusal.message}") from None
         return text
+
+
+def unique_ids_in(text: str) -> set[str]:
+    return {found[0] for found in UNIQUE_ID_PATTERN.finditer(text)}
+
+
+def _blocks(deny: Statement) -> bool:
+    return PUT_KEY_POLICY in deny.actions
+
+
+def _binds_all_alike(statement: Statement) -> bool:
+    return EVERYBODY in statement.principals and not _tells_principals_apart(statement)
+
+
+def _tells_principals_apart(statement: Statement) -> bool:
+    return statement.excludes_principals or statement.request_conditions != statement.conditions
 
 
 def _with_effect(statements: Iterable[Statement], effect: str) -> list[Statement]:

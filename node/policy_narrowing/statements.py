@@ -4,7 +4,6 @@ An intersection applies only to requests that both statements apply to. If the p
 as with two resource patterns that partly overlap, it applies to fewer requests.
 """
 
-import re
 from collections.abc import Iterable, Iterator, Mapping
 from dataclasses import dataclass, field, replace
 from typing import Any, Final
@@ -13,7 +12,7 @@ from keycluster.cluster.authorisation.assuming import TAG_SESSION
 from keycluster.cluster.policies.budget import Meter
 from keycluster.cluster.policies.elements import READ_LIST_STEPS, condition_values, strings
 from keycluster.cluster.policies.patterns import glob, matches_any
-from keycluster.cluster.schema.identities import IdentityKind, kind_of
+from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema.operations import OPERATIONS
 
 ACTIONS: Final = frozenset(
@@ -26,7 +25,8 @@ USER_ID: Final = "aws:userid"
 ARN_PARTS: Final = 6
 
 _SERVICES: Final = {"*", *(action.partition(":")[0] for action in ACTIONS)}
-_USER_OR_ROLE: Final = re.compile(r"(arn:[^:]+:iam::[0-9]{12}:)(?:user|role)/.+")
+_PRINCIPAL_KEYS: Final = (USER_ID, "aws:username", "aws:principalarn", "aws:principaltag/", "aws:principaltype")
+"""The prefixes, in lower case, of the condition keys that tell an account's principals apart."""
 
 Principals = frozenset[tuple[str, str]]
 """Pairs such as ("AWS", ARN). An account is named by the ARN of its root."""
@@ -93,7 +93,10 @@ class Statement:
     def is_within(self, other: "Statement", meter: Meter) -> bool:
         """Whether `other` applies to every request that this statement applies to. False if that isn't certain."""
         if self.excludes_principals or other.excludes_principals:
-            return self == other
+            everybody = frozenset({EVERYBODY})
+            mine, theirs = (replace(one, principals=everybody, excludes_principals=False) for one in (self, other))
+            is_same = (self.principals, self.excludes_principals) == (other.principals, other.excludes_principals)
+            return self == other or (is_same and mine.is_within(theirs, meter))
         return self in self.intersect(other, meter)
 
     def intersect(self, other: "Statement", meter: Meter) -> Iterator["Statement"]:
@@ -121,7 +124,7 @@ class Statement:
         # Naming an account delegates the decision to identity policies. Naming one of its users allows that user
         # without any. The intersection is the account, with a condition on the unique id, since a name can move.
         for root, arns in _members(self.principals, other.principals, principals).items():
-            user_ids = (_user_id_pattern(common.unique_ids[arn]) for arn in arns)
+            user_ids = (_user_id_pattern(arn, common.unique_ids[arn]) for arn in arns)
             limited = _both(conditions, {("StringLike", USER_ID): frozenset(user_ids)})
             if limited is not None:
                 yield replace(common, principals=frozenset({("AWS", root)}), conditions=limited)
@@ -131,9 +134,21 @@ class Statement:
         test = ("StringNotEquals", USER_ID)
         return replace(self, conditions=self.conditions | {test: self.conditions.get(test, frozenset()) | {user_id}})
 
+    def without_action(self, action: str) -> "Statement":
+        """Returns a statement with the other actions of the same service."""
+        service = action.partition(":")[0]
+        left = frozenset(one for one in self.actions if one.startswith(f"{service}:")) - {action}
+        return replace(self, actions=left, action_element={"Action": _one_or_list(left)})
 
-def _user_id_pattern(unique_id: str) -> str:
-    return f"{unique_id}:*" if kind_of(unique_id) is IdentityKind.ROLE else unique_id
+    @property
+    def request_conditions(self) -> Conditions:
+        """The conditions that any principal of an account could meet alike, such as one on the source address."""
+        return {at: values for at, values in self.conditions.items() if not at[1].lower().startswith(_PRINCIPAL_KEYS)}
+
+
+def _user_id_pattern(arn: str, unique_id: str) -> str:
+    named = named_identity(arn)
+    return f"{unique_id}:{named.session or '*'}" if named is not None and named.is_role else unique_id
 
 
 def _principals(element: str | dict[str, Any], partition: str) -> Principals:
@@ -151,7 +166,7 @@ def _common_principals(first: Principals, second: Principals) -> Principals:
 
 
 def _members(first: Principals, second: Principals, common: Principals) -> dict[str, set[str]]:
-    """Returns the users and roles that one statement names directly and the other only through their account.
+    """Returns the users, roles and sessions that one statement names directly, and the other by their account.
 
     The result maps the ARN of each account's root to their ARNs.
     """
@@ -160,8 +175,9 @@ def _members(first: Principals, second: Principals, common: Principals) -> dict[
         return members
     for named, accounts in ((first, second), (second, first)):
         for _, arn in sorted(named - common):
-            found = _USER_OR_ROLE.fullmatch(arn)
-            if found is not None and ("AWS", root := f"{found[1]}root") in accounts - common:
+            found = named_identity(arn)
+            root = "" if found is None else f"arn:{arn.split(':')[1]}:iam::{found.account}:root"
+            if ("AWS", root) in accounts - common:
                 members.setdefault(root, set()).add(arn)
     return members
 

@@ -9,7 +9,7 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
 
-from keycluster.cluster.schema.replay_commands import BY_ID, Revocation
+from keycluster.cluster.schema.replay_commands import BY_ID, KEEP_MANAGEABLE, Revocation
 from keycluster.node.audit_tools.reading.events import CALL
 from keycluster.node.audit_tools.replay.effects import RULES, Effect, Incomplete, Rule, Step
 from keycluster.node.audit_tools.replay.materials import follow_materials
@@ -93,7 +93,9 @@ class Task:
             return 0
         if kind is Revocation.RENAME_USER:
             return 1
-        return 4 if kind in _DEPENDENT else 2 if self.step.value is None else 3
+        if kind in _DEPENDENT:
+            return 5 if self.step.name == KEEP_MANAGEABLE else 4
+        return 2 if self.step.value is None else 3
 
 
 @dataclass(slots=True)
@@ -179,7 +181,19 @@ def plan_replay(
     for entries in slots.values():
         _plan_slot(entries, accepts_unsigned=accepts_unsigned)
     _link_tasks(recent)
+    if any(task.step.kind in DELETIONS for write in recent for task in write.tasks):
+        _keep_keys_manageable(recent, restore_time)
     return writes
+
+
+def _keep_keys_manageable(writes: Sequence[Write], restore_time: datetime) -> None:
+    """Adds a task for each key whose policy isn't the old region's last, because a deletion may orphan it."""
+    for write in writes:
+        event = write.record.event
+        is_own = write.first.time >= restore_time
+        if event.operation in ("CreateKey", "PutKeyPolicy") and event.key and (write.is_ignored or is_own):
+            step = Step(Revocation.NARROW_KEY_POLICY, event.key.rpartition("/")[2], KEEP_MANAGEABLE)
+            write.tasks.append(Task(step, event.event_id, Status.NOTHING_TO_REVOKE, is_dependent=True))
 
 
 def _link_tasks(writes: Sequence[Write]) -> None:

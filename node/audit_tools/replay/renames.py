@@ -98,7 +98,7 @@ class _History:
         if verb == "Delete" and entry.is_trusted and (entity := recorded.get(name) or holder(name)):
             if self._current.get(name, entity).unique_id == entity.unique_id:
                 self._current.pop(name, None)
-            entity.is_deleted = noun == "user" and not entry.is_ignored
+            entity.is_deleted = noun != "group" and not entry.is_ignored
         if verb == "Update" and noun != "role" and entry.is_trusted:
             self._rename(name, entry)
         return found
@@ -165,10 +165,12 @@ class _History:
         return bool(entity.unique_id) or entity.is_deleted or name not in self._taken or name[1] != "user"
 
     def _resolved_step(self, step: Step, entities: dict[_Name, _Entity]) -> Step | None:
-        """Returns the step to replay, or None if it could only reach a later user of the same name."""
+        """Returns the step to replay, or None if it could only reach a later namesake."""
         is_creation = step.kind in DELETIONS and step.is_undo  # It protects the new entity from a deletion by name.
         for place, name in enumerate(_names(step)):
             entity, noun = entities[name], name[1]
+            if entity.is_deleted and not entity.unique_id and step.kind not in DELETIONS:
+                return None
             if name not in self._renamed and (is_creation or not entity.unique_id):
                 continue
             if entity.unique_id and place:
@@ -177,8 +179,6 @@ class _History:
                 step = step._replace(target=("" if step.kind in NOUNS else f"{noun}/") + BY_ID + entity.unique_id)
             elif step.kind is Revocation.DELETE_USER and not step.is_undo and name in self._current:
                 step = step._replace(value=self._current[name].unique_id or None)
-            elif entity.is_deleted and step.kind is not Revocation.DELETE_USER:
-                return None
         if step.value is not None and step.kind in WITH_PRINCIPALS:
             return step._replace(value=with_renamed_principals(step.value, partial(self._principal, entities)))
         return step
@@ -187,7 +187,7 @@ class _History:
         """Returns the ARN with the unique id that it stood for when the policy was written, if that is known."""
         name = _name_in(arn)
         entity = _Entity() if name is None else entities[name]
-        unique_id = entity.unique_id or (_NO_ID if entity.is_deleted and name in self._renamed else "")
+        unique_id = entity.unique_id or (_NO_ID if entity.is_deleted else "")
         return arn + WITH_ID + unique_id if unique_id else arn
 
 

@@ -13,13 +13,15 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.principal_names import current_arn, with_renamed_principals
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.principal_element import named_identity
-from keycluster.cluster.schema.identities import BY_ID_SINCE, UNIQUE_ID_PATTERN
+from keycluster.cluster.schema.identities import BY_ID_SINCE, UNIQUE_ID_PATTERN, load_identity
 from keycluster.cluster.schema.records import RegionRecord, StateReader
-from keycluster.cluster.schema.replay_commands import WITH_ID, ReplayRevocation, Revocation
+from keycluster.cluster.schema.replay_commands import KEEP_MANAGEABLE, WITH_ID, ReplayRevocation, Revocation
 from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, current_unique_id, stored_policy
+from keycluster.cluster.state_machine.iam_targets import holder_arn
+from keycluster.cluster.state_machine.policy_holders import holder_by_id
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ValidationException
-from keycluster.node.policy_narrowing.narrowing import NO_POLICY, BoundPolicy, Identity, Narrowing
+from keycluster.node.policy_narrowing.narrowing import NO_POLICY, BoundPolicy, Identity, Narrowing, unique_ids_in
 
 
 def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
@@ -28,7 +30,12 @@ def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
         kind = Revocation(request.kind)
     except ValueError:
         raise ValidationException(f"Kind must be one of: {', '.join(Revocation)}") from None
-    if request.value is None and POLICY_KINDS.get(kind, PolicyKind.IDENTITY) is not PolicyKind.IDENTITY:
+    only_rescues = kind is Revocation.NARROW_KEY_POLICY and request.name == KEEP_MANAGEABLE
+    if (
+        request.value is None
+        and not only_rescues
+        and POLICY_KINDS.get(kind, PolicyKind.IDENTITY) is not PolicyKind.IDENTITY
+    ):
         raise ValidationException(f"{kind} needs a policy as its Value")
     if request.time is None and kind in (Revocation.SCHEDULE_KEY_DELETION, Revocation.EXPIRE_KEY_MATERIAL):
         raise ValidationException(f"{kind} needs a Time")
@@ -50,8 +57,10 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
     stored = None if kind is None else stored_policy(view, region, body)
     if kind is None or stored is None:
         return body
-    restored = _bound(view, stored.text, stored.unique_ids)
-    narrowing = Narrowing(kind, region.partition, restored, _later(view, body.value or NO_POLICY), stored.resource)
+    restored = later = _bound(view, region, stored.text, stored.unique_ids)
+    if body.value is not None or kind is not PolicyKind.KEY:
+        later = _later(view, region, body.value or NO_POLICY)
+    narrowing = Narrowing(kind, region.partition, restored, later, stored.resource)
     narrowed = await trio.to_thread.run_sync(narrowing.narrow, abandon_on_cancel=True)
     body = replace(body, replaces=sha256(stored.text.encode()).digest())
     if narrowed is None:
@@ -59,7 +68,7 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
     return replace(body, narrowed=narrowed, rebinds=bool(stored.unique_ids) and region.version >= BY_ID_SINCE)
 
 
-def _later(view: StateReader, text: str) -> BoundPolicy:
+def _later(view: StateReader, region: RegionRecord, text: str) -> BoundPolicy:
     """Binds a replayed policy's principals: by the unique id that follows the ARN, or by name if none does."""
     unique_ids: list[tuple[str, str]] = []
 
@@ -72,9 +81,14 @@ def _later(view: StateReader, text: str) -> BoundPolicy:
         return arn
 
     plain = with_renamed_principals(text, bind)
-    return _bound(view, plain, unique_ids)
+    return _bound(view, region, plain, unique_ids)
 
 
-def _bound(view: StateReader, text: str, unique_ids: Iterable[tuple[str, str]]) -> BoundPolicy:
+def _bound(view: StateReader, region: RegionRecord, text: str, unique_ids: Iterable[tuple[str, str]]) -> BoundPolicy:
     found = ((written, current_arn(view, written, unique_id), unique_id) for written, unique_id in unique_ids)
-    return BoundPolicy(text, {written: Identity(arn, unique_id) for written, arn, unique_id in found if arn})
+    identities = {written: Identity(arn, unique_id) for written, arn, unique_id in found if arn}
+    for unique_id in sorted(unique_ids_in(text)):  # Conditions on `aws:userid` name principals too.
+        if (known := load_identity(view, unique_id)) is not None:
+            arn = holder_arn(region.partition, holder_by_id(view, known.account, unique_id))
+            identities[unique_id] = Identity(arn, unique_id)
+    return BoundPolicy(text, identities)

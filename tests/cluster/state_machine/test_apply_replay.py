@@ -181,3 +181,11 @@ async def test_a_deny_reaches_a_recreated_user_although_the_text_is_the_same():
     machine.create_user("ann")
     assert [await replays(first), await replays(ann), await replays(ann)] == [False, True, False]
     assert machine.key(key_id).policy_names == ((ann, machine.user("ann").unique_id),)
+
+
+def test_a_deletion_by_name_spares_a_user_of_the_restored_region():
+    machine = IdentityMachine()
+    restore(machine)
+    machine.pass_time(1)
+    machine.create_user("ann")
+    assert not changes(machine, revocation(Revocation.DELETE_USER, "ann", account=ACCOUNT))

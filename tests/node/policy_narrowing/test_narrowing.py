@@ -227,6 +227,39 @@ def test_only_the_root_stands_in_for_an_administrator_that_the_backup_lacks(form
     assert narrow(PolicyKind.KEY, narrowed, later, lost={ADMIN}) == narrowed
 
 
+FENCE = allow("kms:*", "*", Effect="Deny", Condition={"NotIpAddress": {"aws:SourceIp": "10.1.0.0/16"}})
+
+
+def test_a_condition_that_binds_everybody_is_no_lockout():
+    restored = policy(allow("kms:*", [ACCOUNT, GUEST]), FENCE, allow("kms:*", ALICE, Effect="Deny"))
+    later = policy(allow("kms:*", [ACCOUNT, ADMIN]), FENCE)
+    narrowed = narrow(PolicyKind.KEY, restored, later, lost={ADMIN})
+    assert allowed(PolicyKind.KEY, narrowed) == allowed(PolicyKind.KEY, restored) & allowed(PolicyKind.KEY, later)
+
+
+def test_the_root_stands_in_under_the_same_conditions():
+    tagged = {"StringEquals": {"aws:ResourceTag/team": "red"}}
+    later = policy(allow("kms:*", ADMIN, Condition=tagged), FENCE)
+    narrowed = narrow(PolicyKind.KEY, policy(allow("kms:*", ALICE)), later, lost={ADMIN})
+    [context] = {request[3] for request in allowed(PolicyKind.KEY, narrowed)}
+    assert CONTEXTS[context] == {"aws:SourceIp": ("10.1.0.1",), "aws:ResourceTag": ("red",)}
+
+
+def test_a_lost_administrator_may_be_named_by_a_condition():
+    others = {"StringNotLike": {"aws:userId": f"AROA{'A' * 17}:*"}}
+    later = policy(allow("kms:*", ACCOUNT), allow("kms:PutKeyPolicy", "*", Effect="Deny", Condition=others))
+    found, before = (allowed(PolicyKind.KEY, one) for one in (narrow(PolicyKind.KEY, later, later), later))
+    assert {request[:2] for request in found ^ before} == {("root", "kms:PutKeyPolicy")}
+
+
+def test_an_account_is_narrowed_to_a_session(monkeypatch):
+    arn = f"arn:aws:sts::{ACCOUNT}:assumed-role/admin/s1"
+    monkeypatch.setitem(IDS, arn, IDS[ADMIN])
+    monkeypatch.setitem(CALLERS, "other", session(ADMIN, IDS[ADMIN], "s2"))
+    narrowed = narrow(PolicyKind.KEY, policy(allow("kms:*", ACCOUNT)), policy(allow("kms:*", arn)))
+    assert {caller for caller, *_ in allowed(PolicyKind.KEY, narrowed)} == {"admin"}
+
+
 def test_policies_that_cannot_be_combined_are_refused():
     def denials(first):
         resources = [f"{KEYS[0]}{'x' * 200}{number}" for number in range(first, first + 80)]

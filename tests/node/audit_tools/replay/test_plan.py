@@ -207,3 +207,11 @@ def test_an_ambiguous_write_after_the_restore_cannot_be_ignored(plan):
     late = event("2025-12-01T12:01:00", "iam:UntagUser", {"userName": "ann", "tagKeys": ["team"]}, eventID="late")
     writes = plan(rename(1, "ann", "old", "AIDA1"), rename(2, "bob", "ann", "AIDA2"), late, ignored={"late"})
     assert [one.status for one in writes] == [Status.TO_REPLAY, Status.TO_REPLAY, Status.INCOMPLETE]
+
+
+def test_an_ignored_handover_does_not_let_a_deletion_orphan_the_key(plan):
+    handover = write(1, "PutKeyPolicy", KEY | {"policy": "{}"}, resources=[{"ARN": arn("k")}])
+    ignored, _ = plan(handover, write(2, "iam:DeleteUser", {"userName": "ann"}), ignored={handover["eventID"]})
+    assert [(task.step[:3], task.is_dependent) for task in ignored.tasks] == [
+        (("NarrowKeyPolicy", "k", "keep-manageable"), True)
+    ]

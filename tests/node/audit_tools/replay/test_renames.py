@@ -128,3 +128,7 @@ def test_records_from_before_and_after_an_upgrade_have_one_target():
     assert targets(untag("ann"), late._replace(is_trusted=False)) == [("user/ann", None)] * 2
     namesake = restored(create("ann", "AIDA1")), restored(late)
     assert targets(delete("ann"), *namesake)[0] == ("ann", None)
+
+
+def test_a_deleted_users_writes_reach_no_namesake():
+    assert targets(untag("ann"), delete("ann")) == [("ann", None)]
