@@ -9,7 +9,7 @@ Source: AWS KMS developer guide, "AWS KMS condition keys"; IAM User Guide, "AWS 
 from collections.abc import Callable, Iterable, Mapping
 from datetime import UTC, datetime
 from functools import lru_cache
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, NoReturn
 
 from keycluster.cluster.key_specs import RAW, SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context, fold
@@ -83,6 +83,35 @@ def context_of(sender: Callable[[], Sender], *, of_request: Values = NO_VALUES, 
         return values
 
     return context
+
+
+class ContextLoader:
+    """Builds contexts for decisions in a thread, by reading the values that come from rows in advance."""
+
+    def __init__(self, sender: Sender) -> None:
+        self._read = context_of(lambda: sender)
+        self._detached = sender._replace(state=_NoState())
+
+    def load(
+        self, accounts: Iterable[str], key_id: str = "", *, of_request: Values = NO_VALUES, of_key: Values = NO_VALUES
+    ) -> Context:
+        """`accounts` are the principal's and the resource's. `key_id` is needed if the action may retire a key."""
+        needed = [(name, account) for account in accounts for name in (ORGANISATION_ID, ORGANISATION_PATH)]
+        needed.append(("aws:FederatedProvider", ""))
+        if key_id:
+            needed.append((UNUSED_DAYS, key_id))
+        stored, sender = {at: self._read(*at) for at in needed}, self._detached
+        return context_of(lambda: sender, of_request=of_request, of_key={**stored, **of_key})
+
+
+class _NoState:
+    """Fails a request that reads a row which `ContextLoader` should have read."""
+
+    def get(self, table: int, _key: bytes, /) -> NoReturn:
+        raise LookupError(f"a row of table {table} wasn't loaded in advance")
+
+    def scan(self, table: int, **_range: object) -> NoReturn:
+        self.get(table, b"")
 
 
 def _organisation_id(sender: Sender, account: str) -> tuple[str, ...]:

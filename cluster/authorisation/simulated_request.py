@@ -7,7 +7,7 @@ request of its kind, sent now, from the caller's own address and connection.
 This module doesn't check that the caller may see the result: `node/operations/handlers/simulated_access.py` does.
 """
 
-from collections.abc import Mapping
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass
 from functools import partial
 from types import SimpleNamespace
@@ -19,7 +19,7 @@ from keycluster.cluster.authorisation.assuming import TAG_SESSION, judge_on_role
 from keycluster.cluster.authorisation.authorise import judge_on, judge_on_key
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
-from keycluster.cluster.authorisation.policy import policy_for_handler
+from keycluster.cluster.authorisation.policy import policy_for_handler, policy_of
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies, load_session_policies
 from keycluster.cluster.authorisation.principals import (
     Subject,
@@ -31,9 +31,9 @@ from keycluster.cluster.authorisation.principals import (
 from keycluster.cluster.authorisation.request_context import (
     EFFECTS_SINCE,
     NO_VALUES,
+    ContextLoader,
     Sender,
     Values,
-    context_of,
     values_of_command,
     values_of_key,
     values_of_request,
@@ -69,7 +69,7 @@ from keycluster.cluster.schema.identities import (
 )
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
-from keycluster.cluster.schema.records import RegionRecord, StateReader, WebIdentity, load_access_key
+from keycluster.cluster.schema.records import KeyRecord, RegionRecord, StateReader, WebIdentity, load_access_key
 from keycluster.cluster.schema.sessions import NO_TERMS, SessionTermsRecord, load_session_terms
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import NoSuchEntityException, ValidationException
@@ -145,7 +145,6 @@ class SimulationResult:
     is_hidden: bool = False
     """Whether access to another account's key was denied. The response must not say why, or whether the key exists."""
 
-    @property
     def near_misses(self) -> tuple[Decision, ...]:
         is_missing = self.verdict.reason in (Reason.NO_RESOURCE_POLICY, Reason.NO_IDENTITY_POLICY)
         if is_missing:
@@ -154,6 +153,10 @@ class SimulationResult:
             return ()
         policies = [policy for limit in self.limits if limit.kind is self.verdict.limit for policy in limit.policies]
         return tuple(replace(miss, limit=self.verdict.limit) for miss in near_misses(self.question, policies))
+
+
+Simulation = SimulationResult | Callable[[], SimulationResult]
+"""A result, or a job that computes it without reading the state."""
 
 
 def find_principal(
@@ -250,7 +253,7 @@ class SimulatedRequest:
     who: SimulatedCaller
     asked: SimulatedAction
 
-    def simulate(self) -> SimulationResult:
+    def load(self) -> Simulation:
         """Raises KmsError if the request is impossible: an unknown action or key, or an inapplicable condition key."""
         action, resource = self.asked.action, self.asked.resource
         if action != TAG_SESSION and (action == _ASSUME_AS_BEARER) is not (self.who.token is not None):
@@ -285,15 +288,15 @@ class SimulatedRequest:
             raise ValidationException(f"{action} needs a user, role, group or policy as its resource")
         return find_principal(self.state, self.region, self.who.caller, resource)[0]
 
-    def _on(self, resource: str, of_key: Values = NO_VALUES) -> SimulationResult:
+    def _on(self, resource: str, of_key: Values = NO_VALUES) -> Simulation:
         """Simulates an action on a resource that has no policy of its own."""
         subject, action = self.who.subject, self.asked.action
         of_request = {**values_of_command(_PLAIN.get(action)), **self.asked.conditions.values_for(action, NO_VALUES)}
         of_target = of_key if self.asked.target is None else self.asked.target[1]
-        question, verdict = judge_on(subject, action, resource, self._context(of_request, of_target))
-        return SimulationResult(question, verdict, subject.policies, subject.limits)
+        context = self._context(of_request, of_target)
+        return lambda: SimulationResult(*judge_on(subject, action, resource, context), subject.policies, subject.limits)
 
-    def _on_own_key(self, reference: str) -> SimulationResult:
+    def _on_own_key(self, reference: str) -> Simulation:
         """Simulates an action on a key that only identity policies decide."""
         try:
             key = resolve(self.state, reference, self.who.caller, self.region, action=self.asked.action, aliases=True)
@@ -301,7 +304,7 @@ class SimulatedRequest:
             return self._hidden(reference)
         return self._on(key_arn(self.region, key.account, key.key_id), values_of_key(key))
 
-    def _on_role(self, reference: str) -> SimulationResult:
+    def _on_role(self, reference: str) -> Simulation:
         """Simulates assuming a role, which depends on its trust policy and on the principal's identity policies."""
         subject, account = self.who.subject, self.who.caller.account
         arn, _ = find_principal(self.state, self.region, self.who.caller, reference)
@@ -321,20 +324,23 @@ class SimulatedRequest:
         )
         if token is not None:
             context = token_context(token, context)
-        question, verdict = judge_on_role(
-            subject, self.asked.action, role, arn=arn, context=context, has_tags=bool(given or passed.tags)
-        )
-        return SimulationResult(
-            question, verdict, (trust_policy_of(role, SERVING), *subject.policies), subject.limits, role=arn
-        )
 
-    def _on_key(self, reference: str) -> SimulationResult:
+        def decide() -> SimulationResult:
+            question, verdict = judge_on_role(
+                subject, self.asked.action, role, arn=arn, context=context, has_tags=bool(given or passed.tags)
+            )
+            policies = trust_policy_of(role, SERVING), *subject.policies
+            return SimulationResult(question, verdict, policies, subject.limits, role=arn)
+
+        return decide
+
+    def _on_key(self, reference: str) -> Simulation:
         subject, action, asked = self.who.subject, self.asked.action, self.asked
         try:
             key = resolve(self.state, reference, self.who.caller, self.region, action=action, aliases=True)
         except HiddenKeyDenied:
             return self._hidden(reference)
-        of_key, policy = values_of_key(key), policy_for_handler(key, self.region.partition, self.who.caller.account)
+        of_key, partition = values_of_key(key), self.region.partition
         body = _new_grant(asked) if action == "kms:CreateGrant" else _PLAIN.get(action)
         of_request = {
             **_values_of_use(asked, reference),
@@ -343,29 +349,31 @@ class SimulatedRequest:
         }
         wanted = given_by(body) if isinstance(body, CreateGrant) else use(action, asked.encryption_context)
         arn = key_arn(self.region, key.account, key.key_id)
-        question, verdict = judge_on_key(
-            subject,
-            action,
-            key,
-            arn=arn,
-            policy=policy,
-            context=self._context(of_request, of_key),
-            grant=partial(allowing_grant, partial(grantee_in, self.state), key.key_id, subject.principal, wanted),
-        )
-        if not verdict.allowed and key.account != self.who.caller.account:
-            return self._hidden(reference)
-        return SimulationResult(question, verdict, (policy, *subject.policies), subject.limits, arn)
+        context = self._context(of_request, of_key, key)
+        grant = allowing_grant(partial(grantee_in, self.state), key.key_id, subject.principal, wanted)
+
+        def decide(policy: Policy) -> SimulationResult:
+            judged = judge_on_key(subject, action, key, arn=arn, policy=policy, context=context, grant=lambda: grant)
+            return SimulationResult(*judged, (policy, *subject.policies), subject.limits, arn)
+
+        if key.account == self.who.caller.account:
+            return lambda: decide(policy_of(key, partition, SERVING))
+        # Waiting for a thread could outlast the response's fixed delay, and so tell a stranger that the key exists.
+        found = decide(policy_for_handler(key, partition, self.who.caller.account))
+        return found if found.verdict.allowed else self._hidden(reference)
 
     def _hidden(self, reference: str) -> SimulationResult:
         """Returns the denial for another account's key, which is the same whether or not the key exists."""
         question = AccessRequest(self.who.subject.principal, self.asked.action, reference, "", _nothing)
         return SimulationResult(question, Decision(False, Reason.NO_RESOURCE_POLICY), (), is_hidden=True)
 
-    def _context(self, of_request: Values, of_key: Values) -> Context:
+    def _context(self, of_request: Values, of_key: Values, key: KeyRecord | None = None) -> Context:
         now = self.asked.conditions.time or self.now
         begin = self.who.session_begin or (now if self.who.subject.principal.type == "AssumedRole" else None)
         sender = Sender(self.region.region, now, self.who.caller, begin, self.state)
-        return context_of(lambda: sender, of_request=of_request, of_key=of_key)
+        owner, key_id = (self.who.caller.account, "") if key is None else (key.account, key.key_id)
+        accounts = self.who.subject.principal.account, owner
+        return ContextLoader(sender).load(accounts, key_id, of_request=of_request, of_key=of_key)
 
 
 def _values_of_use(asked: SimulatedAction, reference: str) -> Values:

@@ -101,3 +101,5 @@ class Budget:
 
 SERVING: Final = Budget(KNOWN.newest, is_on_event_loop=True)
 """The budget of a request server, whatever the region's version."""
+IN_THREAD: Final = Budget(KNOWN.newest)
+"""The same limits, for a request server's worker thread."""

@@ -19,16 +19,14 @@ from typing import Any, Final, NamedTuple
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.analysis.candidates import ANY_SESSION, Candidate
-from keycluster.cluster.authorisation.grants import GrantQuery, allowing_grant, grantee_in, grantee_names, use
+from keycluster.cluster.authorisation.analysis.grant_bounds import NO_GRANTS, GrantBounds
 from keycluster.cluster.authorisation.policy import default_policy
+from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import (
     FACTS_OF_CALLER,
     FACTS_OF_TIME,
     NO_VALUES,
-    Sender,
     Values,
-    context_of,
-    values_of_key,
 )
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.authorisation.sharing import names_account
@@ -37,6 +35,7 @@ from keycluster.cluster.policies import (
     KEYS,
     AccessRequest,
     ConditionKey,
+    Context,
     Decision,
     Policy,
     PolicyKind,
@@ -49,8 +48,8 @@ from keycluster.cluster.policies.conditions import Resources, Test, keys_tested
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.decision import LimitKind
 from keycluster.cluster.policies.operators import OPERATORS, Operator
-from keycluster.cluster.schema.grants import CREATE_GRANT, load_grant, load_grantee, operation_names, operations_of
 from keycluster.cluster.schema.grants import OPERATIONS as GRANT_OPERATIONS
+from keycluster.cluster.schema.grants import operation_names, operations_of
 from keycluster.cluster.schema.operations import OPERATIONS, Service
 from keycluster.cluster.schema.records import AWS_KMS, KeyRecord, RegionRecord
 from keycluster.cluster.schema.services import ROLE_PREFIX
@@ -65,7 +64,6 @@ ACTION_STEPS: Final = 1_500
 """The cost of looking up one action's rules in one policy. Steps are those of `policies/budget.py`."""
 RUN_STEPS: Final = 10_000
 RULE_STEPS: Final = 1_000
-FORM_STEPS: Final = 4_000
 
 _NO_KEY_POLICY: Final = frozenset({"kms:ListAliases", "kms:RetireGrant"})
 _OF_IMPORTS: Final = frozenset({"kms:GetParametersForImport", "kms:ImportKeyMaterial", "kms:DeleteImportedKeyMaterial"})
@@ -123,6 +121,15 @@ class KnownRequest(NamedTuple):
 ANY_REQUEST: Final = KnownRequest()
 
 
+class LoadedPrincipal(NamedTuple):
+    """A principal, with everything from the state that its analysis needs."""
+
+    candidate: Candidate
+    known: KnownRequest
+    context: Context
+    grants: Mapping[str, GrantBounds]
+
+
 class _Deferred:
     """Replaces the tests of a rule, and lets the analysis choose their outcome."""
 
@@ -156,14 +163,12 @@ class _DeferredRules:
 
 
 class KeyAnalysis:
-    """Analyses access to one key, for one principal at a time. It is valid for one view of the state."""
+    """Analyses access to one key, for one principal at a time. It reads no state."""
 
-    def __init__(self, region: RegionRecord, key: KeyRecord, policy: Policy, sender: Sender, work: Work) -> None:
+    def __init__(self, region: RegionRecord, key: KeyRecord, policy: Policy, work: Work) -> None:
         """`policy` is the key's compiled policy. All steps are added to `work`."""
         self.key, self.policy, self.work = key, policy, work
-        work.spend(2 * policy.steps)  # The caller was authorised under it.
         self.services = frozenset(name for one in policy.document.statements for name in one.named.services)
-        self.sender, self.values = sender, values_of_key(key)
         self.arn = key_arn(region, key.account, key.key_id)
         self.text = key.policy or default_policy(key.account, region.partition)
         self.current: PrincipalAnalysis
@@ -207,10 +212,11 @@ class KeyAnalysis:
 class PrincipalAnalysis:
     """Analyses one principal's access to a key."""
 
-    def __init__(self, of_key: KeyAnalysis, candidate: Candidate, known: KnownRequest = ANY_REQUEST) -> None:
-        self._of_key, self._candidate, self._known, self._work = of_key, candidate, known, of_key.work
-        subject, state, key = candidate.subject, of_key.sender.state, of_key.key
-        principal = subject.principal
+    def __init__(self, of_key: KeyAnalysis, loaded: LoadedPrincipal, subject: Subject) -> None:
+        """`subject` has the candidate's compiled policies."""
+        self._of_key, self._loaded, self._real_subject, self._work = of_key, loaded, subject, of_key.work
+        self._candidate, self._known, self._context, self._grants = loaded
+        candidate, principal, key = loaded.candidate, subject.principal, of_key.key
         self._is_foreign = principal.account != key.account
         self._open_keys = set(_OF_REQUEST)
         if self._is_foreign:
@@ -235,10 +241,6 @@ class PrincipalAnalysis:
             policies=tuple(map(of_key.view, subject.policies)),
             limits=tuple(Limit(limit.kind, tuple(map(of_key.view, limit.policies))) for limit in subject.limits),
         )
-        self._context = context_of(lambda: of_key.sender, of_request=known.values, of_key=of_key.values)
-        self._grantees = cache(partial(grantee_in, state))
-        records = (load_grantee(state, key.key_id, name) for name in grantee_names(candidate.subject.principal))
-        self._forms = [form for record in records if record is not None for form in record.forms]
         self._testing = Meter(2 * DECISION_STEPS_MAX)
         self._open: dict[tuple[_Deferred, frozenset[str]], frozenset[int]] = {}
         self._outcomes: dict[int, bool] = {}
@@ -250,7 +252,7 @@ class PrincipalAnalysis:
 
     def under(self, of_key: KeyAnalysis) -> "PrincipalAnalysis":
         """Returns the analysis under another policy of the same key. Identity policies aren't evaluated again."""
-        other = PrincipalAnalysis(of_key, self._candidate, self._known)
+        other = PrincipalAnalysis(of_key, self._loaded, self._real_subject)
         other._outcomes = self._outcomes
         return other
 
@@ -259,7 +261,7 @@ class PrincipalAnalysis:
         rules = self._of_key.rules(self._policies, action)
         if rules is None:  # The decision ends before it tests any condition.
             question = self._subject.request(action, self._of_key.arn, self._of_key.key.account, self._context)
-            verdict = self._candidate.subject.decide(question, self._of_key.policy)
+            verdict = self._real_subject.decide(question, self._of_key.policy)
             return self._decided(ALLOWED if verdict.allowed else DENIED, verdict)
         inputs = (
             *map(id, rules),
@@ -267,7 +269,7 @@ class PrincipalAnalysis:
             action.endswith("KeyPolicy"),  # `decide` has a special case for repairing a policy.
             action.endswith("Alias"),
             self._is_static or _keys_of(action),
-            bool(self._forms) and action,
+            action in self._grants and action,
         )
         if inputs not in self._decisions:
             self._of_key.current, before = self, self._testing.used
@@ -278,7 +280,7 @@ class PrincipalAnalysis:
 
     def _bounded(self, action: str, rules: int) -> AccessDecision:
         question = self._subject.request(action, self._of_key.arn, self._of_key.key.account, self._context)
-        surely, possibly = self._grants(action)
+        surely, possibly, constraint, has_more_grants, _ = self._grants.get(action, NO_GRANTS)
         run = partial(self._run, question, rules)
         best, consulted = run(possibly, _NO_ALLOWS, denies_match=False)
         if not best.allowed:
@@ -294,10 +296,9 @@ class PrincipalAnalysis:
         conditions, has_more = [], False
         if not run(surely, None, denies_match=False)[0].allowed:
             has_more = self._find_allows(partial(run, surely, denies_match=False), found)
-            if surely != possibly and run(possibly, _NO_ALLOWS, denies_match=False, only_grant=True)[0].allowed:
-                conditions.append(self._constraint(action, possibly))
-                wanted = CREATE_GRANT if action == "kms:CreateGrant" else use(action).operations
-                has_more |= sum(form.grants for form in self._forms if form.operations & wanted) > 1
+            if constraint is not None and run(possibly, _NO_ALLOWS, denies_match=False, only_grant=True)[0].allowed:
+                conditions.append(constraint)
+                has_more |= has_more_grants
                 found |= {id(one): one for one in self._consulted.values() if self._is_boundary(one.policy)}
         listed = sorted(found.values(), key=lambda one: not one.rule.verdict.allowed)[:CONDITIONS_MAX]
         conditions += [self._condition(one, action) for one in listed]
@@ -380,28 +381,6 @@ class PrincipalAnalysis:
         if key.name in _OF_ACCOUNT:  # Accounts that a condition lists are candidates of their own (`named_in`).
             return self._candidate.type == "anyone" and not any(operator is exact for exact in _EXACT)
         return key.name not in self._known.names and (key.name in self._open_keys or key.name in _keys_of(action))
-
-    def _grants(self, action: str) -> tuple[str, str]:
-        """Returns the ids of a grant that allows every request, and of one that allows some. Either may be empty."""
-        if not self._forms:
-            return "", ""
-        self._work.spend(RUN_STEPS + FORM_STEPS * len(self._forms))
-        find = partial(allowing_grant, self._grantees, self._of_key.key.key_id, self._candidate.subject.principal)
-        if action == "kms:CreateGrant":  # A grantee can only pass on its grant's operations.
-            return "", find(GrantQuery(CREATE_GRANT, None, exact=True))
-        wanted = use(action, self._known.encryption_context)
-        if wanted.context is None or self._known.encryption_context is not None:
-            return (found := find(wanted)), found
-        surely = find(GrantQuery(wanted.operations, (), exact=False))
-        return surely, surely or find(GrantQuery(wanted.operations, None, exact=True))
-
-    def _constraint(self, action: str, grant_id: str) -> AccessCondition:
-        grant = load_grant(self._of_key.sender.state, self._of_key.key.key_id, bytes.fromhex(grant_id))
-        parts = ["the new grant has only this grant's operations"] if action == "kms:CreateGrant" else []
-        if grant is not None and (grant.constraints.context or grant.constraints.exact):
-            pairs = json.dumps(dict(grant.constraints.context), ensure_ascii=False)
-            parts.append(f"the encryption context {'is' if grant.constraints.exact else 'includes'} {pairs}")
-        return AccessCondition(effect="Allow", text=" and ".join(parts), grant_id=grant_id)
 
     def _condition(self, deferred: _Deferred, action: str) -> AccessCondition:
         """Quotes a statement's open tests. They are in the order of the statement's text."""

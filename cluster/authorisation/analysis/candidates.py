@@ -11,11 +11,11 @@ from dataclasses import dataclass, replace
 from typing import Final
 
 from keycluster.cluster.authorisation.principal_names import current_arn
-from keycluster.cluster.authorisation.principal_policies import load_identity_policies
+from keycluster.cluster.authorisation.principal_policies import IdentityPolicies, load_identity_policies
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.sharing import EVERYBODY
-from keycluster.cluster.policies import Document, root, session, user
-from keycluster.cluster.policies.budget import SERVING
+from keycluster.cluster.policies import Document, Principal, root, session, user
+from keycluster.cluster.policies.budget import IN_THREAD
 from keycluster.cluster.schema.grants import grant_id_in, load_grant
 from keycluster.cluster.schema.groups import groups_of_user
 from keycluster.cluster.schema.identities import (
@@ -37,6 +37,7 @@ from keycluster.cluster.schema.records import KeyRecord, StateReader, Table
 ANY_SESSION: Final = "*"
 """The name of the session that stands for a role. It is no valid name, so no statement or grant names it."""
 _BATCH: Final = 16
+_NO_POLICIES: Final = IdentityPolicies()
 _ACCOUNT: Final = re.compile(r'"([0-9]{12})"')
 
 
@@ -47,17 +48,24 @@ class Candidate:
     arn: str
     type: str
     """See `PrincipalAccess.type`."""
-    subject: Subject
-    """For another account's principal, it has no policies."""
-    records: tuple[PolicyRecord, ...] = ()
-    """The texts of `subject.policies`, followed by the boundary's."""
+    principal: Principal
+    policies: IdentityPolicies = _NO_POLICIES
+    """Empty for another account's principal."""
     groups: tuple[tuple[str, str], ...] = ()
     """The ARN of each managed policy that a user has only through a group, with the group's name."""
+
+    @property
+    def records(self) -> tuple[PolicyRecord, ...]:
+        """The texts of the compiled subject's policies, followed by the boundary's."""
+        return (*self.policies.inline, *self.policies.shared, *filter(None, [self.policies.boundary]))
+
+    def compile(self) -> Subject:
+        return compile_subject(self.principal, self.policies, budget=IN_THREAD)
 
 
 @dataclass(frozen=True, slots=True)
 class Entry:
-    """A place in the list. Its policies are compiled only if it is selected (`Candidates.load`)."""
+    """A place in the list. Its policies are read only if it is selected (`Candidates.load`)."""
 
     position: str
     arn: str
@@ -141,7 +149,7 @@ class Candidates:
         state, account, partition = self._state, self._key.account, self._partition
         if identity == account:
             principal = root(account, partition)
-            return Candidate(principal.arn, "root", Subject(principal, SERVING))
+            return Candidate(principal.arn, "root", principal)
         unique_id, _, name = identity.partition(":")
         known = load_identity(state, unique_id)
         if known is None or known.account != account:
@@ -160,21 +168,19 @@ class Candidates:
             arn, kind = session_arn(partition, owner, name), "session"
         else:
             arn, kind = principal.identity_arn, "service" if principal.service else "role"
-        policies = load_identity_policies(state, owner)
-        records = (*policies.inline, *policies.shared, *filter(None, [policies.boundary]))
-        return Candidate(arn, kind, compile_subject(principal, policies, budget=SERVING), records, groups)
+        return Candidate(arn, kind, principal, load_identity_policies(state, owner), groups)
 
     def _foreign(self, arn: str, identity: str) -> Candidate:
         if identity == EVERYBODY:
-            return Candidate(EVERYBODY, "anyone", Subject(root("unlisted", self._partition), SERVING))
+            return Candidate(EVERYBODY, "anyone", root("unlisted", self._partition))
         account, (unique_id, _, name) = _account_of(arn), identity.partition(":")
         if identity == account:
-            return Candidate(arn, "account", Subject(root(account, self._partition), SERVING))
+            return Candidate(arn, "account", root(account, self._partition))
         if ":user/" in arn:
-            return Candidate(arn, "external", Subject(user(arn, unique_id), SERVING))
+            return Candidate(arn, "external", user(arn, unique_id))
         role = arn if ":iam:" in arn else f"arn:{self._partition}:iam::{account}:role/{arn.split('/')[1]}"
         principal = replace(session(role, unique_id, name or ANY_SESSION), arn=arn)
-        return Candidate(arn, "external", Subject(principal, SERVING))
+        return Candidate(arn, "external", principal)
 
 
 def named_in(text: str, document: Document, unique_ids: Sequence[tuple[str, str]], partition: str) -> dict[str, str]:

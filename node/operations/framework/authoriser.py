@@ -17,7 +17,6 @@ from keycluster.cluster.authorisation.authorise import (
     authorise_on_key,
     check_end,
     further_actions,
-    judge_on_key,
 )
 from keycluster.cluster.authorisation.principal_policies import NO_SESSION_POLICIES
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
@@ -104,6 +103,7 @@ class Authoriser:
         self._now = node.now
         self._kept: dict[Permission, DecisionCache] = {}
         self._verdict_bytes = 0
+        self._epoch = 0  # Counts the calls of `forget_decisions`.
         self._principals: dict[tuple[int, str], Principal] = {}
         self._grants = GrantCache(node.cache)
         self._sessions: dict[str, _Session] = {}
@@ -124,7 +124,7 @@ class Authoriser:
                 return
         asked: set[tuple[str, str]] = set()
         verdict = authorise_on_key(
-            self._subject(caller),
+            self.subject(caller),
             action,
             key.record,
             arn=key.arn,
@@ -144,21 +144,11 @@ class Authoriser:
     def precompile(self, caller: Caller) -> None:
         """Raises NotCompiledYet before a key is looked up, so that the delay doesn't reveal whether the key exists."""
         if caller.identity:
-            self._subject(caller)
+            self.subject(caller)
 
-    def allows(self, caller: Caller, action: str, key: CachedKey) -> bool:
-        """Whether the caller may perform `action` on `key`, in a request that names the key by its id and has no other
-        parameters. The decision isn't cached, so a search through many keys doesn't displace those in use."""
-        _, decision = judge_on_key(
-            self._subject(caller),
-            action,
-            key.record,
-            arn=key.arn,
-            policy=key.policy,
-            context=self._context(caller, action, None, key),
-            grant=lambda: self._granted(caller, action, key, None),
-        )
-        return decision.allowed
+    def permissions_version(self, caller: Caller) -> tuple[CallerKey, int]:
+        """Returns a value that changes whenever the caller's policies, tags or organisation do."""
+        return self._caller_keys.get(caller.access_key_id) or self._find_caller_key(caller), self._epoch
 
     def _find_caller_key(self, caller: Caller) -> CallerKey:
         if not caller.identity:
@@ -179,6 +169,7 @@ class Authoriser:
         """Drops all cached decisions, after a write to a row that they depend on but don't refer to."""
         self._kept.clear()
         self._verdict_bytes = 0
+        self._epoch += 1
 
     def _granted(self, caller: Caller, action: str, key: CachedKey, request: Any) -> str:
         """Returns the id of a grant that allows the request, or "" if there is none."""
@@ -196,7 +187,7 @@ class Authoriser:
         # An account's root may do everything with such resources, unless its credentials are temporary.
         if not caller.is_root or caller.access_key_id.startswith(SESSION_KEY_PREFIX):
             authorise_on(
-                self._subject(caller), action, resource, self._context(caller, action, request, None, of_resource)
+                self.subject(caller), action, resource, self._context(caller, action, request, None, of_resource)
             )
 
     def check_command(self, caller: Caller, action: str, key: CachedKey | None, body: Body) -> None:
@@ -204,9 +195,9 @@ class Authoriser:
 
         This only avoids slow work for unauthorised callers. `apply` makes the real decision.
         """
-        subject = self._subject(caller)
+        subject = self.subject(caller)
         of_key = NO_VALUES if key is None else key.values
-        context = context_of(partial(self._sender, caller), of_request=values_of_command(body), of_key=of_key)
+        context = context_of(partial(self.sender, caller), of_request=values_of_command(body), of_key=of_key)
         if key is None:
             for needed in (action, *further_actions(body, self._node.region_record.version)):
                 authorise_on(subject, needed, "*", context)
@@ -288,7 +279,8 @@ class Authoriser:
                 return terms
         raise UnrecognizedClientException(GONE_TEXT)
 
-    def _subject(self, caller: Caller) -> Subject:
+    def subject(self, caller: Caller) -> Subject:
+        """Returns the caller with its compiled policies. Raises NotCompiledYet."""
         has_session_token = not caller.identity.startswith(_ROLE) and self.session(caller) is not None
         if not caller.identity:
             return Subject(self._principal(caller, None), has_session_token=has_session_token, budget=SERVING)
@@ -332,7 +324,7 @@ class Authoriser:
                     return parse_blob(request.ciphertext_blob or b"").key_id
         return None if name is None else self._node.key_id_of(name, caller, action=action)
 
-    def _sender(self, caller: Caller) -> Sender:
+    def sender(self, caller: Caller) -> Sender:
         session = self.session(caller)
         return Sender(
             self._node.region, self._now(), caller, None if session is None else session.begun, self._node.view
@@ -342,7 +334,7 @@ class Authoriser:
         self, caller: Caller, action: str, request: Any, key: CachedKey | None, of_resource: Values = NO_VALUES
     ) -> Context:
         return context_of(
-            partial(self._sender, caller),
+            partial(self.sender, caller),
             of_request=self._values(caller, action, request, key),
             of_key=of_resource if key is None else key.values,
         )

@@ -2,8 +2,8 @@
 
 A handler can't wait. When it needs a slow result, one of the functions here raises `NotComputedYet`. The dispatcher
 runs the work in a pool (`node/api/slow_work.py`), and then runs the handler again from the start, which now gets the
-result. Only the cryptographic primitive leaves the loop, and the lease, permissions and key state are checked both
-before and after it.
+result. Only a cryptographic primitive or work on policies leaves the loop, and the lease, permissions and key state are
+checked both before and after it.
 """
 
 from collections.abc import Awaitable, Callable, Hashable
@@ -30,7 +30,7 @@ class Cost(Enum):
     POLICIES = "policies"
     """Compiles the policies of a caller or a key, which holds the GIL."""
     ANALYSIS = "analysis"
-    """The same for further policies of a request. Its queue is short, because waiting requests hold earlier results."""
+    """Compiles further policies, or evaluates many. Its queue is short, because waiting requests hold their inputs."""
 
 
 class NotComputedYet(Exception):
@@ -65,6 +65,30 @@ def result_of(call: Invocation, name: Hashable, cost: Cost, work: Callable[[Help
 
 def in_thread(call: Invocation, name: Hashable, cost: Cost, work: Callable[[], T]) -> T:
     return result_of(call, name, cost, lambda helpers: helpers.compute(work))
+
+
+def load_then_analyse(call: Invocation, load: Callable[[], Callable[[], T]]) -> T:
+    """Runs `load` on the event loop, and the job that it returns in a thread. A request can have one such analysis.
+
+    The result describes the state that `load` saw. The job must neither read the state nor raise KmsError.
+    """
+    if call.computed is not None and load_then_analyse in call.computed:
+        return cast(T, call.computed[load_then_analyse])
+    return in_thread(call, load_then_analyse, Cost.ANALYSIS, load())
+
+
+def authorised_once(call: Invocation, resource: object, authorise: Callable[[], T]) -> T:
+    """Returns the result of `authorise`. A rerun calls it only if `resource` or the caller's policies have changed.
+
+    So a handler that runs many times pays for its decisions once. Conditions on the time aren't tested again.
+    """
+    kept = {} if call.computed is None else call.computed
+    inputs, before = (call.node.authoriser.permissions_version(call.caller), resource), call.clearances
+    if authorised_once not in kept or kept[authorised_once][0] != inputs:
+        kept[authorised_once] = inputs, authorise(), call.clearances - before
+    _, result, clearances = kept[authorised_once]
+    call.clearances = before + clearances
+    return cast(T, result)
 
 
 def compilation(needed: NotCompiledYet, *, is_first: bool) -> NotComputedYet:

@@ -1,40 +1,52 @@
 """The handler of `SearchKeys`, which scans the account's keys in the order of their ids.
 
 It reveals only what ListKeys, ListAliases, DescribeKey and ListResourceTags would. A filter never matches on data that
-the caller may not read, and such data doesn't affect where a page ends: after `limit` matches, `PAGE_BYTES` of them, or
-`PAGE_KEYS` keys.
+the caller may not read, and keys that don't match never end a page early. It ends after `limit` matches, `PAGE_BYTES`
+or `PAGE_STEPS` of them, or `PAGE_KEYS` keys.
 
 There is no index. A test on a row's stored bytes rules out most keys before they are authenticated and decoded. The
-scan runs in slices of well under a millisecond, and bypasses the caches, so that it doesn't slow down the data plane.
+scan runs in short slices, and bypasses the caches of rows and decisions, so that it doesn't slow down the data plane.
+Policies are compiled and evaluated in a thread.
 """
 
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Final
+from functools import partial
+from typing import Final, NamedTuple
 
 import msgspec
 
-from keycluster.cluster.authorisation.authorise import is_root_by_default
+from keycluster.cluster.authorisation.authorise import is_root_by_default, judge_on_key
+from keycluster.cluster.authorisation.grants import allowing_grant, grantee_in, use
+from keycluster.cluster.authorisation.policy import policy_of
+from keycluster.cluster.authorisation.principals import Subject
+from keycluster.cluster.authorisation.request_context import ContextLoader, values_of_key
 from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.policies import Context
+from keycluster.cluster.policies.budget import IN_THREAD
 from keycluster.cluster.schema.limits import ALIAS_PREFIX, RESERVED_ALIAS_PREFIX
 from keycluster.cluster.schema.records import EXTERNAL, KeyRecord, KeyState, Table, account_key_row, load_key
 from keycluster.cluster.state_machine.describe import key_metadata
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.access import FoundKey, KeySummary, SearchKeysRequest, SearchKeysResponse
 from keycluster.cluster.wire.errors import AccessDeniedException, ValidationException
-from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import Invocation
-from keycluster.node.operations.framework.slow import SliceDone
+from keycluster.node.operations.framework.slow import Cost, SliceDone, authorised_once, in_thread
 from keycluster.node.operations.handlers.pagination import Listing, give, take
 
 LIMIT_DEFAULT: Final = 100
 PAGE_KEYS: Final = 10_000
 PAGE_BYTES: Final = 256 << 10
 """A page ends once its matches have this size. One more match, at most 130 kB, still fits into a frame."""
+PAGE_STEPS: Final = 50_000_000
+"""A page ends once its matches' policies have cost this much, long before the request's deadline."""
+JOB_STEPS: Final = 20_000_000
+"""The work after which a job gives up the thread."""
+JOB_KEYS: Final = 24
 SLICE_KEYS: Final = 200
 SLICE_BYTES: Final = 128 << 10
 SLICE_CANDIDATES: Final = 6
-"""The keys that one slice decodes and authorises."""
+"""The keys that one slice decodes."""
 ID_PREFIX_MIN: Final = 4
 """A shorter text, such as `db`, is meant for aliases, and would match the ids of hundreds of keys."""
 
@@ -54,6 +66,23 @@ _Row = tuple[bytes, bytes]
 """A key's id and its stored bytes."""
 
 
+class _LoadedKey(NamedTuple):
+    """A key, with everything from the state that its exact test needs."""
+
+    position: int
+    record: KeyRecord
+    arn: str
+    summary: KeySummary | None
+    """None if the request neither returns nor filters by it."""
+    context: Context | None
+    """None if the caller may read everything without a decision."""
+    describing_grant: str = ""
+
+
+_Tested = tuple[FoundKey | None, int]
+"""A key's readable parts if they match, and the steps that its policies cost."""
+
+
 @dataclass(slots=True)
 class _Progress:
     after: str
@@ -62,25 +91,35 @@ class _Progress:
     searched: int = 0
     found: list[FoundKey] = field(default_factory=list)
     found_bytes: int = 0
+    found_steps: int = 0
     candidates: list[tuple[int, str]] = field(default_factory=list)
-    """The position and id of each key that has passed the prefilter and awaits the exact test, last one first."""
+    """The position and id of each key that has passed the prefilter and isn't loaded yet, last one first."""
+    loaded: list[_LoadedKey] = field(default_factory=list)
+    """The keys that await the exact test, in order."""
 
 
 def search_keys(call: Invocation, request: SearchKeysRequest) -> SearchKeysResponse:
-    call.authorise()
+    lists_aliases = authorised_once(call, None, partial(_authorise, call))
     if request.tag_value is not None and request.tag_key is None:
         raise ValidationException("TagValue requires TagKey")
     node, listing = call.node, Listing("SearchKeys", call.caller)
     kept = {} if call.computed is None else call.computed
-    lists_aliases = _may_list_aliases(call)
     if _Progress not in kept:
         after = "" if request.marker is None else take(node.keyring, listing, request.marker)
         kept[_Progress] = _Progress(after, _prefilter(request, lists_aliases=lists_aliases))
     progress: _Progress = kept[_Progress]
-    if not progress.candidates:
+    if not progress.candidates and not progress.loaded:
         _scan(call, progress)
-    is_full = _test_candidates(call, request, progress, lists_aliases=lists_aliases)
-    if progress.candidates and not is_full:
+    wanted = min(JOB_KEYS, (request.limit or LIMIT_DEFAULT) - len(progress.found))
+    if progress.candidates and len(progress.loaded) < wanted:
+        _load_slice(call, request, progress)
+        if progress.candidates and len(progress.loaded) < wanted:
+            raise SliceDone
+    is_full = bool(progress.loaded) and _add(
+        request, progress, _test(call, request, progress, lists_aliases=lists_aliases)
+    )
+    kept.pop(_test, None)
+    if (progress.candidates or progress.loaded) and not is_full:
         raise SliceDone
     account = call.caller.account
     last = account_key_row(account, KeyId(progress.after))
@@ -111,26 +150,86 @@ def _scan(call: Invocation, progress: _Progress) -> None:
     progress.searched += len(rows)
 
 
-def _test_candidates(call: Invocation, request: SearchKeysRequest, progress: _Progress, *, lists_aliases: bool) -> bool:
-    """Tests one slice of the queued keys. Returns whether the page is full, and then ends it at its last match."""
+def _load_slice(call: Invocation, request: SearchKeysRequest, progress: _Progress) -> None:
+    node, region = call.node, call.node.region_record
+    principal = node.authoriser.subject(call.caller).principal
+    contexts = ContextLoader(node.authoriser.sender(call.caller))
     for _ in range(min(SLICE_CANDIDATES, len(progress.candidates))):
-        position, key_id = progress.candidates[-1]
-        record = load_key(call.node.view, KeyId(key_id))
+        position, key_id = progress.candidates.pop()
+        record = load_key(node.view, KeyId(key_id))
         # The key may have been deleted since the scan, whose index rows weren't authenticated either.
         if record is None or record.account != call.caller.account:
-            progress.candidates.pop()
             continue
-        found = _match(call, request, record, lists_aliases=lists_aliases)
-        progress.candidates.pop()  # Only now, because `_match` may raise NotCompiledYet.
+        summary, context, grant = None, None, ""
+        if any(_summary_filters(request)) or not request.brief:
+            metadata = key_metadata(record, region, node.view, node.consensus.cluster_time())
+            summary = KeySummary(**{name: getattr(metadata, name) for name in KeySummary.__struct_fields__})
+        if (summary is not None or request.tag_key is not None) and not is_root_by_default(call.caller, record):
+            context = contexts.load([record.account], of_key=values_of_key(record))
+            grant = allowing_grant(partial(grantee_in, node.view), record.key_id, principal, use("kms:DescribeKey"))
+        arn = key_arn(region, record.account, record.key_id)
+        progress.loaded.append(_LoadedKey(position, record, arn, summary, context, grant))
+
+
+def _test(call: Invocation, request: SearchKeysRequest, progress: _Progress, *, lists_aliases: bool) -> list[_Tested]:
+    """Tests the first loaded keys, at least one. Runs in a thread if that needs a decision."""
+    keys, partition = tuple(progress.loaded), call.node.region_record.partition
+    subject = call.node.authoriser.subject(call.caller)
+
+    def test() -> list[_Tested]:
+        decisions, tested = _Decisions(subject, partition), []
+        for key in keys:
+            before = decisions.steps
+            found = _match(request, key, partial(decisions.allows, key), lists_aliases=lists_aliases)
+            tested.append((found, decisions.steps - before))
+            if decisions.steps >= JOB_STEPS:
+                break
+        return tested
+
+    return in_thread(call, _test, Cost.ANALYSIS, test) if any(key.context for key in keys) else test()
+
+
+class _Decisions:
+    """Decides the caller's actions on loaded keys, and adds up their steps as if nothing were cached."""
+
+    def __init__(self, subject: Subject, partition: str) -> None:
+        self._subject, self._partition = subject, partition
+        limiting = (policy for limit in subject.limits for policy in limit.policies)
+        self._subject_steps = sum(policy.steps for policy in (*subject.policies, *limiting))
+        self._charged = ""
+        self.steps = 0
+
+    def allows(self, key: _LoadedKey, action: str) -> bool:
+        if key.context is None:
+            return True
+        policy = policy_of(key.record, self._partition, IN_THREAD)
+        self.steps += self._subject_steps + policy.steps
+        if key.record.policy is not None and key.arn != self._charged:
+            self.steps, self._charged = self.steps + policy.read_steps, key.arn
+        grant = key.describing_grant if action == "kms:DescribeKey" else ""
+        _, decision = judge_on_key(
+            self._subject, action, key.record, arn=key.arn, policy=policy, context=key.context, grant=lambda: grant
+        )
+        return decision.allowed
+
+
+def _add(request: SearchKeysRequest, progress: _Progress, tested: list[_Tested]) -> bool:
+    """Adds the matches to the page. Returns whether it is full, and then ends it at its last match."""
+    for found, steps in tested:
+        key = progress.loaded.pop(0)
         if found is not None:
             progress.found.append(found)
             progress.found_bytes += len(msgspec.msgpack.encode(found))
-            if len(progress.found) == (request.limit or LIMIT_DEFAULT) or progress.found_bytes >= PAGE_BYTES:
-                progress.after, progress.searched = key_id, position
+            progress.found_steps += steps
+            is_costly = progress.found_bytes >= PAGE_BYTES or progress.found_steps >= PAGE_STEPS
+            if is_costly or len(progress.found) == (request.limit or LIMIT_DEFAULT):
+                progress.after, progress.searched = key.record.key_id, key.position
                 return True
-        if record.policy is not None:  # Compiling and evaluating it may have used up the slice.
-            break
     return False
+
+
+def _summary_filters(request: SearchKeysRequest) -> tuple[str | None, ...]:
+    return request.key_state, request.key_manager, request.origin, request.custom_key_store_id
 
 
 def _prefilter(request: SearchKeysRequest, *, lists_aliases: bool) -> Callable[[list[_Row]], list[_Row]]:
@@ -161,23 +260,16 @@ def _prefilter(request: SearchKeysRequest, *, lists_aliases: bool) -> Callable[[
     return keep
 
 
-def _match(call: Invocation, request: SearchKeysRequest, record: KeyRecord, *, lists_aliases: bool) -> FoundKey | None:
+def _match(
+    request: SearchKeysRequest, key: _LoadedKey, may: Callable[[str], bool], *, lists_aliases: bool
+) -> FoundKey | None:
     """Returns the parts of a key that the caller may read, or None unless these parts match the filters."""
-    node = call.node
+    record, arn = key.record, key.arn
     aliases = record.aliases if lists_aliases else None
     if request.text is not None and not _has_text(request.text.lower(), record.key_id, aliases or ()):
         return None
-    arn = key_arn(node.region_record, record.account, record.key_id)
-    key = CachedKey(record, arn, node.keyring, node.consensus)
-
-    def may(action: str) -> bool:
-        return is_root_by_default(call.caller, record) or node.authoriser.allows(call.caller, action, key)
-
-    wanted = (request.key_state, request.key_manager, request.origin, request.custom_key_store_id)
-    summary: KeySummary | None = None
-    if (any(wanted) or not request.brief) and may("kms:DescribeKey"):
-        metadata = key_metadata(record, node.region_record, node.view, node.consensus.cluster_time())
-        summary = KeySummary(**{name: getattr(metadata, name) for name in KeySummary.__struct_fields__})
+    wanted = _summary_filters(request)
+    summary = key.summary if key.summary is not None and may("kms:DescribeKey") else None
     if any(wanted):
         if summary is None:
             return None
@@ -204,7 +296,9 @@ def _has_text(text: str, key_id: str, aliases: tuple[str, ...]) -> bool:
     return any(text in alias.removeprefix(ALIAS_PREFIX).lower() for alias in aliases)
 
 
-def _may_list_aliases(call: Invocation) -> bool:
+def _authorise(call: Invocation) -> bool:
+    """Authorises the search, and returns whether the caller may list aliases too."""
+    call.authorise()
     try:
         call.node.authoriser.check_on(call.caller, "kms:ListAliases", "*", None)
     except AccessDeniedException:

@@ -6,6 +6,7 @@ shown only to callers who may get that policy, and a grant only to those who may
 revealed about another account's policies.
 """
 
+from functools import partial
 from typing import Final
 
 from keycluster.cluster.authorisation.assuming import TAG_SESSION
@@ -16,6 +17,7 @@ from keycluster.cluster.authorisation.simulated_request import (
     SimulatedAction,
     SimulatedCaller,
     SimulatedRequest,
+    Simulation,
     SimulationResult,
     bearer,
     find_principal,
@@ -41,11 +43,24 @@ from keycluster.cluster.wire.errors import (
 )
 from keycluster.node.identity.web_identity import verify_for_account
 from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.framework.slow import Cost, authorised_once, in_thread
 
 HIDDEN: Final = "the key doesn't exist, or its account doesn't allow it"
 
 
 def simulate_access(call: Invocation, request: access.SimulateAccessRequest) -> access.SimulateAccessResponse:
+    who, simulation = authorised_once(call, None, partial(_load, call, request))
+    if isinstance(simulation, SimulationResult):
+        return _hidden(simulation) if simulation.is_hidden else _explained(call, simulation, who, ())
+
+    def analyse() -> tuple[SimulationResult, SimulatedCaller, tuple[Decision, ...]]:
+        found = simulation()
+        return found, who, found.near_misses()
+
+    return _explained(call, *in_thread(call, "simulation", Cost.ANALYSIS, analyse))
+
+
+def _load(call: Invocation, request: access.SimulateAccessRequest) -> tuple[SimulatedCaller, Simulation]:
     now = call.node.consensus.cluster_time()
     if now is None:
         raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
@@ -61,8 +76,7 @@ def simulate_access(call: Invocation, request: access.SimulateAccessRequest) -> 
         conditions=Conditions.read((said.name, said.values) for said in request.conditions or ()),
         target=_iam_target(call, request.resource or "") if request.action_name.startswith("iam:") else None,
     )
-    found = SimulatedRequest(call.node.view, call.node.region_record, now, who, asked).simulate()
-    return _hidden(found) if found.is_hidden else _explained(call, found, who)
+    return who, SimulatedRequest(call.node.view, call.node.region_record, now, who, asked).load()
 
 
 def _iam_target(call: Invocation, reference: str) -> tuple[str, Values] | None:
@@ -156,11 +170,13 @@ def _hidden(found: SimulationResult) -> access.SimulateAccessResponse:
     )
 
 
-def _explained(call: Invocation, found: SimulationResult, who: SimulatedCaller) -> access.SimulateAccessResponse:
+def _explained(
+    call: Invocation, found: SimulationResult, who: SimulatedCaller, near_misses: tuple[Decision, ...]
+) -> access.SimulateAccessResponse:
     question, verdict = found.question, found.verdict
     reads_policy = _may_read(call, found)
     groups = _groups_by_policy(call, who)
-    near = (_statement(miss, groups, reads_policy=reads_policy) for miss in found.near_misses)
+    near = (_statement(miss, groups, reads_policy=reads_policy) for miss in near_misses)
     return access.SimulateAccessResponse(
         allowed=verdict.allowed,
         principal=question.principal.arn,

@@ -5,10 +5,10 @@ import threading
 import pytest
 
 from keycluster.cluster.authorisation import stored_policies
+from keycluster.cluster.authorisation.analysis import pages
 from keycluster.cluster.authorisation.analysis.bounds import PrincipalAnalysis
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.wire.access import GetKeyAccessRequest
-from keycluster.node.operations.handlers import key_access
 from tests.support.context_on_memory import OTHER_ACCOUNT
 from tests.support.expensive_requests import document, largest
 from tests.support.node.audit.audited_node import OWNER, audited_node
@@ -51,15 +51,15 @@ def test_a_stranger_is_denied_without_waiting_for_a_thread():
 
 
 def test_a_report_analyses_each_principal_once_however_many_need_the_thread(monkeypatch):
-    def noting(analysis, candidate):
-        analysed.append(candidate.arn)
-        return PrincipalAnalysis(analysis, candidate)
+    def noting(analysis, loaded, subject):
+        analysed.append(loaded.candidate.arn)
+        return PrincipalAnalysis(analysis, loaded, subject)
 
     region, analysed, listed, marker = PolicyRegion(), [], [], None
     users = [region.user(f"u{n}", allow("kms:*"), allow(f"s3:{n}" + "a*" * 400)).principal for n in range(8)]
     key = region.key()
     stored_policies.CACHE.clear()
-    monkeypatch.setattr(key_access, "PrincipalAnalysis", noting)
+    monkeypatch.setattr(pages, "PrincipalAnalysis", noting)
     while marker or not listed:
         page = region.ask(GetKeyAccessRequest(key_id=key, action_names=("kms:Encrypt",), marker=marker))
         listed, marker = listed + [one.principal for one in page.principals], page.next_marker

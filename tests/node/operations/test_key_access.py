@@ -7,7 +7,6 @@ from collections import Counter
 import pytest
 from msgspec.structs import replace
 
-from keycluster.node.operations.handlers import key_access
 from tests.support.full import FULL
 from tests.support.node.audit.audited_node import GUEST, OWNER, THIRD, audited_node
 from tests.support.policy_region import allow, deny, policy
@@ -214,7 +213,7 @@ def test_pages_of_any_size_give_the_same_matrix_until_the_policy_changes(world, 
     key = world.key(allow("kms:Encrypt", {"AWS": world.names[1:3]}, Condition=RED))
     world.ask("CreateGrant", KeyId=key, GranteePrincipal=world.callers[-1].principal, Operations=["Decrypt"])
     whole = world.matrix(key)
-    monkeypatch.setattr(key_access, "PAGE_STEPS", 0)
+    monkeypatch.setattr("keycluster.cluster.authorisation.analysis.pages.PAGE_STEPS", 0)
     assert world.matrix(key) == whole
     page = world.ask("GetKeyAccess", KeyId=key, IncludeDenied=True)
     assert len(page["Principals"][0]["Access"][0]["Actions"]) == 1

@@ -10,8 +10,8 @@ from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.access import FoundKey, KeySummary, SearchKeysRequest
 from keycluster.cluster.wire.errors import AccessDeniedException, InvalidMarkerException, ValidationException
 from keycluster.node.operations.framework.invocation import carry_out
-from keycluster.node.operations.framework.slow import SliceDone
 from keycluster.node.operations.handlers import key_search
+from tests.support.applying_context import with_slow_work
 from tests.support.policy_region import ROOT, PolicyRegion, allow, deny
 
 READS = ["kms:ListKeys", "kms:ListAliases", "kms:DescribeKey", "kms:ListResourceTags"]
@@ -146,15 +146,18 @@ def test_an_id_is_found_by_four_or_more_of_its_first_characters(region):
 
 def test_a_slice_reads_few_rows_and_leaves_the_cache_alone(region):
     region.context.clear()
-    operation, computed, reads = OPERATIONS["SearchKeys"], {}, []
-    for _ in range(24):
+    operation, reads = OPERATIONS["SearchKeys"], []
+
+    def run_slice(computed):
         region.machine.state.reads.clear()
-        with suppress(SliceDone):
+        try:
             carry_out(
                 operation, key_search.search_keys, region.root, region.context, SearchKeysRequest(), computed=computed
             )
-            break
-        reads.append(sum(table == key_search.Table.KEYS for table, _ in region.machine.state.reads))
+        finally:
+            reads.append(sum(table == key_search.Table.KEYS for table, _ in region.machine.state.reads))
+
+    with_slow_work(run_slice)
     assert len(reads) >= 3
     assert max(reads) <= key_search.SLICE_CANDIDATES
     assert not any(region.context.cache.get((key_search.Table.KEYS, key.key_id.encode())) for key in search(region))

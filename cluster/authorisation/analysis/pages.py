@@ -1,0 +1,179 @@
+"""Builds one page of a report on a key's access, in two phases.
+
+`PageLoader` reads the state and evaluates no policy, so it can run on the event loop. `PageAnalysis` compiles and
+evaluates policies and reads no state, so it can run in a thread. A page ends when either has used up its steps, if need
+be between two actions of a principal. It always makes progress.
+"""
+
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final, NamedTuple
+
+from keycluster.cluster.authorisation.analysis.bounds import (
+    ANY_REQUEST,
+    KeyAnalysis,
+    KnownRequest,
+    LoadedPrincipal,
+    PrincipalAnalysis,
+    Work,
+)
+from keycluster.cluster.authorisation.analysis.candidates import Candidate, Candidates
+from keycluster.cluster.authorisation.analysis.grant_bounds import load_grant_bounds
+from keycluster.cluster.authorisation.request_context import ContextLoader, Sender, values_of_key
+from keycluster.cluster.policies import Policy
+from keycluster.cluster.schema.records import KeyRecord
+from keycluster.cluster.wire import access
+
+LOAD_STEPS: Final = 3_000_000
+"""The work after which loading ends: about 45 principals with small policies."""
+PAGE_STEPS: Final = 10_000_000
+"""The work after which the analysis ends: 10 to 25 ms. It also keeps a response far below the size of a frame."""
+ENTRY_STEPS: Final = 20_000
+PRINCIPAL_STEPS: Final = 40_000
+CHARACTER_STEPS: Final = 50
+"""The cost of one character in the response."""
+_DELETED: Final = access.AccessDecision(access=access.DENIED, reason="the principal has been deleted")
+
+Cell = tuple[access.AccessDecision, access.AccessDecision | None]
+"""The fields `decision` and `previous` of an `ActionAccess`."""
+Row = Callable[[str], Cell | None]
+"""Returns one principal's entry for an action, or None if it isn't listed."""
+LoadedCall = tuple[str, LoadedPrincipal | None]
+"""A recorded call's action, and its principal unless that has been deleted."""
+
+
+class Cursor(NamedTuple):
+    """The start of a page: the entries up to `after` are complete, and so are `done` actions of the entry `begun`."""
+
+    done: int = 0
+    after: str = ""
+    begun: str = ""
+
+
+class LoadedPage(NamedTuple):
+    actions: tuple[str, ...]
+    start: Cursor
+    entries: list[tuple[str, LoadedPrincipal | None]]
+    """Each entry's position, and its principal if that is selected."""
+    is_last: bool
+
+
+class PageLoader:
+    """Reads all rows that the analysis of one page may need."""
+
+    def __init__(self, sender: Sender, key: KeyRecord, candidates: Candidates) -> None:
+        self._state, self._key, self._candidates = sender.state, key, candidates
+        self._contexts, self._values = ContextLoader(sender), values_of_key(key)
+        self._steps = 0
+
+    def page(self, actions: tuple[str, ...], start: Cursor, selected: str) -> LoadedPage:
+        """Loads the next principals whose ARNs contain `selected`."""
+        entries = []
+        for entry in self._candidates.entries(start.after):
+            self._steps += ENTRY_STEPS
+            candidate = self._candidates.load(entry) if entry.arn and selected.lower() in entry.arn.lower() else None
+            entries.append((entry.position, self._load(candidate, actions, ANY_REQUEST)))
+            if self._steps > LOAD_STEPS:
+                return LoadedPage(actions, start, entries, is_last=False)
+        return LoadedPage(actions, start, entries, is_last=True)
+
+    def calls(self, calls: Iterable[tuple[access.RecordedCall, KnownRequest]]) -> list[LoadedCall]:
+        loaded = []
+        for recorded, known in calls:
+            self._steps += ENTRY_STEPS + 2_000 * len(known.values)
+            candidate = self._candidates.caller(recorded.account, recorded.principal_id)
+            loaded.append((recorded.action_name, self._load(candidate, [recorded.action_name], known)))
+            if self._steps > LOAD_STEPS:
+                break
+        return loaded
+
+    def _load(self, candidate: Candidate | None, actions: Sequence[str], known: KnownRequest) -> LoadedPrincipal | None:
+        if candidate is None:
+            return None
+        key, principal = self._key, candidate.principal
+        grants = load_grant_bounds(self._state, key.key_id, principal, actions, known.encryption_context)
+        self._steps += PRINCIPAL_STEPS + sum(one.steps for one in grants.values())
+        self._steps += sum(5_000 + 4 * len(record.document) for record in candidate.records)
+        context = self._contexts.load(
+            (principal.account, key.account), key.key_id, of_request=known.values, of_key=self._values
+        )
+        return LoadedPrincipal(candidate, known, context, grants)
+
+
+class PageAnalysis:
+    """Analyses loaded principals until the page is full. Its `KeyAnalysis` objects must share `work`."""
+
+    def __init__(self) -> None:
+        self.work = Work()
+        self._charged: set[Policy] = set()
+
+    @property
+    def _is_full(self) -> bool:
+        return self.work.used > PAGE_STEPS
+
+    def _begin(self, of_key: KeyAnalysis, loaded: LoadedPrincipal) -> PrincipalAnalysis:
+        """Compiles a principal's policies, and charges for that as if nothing were cached."""
+        subject = loaded.candidate.compile()
+        policies = {*subject.policies, *(policy for limit in subject.limits for policy in limit.policies)}
+        reading = sum(policy.read_steps for policy in policies - self._charged)
+        self._charged |= policies
+        barred = PAGE_STEPS if subject.barred else 0  # Its policies were read up to their limit.
+        self.work.spend(PRINCIPAL_STEPS + reading + barred)
+        return PrincipalAnalysis(of_key, loaded, subject)
+
+    def page(
+        self, page: LoadedPage, of_key: KeyAnalysis, row: Callable[[PrincipalAnalysis], Row]
+    ) -> tuple[tuple[access.PrincipalAccess, ...], Cursor | None]:
+        """Returns a page's principals, and the start of the next page if there is one."""
+        found, after = list[access.PrincipalAccess](), page.start.after
+        for position, loaded in page.entries:
+            if self._is_full:
+                return tuple(found), Cursor(0, after)
+            if loaded is not None:
+                candidate, start = loaded.candidate, page.start.done if position == page.start.begun else 0
+                cells, done = self._cells(row(self._begin(of_key, loaded)), page.actions, start)
+                if cells:
+                    self.work.spend(CHARACTER_STEPS * len(candidate.arn))
+                    found.append(access.PrincipalAccess(principal=candidate.arn, type=candidate.type, access=cells))
+                if done < len(page.actions):
+                    return tuple(found), Cursor(done, after, position)
+            after = position
+        return tuple(found), None if page.is_last else Cursor(0, after)
+
+    def calls(self, calls: list[LoadedCall], *, old: KeyAnalysis, new: KeyAnalysis) -> tuple[access.ActionAccess, ...]:
+        """Decides calls under both policies."""
+        decided = []
+        for action, loaded in calls:
+            was = will = _DELETED
+            if loaded is not None:
+                before = self._begin(old, loaded)
+                was, will = before.decision(action), before.under(new).decision(action)
+            self._charge_response((will, was))
+            decided.append(access.ActionAccess(actions=(action,), decision=will, previous=was))
+            if self._is_full:
+                break
+        return tuple(decided)
+
+    def _cells(self, row: Row, actions: tuple[str, ...], start: int) -> tuple[tuple[access.ActionAccess, ...], int]:
+        """Returns a principal's entries, and the number of actions that are done."""
+        grouped: dict[Cell, list[str]] = {}
+        done = start
+        for action in actions[start:]:
+            cell, done = row(action), done + 1
+            if cell is not None:
+                if cell not in grouped:
+                    self._charge_response(cell)
+                grouped.setdefault(cell, []).append(action)
+                self.work.spend(CHARACTER_STEPS * len(action))
+            if self._is_full:
+                break
+        entries = (
+            access.ActionAccess(actions=tuple(names), decision=decision, previous=previous)
+            for (decision, previous), names in grouped.items()
+        )
+        return tuple(entries), done
+
+    def _charge_response(self, cell: Cell) -> None:
+        for decision in filter(None, cell):
+            statements = filter(None, (decision.statement, *(one.statement for one in decision.conditions)))
+            characters = sum(100 + len(one.policy_name) + len(one.sid or "") for one in statements)
+            self.work.spend(CHARACTER_STEPS * (200 + characters + sum(len(one.text) for one in decision.conditions)))
