@@ -65,11 +65,12 @@ def _open_issuers(statement: Statement) -> Iterator[str]:
     for name in _issuers(statement) if statement.admits_tokens else ():
         claims = _tenant_claims(name)
         if claims and not any(_restricts(one, name, claim) for one in statement.conditions for claim in claims):
-            key, example, *_ = claims[0]
+            remedy = ", or on ".join(f'{one.key.replace("oidc", name)}, such as "{one.example}"' for one in claims)
             yield (
                 f"lacks the required customer test for the shared issuer {name}. Add a StringEquals or StringLike "
-                f'condition on {key.replace("oidc", name)}, such as "{example}". Each value must name the customer in '
-                "full before any wildcard or variable. IfExists, Null and negated operators don't count"
+                f"condition on {remedy}. As at AWS, conditions on other claims may stay, but don't replace it. Each "
+                "value must name the customer in full before any wildcard or variable. IfExists, Null and negated "
+                "operators don't count"
             )
 
 

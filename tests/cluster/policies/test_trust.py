@@ -45,6 +45,13 @@ def test_each_shared_issuer_needs_its_claim_and_the_errors_example_is_accepted(l
     assert listed.partition("/")[0] in (TESTS.parent / "docs/identity-providers.md").read_text()
 
 
+def test_an_owners_id_alone_is_rejected_as_at_aws_and_the_error_names_both_remedies():
+    of_owner = {"StringEquals": {f"{GITHUB}:repository_owner_id": "7"}}
+    for part in (SUB, f"{GITHUB}:job_workflow_ref", "other claims"):
+        assert part in problem(trusting(of_owner))
+    assert not problem(trusting(of_owner | {"StringLike": {SUB: ["repo:example/*", "repo:example@7/*"]}}))
+
+
 @pytest.mark.parametrize(
     "condition",
     [
