@@ -43,6 +43,7 @@ from keycluster.cluster.schema.records import (
 )
 from keycluster.cluster.state_machine import row_charges
 from keycluster.cluster.state_machine.apply_imports import expiry_commands
+from keycluster.cluster.state_machine.policy_review import needs_recheck
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
 from keycluster.cluster.state_machine.requests import has_expired
@@ -55,6 +56,7 @@ from keycluster.node.consensus.interface import Consensus
 
 LOOK_EVERY_S = 5.0  # A deletion or rotation can be late by up to this much.
 COUNTS_MAX = 200  # Maximum number of `CountKeys` commands per check, so that other work isn't starved.
+RECHECKS_MAX = 10  # The same for rechecks of policies. Tenants cause them, so they get few: about 2 % of the time.
 TICKS_MAX = 100  # Maximum extra ticks per check, while idempotency records expire faster than one tick deletes them.
 BATCH = 32  # Commands of one kind proposed at a time, so that maintenance doesn't crowd out callers.
 PROPOSAL_S = 10.0  # Timeout for one command, after which it is left to the next check.
@@ -87,6 +89,7 @@ class Maintenance:
         await self._carry_out([Tick()])
         await self._forget_requests()
         await self._count_keys()
+        await self._recheck_policies()
         while self._leads() and (commands := self.due()):
             if not await self._carry_out(commands):
                 return
@@ -114,6 +117,11 @@ class Maintenance:
             if region.counted == ALL_COUNTED and (region.version < row_charges.SINCE or row_charges.is_surveyed(view)):
                 return
             if not self._leads() or not await self._carry_out([CountKeys()]):
+                return
+
+    async def _recheck_policies(self) -> None:
+        for _ in range(RECHECKS_MAX):
+            if not needs_recheck(self._consensus.view) or not self._leads() or not await self._carry_out([CountKeys()]):
                 return
 
     def due(self) -> list[CommandBody]:

@@ -39,6 +39,7 @@ from keycluster.node.links.supervisor import RegionLinks
 from keycluster.node.membership.admission import Admitter
 from keycluster.node.multi_region.replicator import KeyReplicator
 from keycluster.node.operations.handlers.admin import AdminHandlers, AuditStatus, OperatorCall
+from keycluster.node.policy_precheck import PolicyPrecheck
 from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
 
 DELIVER_S_MAX: Final = 4.0
@@ -135,6 +136,7 @@ class NodeServices:
             entropy=environment.entropy,
             disk=environment.disk,
         )
+        self._precheck = PolicyPrecheck(lambda: consensus.view, environment.helpers)
         self._handlers = AdminHandlers(
             server.context,
             config.az,
@@ -145,6 +147,7 @@ class NodeServices:
             deliver=self._deliver_now,
             dial_https=environment.dial_https,
             links=self.links.describe,
+            precheck_warnings=self._precheck.warnings,
         ).by_name()
         self._admitter = Admitter(
             secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
@@ -214,4 +217,5 @@ class NodeServices:
             ActorSpec("issuer keys", self._issuer_keys.run, OnFailure.RESTART),
             ActorSpec("region links", self.links.run, OnFailure.RESTART),
             ActorSpec("backups", self._backups.run, OnFailure.RESTART),
+            ActorSpec("policy precheck", self._precheck.run, OnFailure.RESTART),
         ]

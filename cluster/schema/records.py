@@ -85,7 +85,7 @@ class Table(IntEnum):
     ROTATION = 56  # empty: there is only one row. It is in `rotation.py`.
     AUDIT_SPOOLS = 65  # node id. Tables 65 and 66 are defined in `audit_spools.py`, from version 3 on.
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id
-    SURVEY = 60  # empty (`row_charges.py`, from version 3 on), or "policies" (`policy_review.py`, from version 4 on)
+    SURVEY = 60  # empty (`row_charges.py`); from version 4 on, "policies" or "recheck" ‖ account (`policy_review.py`)
     COSTLY_POLICIES = 61  # table u8 ‖ key of a row with policies, or 0xFF ‖ account 12 ‖ unique id (`policy_review.py`)
     MANAGED_POLICIES = 70  # account 12 ‖ name in lower case. Tables 70 to 74: `managed_policies.py`, from version 3 on.
     POLICY_DOCUMENTS = 71  # account 12 ‖ name in lower case. The default version, which is all that decisions read.
@@ -740,6 +740,11 @@ def delete_rows(state: StateWriter, table: Table, *, prefix: bytes = b"") -> Non
 
 def key_row(key_id: KeyId) -> bytes:
     return key_id.encode()
+
+
+def account_of_row(key: bytes) -> AccountId:
+    """Returns the account with which a row's key begins."""
+    return AccountId(key[:12].decode())
 
 
 def account_key_row(account: AccountId, key_id: KeyId) -> bytes:

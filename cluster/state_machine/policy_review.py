@@ -2,213 +2,194 @@
 
 From version 4 on, a background scan (`CountKeys`) reviews every policy once, and `note_write` updates the findings.
 A user or role can also exceed the budget through its groups and managed policies. A write to one of those affects more
-principals than a command could check, so it only schedules another scan of the principals that are listed.
+principals than a command could check, so it only schedules a *recheck*: a scan of the account's users and roles.
 
-In version 3, the survey in `row_charges.py` lists keys, users and roles that are over the budget.
+In version 3, the survey in `row_charges.py` lists keys, users and roles that are over that version's budget.
+`node/policy_precheck.py` adds those that an upgraded node's reads already deny.
 """
 
 from collections.abc import Iterator
-from typing import Annotated, Final
+from functools import partial
+from typing import Final, NamedTuple
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.assuming import trust_policy_of
-from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies
-from keycluster.cluster.authorisation.principals import compile_subject
-from keycluster.cluster.authorisation.resolve import key_arn
-from keycluster.cluster.authorisation.stored_policies import identity_policies, is_over_budget
-from keycluster.cluster.policies import Policy, root
-from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, READ_STEPS_MAX, Budget
-from keycluster.cluster.policies.trust import trust_problem
+from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.groups import GroupRecord
-from keycluster.cluster.schema.identities import PolicyRecord, RoleRecord, UserRecord
-from keycluster.cluster.schema.managed_policies import DocumentRecord
+from keycluster.cluster.schema.identities import RoleRecord, UserRecord
 from keycluster.cluster.schema.records import (
-    KeyRecord,
     Record,
     RegionRecord,
     StateReader,
     StateWriter,
     Table,
+    account_of_row,
     decode_record,
     load,
     store,
 )
-from keycluster.cluster.state_machine.iam_targets import Holder, holder_arn
+from keycluster.cluster.state_machine.policy_checks import (
+    BATCH_STEPS,
+    HOLDERS,
+    REVIEWED_TABLES,
+    ROW_BYTE_STEPS,
+    ROW_STEPS,
+    PolicyChecker,
+    PolicyFindingRecord,
+    holder_in,
+)
 from keycluster.cluster.state_machine.policy_holders import find_holder_by_id
-from keycluster.cluster.types import AccountId
-from keycluster.cluster.versions import Since
 
 SINCE: Final = 4
-BATCH_STEPS: Final = 2 * READ_STEPS_MAX
-"""The work after which one batch of the scan ends."""
-ROW_STEPS: Final = 20_000
-ROW_BYTE_STEPS: Final = 10
 
-REVIEWED_TABLES: Final = (Table.KEYS, Table.USERS, Table.ROLES, Table.GROUPS, Table.POLICY_DOCUMENTS)
-_SCANNED: Final = (*REVIEWED_TABLES, Table.COSTLY_POLICIES)
-_HOLDERS: Final[dict[int, type[Holder]]] = {Table.USERS: UserRecord, Table.ROLES: RoleRecord, Table.GROUPS: GroupRecord}
+_RECHECKED: Final = (Table.COSTLY_POLICIES, Table.USERS, Table.ROLES)
 _PROGRESS_ROW: Final = b"policies"
+_RECHECK: Final = b"recheck"
+"""The prefix of the row with a recheck's progress. The account follows."""
 _TOGETHER: Final = b"\xff"
 """The prefix of the findings about all policies of a principal. The account and the unique id follow."""
-_ACCOUNT_BYTES: Final = 12
 _SCAN_ROWS: Final = 32
 
 
-class PolicyFindingRecord(Record, frozen=True):
-    """A key, user, role, group or managed policy whose policies are over the step budget or unsafe."""
-
-    arn: str
-    is_over_budget: Annotated[bool, Since(4)] = True
-    trust_problem: Annotated[str, Since(4)] = ""
-
-
 class PolicyReviewRecord(Record, frozen=True):
-    """The progress of the scan."""
+    """The progress of the first scan, or of a recheck."""
 
-    stage: int = 0  # An index into `_SCANNED`, or its length if the scan is complete.
-    after: bytes | None = None
-    is_stale: bool = False  # Whether the last stage must be repeated.
-
-
-class Review:
-    """Reviews rows, and adds up the work in steps."""
-
-    def __init__(self, state: StateWriter, region: RegionRecord) -> None:
-        self._state, self._region, self._budget = state, region, Budget(region.version)
-        self.steps = 0
-
-    def row(self, table: int, key: bytes, row: bytes | None) -> None:
-        """Updates the finding about the policies in a row, which is None if it is deleted."""
-        self._set(_finding_row(table, key), None if row is None else self._finding(table, key, row))
-
-    def _finding(self, table: int, key: bytes, row: bytes) -> PolicyFindingRecord | None:
-        region, budget, problem = self._region, self._budget, ""
-        own: tuple[Policy, ...] = ()
-        inline: tuple[Policy, ...] = ()
-        if table == Table.KEYS:
-            record = decode_record(row, KeyRecord)
-            arn = key_arn(region, record.account, record.key_id)
-            own = () if record.policy is None else (policy_of(record, region.partition, budget),)
-        elif table == Table.POLICY_DOCUMENTS:
-            managed = decode_record(row, DocumentRecord)
-            arn = managed.arn
-            own = identity_policies(key[:_ACCOUNT_BYTES].decode(), [PolicyRecord(arn, managed.document)], budget)
-        else:
-            holder = _holder(table, row)
-            arn, inline = (
-                holder_arn(region.partition, holder),
-                identity_policies(holder.account, holder.policies, budget),
-            )
-            if isinstance(holder, RoleRecord):
-                own = (trust_policy_of(holder, budget),)
-                problem = trust_problem(own[0].document) if region.version >= SINCE else ""
-        self.steps += sum(policy.read_steps for policy in (*own, *inline))
-        is_over = is_over_budget(*own) or is_over_budget(*inline)
-        return PolicyFindingRecord(arn, is_over, problem) if is_over or problem else None
-
-    def principal(self, listed: bytes, holder: Holder | None) -> None:
-        """Updates the finding about a user's or role's own, group and managed policies together."""
-        finding = None
-        if isinstance(holder, UserRecord | RoleRecord):
-            records = load_identity_policies(self._state, holder)
-            if records.shared or records.boundary:
-                subject = compile_subject(root(holder.account), records, budget=self._budget)
-                parts = (subject.policies, *(limit.policies for limit in subject.limits))
-                self.steps += BATCH_STEPS if subject.barred else sum(one.read_steps for part in parts for one in part)
-                if subject.barred or any(sum(one.steps for one in part) > POLICY_STEPS_MAX for part in parts):
-                    finding = PolicyFindingRecord(holder_arn(self._region.partition, holder))
-        self._set(listed, finding)
-
-    def _set(self, listed: bytes, finding: PolicyFindingRecord | None) -> None:
-        if finding == load(self._state, Table.COSTLY_POLICIES, listed, PolicyFindingRecord):
-            return
-        if finding is None:
-            self._state.delete(Table.COSTLY_POLICIES, listed)
-        else:
-            store(self._state, Table.COSTLY_POLICIES, listed, finding)
-
-    def drop_if_fixed(self, table: int, key: bytes, row: bytes | None) -> None:
-        if row is None or self._finding(table, key, row) is None:
-            self._set(_finding_row(table, key), None)
+    stage: int = 0  # An index into the scan's tables, or their number if it is complete.
+    after: bytes | None = None  # Once the first scan is complete, its row has the recheck that ran last.
+    is_stale: bool = False  # Whether a recheck must be repeated.
 
 
-def _finding_row(table: int, key: bytes) -> bytes:
-    return bytes((table,)) + key
-
-
-def _holder(table: int, row: bytes) -> Holder:
-    return decode_record(row, _HOLDERS[table])
-
-
-def _policies_in(table: int, row: bytes | None) -> object:
-    """Returns the part of a row that its finding depends on."""
-    if row is None or table not in _HOLDERS:
-        return row
-    holder = _holder(table, row)
-    return holder.path, holder.name, holder.policies, isinstance(holder, RoleRecord) and holder.trust_policy
+def review_row(state: StateWriter, region: RegionRecord, table: int, key: bytes, row: bytes | None) -> None:
+    """Updates the finding about the policies in a row, which is None if it is deleted."""
+    _set(state, _finding_row(table, key), None if row is None else _checker(region).row(table, key, row))
 
 
 def note_write(state: StateWriter, region: RegionRecord, table: int, key: bytes, new: bytes | None) -> None:
-    """Updates the findings before a row of `REVIEWED_TABLES` is written, or deleted if `new` is None."""
-    if region.version < SINCE or table == Table.KEYS:  # These can only lose a finding.
-        if state.get(Table.COSTLY_POLICIES, _finding_row(table, key)) is not None:
-            Review(state, region).drop_if_fixed(table, key, new)
+    """Updates the findings before a row is written, or deleted if `new` is None."""
+    if table not in REVIEWED_TABLES:
         return
-    if _policies_in(table, new) != _policies_in(table, state.get(table, key)):
-        Review(state, region).row(table, key, new)
-    if state.scan(Table.COSTLY_POLICIES, prefix=_TOGETHER + key[:_ACCOUNT_BYTES], limit=1):
-        store(state, Table.SURVEY, _PROGRESS_ROW, replace(_progress(state), is_stale=True))
+    if region.version < SINCE or table == Table.KEYS:  # These can only lose a finding.
+        is_listed = state.get(Table.COSTLY_POLICIES, _finding_row(table, key)) is not None
+        if is_listed and (new is None or _checker(region).row(table, key, new) is None):
+            _set(state, _finding_row(table, key), None)
+        return
+    before, after = _policies_in(table, state.get(table, key)), _policies_in(table, new)
+    if before.own != after.own:
+        review_row(state, region, table, key, new)
+    is_shared = table in (Table.GROUPS, Table.POLICY_DOCUMENTS) and before.own and after.own
+    if before != after and (is_shared or before.references or after.references):
+        row = _RECHECK + account_of_row(key).encode()
+        progress = _progress(state, row)  # Restarting it would let frequent writes keep it from finishing.
+        store(state, Table.SURVEY, row, replace(progress, is_stale=progress.after is not None))
+
+
+class _Policies(NamedTuple):
+    """The parts of a row that findings depend on."""
+
+    own: object
+    references: tuple[object, ...] = ()
+    """Its managed policies, boundary and groups, if it has any."""
+
+
+def _policies_in(table: int, row: bytes | None) -> _Policies:
+    if row is None or table not in HOLDERS:
+        return _Policies(row)
+    holder = holder_in(table, row)
+    own = holder.path, holder.name, holder.policies, isinstance(holder, RoleRecord) and holder.trust_policy
+    boundary = not isinstance(holder, GroupRecord) and holder.boundary
+    return _Policies(
+        own, tuple(filter(None, (holder.attached, boundary, isinstance(holder, UserRecord) and holder.groups)))
+    )
 
 
 def review_batch(state: StateWriter, region: RegionRecord) -> None:
-    """Continues the scan for about `BATCH_STEPS`."""
-    if region.version < SINCE or is_reviewed(state):
+    """Continues the first scan or, after it, one recheck for about `BATCH_STEPS`. Accounts take turns."""
+    if region.version < SINCE:
         return
-    progress, review = _progress(state), Review(state, region)
-    if progress.stage == len(_SCANNED):
-        progress = PolicyReviewRecord(len(REVIEWED_TABLES))
-    for stage, key, row in _rows_after(state, progress):
-        table = _SCANNED[stage]
-        if table == Table.COSTLY_POLICIES:
-            name = key.removeprefix(_TOGETHER).decode()
-            review.principal(key, find_holder_by_id(state, AccountId(name[:_ACCOUNT_BYTES]), name[_ACCOUNT_BYTES:]))
+    first = _progress(state)
+    if not is_reviewed(state):
+        store(state, Table.SURVEY, _PROGRESS_ROW, _scan(state, region, first, REVIEWED_TABLES, b""))
+        return
+    rechecks = partial(state.scan, Table.SURVEY, prefix=_RECHECK, limit=1)
+    for row, _ in rechecks(after=first.after) or rechecks():
+        store(state, Table.SURVEY, _PROGRESS_ROW, replace(first, after=row))
+        progress = _scan(state, region, _progress(state, row), _RECHECKED, row.removeprefix(_RECHECK))
+        if progress.stage < len(_RECHECKED):
+            store(state, Table.SURVEY, row, progress)
+        elif progress.is_stale:
+            store(state, Table.SURVEY, row, PolicyReviewRecord())
         else:
-            review.row(table, key, row)
-        if table in _HOLDERS:
-            holder = _holder(table, row)
-            review.principal(_TOGETHER + f"{holder.account}{holder.unique_id}".encode(), holder)
-        review.steps += ROW_STEPS + ROW_BYTE_STEPS * len(row)
-        if review.steps >= BATCH_STEPS:
-            store(state, Table.SURVEY, _PROGRESS_ROW, replace(progress, stage=stage, after=key))
-            return
-    store(state, Table.SURVEY, _PROGRESS_ROW, replace(progress, stage=len(_SCANNED), after=None))
+            state.delete(Table.SURVEY, row)
 
 
-def _rows_after(state: StateReader, progress: PolicyReviewRecord) -> Iterator[tuple[int, bytes, bytes]]:
+def _scan(
+    state: StateWriter, region: RegionRecord, progress: PolicyReviewRecord, tables: tuple[Table, ...], account: bytes
+) -> PolicyReviewRecord:
+    """Reviews a batch of the account's rows, or of everybody's if it is empty. Returns the new progress."""
+    checker = _checker(region)
+    for stage, key, row in _rows_after(state, progress, tables, account):
+        table = tables[stage]
+        if table == Table.COSTLY_POLICIES:
+            unique_id = key.removeprefix(_TOGETHER + account).decode()
+            if find_holder_by_id(state, account_of_row(account), unique_id) is None:
+                _set(state, key, None)
+        elif not account:  # Afterwards, `note_write` keeps these findings current.
+            _set(state, _finding_row(table, key), checker.row(table, key, row))
+        if table in HOLDERS and isinstance(holder := holder_in(table, row), UserRecord | RoleRecord):
+            finding = checker.principal(holder, load_identity_policies(state, holder))
+            _set(state, _TOGETHER + f"{holder.account}{holder.unique_id}".encode(), finding)
+        checker.steps += ROW_STEPS + ROW_BYTE_STEPS * len(row)
+        if checker.steps >= BATCH_STEPS:
+            return replace(progress, stage=stage, after=key)
+    return replace(progress, stage=len(tables), after=None)
+
+
+def _rows_after(
+    state: StateReader, progress: PolicyReviewRecord, tables: tuple[Table, ...], account: bytes
+) -> Iterator[tuple[int, bytes, bytes]]:
     after = progress.after
-    for stage, table in enumerate(_SCANNED[progress.stage :], progress.stage):
-        prefix = _TOGETHER if table == Table.COSTLY_POLICIES else b""
+    for stage, table in enumerate(tables[progress.stage :], progress.stage):
+        prefix = _TOGETHER + account if table == Table.COSTLY_POLICIES else account
         while rows := state.scan(table, prefix=prefix, after=after, limit=_SCAN_ROWS):
             yield from ((stage, key, row) for key, row in rows)
             after = rows[-1][0]
         after = None
 
 
-def _progress(state: StateReader) -> PolicyReviewRecord:
-    return load(state, Table.SURVEY, _PROGRESS_ROW, PolicyReviewRecord) or PolicyReviewRecord()
+def _checker(region: RegionRecord) -> PolicyChecker:
+    return PolicyChecker(region, Budget(region.version))
+
+
+def _finding_row(table: int, key: bytes) -> bytes:
+    return bytes((table,)) + key
+
+
+def _set(state: StateWriter, listed: bytes, finding: PolicyFindingRecord | None) -> None:
+    if finding == load(state, Table.COSTLY_POLICIES, listed, PolicyFindingRecord):
+        return
+    if finding is None:
+        state.delete(Table.COSTLY_POLICIES, listed)
+    else:
+        store(state, Table.COSTLY_POLICIES, listed, finding)
+
+
+def _progress(state: StateReader, row: bytes = _PROGRESS_ROW) -> PolicyReviewRecord:
+    return load(state, Table.SURVEY, row, PolicyReviewRecord) or PolicyReviewRecord()
 
 
 def is_reviewed(state: StateReader) -> bool:
-    """Whether the scan has nothing left to do."""
-    return _progress(state) == PolicyReviewRecord(len(_SCANNED))
+    """Whether the first scan is complete."""
+    return _progress(state).stage >= len(REVIEWED_TABLES)
 
 
 def is_partly_reviewed(state: StateReader) -> bool:
-    """Whether the scan has begun, and hasn't seen every policy yet."""
-    progress = _progress(state)
-    return progress.after is not None and progress.stage < len(REVIEWED_TABLES)
+    """Whether the first scan has begun, and hasn't seen every policy yet."""
+    return _progress(state).after is not None and not is_reviewed(state)
+
+
+def needs_recheck(state: StateReader) -> bool:
+    return bool(state.scan(Table.SURVEY, prefix=_RECHECK, limit=1))
 
 
 def policy_findings(state: StateReader, *, limit: int) -> list[PolicyFindingRecord]:

@@ -22,6 +22,7 @@ from keycluster.cluster.schema.records import (
     StateReader,
     StateWriter,
     Table,
+    account_of_row,
     decode_record,
     load,
     region_version,
@@ -42,7 +43,6 @@ KEY_STORE_BYTES: Final = 4 * BLOCK_BYTES
 SHARED_KEY_BYTES: Final = 128
 INDEX_ROW_BYTES: Final = 128
 
-_ACCOUNT_BYTES: Final = 12
 _DONE: Final = 256
 """A table number above all real ones, which marks the background scan as complete."""
 
@@ -86,12 +86,12 @@ _WITH_POLICIES: Final = (Table.KEYS, Table.USERS, Table.ROLES)
 
 def charge_for(table: int, key: bytes, row: bytes) -> tuple[AccountId, int]:
     """Returns the account that owns a row of `CHARGED_TABLES`, and the bytes charged for it."""
-    account = decode_record(row, KeyRecord).account if table == Table.KEYS else key[:_ACCOUNT_BYTES].decode()
-    return AccountId(account), _CHARGES[table](row)
+    account = decode_record(row, KeyRecord).account if table == Table.KEYS else account_of_row(key)
+    return account, _CHARGES[table](row)
 
 
 def is_surveyed(state: StateReader, table: int = _DONE, key: bytes = b"") -> bool:
-    """Whether the survey has charged this row or, without a row, `survey` has nothing left to do."""
+    """Whether the survey has charged this row or, without a row, `survey` has only rechecks left to do."""
     if table == _DONE and region_version(state) >= policy_review.SINCE and not policy_review.is_reviewed(state):
         return False
     last = load(state, Table.SURVEY, ONLY_ROW, SurveyRecord)
@@ -122,15 +122,13 @@ class ChargedState:
     def put(self, table: int, key: bytes, value: bytes, /) -> None:
         if table in _CHARGES:
             self._charge(table, key, value)
-        if table in policy_review.REVIEWED_TABLES:
-            policy_review.note_write(self._state, self._region, table, key, value)
+        policy_review.note_write(self._state, self._region, table, key, value)
         self._state.put(table, key, value)
 
     def delete(self, table: int, key: bytes, /) -> None:
         if table in _CHARGES:
             self._charge(table, key, None)
-        if table in policy_review.REVIEWED_TABLES:
-            policy_review.note_write(self._state, self._region, table, key, None)
+        policy_review.note_write(self._state, self._region, table, key, None)
         self._state.delete(table, key)
 
     def _charge(self, table: int, key: bytes, new: bytes | None) -> None:
@@ -154,7 +152,7 @@ def survey(state: StateWriter, region: RegionRecord) -> None:
         account, size = charge_for(table, key, row)
         charges[account] += size
         if table in _WITH_POLICIES and region.version < policy_review.SINCE:
-            policy_review.Review(state, region).row(table, key, row)
+            policy_review.review_row(state, region, table, key, row)
     for account, size in sorted((+charges).items()):
         count_bytes(state, account, size, enforce=False)
     store(state, Table.SURVEY, ONLY_ROW, last)

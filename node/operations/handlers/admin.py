@@ -125,6 +125,7 @@ class AdminHandlers:
     deliver: Callable[[], Awaitable[admin.DeliverAuditRecordsResponse]] | None = None
     dial_https: DialHttps = no_https
     links: Callable[[], tuple[admin.RegionLink, ...]] = tuple
+    precheck_warnings: Callable[[], tuple[str, ...]] = tuple
 
     def by_name(self) -> dict[str, Callable[[OperatorCall], Awaitable[msgspec.Struct]]]:
         """Returns the handlers, keyed by operation name."""
@@ -161,7 +162,7 @@ class AdminHandlers:
                 if member.state is not MemberState.REMOVED
             ),
             lease_holders=status.lease_holders,
-            warnings=(*status.warnings, *audit.warnings, *of_region),
+            warnings=tuple(dict.fromkeys((*status.warnings, *audit.warnings, *of_region, *self.precheck_warnings()))),
             version=region_version(context.view),
             audit_bytes=audit.bytes,
             audit_oldest=None if audit.oldest is None else audit.oldest / SECOND,

@@ -1,8 +1,10 @@
-"""Warnings of `keycluster status` about policies that an older release stored."""
+"""Warnings of `keycluster status` about stored policies."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.state_machine.policy_checks import PolicyFindingRecord
 from keycluster.cluster.state_machine.policy_review import is_partly_reviewed, policy_findings
 
 NAMED_MAX: Final = 50
@@ -10,7 +12,11 @@ NAMED_MAX: Final = 50
 
 def policy_warnings(state: StateReader) -> tuple[str, ...]:
     """Returns a warning for each stored policy that is over the step budget, and for each unsafe trust policy."""
-    findings, warnings = policy_findings(state, limit=NAMED_MAX + 1), []
+    return finding_warnings(policy_findings(state, limit=NAMED_MAX + 1), is_partial=is_partly_reviewed(state))
+
+
+def finding_warnings(findings: Sequence[PolicyFindingRecord], *, is_partial: bool) -> tuple[str, ...]:
+    warnings = []
     for one in findings[:NAMED_MAX]:
         if one.is_over_budget:
             warnings.append(
@@ -21,6 +27,6 @@ def policy_warnings(state: StateReader) -> tuple[str, ...]:
             warnings.append(f"the trust policy of {one.arn} is unsafe, and still in effect. {one.trust_problem}")
     if len(findings) > NAMED_MAX:
         warnings.append("more policies are over the step budget or unsafe: they will be listed once these are fixed")
-    if is_partly_reviewed(state):
+    if is_partial:
         warnings.append("stored policies are still being checked after the upgrade, so more may be listed later")
     return tuple(dict.fromkeys(warnings))

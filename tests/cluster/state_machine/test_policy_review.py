@@ -3,19 +3,29 @@
 from hashlib import sha256
 
 import pytest
+import trio
 
+from keycluster.cluster.authorisation.stored_policies import compiled
+from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.policies.budget import IN_THREAD, STORED_READ_STEPS_MAX
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema import iam_commands as iam
 from keycluster.cluster.schema.commands import CountKeys, DeleteAlias, DisableKey, PutKeyPolicy
-from keycluster.cluster.schema.identity_commands import PutRolePolicy, PutUserPolicy, UpdateAssumeRolePolicy
+from keycluster.cluster.schema.identity_commands import DeleteUser, PutRolePolicy, PutUserPolicy, UpdateAssumeRolePolicy
 from keycluster.cluster.schema.replay_commands import Revocation
-from keycluster.cluster.state_machine.policy_review import policy_findings
+from keycluster.cluster.state_machine.policy_review import needs_recheck, policy_findings
 from keycluster.cluster.state_machine.row_charges import is_surveyed
+from keycluster.cluster.wire import operations as wire
+from keycluster.node.maintenance import Maintenance
 from keycluster.node.operations.handlers.policy_warnings import policy_warnings
+from keycluster.node.policy_precheck import PAUSE_SECONDS, PolicyPrecheck
+from keycluster.simulations.region.environment.helpers import SimHelpers
+from tests.support.applying_context import ApplyingContext
 from tests.support.context_on_memory import ACCOUNT
-from tests.support.expensive_requests import deny, document
+from tests.support.expensive_requests import deny, document, largest
 from tests.support.iam_machine import IamMachine
 from tests.support.identity_machine import trust_policy
+from tests.support.policy_region import PolicyRegion
 from tests.support.replay_steps import changes, restore, revocation
 
 ROOT, GITHUB = {"AWS": ACCOUNT}, "token.actions.githubusercontent.com"
@@ -32,15 +42,15 @@ def of_github(**claims):
     return trust_policy(provider, "sts:AssumeRoleWithWebIdentity", **condition)
 
 
-def upgrade(machine):
-    for version in range(machine.region.version + 1, 5):
+def upgrade(machine, to=4):
+    for version in range(machine.region.version + 1, to + 1):
         machine.apply_payload(encode_version(version), EntryKind.VERSION)
 
 
 def listed(machine):
     """Completes the review, and returns the last part of each ARN that it names."""
     for _ in range(50):
-        if is_surveyed(machine.state):
+        if is_surveyed(machine.state) and not needs_recheck(machine.state):
             return {finding.arn.rpartition(":")[2] for finding in policy_findings(machine.state, limit=50)}
         machine.ok(CountKeys(), caller=machine.region_speaks)
     raise AssertionError("the review has no end")
@@ -154,3 +164,99 @@ def test_a_restore_narrows_a_trust_policy_that_stays_open():
     texts = {"narrowed": of_github(aud="ours"), "replaces": sha256(of_github().encode()).digest()}
     assert changes(machine, revocation(Revocation.NARROW_TRUST_POLICY, "app", account=ACCOUNT, **texts))
     assert listed(machine) == {"role/app"}
+
+
+def sharing_policies(machine, *names):
+    """Gives users six cheap managed policies through a group. Returns the writes that make them too costly together."""
+    machine.create_group("staff")
+    arns = [machine.create_policy(f"p{number}") for number in range(6)]
+    for arn in arns:
+        machine.ok(iam.AttachGroupPolicy("staff", arn))
+    for name in names:
+        machine.create_user(name)
+        machine.ok(iam.AddUserToGroup("staff", name))
+    assert not listed(machine)
+    return [iam.CreatePolicyVersion(arn, trail_patterns(250), True) for arn in arns]
+
+
+async def test_the_leader_names_users_that_later_versions_of_managed_policies_take_over_the_budget():
+    region = ApplyingContext(IamMachine(version=4))
+    machine, node = region.machine, region.context
+    for write in sharing_policies(machine, "ann", "bob"):
+        machine.ok(write)
+    assert is_denied(machine, machine.caller_with(machine.create_access_key("ann")))
+    await Maintenance(node=node.node, consensus=region.consensus, keyring=node.keyring, entropy=node.entropy).look()
+    assert len(policy_warnings(machine.state)) == 2
+    machine.ok(iam.RemoveUserFromGroup("staff", "bob"))
+    machine.ok(DeleteUser("bob"))
+    assert listed(machine) == {"user/ann"}
+
+
+def test_a_write_during_a_recheck_reaches_the_users_that_it_has_passed():
+    machine = IamMachine(version=4)
+    for write in sharing_policies(machine, "ann", "bob"):
+        machine.ok(write)
+    machine.ok(CountKeys(), caller=machine.region_speaks)
+    assert len(policy_warnings(machine.state)) == 1
+    machine.ok(iam.RemoveUserFromGroup("staff", "ann"))
+    assert listed(machine) == {"user/bob"}
+
+
+def test_a_user_that_its_groups_new_policies_take_over_the_budget_is_named():
+    machine = IamMachine(version=4)
+    machine.create_user("ann")
+    for group in ("a", "b"):
+        machine.create_group(group)
+        machine.ok(iam.AddUserToGroup(group, "ann"))
+    assert not listed(machine)
+    for group in ("a", "b"):
+        machine.ok(iam.PutGroupPolicy(group, "one", document(largest("question marks"))))
+    assert listed(machine) == {"user/ann"}
+
+
+async def test_an_upgraded_node_names_in_version_3_what_the_region_names_in_version_4(nursery, autojump_clock):
+    machine = IamMachine(version=3)
+    for write in sharing_policies(machine, "ann", "bob"):
+        machine.ok(write)
+    machine.create_role("app", trust_policy=of_github())
+    machine.create_key(policy=document([deny(Action=[f"kms:*?{'x' * 50}{number}*" for number in range(100)])], "*"))
+    precheck = PolicyPrecheck(lambda: machine.state, SimHelpers())
+    await nursery.start(precheck.run)
+    await trio.testing.wait_all_tasks_blocked()
+    assert "still being checked" in precheck.warnings()[-1]
+    await trio.sleep(PAUSE_SECONDS)
+    assert (len(precheck.warnings()), listed(machine)) == (4, set())
+    machine.ok(iam.RemoveUserFromGroup("staff", "bob"))
+    await trio.sleep(PAUSE_SECONDS)
+    upgrade(machine)
+    early = set(precheck.warnings())
+    assert len(listed(machine)) == 3
+    assert (set(policy_warnings(machine.state)), precheck.warnings()) == (early, ())
+
+
+@pytest.mark.parametrize("version", [3, 4])
+async def test_policies_that_are_too_costly_to_read_are_named_and_can_be_replaced(version, nursery, autojump_clock):
+    async def warnings():
+        listed(region.machine)
+        await trio.sleep(2 * PAUSE_SECONDS)
+        return {*precheck.warnings(), *policy_warnings(region.machine.state)}
+
+    # Release 0.3.0 stores such an identity policy, and keeps such a key policy from 0.2.0.
+    region, of_key = PolicyRegion(version=2), document([deny(Action="cloudtrail:" + "?*" * 4_000)], ROOT)
+    for text, kind in ((of_key, PolicyKind.KEY), (trail_patterns(), PolicyKind.IDENTITY)):
+        assert compiled(ACCOUNT, text, kind, IN_THREAD).read_steps > STORED_READ_STEPS_MAX
+    ann, key = region.user("ann"), region.machine.create_key(policy=of_key).key_id
+    upgrade(region.machine, to=3)
+    region.change(PutUserPolicy("ann", "one", trail_patterns()))
+    upgrade(region.machine, to=version)
+    region.hear()
+    precheck, using = PolicyPrecheck(lambda: region.machine.state, SimHelpers()), wire.DescribeKeyRequest(key_id=key)
+    await nursery.start(precheck.run)
+    assert len(await warnings()) == 2
+    assert not region.may(region.root, using)
+    assert region.ask(wire.GetKeyPolicyRequest(key_id=key)).policy == of_key
+    region.ask(wire.PutKeyPolicyRequest(key_id=key, policy=document([], ROOT)))
+    assert not region.may(ann, using)
+    region.change(PutUserPolicy("ann", "one", CHEAP))
+    assert region.may(ann, using)
+    assert not await warnings()
