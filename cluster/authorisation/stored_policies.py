@@ -126,6 +126,11 @@ def _likely_steps(text: str) -> int:
     return 100 * len(text) + 5_000 * (text.count("*") + text.count("?")) + 25_000 * text.count("${")
 
 
+def is_cheap_to_read(text: str) -> bool:
+    """Whether the event loop may read a new policy. The margin allows for a wrong guess."""
+    return _likely_steps(text) <= EVENT_LOOP_STEPS_MAX // 4
+
+
 def _size(source: _Source, policy: Policy) -> int:
     return policy.memory_bytes + _UNIQUE_ID_BYTES * len(source[2])
 

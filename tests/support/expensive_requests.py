@@ -27,7 +27,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from keycluster.client.endpoints import Credentials
 from keycluster.client.login import RefusedAtLogIn, log_in
 from keycluster.client.transport import SecureStream, StreamBroken, client_context
-from keycluster.cluster.authorisation.stored_policies import read_new_policy
+from keycluster.cluster.authorisation.stored_policies import read_new_policy, read_new_trust_policy
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import KmsError
@@ -50,6 +50,13 @@ PAIR = "kms:EncryptionContext:"
 NAME = "abcdefghij"
 SPELLINGS = ["".join(letters) for letters in islice(product(*zip(NAME, NAME.upper(), strict=True)), 430)]
 MANY_NAMES = {chr(0x100 + number): "" for number in range(1_300)}
+_IN_TRUST_POLICY = {
+    PAIR: "aws:RequestTag/",
+    PAIR[:-1] + "Keys": "aws:TagKeys",
+    ',"Resource":"*"': "",
+    '"Action":"kms:*"': '"Action":["sts:AssumeRole","sts:TagSession"]',
+    '"Action":"*"': '"Action":["sts:AssumeRole","sts:TagSession"]',
+}
 
 
 def deny(**elements: Any) -> Statement:
@@ -123,6 +130,20 @@ def document(statements: list[Statement], principal: Any = None, label: str = "0
     return json.dumps(content, separators=(",", ":"))
 
 
+def document_of(kind: PolicyKind, statements: list[Statement], principal: Any, label: str = "000000") -> str:
+    """Like `document`, for any kind of policy. A trust policy tests session tags instead of the encryption context."""
+    text = document(statements, None if kind is PolicyKind.IDENTITY else principal, label)
+    if kind is PolicyKind.TRUST:
+        for old, new in _IN_TRUST_POLICY.items():
+            text = text.replace(old, new)
+    return text
+
+
+def session_tags(shape: Shape) -> dict[str, str]:
+    """Returns as much of a shape's encryption context as fits into session tags."""
+    return dict(islice({name.lower(): value[:256] for name, value in shape.context.items()}.items(), 50))
+
+
 @cache
 def largest(shape: str, *, storable: bool = True) -> list[Statement]:
     """Returns the most statements of this shape that a region stores, or version 2 if `storable` is false."""
@@ -135,8 +156,11 @@ def fill(build: Build, *kinds: PolicyKind, version: int = KNOWN.newest, share: f
     def fits(n: int) -> bool:
         try:
             for kind in kinds:
-                principal = {"AWS": "111122223333"} if kind is PolicyKind.KEY else None
-                read_new_policy(document(build(n), principal), kind, version)
+                text = document_of(kind, build(n), {"AWS": "111122223333"})
+                if kind is PolicyKind.TRUST:
+                    read_new_trust_policy(text, version)
+                else:
+                    read_new_policy(text, kind, version)
         except KmsError:
             return False
         return True
@@ -227,7 +251,7 @@ def measure(pid: int, send: Callable[..., str], *, after_login: bool = False) ->
 
     def start_again() -> None:
         nonlocal loop, others
-        time.sleep(0.02)
+        time.sleep(0.02)  # The node finishes the login after its reply, and the kernel counts that even later.
         loop, others = cpu_ms(pid)
 
     while True:

@@ -4,7 +4,7 @@ Both show the account's users and roles and parts of their policies. So only an 
 key policy can't: otherwise everybody who may create a key could list the account's identities. They also show the key's
 policy and grants, so the caller needs `kms:GetKeyPolicy` and `kms:ListGrants` on the key too.
 
-The event loop authorises the caller and loads a page's rows, and a thread analyses them (`analysis/pages.py`).
+The event loop authorises the operation and loads a page's rows, and a thread analyses them (`analysis/pages.py`).
 """
 
 from collections.abc import Callable
@@ -22,7 +22,14 @@ from keycluster.cluster.authorisation.analysis.bounds import (
 )
 from keycluster.cluster.authorisation.analysis.candidates import Candidates, named_in
 from keycluster.cluster.authorisation.analysis.pages import Cell, Cursor, LoadedPage, PageAnalysis, PageLoader, Row
-from keycluster.cluster.authorisation.policy import POLICIES_SINCE, check_policy, default_policy, policy_for_handler
+from keycluster.cluster.authorisation.denials import denial
+from keycluster.cluster.authorisation.policy import (
+    POLICIES_SINCE,
+    check_policy,
+    default_policy,
+    policy_for_handler,
+    policy_of,
+)
 from keycluster.cluster.authorisation.policy_problems import located, unsupported_character, warnings_of
 from keycluster.cluster.authorisation.request_context import (
     CONTEXT_NAMES,
@@ -40,7 +47,7 @@ from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
 from keycluster.cluster.policies import Document, Policy, PolicyKind, compile_policy, read_policy
-from keycluster.cluster.policies.budget import SERVING
+from keycluster.cluster.policies.budget import IN_THREAD, SERVING
 from keycluster.cluster.policies.document import check_ordinary_cost
 from keycluster.cluster.schema.commands import PutKeyPolicy
 from keycluster.cluster.schema.operations import OPERATIONS, Service
@@ -58,6 +65,8 @@ from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.framework.slow import Cost, authorised_once, in_thread, load_then_analyse
 from keycluster.node.operations.handlers.pagination import Listing, give, take
 
+_NEEDED_ON_KEY: Final = ("kms:GetKeyPolicy", "kms:ListGrants")
+"""No grant can allow these."""
 _KMS_ACTIONS: Final = {
     action
     for one in OPERATIONS.values()
@@ -192,15 +201,35 @@ def _authorised_key(call: Invocation, reference: str) -> KeyRecord:
         call.details.denied_reference = reference
         raise
     arn = key_arn(call.node.region_record, key.account, key.key_id)
-
-    def authorise() -> None:
-        call.node.cached_key(key.key_id, caller=call.caller)  # If this needs a thread, no decision is made twice.
-        call.authorise_on(arn, values_of_key(key))
-        for action in ("kms:GetKeyPolicy", "kms:ListGrants"):
+    check = authorised_once(call, key, partial(_load_key_check, call, key, arn))
+    checked, (_, refusal) = in_thread(call, "permissions", Cost.ANALYSIS, lambda: (check, check()))
+    if checked is not check:  # A policy has changed since. Another job could be outdated again.
+        for action in _NEEDED_ON_KEY:
             call.node.resolve(arn, call.caller, action=action)
-
-    authorised_once(call, key, authorise)
+    elif refusal is not None:
+        raise refusal
     return key
+
+
+def _load_key_check(call: Invocation, key: KeyRecord, arn: str) -> Callable[[], tuple[Policy, KmsError | None]]:
+    """Authorises the operation, and returns a job that decides `_NEEDED_ON_KEY`.
+
+    The job also returns the key's compiled policy, which keeps it in the cache for the rest of the request.
+    """
+    authoriser, partition, values = call.node.authoriser, call.node.region_record.partition, values_of_key(key)
+    call.authorise_on(arn, values)
+    subject = authoriser.subject(call.caller)
+    context = ContextLoader(authoriser.sender(call.caller)).load([key.account], of_key=values)
+
+    def check() -> tuple[Policy, KmsError | None]:
+        policy = policy_of(key, partition, IN_THREAD)
+        for action in _NEEDED_ON_KEY:
+            question = subject.request(action, arn, key.account, context)
+            if not (decision := subject.decide(question, policy)).allowed:
+                return policy, denial(question, decision)
+        return policy, None
+
+    return check
 
 
 def _load_lockout_check(call: Invocation, key: KeyRecord) -> Callable[[Policy], bool]:

@@ -38,11 +38,13 @@ LIMIT_DEFAULT: Final = 100
 PAGE_KEYS: Final = 10_000
 PAGE_BYTES: Final = 256 << 10
 """A page ends once its matches have this size. One more match, at most 130 kB, still fits into a frame."""
-PAGE_STEPS: Final = 50_000_000
+PAGE_STEPS: Final = 25_000_000
 """A page ends once its matches' policies have cost this much, long before the request's deadline."""
-JOB_STEPS: Final = 20_000_000
+JOB_STEPS: Final = PAGE_STEPS
 """The work after which a job gives up the thread."""
 JOB_KEYS: Final = 24
+JOB_CHARACTERS: Final = 96 << 10
+"""A job starts once this many keys, or key policies of this size, are loaded."""
 SLICE_KEYS: Final = 200
 SLICE_BYTES: Final = 128 << 10
 SLICE_CANDIDATES: Final = 6
@@ -92,6 +94,8 @@ class _Progress:
     found: list[FoundKey] = field(default_factory=list)
     found_bytes: int = 0
     found_steps: int = 0
+    has_used_thread: bool = False
+    is_complete: bool = False
     candidates: list[tuple[int, str]] = field(default_factory=list)
     """The position and id of each key that has passed the prefilter and isn't loaded yet, last one first."""
     loaded: list[_LoadedKey] = field(default_factory=list)
@@ -108,26 +112,46 @@ def search_keys(call: Invocation, request: SearchKeysRequest) -> SearchKeysRespo
         after = "" if request.marker is None else take(node.keyring, listing, request.marker)
         kept[_Progress] = _Progress(after, _prefilter(request, lists_aliases=lists_aliases))
     progress: _Progress = kept[_Progress]
-    if not progress.candidates and not progress.loaded:
-        _scan(call, progress)
-    wanted = min(JOB_KEYS, (request.limit or LIMIT_DEFAULT) - len(progress.found))
-    if progress.candidates and len(progress.loaded) < wanted:
-        _load_slice(call, request, progress)
-        if progress.candidates and len(progress.loaded) < wanted:
+    if not progress.is_complete:
+        _advance(call, request, progress, lists_aliases=lists_aliases)
+        progress.is_complete = True
+    if not progress.has_used_thread and (request.tag_key is not None or any(_summary_filters(request))):
+        in_thread(call, "decoy", Cost.ANALYSIS, tuple)  # Otherwise the wait would reveal that a hidden key matches.
+    has_more = _has_more(call, progress)
+    marker = give(node.keyring, node.region_record.generation, listing, progress.after) if has_more else None
+    return SearchKeysResponse(keys=tuple(progress.found), searched=progress.searched, next_marker=marker)
+
+
+def _advance(call: Invocation, request: SearchKeysRequest, progress: _Progress, *, lists_aliases: bool) -> None:
+    """Does one slice of the search. Returns only if the page is complete."""
+    kept = call.computed or {}
+    if _test not in kept and _needs_keys(call, request, progress):
+        if not progress.candidates:
+            _scan(call, progress)
+        if progress.candidates:
+            _load_slice(call, request, progress)
+        if _needs_keys(call, request, progress):
             raise SliceDone
     is_full = bool(progress.loaded) and _add(
         request, progress, _test(call, request, progress, lists_aliases=lists_aliases)
     )
-    kept.pop(_test, None)
-    if (progress.candidates or progress.loaded) and not is_full:
+    progress.has_used_thread |= kept.pop(_test, None) is not None
+    if not is_full and (progress.loaded or _needs_keys(call, request, progress)):
         raise SliceDone
+
+
+def _has_more(call: Invocation, progress: _Progress) -> bool:
     account = call.caller.account
     last = account_key_row(account, KeyId(progress.after))
-    has_more = bool(node.view.scan(Table.ACCOUNT_KEYS, prefix=account.encode(), after=last, limit=1))
-    if has_more and not is_full and progress.searched < PAGE_KEYS:
-        raise SliceDone
-    marker = give(node.keyring, node.region_record.generation, listing, progress.after) if has_more else None
-    return SearchKeysResponse(keys=tuple(progress.found), searched=progress.searched, next_marker=marker)
+    return bool(call.node.view.scan(Table.ACCOUNT_KEYS, prefix=account.encode(), after=last, limit=1))
+
+
+def _needs_keys(call: Invocation, request: SearchKeysRequest, progress: _Progress) -> bool:
+    """Whether the next job has space for more keys, and the page may have some."""
+    wanted = min(JOB_KEYS, (request.limit or LIMIT_DEFAULT) - len(progress.found))
+    if len(progress.loaded) >= wanted or sum(len(key.record.policy or "") for key in progress.loaded) >= JOB_CHARACTERS:
+        return False
+    return bool(progress.candidates) or (progress.searched < PAGE_KEYS and _has_more(call, progress))
 
 
 def _scan(call: Invocation, progress: _Progress) -> None:

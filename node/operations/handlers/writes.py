@@ -12,7 +12,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.policy import POLICIES_SINCE, POLICY_NAME, check_policy
 from keycluster.cluster.authorisation.resolve import resolve
-from keycluster.cluster.authorisation.stored_policies import read_new_policy
+from keycluster.cluster.authorisation.stored_policies import is_cheap_to_read, read_new_policy
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT, KeySpec
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.budget import SERVING
@@ -34,7 +34,7 @@ from keycluster.cluster.wire.errors import (
 from keycluster.node.backing_keys import new_backing_key
 from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
-from keycluster.node.operations.framework.slow import new_key_pair
+from keycluster.node.operations.framework.slow import Cost, in_thread, new_key_pair
 from keycluster.node.operations.handlers.store_writes import create_key_in_store
 
 
@@ -116,7 +116,14 @@ def _check_policy(call: Invocation, policy: str) -> None:
     if region.version < POLICIES_SINCE:
         check_policy(policy, call.caller.account, region.partition)
     elif not call.computed:  # Otherwise an earlier run of the handler has checked it.
-        read_new_policy(policy, PolicyKind.KEY, SERVING.version)
+
+        def read() -> None:
+            read_new_policy(policy, PolicyKind.KEY, SERVING.version)
+
+        if is_cheap_to_read(policy):
+            read()
+        else:
+            in_thread(call, "policy", Cost.POLICIES, read)
 
 
 def _bypasses(call: Invocation, asked: bool | None) -> bool:

@@ -7,10 +7,11 @@ from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.schema.commands import PutKeyPolicy
 from keycluster.cluster.schema.identity_commands import PutUserPolicy
 from keycluster.cluster.wire import access
-from keycluster.cluster.wire.operations import CreateGrantRequest
+from keycluster.cluster.wire.operations import CreateGrantRequest, Tag
 from keycluster.node.operations.handlers import key_search
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.context_on_memory import ACCOUNT
+from tests.support.expensive_requests import document, largest
 from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, deny, policy
 
 FROM_ROWS = [
@@ -23,14 +24,14 @@ FROM_ROWS = [
 STATEMENTS = [allow("kms:*", ROOT), *(deny("kms:*", "*", Condition=condition) for condition in FROM_ROWS)]
 CALL = access.RecordedCall(account=ACCOUNT, principal_id=ACCOUNT, action_name="kms:DisableKey")
 REQUESTS = {
-    "report": (3, lambda key: access.GetKeyAccessRequest(key_id=key)),
-    "preview": (3, lambda key: access.PreviewKeyPolicyRequest(key_id=key, policy=policy(*STATEMENTS[1:]))),
-    "calls": (3, lambda key: access.PreviewKeyPolicyRequest(key_id=key, policy=policy(*STATEMENTS), calls=(CALL,))),
+    "report": (1, lambda key: access.GetKeyAccessRequest(key_id=key)),
+    "preview": (1, lambda key: access.PreviewKeyPolicyRequest(key_id=key, policy=policy(*STATEMENTS[1:]))),
+    "calls": (1, lambda key: access.PreviewKeyPolicyRequest(key_id=key, policy=policy(*STATEMENTS), calls=(CALL,))),
     "key": (2, lambda key: simulation("kms:DisableKey", key)),
     "role": (2, lambda _: simulation("sts:AssumeRole", "role/app")),
     "search": (2, lambda _: access.SearchKeysRequest()),
 }
-"""Each request, after the number of permissions that it checks for its caller."""
+"""Each request, after the number of permissions that the event loop checks for its caller."""
 
 
 def simulation(action, resource):
@@ -110,3 +111,20 @@ def test_a_search_is_complete_however_costly_its_policies_are(scene, monkeypatch
     monkeypatch.setattr(key_search, limit, 1)
     parts = all_pages(region, ann, access.SearchKeysRequest)
     assert (len(parts), tuple(key for part in parts for key in part.keys)) == (count, whole.keys)
+
+
+@pytest.mark.parametrize("guess", ["secret", "wrong"])
+def test_a_search_waits_for_the_thread_once_whether_or_not_a_hidden_tag_matches(monkeypatch, guess):
+    region, jobs = PolicyRegion(), []
+    ann = region.user("ann", allow("kms:ListKeys"))
+    region.key(tags=(Tag(tag_key="secret", tag_value=""),))
+    run_jobs_with(monkeypatch, lambda work: jobs.append(work) or work())
+    assert (region.ask(access.SearchKeysRequest(tag_key=guess), ann).keys, len(jobs)) == ((), 1)
+
+
+def test_only_a_large_new_key_policy_is_read_in_the_thread(monkeypatch):
+    region, jobs = PolicyRegion(), []
+    run_jobs_with(monkeypatch, lambda work: jobs.append(work) or work())
+    for statements, count in (([], 0), (largest("IPv6 ranges"), 1)):
+        region.key(policy=document(statements, "*"))
+        assert len(jobs) == count
