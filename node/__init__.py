@@ -7,6 +7,7 @@ Layers, highest first. Each depends only on those below it:
     processes · services           additional request server processes · services that run once per node
     member · request_server        the Raft member · the half that serves requests
     api · maintenance              both APIs, up to dispatch · scheduled deletions and rotations
+    policy_precheck                stored policies that exceed this release's budget, during an upgrade
     operations                     a handler for each operation, and the caches that handlers use
     audit · membership             the audit gate that every response passes · founding, joining and leaving
     consensus                      Raft on a real clock, disk and network, behind one interface

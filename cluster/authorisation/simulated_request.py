@@ -144,6 +144,8 @@ class SimulationResult:
     """The ARN of the role, for a request to assume a role."""
     is_hidden: bool = False
     """Whether access to another account's key was denied. The response must not say why, or whether the key exists."""
+    record: KeyRecord | None = None
+    """The key, if its policy is the first of `policies`."""
 
     def near_misses(self) -> tuple[Decision, ...]:
         is_missing = self.verdict.reason in (Reason.NO_RESOURCE_POLICY, Reason.NO_IDENTITY_POLICY)
@@ -354,7 +356,7 @@ class SimulatedRequest:
 
         def decide(policy: Policy) -> SimulationResult:
             judged = judge_on_key(subject, action, key, arn=arn, policy=policy, context=context, grant=lambda: grant)
-            return SimulationResult(*judged, (policy, *subject.policies), subject.limits, arn)
+            return SimulationResult(*judged, (policy, *subject.policies), subject.limits, arn, record=key)
 
         if key.account == self.who.caller.account:
             return lambda: decide(policy_of(key, partition, SERVING))

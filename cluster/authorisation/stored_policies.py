@@ -90,7 +90,7 @@ class PolicyCache:
                 return policy
             policy = self._alive.get(source)
         if policy is None:
-            if allowance is not None and allowance.used + (likely := _likely_steps(text)) > allowance.limit:
+            if allowance is not None and allowance.used + (likely := likely_read_steps(text)) > allowance.limit:
                 allowance.spend(likely)
             meter = budget.for_stored_policy() if allowance is None else Meter(allowance.limit - allowance.used)
             try:
@@ -121,14 +121,14 @@ class PolicyCache:
             del self._by_owner[owner], self._owner_bytes[owner]
 
 
-def _likely_steps(text: str) -> int:
+def likely_read_steps(text: str) -> int:
     """Guesses the cost of reading a policy, to save an attempt that would exhaust its allowance."""
     return 100 * len(text) + 5_000 * (text.count("*") + text.count("?")) + 25_000 * text.count("${")
 
 
 def is_cheap_to_read(text: str) -> bool:
     """Whether the event loop may read a new policy. The margin allows for a wrong guess."""
-    return _likely_steps(text) <= EVENT_LOOP_STEPS_MAX // 4
+    return likely_read_steps(text) <= EVENT_LOOP_STEPS_MAX // 4
 
 
 def _size(source: _Source, policy: Policy) -> int:

@@ -310,11 +310,11 @@ class Authoriser:
     def _values(self, caller: Caller, action: str, request: Any, key: CachedKey | None) -> Values:
         values = values_of_request(action, request)
         if key is not None and isinstance(request, ReEncryptRequest):
-            is_same = self._other_key(caller, action, request) == key.record.key_id
+            is_same = self.other_key(caller, action, request) == key.record.key_id
             values["kms:ReEncryptOnSameKey", ""] = ("true" if is_same else "false",)
         return values
 
-    def _other_key(self, caller: Caller, action: str, request: ReEncryptRequest) -> KeyId | None:
+    def other_key(self, caller: Caller, action: str, request: ReEncryptRequest) -> KeyId | None:
         """Returns the id of ReEncrypt's other key. A dry run may name the source key without giving a ciphertext."""
         name: str | None = request.destination_key_id
         if action == "kms:ReEncryptTo":

@@ -6,7 +6,7 @@ result. Only a cryptographic primitive or work on policies leaves the loop, and 
 checked both before and after it.
 """
 
-from collections.abc import Awaitable, Callable, Hashable
+from collections.abc import Awaitable, Callable, Hashable, Iterable
 from enum import Enum
 from typing import Any, TypeVar, cast
 
@@ -89,6 +89,18 @@ def authorised_once(call: Invocation, resource: object, authorise: Callable[[], 
     _, result, clearances = kept[authorised_once]
     call.clearances = before + clearances
     return cast(T, result)
+
+
+def compile_together(loads: Iterable[Callable[[], object]]) -> None:
+    """Calls each function, and raises one NotCompiledYet for all that raise it, which saves reruns."""
+    works = []
+    for load in loads:
+        try:
+            load()
+        except NotCompiledYet as needed:
+            works.append(needed.work)
+    if works:
+        raise NotCompiledYet(lambda: [work() for work in works])
 
 
 def compilation(needed: NotCompiledYet, *, is_first: bool) -> NotComputedYet:

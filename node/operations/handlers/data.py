@@ -18,6 +18,7 @@ from functools import partial
 from typing import Final, TypeVar
 
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
+from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.crypto.blob import (
     RANDOM_BYTES,
     Blob,
@@ -58,7 +59,7 @@ from keycluster.cluster.wire.operations import (
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import Invocation
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
-from keycluster.node.operations.framework.slow import new_key_pair
+from keycluster.node.operations.framework.slow import compile_together, new_key_pair
 from keycluster.node.operations.handlers import rsa_encryption
 from keycluster.node.operations.handlers.store_keys import decrypt_in_store, encrypt_in_store, random_from_store
 from keycluster.node.operations.handlers.use_checks import check_algorithm, check_recipient, end_dry_run, required
@@ -129,6 +130,8 @@ def _decrypted(request: DecryptRequest, key: CachedKey, blob: Blob | StoreBlob, 
 
 def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse | KeyStoreRequest:
     """Decrypts, then encrypts with the destination's key and context. Both keys are checked before decrypting."""
+    if call.computed is not None:  # The request has had to wait, so its policies may not be cached.
+        _precompile(call, request)
     source_context = _canonical(request.source_encryption_context)
     destination_context = _canonical(request.destination_encryption_context)
     if _ignores_ciphertext(request.dry_run, request.dry_run_modifiers):
@@ -156,6 +159,20 @@ def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse
     if source.store:
         return decrypt_in_store(source, blob, source_context, encrypt_again)
     return encrypt_again(_open(source, blob, source_context))
+
+
+def _precompile(call: Invocation, request: ReEncryptRequest) -> None:
+    """Raises NotCompiledYet before the first decision, which each rerun would repeat.
+
+    Other accounts' keys are left out, because the time that they take could reveal that they exist.
+    """
+    node, caller = call.node, call.caller
+    loads: list[Callable[[], object]] = [partial(node.authoriser.precompile, caller)]
+    for action in ("kms:ReEncryptTo", "kms:ReEncryptFrom"):
+        key_id = node.authoriser.other_key(caller, action, request)
+        if key_id is not None and owns_key(node.view, caller.account, key_id):
+            loads.append(partial(node.cached_key, key_id, caller=caller))
+    compile_together(loads)
 
 
 def _re_encrypted(

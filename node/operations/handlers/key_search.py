@@ -22,6 +22,7 @@ from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import ContextLoader, values_of_key
 from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.authorisation.stored_policies import likely_read_steps
 from keycluster.cluster.policies import Context
 from keycluster.cluster.policies.budget import IN_THREAD
 from keycluster.cluster.schema.limits import ALIAS_PREFIX, RESERVED_ALIAS_PREFIX
@@ -38,13 +39,12 @@ LIMIT_DEFAULT: Final = 100
 PAGE_KEYS: Final = 10_000
 PAGE_BYTES: Final = 256 << 10
 """A page ends once its matches have this size. One more match, at most 130 kB, still fits into a frame."""
-PAGE_STEPS: Final = 25_000_000
+PAGE_STEPS: Final = 15_000_000
 """A page ends once its matches' policies have cost this much, long before the request's deadline."""
 JOB_STEPS: Final = PAGE_STEPS
 """The work after which a job gives up the thread."""
 JOB_KEYS: Final = 24
-JOB_CHARACTERS: Final = 96 << 10
-"""A job starts once this many keys, or key policies of this size, are loaded."""
+"""A job starts once this many keys are loaded, or enough for `JOB_STEPS`."""
 SLICE_KEYS: Final = 200
 SLICE_BYTES: Final = 128 << 10
 SLICE_CANDIDATES: Final = 6
@@ -78,7 +78,8 @@ class _LoadedKey(NamedTuple):
     """None if the request neither returns nor filters by it."""
     context: Context | None
     """None if the caller may read everything without a decision."""
-    describing_grant: str = ""
+    describing_grant: str
+    likely_steps: int
 
 
 _Tested = tuple[FoundKey | None, int]
@@ -149,7 +150,7 @@ def _has_more(call: Invocation, progress: _Progress) -> bool:
 def _needs_keys(call: Invocation, request: SearchKeysRequest, progress: _Progress) -> bool:
     """Whether the next job has space for more keys, and the page may have some."""
     wanted = min(JOB_KEYS, (request.limit or LIMIT_DEFAULT) - len(progress.found))
-    if len(progress.loaded) >= wanted or sum(len(key.record.policy or "") for key in progress.loaded) >= JOB_CHARACTERS:
+    if len(progress.loaded) >= wanted or sum(key.likely_steps for key in progress.loaded) >= JOB_STEPS:
         return False
     return bool(progress.candidates) or (progress.searched < PAGE_KEYS and _has_more(call, progress))
 
@@ -176,7 +177,8 @@ def _scan(call: Invocation, progress: _Progress) -> None:
 
 def _load_slice(call: Invocation, request: SearchKeysRequest, progress: _Progress) -> None:
     node, region = call.node, call.node.region_record
-    principal = node.authoriser.subject(call.caller).principal
+    subject = node.authoriser.subject(call.caller)
+    principal, deciding = subject.principal, 2 * _steps_of(subject)
     contexts = ContextLoader(node.authoriser.sender(call.caller))
     for _ in range(min(SLICE_CANDIDATES, len(progress.candidates))):
         position, key_id = progress.candidates.pop()
@@ -192,7 +194,8 @@ def _load_slice(call: Invocation, request: SearchKeysRequest, progress: _Progres
             context = contexts.load([record.account], of_key=values_of_key(record))
             grant = allowing_grant(partial(grantee_in, node.view), record.key_id, principal, use("kms:DescribeKey"))
         arn = key_arn(region, record.account, record.key_id)
-        progress.loaded.append(_LoadedKey(position, record, arn, summary, context, grant))
+        steps = deciding + likely_read_steps(record.policy or "")
+        progress.loaded.append(_LoadedKey(position, record, arn, summary, context, grant, steps))
 
 
 def _test(call: Invocation, request: SearchKeysRequest, progress: _Progress, *, lists_aliases: bool) -> list[_Tested]:
@@ -218,8 +221,7 @@ class _Decisions:
 
     def __init__(self, subject: Subject, partition: str) -> None:
         self._subject, self._partition = subject, partition
-        limiting = (policy for limit in subject.limits for policy in limit.policies)
-        self._subject_steps = sum(policy.steps for policy in (*subject.policies, *limiting))
+        self._subject_steps = _steps_of(subject)
         self._charged = ""
         self.steps = 0
 
@@ -235,6 +237,11 @@ class _Decisions:
             self._subject, action, key.record, arn=key.arn, policy=policy, context=key.context, grant=lambda: grant
         )
         return decision.allowed
+
+
+def _steps_of(subject: Subject) -> int:
+    limiting = (policy for limit in subject.limits for policy in limit.policies)
+    return sum(policy.steps for policy in (*subject.policies, *limiting))
 
 
 def _add(request: SearchKeysRequest, progress: _Progress, tested: list[_Tested]) -> bool:

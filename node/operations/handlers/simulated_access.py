@@ -6,12 +6,13 @@ shown only to callers who may get that policy, and a grant only to those who may
 revealed about another account's policies.
 """
 
+from collections.abc import Callable
 from functools import partial
 from typing import Final
 
 from keycluster.cluster.authorisation.assuming import TAG_SESSION
 from keycluster.cluster.authorisation.denials import denial, unseen
-from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
+from keycluster.cluster.authorisation.request_context import NO_VALUES, ContextLoader, Values, values_of_key
 from keycluster.cluster.authorisation.simulated_conditions import Conditions
 from keycluster.cluster.authorisation.simulated_request import (
     SimulatedAction,
@@ -43,21 +44,49 @@ from keycluster.cluster.wire.errors import (
 )
 from keycluster.node.identity.web_identity import verify_for_account
 from keycluster.node.operations.framework.invocation import Invocation
-from keycluster.node.operations.framework.slow import Cost, authorised_once, in_thread
+from keycluster.node.operations.framework.slow import authorised_once, load_then_analyse
 
 HIDDEN: Final = "the key doesn't exist, or its account doesn't allow it"
 
+_MayOnKey = Callable[[str], bool]
+"""Whether the caller itself may perform an action on the simulated key."""
+_Analysed = tuple[SimulationResult, SimulatedCaller, tuple[Decision, ...], _MayOnKey]
+
 
 def simulate_access(call: Invocation, request: access.SimulateAccessRequest) -> access.SimulateAccessResponse:
+    call.node.authoriser.precompile(call.caller)
     who, simulation = authorised_once(call, None, partial(_load, call, request))
     if isinstance(simulation, SimulationResult):
-        return _hidden(simulation) if simulation.is_hidden else _explained(call, simulation, who, ())
+        if simulation.is_hidden:
+            return _hidden(simulation)
+        return _explained(call, simulation, who, (), partial(_may, call, simulation.key))
+    return _explained(call, *load_then_analyse(call, partial(_job, call, who, simulation)))
 
-    def analyse() -> tuple[SimulationResult, SimulatedCaller, tuple[Decision, ...]]:
+
+def _job(call: Invocation, who: SimulatedCaller, simulation: Callable[[], SimulationResult]) -> Callable[[], _Analysed]:
+    """Returns a job that simulates a request in the caller's account, and decides which details the caller may see."""
+    subject = call.node.authoriser.subject(call.caller)
+    of_caller = ContextLoader(call.node.authoriser.sender(call.caller)).load([call.caller.account])
+
+    def may(found: SimulationResult, action: str) -> bool:
+        if found.record is None:
+            return False
+        values = values_of_key(found.record)
+        question = subject.request(
+            action,
+            found.key,
+            found.record.account,
+            lambda name, part: values.get((name, part)) or of_caller(name, part),
+        )
+        return subject.decide(question, found.policies[0]).allowed
+
+    def analyse() -> _Analysed:
         found = simulation()
-        return found, who, found.near_misses()
+        needed = ["kms:GetKeyPolicy", "kms:ListGrants"] if found.verdict.grant else ["kms:GetKeyPolicy"]
+        allowed = {action for action in needed if may(found, action)}
+        return found, who, found.near_misses(), lambda action: action in allowed
 
-    return _explained(call, *in_thread(call, "simulation", Cost.ANALYSIS, analyse))
+    return analyse
 
 
 def _load(call: Invocation, request: access.SimulateAccessRequest) -> tuple[SimulatedCaller, Simulation]:
@@ -171,10 +200,10 @@ def _hidden(found: SimulationResult) -> access.SimulateAccessResponse:
 
 
 def _explained(
-    call: Invocation, found: SimulationResult, who: SimulatedCaller, near_misses: tuple[Decision, ...]
+    call: Invocation, found: SimulationResult, who: SimulatedCaller, near_misses: tuple[Decision, ...], may: _MayOnKey
 ) -> access.SimulateAccessResponse:
     question, verdict = found.question, found.verdict
-    reads_policy = _may_read(call, found)
+    reads_policy = _may_read_role(call, found) if found.role else may("kms:GetKeyPolicy")
     groups = _groups_by_policy(call, who)
     near = (_statement(miss, groups, reads_policy=reads_policy) for miss in near_misses)
     return access.SimulateAccessResponse(
@@ -185,7 +214,7 @@ def _explained(
         reason=verdict.reason.value,
         message=None if verdict.allowed else denial(question, verdict).message,
         statement=_statement(verdict, groups, reads_policy=reads_policy),
-        grant_id=verdict.grant if verdict.grant and _may(call, found.key, "kms:ListGrants") else None,
+        grant_id=verdict.grant if verdict.grant and may("kms:ListGrants") else None,
         missing=_missing(found),
         near_misses=tuple(statement for statement in near if statement is not None),
         denied_action=TAG_SESSION if question.action == TAG_SESSION and not verdict.allowed else None,
@@ -214,10 +243,7 @@ def _missing(found: SimulationResult) -> str | None:
     return PolicyKind.TRUST.value if found.role else PolicyKind.KEY.value
 
 
-def _may_read(call: Invocation, found: SimulationResult) -> bool:
-    """Whether the caller itself may read the policy of the key or role."""
-    if not found.role:
-        return _may(call, found.key, "kms:GetKeyPolicy")
+def _may_read_role(call: Invocation, found: SimulationResult) -> bool:
     try:
         call.node.authoriser.check_on(
             call.caller, "iam:GetRole", found.role, None, of_resource=_values_of(call, found.role)

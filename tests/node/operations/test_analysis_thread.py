@@ -27,7 +27,7 @@ REQUESTS = {
     "report": (1, lambda key: access.GetKeyAccessRequest(key_id=key)),
     "preview": (1, lambda key: access.PreviewKeyPolicyRequest(key_id=key, policy=policy(*STATEMENTS[1:]))),
     "calls": (1, lambda key: access.PreviewKeyPolicyRequest(key_id=key, policy=policy(*STATEMENTS), calls=(CALL,))),
-    "key": (2, lambda key: simulation("kms:DisableKey", key)),
+    "key": (1, lambda key: simulation("kms:DisableKey", key)),
     "role": (2, lambda _: simulation("sts:AssumeRole", "role/app")),
     "search": (2, lambda _: access.SearchKeysRequest()),
 }

@@ -8,7 +8,9 @@ from keycluster.cluster.authorisation import stored_policies
 from keycluster.cluster.authorisation.analysis import pages
 from keycluster.cluster.authorisation.analysis.bounds import PrincipalAnalysis
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
+from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.wire.access import GetKeyAccessRequest
+from keycluster.cluster.wire.operations import EncryptRequest, ReEncryptRequest
 from tests.support.context_on_memory import OTHER_ACCOUNT
 from tests.support.expensive_requests import document, largest
 from tests.support.node.audit.audited_node import OWNER, audited_node
@@ -64,3 +66,17 @@ def test_a_report_analyses_each_principal_once_however_many_need_the_thread(monk
         page = region.ask(GetKeyAccessRequest(key_id=key, action_names=("kms:Encrypt",), marker=marker))
         listed, marker = listed + [one.principal for one in page.principals], page.next_marker
     assert analysed == listed == [ROOT, *users]
+
+
+def test_re_encrypt_decides_once_for_each_cold_key(monkeypatch):
+    def noting(subject, question, *others):
+        decided.append(question.action)
+        return decide(subject, question, *others)
+
+    region, decided, decide = PolicyRegion(), [], Subject.decide
+    source, destination = (region.key(policy=document(largest("conditions"), "*", label)) for label in "ab")
+    blob = region.ask(EncryptRequest(key_id=source, plaintext=b"x")).ciphertext_blob
+    stored_policies.CACHE.clear()
+    monkeypatch.setattr(Subject, "decide", noting)
+    region.ask(ReEncryptRequest(ciphertext_blob=blob, destination_key_id=destination))
+    assert decided == ["kms:ReEncryptFrom", "kms:ReEncryptTo"]
