@@ -1,8 +1,8 @@
 """The handler of `SearchKeys`, which scans the account's keys in the order of their ids.
 
 It reveals only what ListKeys, ListAliases, DescribeKey and ListResourceTags would. A filter never matches on data that
-the caller may not read, and keys that don't match never end a page early. It ends after `limit` matches, `PAGE_BYTES`
-or `PAGE_STEPS` of them, or `PAGE_KEYS` keys.
+the caller may not read, and a hidden match doesn't affect where a page ends: after `limit` matches, `PAGE_BYTES` or
+`PAGE_STEPS` of them, `PAGE_KEYS` keys, or `PAGE_EXCESS_BYTES`. The last reveals the rough total size of large keys.
 
 There is no index. A test on a row's stored bytes rules out most keys before they are authenticated and decoded. The
 scan runs in short slices, and bypasses the caches of rows and decisions, so that it doesn't slow down the data plane.
@@ -39,6 +39,9 @@ LIMIT_DEFAULT: Final = 100
 PAGE_KEYS: Final = 10_000
 PAGE_BYTES: Final = 256 << 10
 """A page ends once its matches have this size. One more match, at most 130 kB, still fits into a frame."""
+ORDINARY_ROW_BYTES: Final = 4 << 10
+PAGE_EXCESS_BYTES: Final = 512 << 10
+"""A page ends once the rows that it has read exceed the ordinary size by this much together, whatever the filters."""
 PAGE_STEPS: Final = 15_000_000
 """A page ends once its matches' policies have cost this much, long before the request's deadline."""
 JOB_STEPS: Final = PAGE_STEPS
@@ -92,6 +95,7 @@ class _Progress:
     """The id of the last key that was searched."""
     prefilter: Callable[[list[_Row]], list[_Row]]
     searched: int = 0
+    excess_bytes: int = 0
     found: list[FoundKey] = field(default_factory=list)
     found_bytes: int = 0
     found_steps: int = 0
@@ -152,7 +156,8 @@ def _needs_keys(call: Invocation, request: SearchKeysRequest, progress: _Progres
     wanted = min(JOB_KEYS, (request.limit or LIMIT_DEFAULT) - len(progress.found))
     if len(progress.loaded) >= wanted or sum(key.likely_steps for key in progress.loaded) >= JOB_STEPS:
         return False
-    return bool(progress.candidates) or (progress.searched < PAGE_KEYS and _has_more(call, progress))
+    may_scan = progress.searched < PAGE_KEYS and progress.excess_bytes < PAGE_EXCESS_BYTES
+    return bool(progress.candidates) or (may_scan and _has_more(call, progress))
 
 
 def _scan(call: Invocation, progress: _Progress) -> None:
@@ -173,6 +178,7 @@ def _scan(call: Invocation, progress: _Progress) -> None:
         progress.candidates.reverse()
     progress.after = rows[-1][0].decode()
     progress.searched += len(rows)
+    progress.excess_bytes += sum(len(row) - ORDINARY_ROW_BYTES for _, row in rows if len(row) > ORDINARY_ROW_BYTES)
 
 
 def _load_slice(call: Invocation, request: SearchKeysRequest, progress: _Progress) -> None:

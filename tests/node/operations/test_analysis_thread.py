@@ -128,3 +128,15 @@ def test_only_a_large_new_key_policy_is_read_in_the_thread(monkeypatch):
     for statements, count in (([], 0), (largest("IPv6 ranges"), 1)):
         region.key(policy=document(statements, "*"))
         assert len(jobs) == count
+
+
+def test_large_keys_end_a_page_at_the_same_place_whether_or_not_a_hidden_tag_matches():
+    region = PolicyRegion()
+    ann, text = region.user("ann", allow("kms:ListKeys")), policy(allow("kms:*", ROOT)).ljust(32_000)
+    for _ in range(30):
+        region.key(policy=text, tags=(Tag(tag_key="secret", tag_value=""),))
+    right, wrong = (
+        [page.searched for page in all_pages(region, ann, access.SearchKeysRequest, tag_key=guess)]
+        for guess in ("secret", "wrong")
+    )
+    assert (right, sum(right), len(right)) == (wrong, 30, 2)
