@@ -54,8 +54,11 @@ class Revocation(StrEnum):
 
 ROTATED_TO: Final = "rotated-to"
 """Marks material that its key may have been rotated to after the backup. Deleting it made the whole key unusable."""
-KEEP_MANAGEABLE: Final = "keep-manageable"
-"""The name in a NarrowKeyPolicy without a policy. It only gives the key an administrator if its own was deleted."""
+CHECK_ADMINISTRATOR: Final = "check-administrator"
+"""With this name, NarrowKeyPolicy changes nothing, but fails if the key may have lost its last administrator."""
+ROOT_MANAGES: Final = "root-manages"
+"""With this name, NarrowKeyPolicy instead lets the account's root replace the key policy."""
+ADMINISTRATOR_STEPS: Final = (CHECK_ADMINISTRATOR, ROOT_MANAGES)
 WITH_ID: Final = " id:"
 """May follow a principal's ARN in a replayed policy, with the unique id that the ARN stood for. No ARN has a space."""
 BY_ID: Final = "id:"

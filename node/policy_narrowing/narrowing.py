@@ -7,6 +7,7 @@ from becoming unmanageable.
 
 import json
 from collections.abc import Iterable, Iterator, Mapping, Sequence
+from contextlib import contextmanager
 from dataclasses import dataclass, replace
 from typing import Final, NamedTuple
 
@@ -26,7 +27,12 @@ from keycluster.cluster.policies.budget import SERVING, Meter, OverBudget
 from keycluster.cluster.policies.document import CURRENT
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema.identities import UNIQUE_ID_PATTERN
-from keycluster.cluster.wire.errors import KmsError, LimitExceededException, MalformedPolicyDocumentException
+from keycluster.cluster.wire.errors import (
+    KmsError,
+    LimitExceededException,
+    MalformedPolicyDocumentException,
+    ValidationException,
+)
 from keycluster.node.policy_narrowing.statements import EVERYBODY, USER_ID, Statement
 
 STATEMENTS_MAX: Final = 1_000
@@ -75,26 +81,43 @@ class Narrowing:
 
         Raises LimitExceededException or MalformedPolicyDocumentException if the result can't be written as a policy.
         """
-        try:
-            return self._narrow(Meter(STEPS_MAX))
-        except OverBudget:
-            raise LimitExceededException("The two policies can't be combined: they have too many patterns") from None
+        with _metered() as meter:
+            old, new = self._statements(meter)
+            if old == new:
+                return None
+            allows = _common_allows(_with_effect(old, "Allow"), _with_effect(new, "Allow"), meter)
+            statements, added = old, _new_denies(new, old, meter)
+            if added or allows != _with_effect(old, "Allow"):
+                statements = [*_distinct(allows, meter), *_with_effect(old, "Deny"), *added]
+            if self.kind is PolicyKind.KEY:
+                statements = self._manageable(statements, new, meter)
+            is_same = all(one in old for one in statements) and all(one in statements for one in old)
+            return None if is_same else self._write(statements, meter)
 
-    def _narrow(self, meter: Meter) -> str | None:
-        old, new = (list(self._current(policy, meter)) for policy in (self.restored, self.later))
-        allows = _common_allows(_with_effect(old, "Allow"), _with_effect(new, "Allow"), meter)
-        added = _new_denies(new, old, meter)
-        if added or allows != _with_effect(old, "Allow"):
-            statements = [*_distinct(allows, meter), *_with_effect(old, "Deny"), *added]
-        elif self.kind is PolicyKind.KEY and self._has_lost_administrator(self.restored, meter):
-            statements = old
-        else:
-            return None
-        if self.kind is PolicyKind.KEY:
-            statements = self._manageable(statements, new, meter)
-        if all(one in old for one in statements) and all(one in statements for one in old):
-            return None
-        return self._write(statements, meter)
+    def check_administrator(self) -> None:
+        """Raises ValidationException if `restored` may leave the key unmanageable, because an administrator is lost.
+
+        Whether somebody else can meet the policy's conditions, or should stand in, is for an operator to decide.
+        """
+        with _metered() as meter:
+            is_lost = any(self._has_lost_administrator(policy, meter) for policy in (self.restored, self.later))
+            if is_lost and not self._is_manageable(*self._statements(meter), meter):
+                raise ValidationException(
+                    "An administrator of the key doesn't exist here, and perhaps nobody can replace its policy. Add "
+                    f"--root-manages {self.key_arn.rpartition('/')[2]} to let its account's root do that"
+                )
+
+    def with_root_as_administrator(self) -> str | None:
+        """Returns `restored` with an unconditional kms:PutKeyPolicy for the account's root, or None if it has that."""
+        only_root = {"Principal": {"AWS": self._account}, "Condition": {"StringEquals": {USER_ID: self._account}}}
+        written = {"Sid": "RootAfterRestore", "Effect": "Allow", "Action": PUT_KEY_POLICY, **only_root}
+        with _metered() as meter:
+            old, rescue = list(self._current(self.restored, meter)), Statement.read(written, self.partition, meter)
+            statements = [one.except_for(self._account) if _blocks(one) else one for one in old if one != rescue]
+            return None if [*statements, rescue] == old else self._write([*statements, rescue], meter)
+
+    def _statements(self, meter: Meter) -> tuple[list[Statement], list[Statement]]:
+        return list(self._current(self.restored, meter)), list(self._current(self.later, meter))
 
     def _current(self, policy: BoundPolicy, meter: Meter) -> Iterator[Statement]:
         """Yields the statements with their principals' current ARNs, and without those that don't exist."""
@@ -116,33 +139,39 @@ class Narrowing:
         return dict((*self.restored.identities.values(), *self.later.identities.values()))
 
     def _manageable(self, statements: list[Statement], later: Sequence[Statement], meter: Meter) -> list[Statement]:
-        """Ensures that some principal can replace the key policy, since not even an operator could otherwise.
+        """Lets the later policy's administrators replace the key policy, unless somebody is certain to be able to.
 
-        If the two policies have no administrator in common, those of the later one get kms:PutKeyPolicy, but only in
-        combination with an identity policy that their account must give them.
+        They get kms:PutKeyPolicy only in combination with an identity policy that their account must give them.
         """
-        common = [one for one in later if one.effect == "Deny" and _binds_all_alike(one)]
-
-        def is_manageable(candidate: list[Statement]) -> bool:
-            # The later policy's administrators had to get past these too, so they are no reason for a rescue.
-            return self._has_administrator([one for one in candidate if one not in common], meter)
-
-        if is_manageable(statements):
-            return statements
         written = {"Sid": "AfterRestore", "Effect": "Allow", "Principal": {"AWS": self._account}}
         account = Statement.read(written | {"Action": PUT_KEY_POLICY}, self.partition, meter)
         rescues = [rescue for allow in _with_effect(later, "Allow") for rescue in account.intersect(allow, meter)]
-        allows = _distinct([*_with_effect(statements, "Allow"), *rescues], meter)
-        denies = _with_effect(statements, "Deny")
-        is_lost = self._has_lost_administrator(self.later, meter)
-        if is_manageable(allows + denies) or not (rescues or is_lost):
+        if not rescues or self._is_manageable(statements, later, meter):
+            return statements
+        allows, denies = _with_effect(statements, "Allow"), _with_effect(statements, "Deny")
+        allows += [one for one in rescues if not any(one.is_within(other, meter) for other in allows)]
+        if self._is_manageable(allows + denies, later, meter):
             return allows + denies
         eased = (one.without_action(PUT_KEY_POLICY) if _blocks(one) and one not in later else one for one in denies)
         denies = [one for one in eased if one.actions]
-        denies += _new_denies(later, denies, meter)
-        if is_lost and not is_manageable(allows + denies):
-            return _distinct([*allows, *self._root_allows(meter)], meter) + self._exempting_root(denies, meter)
-        return allows + denies
+        return allows + denies + _new_denies(later, denies, meter)
+
+    def _is_manageable(self, statements: Sequence[Statement], later: Sequence[Statement], meter: Meter) -> bool:
+        """Whether somebody can replace the key policy, assuming the worst of each condition on the request.
+
+        The exception is a condition that all administrators of the later policy had to meet too.
+        """
+        written = _with_effect(self._read(self.later.text, meter), "Allow")  # Also those of lost administrators.
+        of_all = [one.request_conditions for one in written if PUT_KEY_POLICY in one.actions]
+
+        def counts(statement: Statement) -> bool:
+            if statement.effect == "Deny":
+                return not (statement in later and _binds_all_alike(statement))
+            unknown = statement.conditions.items() - statement.principal_conditions.items()
+            return all(unknown <= met.items() for met in of_all or [{}])
+
+        worst = (one for one in statements if PUT_KEY_POLICY in one.actions and counts(one))
+        return self._has_administrator([replace(one, conditions=one.principal_conditions) for one in worst], meter)
 
     def _has_lost_administrator(self, policy: BoundPolicy, meter: Meter) -> bool:
         """Whether the policy may leave kms:PutKeyPolicy to a user or role that doesn't exist."""
@@ -150,30 +179,12 @@ class Narrowing:
             values = (value for values in statement.conditions.values() for value in values)
             named = {unique_id for value in values for unique_id in unique_ids_in(value)}
             if statement.effect == "Allow" or statement.excludes_principals:
-                named.update(arn for arn in self._own_principals(statement) if named_identity(arn))
+                named.update(
+                    arn for _, arn in statement.principals if f":{self._account}:" in arn and named_identity(arn)
+                )
             if PUT_KEY_POLICY in statement.actions and named.difference(policy.identities):
                 return True
         return False
-
-    def _own_principals(self, statement: Statement) -> list[str]:
-        return [name for _, name in statement.principals if name == "*" or name.split(":")[4:5] == [self._account]]
-
-    def _root_allows(self, meter: Meter) -> Iterator[Statement]:
-        """Lets the account's root stand in for the later administrators, as whom it could have acted anyway."""
-        written = {"Sid": "RootAfterRestore", "Effect": "Allow", "Principal": {"AWS": self._account}}
-        rescue = Statement.read(written | {"Action": PUT_KEY_POLICY}, self.partition, meter)
-        only_root = {("StringEquals", USER_ID): frozenset({self._account})}
-        for allow in _with_effect(self._read(self.later.text, meter), "Allow"):
-            if PUT_KEY_POLICY in allow.actions and self._own_principals(allow):
-                yield replace(rescue, conditions=allow.request_conditions | only_root)
-
-    def _exempting_root(self, denies: Sequence[Statement], meter: Meter) -> list[Statement]:
-        """Lets the root's kms:PutKeyPolicy past the Deny statements that may have exempted an administrator."""
-        parts: list[Statement] = []
-        for deny in denies:
-            is_split = _blocks(deny) and _tells_principals_apart(deny)
-            parts += (deny.except_for(self._account), deny.without_action(PUT_KEY_POLICY)) if is_split else (deny,)
-        return _distinct([one for one in parts if one.actions], meter)
 
     def _has_administrator(self, statements: Sequence[Statement], meter: Meter) -> bool:
         """Whether the key's account is certain to be able to replace this policy.
@@ -243,20 +254,25 @@ class Narrowing:
         return text
 
 
+@contextmanager
+def _metered() -> Iterator[Meter]:
+    try:
+        yield Meter(STEPS_MAX)
+    except OverBudget:
+        raise LimitExceededException("The two policies can't be combined: they have too many patterns") from None
+
+
 def unique_ids_in(text: str) -> set[str]:
     return {found[0] for found in UNIQUE_ID_PATTERN.finditer(text)}
 
 
-def _blocks(deny: Statement) -> bool:
-    return PUT_KEY_POLICY in deny.actions
+def _blocks(statement: Statement) -> bool:
+    return statement.effect == "Deny" and PUT_KEY_POLICY in statement.actions
 
 
 def _binds_all_alike(statement: Statement) -> bool:
-    return EVERYBODY in statement.principals and not _tells_principals_apart(statement)
-
-
-def _tells_principals_apart(statement: Statement) -> bool:
-    return statement.excludes_principals or statement.request_conditions != statement.conditions
+    is_for_all = EVERYBODY in statement.principals and not statement.excludes_principals
+    return is_for_all and statement.request_conditions == statement.conditions
 
 
 def _with_effect(statements: Iterable[Statement], effect: str) -> list[Statement]:

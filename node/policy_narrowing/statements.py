@@ -141,9 +141,21 @@ class Statement:
         return replace(self, actions=left, action_element={"Action": _one_or_list(left)})
 
     @property
+    def principal_conditions(self) -> Conditions:
+        """The conditions that depend on the principal alone."""
+        return self._conditions_without_variables(of_principal=True)
+
+    @property
     def request_conditions(self) -> Conditions:
         """The conditions that any principal of an account could meet alike, such as one on the source address."""
-        return {at: values for at, values in self.conditions.items() if not at[1].lower().startswith(_PRINCIPAL_KEYS)}
+        return self._conditions_without_variables(of_principal=False)
+
+    def _conditions_without_variables(self, *, of_principal: bool) -> Conditions:
+        return {
+            (operator, key): values
+            for (operator, key), values in self.conditions.items()
+            if key.lower().startswith(_PRINCIPAL_KEYS) is of_principal and not any("${" in value for value in values)
+        }
 
 
 def _user_id_pattern(arn: str, unique_id: str) -> str:

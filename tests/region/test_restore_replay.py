@@ -227,14 +227,17 @@ class NameHistory:
         return {user.user_id: (user.user_name, tags[user.user_id], f'"{user.arn}"' in text) for user in left}
 
 
-def test_one_replay_follows_any_history_of_names(machines: Machines) -> None:
+def test_one_replay_follows_any_history_of_names_and_reports_an_orphaned_key(machines: Machines) -> None:
     configure(machines, "a")
     machines.run("init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
     machines.start("a")
     machines.until_serves("a", "voter")
     with SyncKeyClient.from_endpoints(machines.endpoints) as client:
         histories = [NameHistory(client, seed) for seed in range(20)]
+        orphan = client.create_key().key_metadata.key_id
         machines.run("backup", "region.backup")
+        handover = policy(allow("kms:*", client.iam.create_user(user_name="lost").user.arn))
+        client.put_key_policy(key_id=orphan, policy=handover, bypass_policy_lockout_safety_check=True)
         for history in histories * 10:
             history.step()
         at_loss = [history.state(client) for history in histories]
@@ -242,6 +245,9 @@ def test_one_replay_follows_any_history_of_names(machines: Machines) -> None:
     until_signed(machines, "a")
     machines.kill("a")
     restore(machines, "region.backup", "b")
-    machines.run(*CONFIRM, "--replay", "--yes")
+    assert "--root-manages" in machines.run(*CONFIRM, "--replay", "--yes", status=1)
     with SyncKeyClient.from_endpoints(machines.endpoints) as client:
         assert [history.state(client) for history in histories] == at_loss
+        machines.run(*CONFIRM, "--replay", "--yes", "--root-manages", orphan)
+        assert [history.state(client) for history in histories] == at_loss
+        client.put_key_policy(key_id=orphan, policy=histories[0].allowing())

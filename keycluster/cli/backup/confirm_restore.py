@@ -58,6 +58,15 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser.add_argument(
         "--accept-unsigned", action="store_true", help="treat unsigned records as signed; review them first"
     )
+    parser.add_argument(
+        "--root-manages",
+        action="extend",
+        nargs="+",
+        type=word,
+        default=[],
+        metavar="KEY",
+        help="let the account's root replace the policies of these keys, whose administrators are lost",
+    )
     older = parser.add_argument_group("backups from release 0.2.0")
     older.add_argument("--since", type=moment_of, metavar="TIME", help="the backup's time, as `restore` printed it")
     older.add_argument(
@@ -68,7 +77,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _run(options: argparse.Namespace, output: Output) -> int:
     if options.trail is not None:
         return _review_and_replay(options, output)
-    for name in ("replay", "ignore", "accept_unsigned", "since", "public_key"):
+    for name in ("replay", "ignore", "accept_unsigned", "root_manages", "since", "public_key"):
         if getattr(options, name):
             raise CommandFailed(f"--{name.replace('_', '-')} needs --trail", status=MISTAKEN)
     _confirm(options)
@@ -157,10 +166,14 @@ def _review(options: argparse.Namespace) -> "Review":
                 restore_time=restore_time,
                 ignored=set(options.ignore),
                 accepts_unsigned=options.accept_unsigned,
+                root_manages=set(options.root_manages),
             )
     unknown = set(options.ignore) - {write.record.event.event_id for write in writes}
     if unknown:
         raise CommandFailed(f"--ignore: no write since the backup has the event id {min(unknown)}", status=MISTAKEN)
+    unknown = set(options.root_manages) - {task.step.target for write in writes for task in write.tasks}
+    if unknown:
+        raise CommandFailed(f"--root-manages: the replay changes no key with the id {min(unknown)}", status=MISTAKEN)
     damage = (str(finding) for finding in coverage.findings if finding.is_damage)
     problems = [*damage, *(f"{place}: {why}" for place, why in reading.unreadable.items())]
     if not any(write.first.time < restore_time for write in writes):

@@ -7,7 +7,7 @@ from datetime import datetime
 from typing import Any, Final
 
 from keycluster.cli.common.output import Output, printable
-from keycluster.cluster.schema.replay_commands import Revocation
+from keycluster.cluster.schema.replay_commands import CHECK_ADMINISTRATOR, Revocation
 from keycluster.node.audit_tools.checking.coverage import Gap
 from keycluster.node.audit_tools.replay.effects import Effect
 from keycluster.node.audit_tools.replay.plan import OPEN, Status, Task, Write
@@ -54,7 +54,9 @@ class Review:
     def advice(self) -> str:
         """The ways to get past the obstacles."""
         ways = ["add --accept-unsigned if the unsigned records are genuine"] if self.tasks(Status.UNSIGNED) else []
-        if any(write.status in OPEN and not write.is_ambiguous for write in self.writes):
+        if any(task.step.name == CHECK_ADMINISTRATOR for task in self.tasks(Status.FAILED)):
+            ways.append("add --root-manages KEY for a key that nobody can manage")
+        elif any(write.status in OPEN and not write.is_ambiguous for write in self.writes):
             ways.append("add --ignore EVENT for a write that shouldn't count")
         return ", or ".join([*ways, "repeat the missing revocations yourself, and then confirm without --trail"])
 

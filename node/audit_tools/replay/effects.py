@@ -10,7 +10,7 @@ from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
 from keycluster.cluster.schema.issuers import discovery_digest, provider_url
-from keycluster.cluster.schema.replay_commands import BY_ID, NOUNS, Revocation
+from keycluster.cluster.schema.replay_commands import ADMINISTRATOR_STEPS, BY_ID, NOUNS, Revocation
 from keycluster.cluster.schema.services import linked_role, name_in
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
@@ -417,6 +417,8 @@ def _replayed(record: WriteRecord) -> Iterable[Step]:
     except ValueError:
         raise Incomplete("kind") from None
     target, name, account = (_text(asked, field) if field in asked else "" for field in ("target", "name", "account"))
+    if kind is Revocation.NARROW_KEY_POLICY and name in ADMINISTRATOR_STEPS:  # These revoked nothing.
+        return []
     value, time = _text(asked, "value") if "value" in asked else None, asked.get("time")
     return [Step(kind, target, name, value, account, time if isinstance(time, int) else None)]
 

@@ -9,7 +9,13 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
 
-from keycluster.cluster.schema.replay_commands import BY_ID, KEEP_MANAGEABLE, Revocation
+from keycluster.cluster.schema.replay_commands import (
+    ADMINISTRATOR_STEPS,
+    BY_ID,
+    CHECK_ADMINISTRATOR,
+    ROOT_MANAGES,
+    Revocation,
+)
 from keycluster.node.audit_tools.reading.events import CALL
 from keycluster.node.audit_tools.replay.effects import RULES, Effect, Incomplete, Rule, Step
 from keycluster.node.audit_tools.replay.materials import follow_materials
@@ -94,7 +100,7 @@ class Task:
         if kind is Revocation.RENAME_USER:
             return 1
         if kind in _DEPENDENT:
-            return 5 if self.step.name == KEEP_MANAGEABLE else 4
+            return 5 if self.step.name in ADMINISTRATOR_STEPS else 4
         return 2 if self.step.value is None else 3
 
 
@@ -124,7 +130,7 @@ class Write:
 
     @property
     def status(self) -> Status:
-        if self.is_ignored:
+        if self.is_ignored and all(task.status is not Status.FAILED for task in self.tasks):
             return Status.IGNORED
         if (self.missing or self.effect is Effect.UNKNOWN) and not self.is_in_backup:
             return Status.INCOMPLETE
@@ -145,8 +151,11 @@ def plan_replay(
     restore_time: datetime,
     ignored: Collection[str] = (),
     accepts_unsigned: bool = False,
+    root_manages: Collection[str] = (),
 ) -> list[Write]:
     """Returns the writes in time order, with their tasks. `ignored` lists event ids to skip.
+
+    `root_manages` lists the ids of keys whose account's root is to become an administrator.
 
     Tasks that are `TO_REPLAY` or `UNSIGNED` must still be compared with the region's state.
     """
@@ -175,25 +184,27 @@ def plan_replay(
             write.is_ambiguous, write.missing = True, _AMBIGUOUS.format(name=steps.name)
             # It can't supersede the old region's writes, so another replay would overwrite the operator's repeat of it.
             write.is_ignored &= write.first.time < restore_time
-        elif not write.is_ignored:
-            for step in steps:
+        else:
+            write.steps = steps
+            for step in () if write.is_ignored else steps:
                 slots.setdefault(step.slot, []).append((write, step))
     for entries in slots.values():
         _plan_slot(entries, accepts_unsigned=accepts_unsigned)
     _link_tasks(recent)
-    if any(task.step.kind in DELETIONS for write in recent for task in write.tasks):
-        _keep_keys_manageable(recent, restore_time)
+    for write in recent:
+        for step in _key_policies_to_check(write, restore_time):
+            last = step._replace(name=ROOT_MANAGES if step.target in root_manages else CHECK_ADMINISTRATOR)
+            write.tasks.append(Task(last, write.record.event.event_id, Status.NOTHING_TO_REVOKE, is_dependent=True))
     return writes
 
 
-def _keep_keys_manageable(writes: Sequence[Write], restore_time: datetime) -> None:
-    """Adds a task for each key whose policy isn't the old region's last, because a deletion may orphan it."""
-    for write in writes:
-        event = write.record.event
-        is_own = write.first.time >= restore_time
-        if event.operation in ("CreateKey", "PutKeyPolicy") and event.key and (write.is_ignored or is_own):
-            step = Step(Revocation.NARROW_KEY_POLICY, event.key.rpartition("/")[2], KEEP_MANAGEABLE)
-            write.tasks.append(Task(step, event.event_id, Status.NOTHING_TO_REVOKE, is_dependent=True))
+def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
+    """Returns a step for each key of a write, even an ignored one, whose administrator the region may come to lack."""
+    event = write.record.event
+    if event.operation == "CreateKey" and event.key and write.first.time >= restore_time:
+        return [Step(Revocation.NARROW_KEY_POLICY, event.key.rpartition("/")[2])]
+    is_superseded = write.status is Status.SUPERSEDED
+    return [step for step in write.steps if step.kind is Revocation.NARROW_KEY_POLICY and not is_superseded]
 
 
 def _link_tasks(writes: Sequence[Write]) -> None:

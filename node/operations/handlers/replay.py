@@ -4,7 +4,7 @@ Narrowing a stored policy, so that it no longer allows the revoked access, is to
 does it.
 """
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from hashlib import sha256
 
 import trio
@@ -15,7 +15,13 @@ from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema.identities import BY_ID_SINCE, UNIQUE_ID_PATTERN, load_identity
 from keycluster.cluster.schema.records import RegionRecord, StateReader
-from keycluster.cluster.schema.replay_commands import KEEP_MANAGEABLE, WITH_ID, ReplayRevocation, Revocation
+from keycluster.cluster.schema.replay_commands import (
+    ADMINISTRATOR_STEPS,
+    ROOT_MANAGES,
+    WITH_ID,
+    ReplayRevocation,
+    Revocation,
+)
 from keycluster.cluster.state_machine.apply_replay import POLICY_KINDS, current_unique_id, stored_policy
 from keycluster.cluster.state_machine.iam_targets import holder_arn
 from keycluster.cluster.state_machine.policy_holders import holder_by_id
@@ -30,10 +36,10 @@ def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
         kind = Revocation(request.kind)
     except ValueError:
         raise ValidationException(f"Kind must be one of: {', '.join(Revocation)}") from None
-    only_rescues = kind is Revocation.NARROW_KEY_POLICY and request.name == KEEP_MANAGEABLE
+    needs_no_policy = kind is Revocation.NARROW_KEY_POLICY and request.name in ADMINISTRATOR_STEPS
     if (
         request.value is None
-        and not only_rescues
+        and not needs_no_policy
         and POLICY_KINDS.get(kind, PolicyKind.IDENTITY) is not PolicyKind.IDENTITY
     ):
         raise ValidationException(f"{kind} needs a policy as its Value")
@@ -61,7 +67,10 @@ async def with_narrowed_policy(body: ReplayRevocation, view: StateReader, region
     if body.value is not None or kind is not PolicyKind.KEY:
         later = _later(view, region, body.value or NO_POLICY)
     narrowing = Narrowing(kind, region.partition, restored, later, stored.resource)
-    narrowed = await trio.to_thread.run_sync(narrowing.narrow, abandon_on_cancel=True)
+    work: Callable[[], str | None] = narrowing.narrow
+    if kind is PolicyKind.KEY and body.name in ADMINISTRATOR_STEPS:
+        work = narrowing.with_root_as_administrator if body.name == ROOT_MANAGES else narrowing.check_administrator
+    narrowed = await trio.to_thread.run_sync(work, abandon_on_cancel=True)
     body = replace(body, replaces=sha256(stored.text.encode()).digest())
     if narrowed is None:
         return replace(body, narrowed=stored.text)

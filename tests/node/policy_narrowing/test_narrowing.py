@@ -17,7 +17,7 @@ from keycluster.cluster.policies import (
     user,
     web_identity,
 )
-from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
+from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException, ValidationException
 from keycluster.node.policy_narrowing.narrowing import NO_POLICY, BoundPolicy, Identity, Narrowing
 from tests.support.cluster.policies.context import decide, read_policy
 
@@ -90,13 +90,17 @@ def allowed(kind, text):
     return {request for request in requests if is_allowed(*request)}
 
 
-def narrow(kind, restored, later, *, deleted=(), lost=()):
+def narrowing(kind, restored, later, *, deleted=(), lost=()):
     """The principals `deleted` of the restored policy, and `lost` of the later one, don't exist."""
 
     def bound(text, missing):
         return BoundPolicy(text, {arn: Identity(arn, IDS[arn]) for arn in IDS.keys() - missing})
 
-    narrowed = Narrowing(kind, "aws", bound(restored, deleted), bound(later, lost), KEYS[0]).narrow()
+    return Narrowing(kind, "aws", bound(restored, deleted), bound(later, lost), KEYS[0])
+
+
+def narrow(kind, restored, later, **missing):
+    narrowed = narrowing(kind, restored, later, **missing).narrow()
     return restored if narrowed is None else narrowed
 
 
@@ -211,20 +215,33 @@ def test_a_key_whose_only_administrator_was_deleted_gets_the_later_one():
     assert {request[:2] for request in allowed(PolicyKind.KEY, narrowed)} == {("admin", "kms:PutKeyPolicy")}
 
 
+def denying(**conditions):
+    return allow("kms:*", "*", Effect="Deny", Condition=conditions)
+
+
 @pytest.mark.parametrize("former", [ACCOUNT, ALICE])
 @pytest.mark.parametrize(
-    "denials",
+    "others",
     [
         [],
-        [allow("kms:*", Effect="Deny", NotPrincipal={"AWS": ADMIN})],
-        [allow("kms:*", "*", Effect="Deny", Condition={"ArnNotEquals": {"aws:PrincipalArn": ADMIN}})],
+        [allow("kms:*", ACCOUNT), allow("kms:*", Effect="Deny", NotPrincipal={"AWS": ADMIN})],
+        [denying(ArnNotEquals={"aws:PrincipalArn": ADMIN})],
+        [allow("kms:*", ACCOUNT), denying(StringNotLike={"aws:userId": f"AROA{'A' * 17}:*"})],
+        [allow("kms:*", ACCOUNT), denying(StringNotEquals={"aws:ResourceTag/team": "${aws:username, 'x'}"})],
     ],
 )
-def test_only_the_root_stands_in_for_an_administrator_that_the_backup_lacks(former, denials):
-    later = policy(allow("kms:*", ADMIN), *denials)
+def test_only_an_operator_replaces_an_administrator_that_the_backup_lacks(former, others):
+    later = policy(allow("kms:*", ADMIN), *others)
     narrowed = narrow(PolicyKind.KEY, policy(allow("kms:*", former)), later, lost={ADMIN})
-    assert {request[:2] for request in allowed(PolicyKind.KEY, narrowed)} == {("root", "kms:PutKeyPolicy")}
-    assert narrow(PolicyKind.KEY, narrowed, later, lost={ADMIN}) == narrowed
+    assert allowed(PolicyKind.KEY, narrowed) == set()
+    locked = narrowing(PolicyKind.KEY, narrowed, later, lost={ADMIN})
+    with pytest.raises(ValidationException, match="--root-manages a1"):
+        locked.check_administrator()
+    rescued = locked.with_root_as_administrator()
+    found = {request[:2] for request in allowed(PolicyKind.KEY, rescued)}
+    assert ("root", "kms:PutKeyPolicy") in found
+    assert {caller for caller, _ in found} == {"root"}
+    assert narrowing(PolicyKind.KEY, rescued, later).with_root_as_administrator() is None
 
 
 FENCE = allow("kms:*", "*", Effect="Deny", Condition={"NotIpAddress": {"aws:SourceIp": "10.1.0.0/16"}})
@@ -237,19 +254,17 @@ def test_a_condition_that_binds_everybody_is_no_lockout():
     assert allowed(PolicyKind.KEY, narrowed) == allowed(PolicyKind.KEY, restored) & allowed(PolicyKind.KEY, later)
 
 
-def test_the_root_stands_in_under_the_same_conditions():
-    tagged = {"StringEquals": {"aws:ResourceTag/team": "red"}}
-    later = policy(allow("kms:*", ADMIN, Condition=tagged), FENCE)
-    narrowed = narrow(PolicyKind.KEY, policy(allow("kms:*", ALICE)), later, lost={ADMIN})
-    [context] = {request[3] for request in allowed(PolicyKind.KEY, narrowed)}
-    assert CONTEXTS[context] == {"aws:SourceIp": ("10.1.0.1",), "aws:ResourceTag": ("red",)}
+def test_a_removed_deny_that_may_always_apply_does_not_lock_the_key():
+    restored = policy(allow("kms:*", ACCOUNT), denying(IpAddress={"aws:SourceIp": "10.0.0.0/8"}))
+    narrowed = narrow(PolicyKind.KEY, restored, policy(allow("kms:*", ACCOUNT)))
+    assert {action for _, action, _, context, _ in allowed(PolicyKind.KEY, narrowed) if context} == {"kms:PutKeyPolicy"}
 
 
-def test_a_lost_administrator_may_be_named_by_a_condition():
-    others = {"StringNotLike": {"aws:userId": f"AROA{'A' * 17}:*"}}
-    later = policy(allow("kms:*", ACCOUNT), allow("kms:PutKeyPolicy", "*", Effect="Deny", Condition=others))
-    found, before = (allowed(PolicyKind.KEY, one) for one in (narrow(PolicyKind.KEY, later, later), later))
-    assert {request[:2] for request in found ^ before} == {("root", "kms:PutKeyPolicy")}
+def test_a_condition_of_all_administrators_is_no_lockout():
+    inside = {"IpAddress": {"aws:SourceIp": "10.1.0.0/16"}}
+    restored, later = (policy(allow("kms:*", who, Condition=inside)) for who in (ALICE, [ALICE, ADMIN]))
+    assert narrow(PolicyKind.KEY, restored, later) == restored
+    assert narrowing(PolicyKind.KEY, restored, later, lost={ADMIN}).check_administrator() is None
 
 
 def test_an_account_is_narrowed_to_a_session(monkeypatch):

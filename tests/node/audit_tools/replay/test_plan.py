@@ -213,5 +213,7 @@ def test_an_ignored_handover_does_not_let_a_deletion_orphan_the_key(plan):
     handover = write(1, "PutKeyPolicy", KEY | {"policy": "{}"}, resources=[{"ARN": arn("k")}])
     ignored, _ = plan(handover, write(2, "iam:DeleteUser", {"userName": "ann"}), ignored={handover["eventID"]})
     assert [(task.step[:3], task.is_dependent) for task in ignored.tasks] == [
-        (("NarrowKeyPolicy", "k", "keep-manageable"), True)
+        (("NarrowKeyPolicy", "k", "check-administrator"), True)
     ]
+    ignored.tasks[0].status = Status.FAILED
+    assert ignored.status is Status.FAILED
