@@ -71,7 +71,7 @@ lint: $(INSTALLED)
 	$(BIN)/lint-imports
 
 # Generates request and response types, client methods, docs/api.md and docs/configuration.md. Run it after a
-# change to cluster/schema/operations.py or to a node's settings, or a new version of botocore.
+# change to the declarations in cluster/schema/ or to a node's settings, or a new version of botocore.
 api: $(INSTALLED)
 	$(BIN)/python -m tools.describe_api
 	$(BIN)/python -m tools.generate

@@ -22,103 +22,64 @@ _GENERATE_DATA_KEY_PAIR = reading("GenerateDataKeyPair", wire.GenerateDataKeyPai
 _GENERATE_DATA_KEY_PAIR_WITHOUT_PLAINTEXT = reading(
     "GenerateDataKeyPairWithoutPlaintext", wire.GenerateDataKeyPairWithoutPlaintextResponse
 )
+_GENERATE_RANDOM = reading("GenerateRandom", wire.GenerateRandomResponse)
 _GET_PUBLIC_KEY = reading("GetPublicKey", wire.GetPublicKeyResponse)
 _SIGN = reading("Sign", wire.SignResponse)
 _VERIFY = reading("Verify", wire.VerifyResponse)
-_GENERATE_MAC = reading("GenerateMac", wire.GenerateMacResponse)
-_VERIFY_MAC = reading("VerifyMac", wire.VerifyMacResponse)
 _DERIVE_SHARED_SECRET = reading("DeriveSharedSecret", wire.DeriveSharedSecretResponse)
 _ENCAPSULATE = reading("Encapsulate", wire.EncapsulateResponse)
 _DECAPSULATE = reading("Decapsulate", wire.DecapsulateResponse)
-_GENERATE_RANDOM = reading("GenerateRandom", wire.GenerateRandomResponse)
+_GENERATE_MAC = reading("GenerateMac", wire.GenerateMacResponse)
+_VERIFY_MAC = reading("VerifyMac", wire.VerifyMacResponse)
+_CREATE_KEY = changing("CreateKey", wire.CreateKeyResponse)
 _DESCRIBE_KEY = reading("DescribeKey", wire.DescribeKeyResponse)
 _LIST_KEYS = reading("ListKeys", wire.ListKeysResponse)
-_LIST_ALIASES = reading("ListAliases", wire.ListAliasesResponse)
-_LIST_RESOURCE_TAGS = reading("ListResourceTags", wire.ListResourceTagsResponse)
-_GET_KEY_POLICY = reading("GetKeyPolicy", wire.GetKeyPolicyResponse)
-_LIST_KEY_POLICIES = reading("ListKeyPolicies", wire.ListKeyPoliciesResponse)
-_GET_KEY_ROTATION_STATUS = reading("GetKeyRotationStatus", wire.GetKeyRotationStatusResponse)
-_LIST_KEY_ROTATIONS = reading("ListKeyRotations", wire.ListKeyRotationsResponse)
-_GET_KEY_LAST_USAGE = reading("GetKeyLastUsage", wire.GetKeyLastUsageResponse)
-_CREATE_KEY = changing("CreateKey", wire.CreateKeyResponse)
 _ENABLE_KEY = changing("EnableKey", wire.EnableKeyResponse)
 _DISABLE_KEY = changing("DisableKey", wire.DisableKeyResponse)
 _SCHEDULE_KEY_DELETION = changing("ScheduleKeyDeletion", wire.ScheduleKeyDeletionResponse)
 _CANCEL_KEY_DELETION = changing("CancelKeyDeletion", wire.CancelKeyDeletionResponse)
 _UPDATE_KEY_DESCRIPTION = changing("UpdateKeyDescription", wire.UpdateKeyDescriptionResponse)
-_PUT_KEY_POLICY = changing("PutKeyPolicy", wire.PutKeyPolicyResponse)
-_TAG_RESOURCE = changing("TagResource", wire.TagResourceResponse)
-_UNTAG_RESOURCE = changing("UntagResource", wire.UntagResourceResponse)
 _CREATE_ALIAS = changing("CreateAlias", wire.CreateAliasResponse)
 _UPDATE_ALIAS = changing("UpdateAlias", wire.UpdateAliasResponse)
 _DELETE_ALIAS = changing("DeleteAlias", wire.DeleteAliasResponse)
-_ENABLE_KEY_ROTATION = changing("EnableKeyRotation", wire.EnableKeyRotationResponse)
-_DISABLE_KEY_ROTATION = changing("DisableKeyRotation", wire.DisableKeyRotationResponse)
-_ROTATE_KEY_ON_DEMAND = changing("RotateKeyOnDemand", wire.RotateKeyOnDemandResponse)
-_GET_PARAMETERS_FOR_IMPORT = changing("GetParametersForImport", wire.GetParametersForImportResponse)
-_IMPORT_KEY_MATERIAL = changing("ImportKeyMaterial", wire.ImportKeyMaterialResponse)
-_DELETE_IMPORTED_KEY_MATERIAL = changing("DeleteImportedKeyMaterial", wire.DeleteImportedKeyMaterialResponse)
-_REPLICATE_KEY = changing("ReplicateKey", wire.ReplicateKeyResponse)
-_UPDATE_PRIMARY_REGION = changing("UpdatePrimaryRegion", wire.UpdatePrimaryRegionResponse)
+_LIST_ALIASES = reading("ListAliases", wire.ListAliasesResponse)
+_TAG_RESOURCE = changing("TagResource", wire.TagResourceResponse)
+_UNTAG_RESOURCE = changing("UntagResource", wire.UntagResourceResponse)
+_LIST_RESOURCE_TAGS = reading("ListResourceTags", wire.ListResourceTagsResponse)
+_PUT_KEY_POLICY = changing("PutKeyPolicy", wire.PutKeyPolicyResponse)
+_GET_KEY_POLICY = reading("GetKeyPolicy", wire.GetKeyPolicyResponse)
+_LIST_KEY_POLICIES = reading("ListKeyPolicies", wire.ListKeyPoliciesResponse)
 _CREATE_GRANT = changing("CreateGrant", wire.CreateGrantResponse)
 _LIST_GRANTS = reading("ListGrants", wire.ListGrantsResponse)
 _LIST_RETIRABLE_GRANTS = reading("ListRetirableGrants", wire.ListRetirableGrantsResponse)
 _RETIRE_GRANT = changing("RetireGrant", wire.RetireGrantResponse)
 _REVOKE_GRANT = changing("RevokeGrant", wire.RevokeGrantResponse)
+_ENABLE_KEY_ROTATION = changing("EnableKeyRotation", wire.EnableKeyRotationResponse)
+_DISABLE_KEY_ROTATION = changing("DisableKeyRotation", wire.DisableKeyRotationResponse)
+_ROTATE_KEY_ON_DEMAND = changing("RotateKeyOnDemand", wire.RotateKeyOnDemandResponse)
+_GET_KEY_ROTATION_STATUS = reading("GetKeyRotationStatus", wire.GetKeyRotationStatusResponse)
+_LIST_KEY_ROTATIONS = reading("ListKeyRotations", wire.ListKeyRotationsResponse)
+_GET_PARAMETERS_FOR_IMPORT = changing("GetParametersForImport", wire.GetParametersForImportResponse)
+_IMPORT_KEY_MATERIAL = changing("ImportKeyMaterial", wire.ImportKeyMaterialResponse)
+_DELETE_IMPORTED_KEY_MATERIAL = changing("DeleteImportedKeyMaterial", wire.DeleteImportedKeyMaterialResponse)
+_GET_KEY_LAST_USAGE = reading("GetKeyLastUsage", wire.GetKeyLastUsageResponse)
 _CREATE_CUSTOM_KEY_STORE = changing("CreateCustomKeyStore", wire.CreateCustomKeyStoreResponse)
 _DESCRIBE_CUSTOM_KEY_STORES = reading("DescribeCustomKeyStores", wire.DescribeCustomKeyStoresResponse)
 _UPDATE_CUSTOM_KEY_STORE = changing("UpdateCustomKeyStore", wire.UpdateCustomKeyStoreResponse)
 _DELETE_CUSTOM_KEY_STORE = changing("DeleteCustomKeyStore", wire.DeleteCustomKeyStoreResponse)
 _CONNECT_CUSTOM_KEY_STORE = changing("ConnectCustomKeyStore", wire.ConnectCustomKeyStoreResponse)
 _DISCONNECT_CUSTOM_KEY_STORE = changing("DisconnectCustomKeyStore", wire.DisconnectCustomKeyStoreResponse)
+_REPLICATE_KEY = changing("ReplicateKey", wire.ReplicateKeyResponse)
+_UPDATE_PRIMARY_REGION = changing("UpdatePrimaryRegion", wire.UpdatePrimaryRegionResponse)
 _SEARCH_KEYS = reading("SearchKeys", access.SearchKeysResponse)
+_GET_KEY_ACCESS = reading("GetKeyAccess", access.GetKeyAccessResponse)
+_PREVIEW_KEY_POLICY = reading("PreviewKeyPolicy", access.PreviewKeyPolicyResponse)
 _REGISTER_HSM_CLUSTER = changing("RegisterHsmCluster", hsm_clusters.RegisterHsmClusterResponse)
 _DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", hsm_clusters.DeregisterHsmClusterResponse)
 _LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResponse)
-_GET_KEY_ACCESS = reading("GetKeyAccess", access.GetKeyAccessResponse)
-_PREVIEW_KEY_POLICY = reading("PreviewKeyPolicy", access.PreviewKeyPolicyResponse)
-_SIMULATE_ACCESS = reading("SimulateAccess", access.SimulateAccessResponse)
-_LIST_NODES = reading("ListNodes", nodes.ListNodesResponse)
-_LOOKUP_EVENTS = reading("LookupEvents", trail.LookupEventsResponse)
-_GET_USAGE = reading("GetUsage", trail.GetUsageResponse)
-_VERIFY_TRAIL = reading("VerifyTrail", trail.VerifyTrailResponse)
-_NODE_STATUS = reading("NodeStatus", admin.NodeStatusResponse)
-_ISSUE_JOIN_TOKEN = changing("IssueJoinToken", admin.IssueJoinTokenResponse)
-_REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", admin.RevokeJoinTokenResponse)
-_REMOVE_NODE = changing("RemoveNode", admin.RemoveNodeResponse)
-_TRANSFER_LEADERSHIP = changing("TransferLeadership", admin.TransferLeadershipResponse)
-_DELIVER_AUDIT_RECORDS = changing("DeliverAuditRecords", admin.DeliverAuditRecordsResponse)
-_CREATE_ACCESS_KEY = changing("CreateAccessKey", admin.CreateAccessKeyResponse)
-_CREATE_SCOPED_ACCESS_KEY = changing("CreateScopedAccessKey", admin.CreateScopedAccessKeyResponse)
-_DEACTIVATE_ACCESS_KEY = changing("DeactivateAccessKey", admin.DeactivateAccessKeyResponse)
-_LIST_ACCESS_KEYS = reading("ListAccessKeys", admin.ListAccessKeysResponse)
-_DESCRIBE_ACCOUNT = reading("DescribeAccount", admin.DescribeAccountResponse)
-_SET_ACCOUNT_QUOTA = changing("SetAccountQuota", admin.SetAccountQuotaResponse)
-_LIST_AUDIT_HEADS = reading("ListAuditHeads", admin.ListAuditHeadsResponse)
-_CONFIRM_TIME = changing("ConfirmTime", admin.ConfirmTimeResponse)
-_CREATE_BACKUP = reading("CreateBackup", admin.CreateBackupResponse)
-_READ_BACKUP = reading("ReadBackup", admin.ReadBackupResponse)
-_RECORD_BACKUP = changing("RecordBackup", admin.RecordBackupResponse)
-_SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
-_DESCRIBE_RESTORE = reading("DescribeRestore", admin.DescribeRestoreResponse)
-_REPLAY_REVOCATION = changing("ReplayRevocation", admin.ReplayRevocationResponse)
-_CONFIRM_RESTORE = changing("ConfirmRestore", admin.ConfirmRestoreResponse)
 _PROMOTE_REPLICA = changing("PromoteReplica", admin.PromoteReplicaResponse)
 _DROP_REPLICA = changing("DropReplica", admin.DropReplicaResponse)
 _LIST_RELATED_KEYS = reading("ListRelatedKeys", admin.ListRelatedKeysResponse)
-_ROTATE_DOMAIN_KEY = changing("RotateDomainKey", admin.RotateDomainKeyResponse)
-_RENEW_AUTHORITIES = changing("RenewAuthorities", admin.RenewAuthoritiesResponse)
-_DESCRIBE_ROTATION = reading("DescribeRotation", admin.DescribeRotationResponse)
-_REGISTER_ISSUER = changing("RegisterIssuer", admin.RegisterIssuerResponse)
-_DEREGISTER_ISSUER = changing("DeregisterIssuer", admin.DeregisterIssuerResponse)
-_REGISTER_SERVICE = changing("RegisterService", admin.RegisterServiceResponse)
-_LIST_SERVICES = reading("ListServices", admin.ListServicesResponse)
-_ADD_ACCOUNT_TO_ORGANISATION = changing("AddAccountToOrganisation", admin.AddAccountToOrganisationResponse)
-_REMOVE_ACCOUNT_FROM_ORGANISATION = changing(
-    "RemoveAccountFromOrganisation", admin.RemoveAccountFromOrganisationResponse
-)
-_LIST_ORGANISATION_ACCOUNTS = reading("ListOrganisationAccounts", admin.ListOrganisationAccountsResponse)
-_LIST_ISSUERS = reading("ListIssuers", admin.ListIssuersResponse)
 _OFFER_REGION_LINK = changing("OfferRegionLink", admin.OfferRegionLinkResponse)
 _ACCEPT_REGION_LINK = changing("AcceptRegionLink", admin.AcceptRegionLinkResponse)
 _UPDATE_REGION_LINK = changing("UpdateRegionLink", admin.UpdateRegionLinkResponse)
@@ -127,6 +88,45 @@ _CONFIRM_REGION_LINK = changing("ConfirmRegionLink", admin.ConfirmRegionLinkResp
 _LIST_REGION_LINKS = reading("ListRegionLinks", admin.ListRegionLinksResponse)
 _LIST_ROLE_SESSIONS = reading("ListRoleSessions", access.ListRoleSessionsResponse)
 _REVOKE_ROLE_SESSIONS = changing("RevokeRoleSessions", access.RevokeRoleSessionsResponse)
+_REGISTER_ISSUER = changing("RegisterIssuer", admin.RegisterIssuerResponse)
+_DEREGISTER_ISSUER = changing("DeregisterIssuer", admin.DeregisterIssuerResponse)
+_LIST_ISSUERS = reading("ListIssuers", admin.ListIssuersResponse)
+_REGISTER_SERVICE = changing("RegisterService", admin.RegisterServiceResponse)
+_LIST_SERVICES = reading("ListServices", admin.ListServicesResponse)
+_ADD_ACCOUNT_TO_ORGANISATION = changing("AddAccountToOrganisation", admin.AddAccountToOrganisationResponse)
+_REMOVE_ACCOUNT_FROM_ORGANISATION = changing(
+    "RemoveAccountFromOrganisation", admin.RemoveAccountFromOrganisationResponse
+)
+_LIST_ORGANISATION_ACCOUNTS = reading("ListOrganisationAccounts", admin.ListOrganisationAccountsResponse)
+_SIMULATE_ACCESS = reading("SimulateAccess", access.SimulateAccessResponse)
+_LOOKUP_EVENTS = reading("LookupEvents", trail.LookupEventsResponse)
+_GET_USAGE = reading("GetUsage", trail.GetUsageResponse)
+_VERIFY_TRAIL = reading("VerifyTrail", trail.VerifyTrailResponse)
+_LIST_AUDIT_HEADS = reading("ListAuditHeads", admin.ListAuditHeadsResponse)
+_DELIVER_AUDIT_RECORDS = changing("DeliverAuditRecords", admin.DeliverAuditRecordsResponse)
+_NODE_STATUS = reading("NodeStatus", admin.NodeStatusResponse)
+_LIST_NODES = reading("ListNodes", nodes.ListNodesResponse)
+_ISSUE_JOIN_TOKEN = changing("IssueJoinToken", admin.IssueJoinTokenResponse)
+_REVOKE_JOIN_TOKEN = changing("RevokeJoinToken", admin.RevokeJoinTokenResponse)
+_REMOVE_NODE = changing("RemoveNode", admin.RemoveNodeResponse)
+_TRANSFER_LEADERSHIP = changing("TransferLeadership", admin.TransferLeadershipResponse)
+_CREATE_ACCESS_KEY = changing("CreateAccessKey", admin.CreateAccessKeyResponse)
+_CREATE_SCOPED_ACCESS_KEY = changing("CreateScopedAccessKey", admin.CreateScopedAccessKeyResponse)
+_DEACTIVATE_ACCESS_KEY = changing("DeactivateAccessKey", admin.DeactivateAccessKeyResponse)
+_LIST_ACCESS_KEYS = reading("ListAccessKeys", admin.ListAccessKeysResponse)
+_DESCRIBE_ACCOUNT = reading("DescribeAccount", admin.DescribeAccountResponse)
+_SET_ACCOUNT_QUOTA = changing("SetAccountQuota", admin.SetAccountQuotaResponse)
+_CONFIRM_TIME = changing("ConfirmTime", admin.ConfirmTimeResponse)
+_CREATE_BACKUP = reading("CreateBackup", admin.CreateBackupResponse)
+_READ_BACKUP = reading("ReadBackup", admin.ReadBackupResponse)
+_RECORD_BACKUP = changing("RecordBackup", admin.RecordBackupResponse)
+_SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
+_DESCRIBE_RESTORE = reading("DescribeRestore", admin.DescribeRestoreResponse)
+_CONFIRM_RESTORE = changing("ConfirmRestore", admin.ConfirmRestoreResponse)
+_ROTATE_DOMAIN_KEY = changing("RotateDomainKey", admin.RotateDomainKeyResponse)
+_RENEW_AUTHORITIES = changing("RenewAuthorities", admin.RenewAuthoritiesResponse)
+_DESCRIBE_ROTATION = reading("DescribeRotation", admin.DescribeRotationResponse)
+_REPLAY_REVOCATION = changing("ReplayRevocation", admin.ReplayRevocationResponse)
 
 
 class Operations(Calls):
@@ -301,6 +301,20 @@ class Operations(Calls):
         )
         return await self._call(_GENERATE_DATA_KEY_PAIR_WITHOUT_PLAINTEXT, request, timeout)
 
+    async def generate_random(
+        self,
+        *,
+        number_of_bytes: int | None = None,
+        custom_key_store_id: str | None = None,
+        recipient: wire.RecipientInfo | None = None,
+        timeout: float | None = None,
+    ) -> wire.GenerateRandomResponse:
+        """Returns up to 1,024 random bytes."""
+        request = wire.GenerateRandomRequest(
+            number_of_bytes=number_of_bytes, custom_key_store_id=custom_key_store_id, recipient=recipient
+        )
+        return await self._call(_GENERATE_RANDOM, request, timeout)
+
     async def get_public_key(
         self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
     ) -> wire.GetPublicKeyResponse:
@@ -353,48 +367,6 @@ class Operations(Calls):
             dry_run=dry_run,
         )
         return await self._call(_VERIFY, request, timeout)
-
-    async def generate_mac(
-        self,
-        *,
-        message: bytes,
-        key_id: str,
-        mac_algorithm: str,
-        grant_tokens: Sequence[str] | None = None,
-        dry_run: bool | None = None,
-        timeout: float | None = None,
-    ) -> wire.GenerateMacResponse:
-        """Returns the HMAC of up to 4,096 bytes."""
-        request = wire.GenerateMacRequest(
-            message=message,
-            key_id=key_id,
-            mac_algorithm=mac_algorithm,
-            grant_tokens=members(grant_tokens),
-            dry_run=dry_run,
-        )
-        return await self._call(_GENERATE_MAC, request, timeout)
-
-    async def verify_mac(
-        self,
-        *,
-        message: bytes,
-        key_id: str,
-        mac_algorithm: str,
-        mac: bytes,
-        grant_tokens: Sequence[str] | None = None,
-        dry_run: bool | None = None,
-        timeout: float | None = None,
-    ) -> wire.VerifyMacResponse:
-        """Verifies an HMAC. Raises KMSInvalidMacException if it is invalid."""
-        request = wire.VerifyMacRequest(
-            message=message,
-            key_id=key_id,
-            mac_algorithm=mac_algorithm,
-            mac=mac,
-            grant_tokens=members(grant_tokens),
-            dry_run=dry_run,
-        )
-        return await self._call(_VERIFY_MAC, request, timeout)
 
     async def derive_shared_secret(
         self,
@@ -456,98 +428,47 @@ class Operations(Calls):
         )
         return await self._call(_DECAPSULATE, request, timeout)
 
-    async def generate_random(
+    async def generate_mac(
         self,
         *,
-        number_of_bytes: int | None = None,
-        custom_key_store_id: str | None = None,
-        recipient: wire.RecipientInfo | None = None,
-        timeout: float | None = None,
-    ) -> wire.GenerateRandomResponse:
-        """Returns up to 1,024 random bytes."""
-        request = wire.GenerateRandomRequest(
-            number_of_bytes=number_of_bytes, custom_key_store_id=custom_key_store_id, recipient=recipient
-        )
-        return await self._call(_GENERATE_RANDOM, request, timeout)
-
-    async def describe_key(
-        self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
-    ) -> wire.DescribeKeyResponse:
-        """Describes a key, given its id, ARN, alias or alias ARN."""
-        request = wire.DescribeKeyRequest(key_id=key_id, grant_tokens=members(grant_tokens))
-        return await self._call(_DESCRIBE_KEY, request, timeout)
-
-    async def list_keys(
-        self,
-        *,
-        limit: int | None = None,
-        marker: str | None = None,
-        resource_owners: Sequence[str] | None = None,
-        timeout: float | None = None,
-    ) -> wire.ListKeysResponse:
-        """Lists the account's keys (paginated)."""
-        request = wire.ListKeysRequest(limit=limit, marker=marker, resource_owners=members(resource_owners))
-        return await self._call(_LIST_KEYS, request, timeout)
-
-    async def list_aliases(
-        self,
-        *,
-        key_id: str | None = None,
-        limit: int | None = None,
-        marker: str | None = None,
-        timeout: float | None = None,
-    ) -> wire.ListAliasesResponse:
-        """Lists the aliases of the account or of one key (paginated)."""
-        request = wire.ListAliasesRequest(key_id=key_id, limit=limit, marker=marker)
-        return await self._call(_LIST_ALIASES, request, timeout)
-
-    async def list_resource_tags(
-        self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> wire.ListResourceTagsResponse:
-        """Lists a key's tags (paginated)."""
-        request = wire.ListResourceTagsRequest(key_id=key_id, limit=limit, marker=marker)
-        return await self._call(_LIST_RESOURCE_TAGS, request, timeout)
-
-    async def get_key_policy(
-        self, *, key_id: str, policy_name: str | None = None, timeout: float | None = None
-    ) -> wire.GetKeyPolicyResponse:
-        """Returns a key's policy as a JSON string."""
-        request = wire.GetKeyPolicyRequest(key_id=key_id, policy_name=policy_name)
-        return await self._call(_GET_KEY_POLICY, request, timeout)
-
-    async def list_key_policies(
-        self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> wire.ListKeyPoliciesResponse:
-        """Lists a key's policy names. The only one is `default`."""
-        request = wire.ListKeyPoliciesRequest(key_id=key_id, limit=limit, marker=marker)
-        return await self._call(_LIST_KEY_POLICIES, request, timeout)
-
-    async def get_key_rotation_status(
-        self, *, key_id: str, timeout: float | None = None
-    ) -> wire.GetKeyRotationStatusResponse:
-        """Returns a key's automatic rotation settings."""
-        request = wire.GetKeyRotationStatusRequest(key_id=key_id)
-        return await self._call(_GET_KEY_ROTATION_STATUS, request, timeout)
-
-    async def list_key_rotations(
-        self,
-        *,
+        message: bytes,
         key_id: str,
-        include_key_material: str | None = None,
-        limit: int | None = None,
-        marker: str | None = None,
+        mac_algorithm: str,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
         timeout: float | None = None,
-    ) -> wire.ListKeyRotationsResponse:
-        """Lists a key's rotations (paginated)."""
-        request = wire.ListKeyRotationsRequest(
-            key_id=key_id, include_key_material=include_key_material, limit=limit, marker=marker
+    ) -> wire.GenerateMacResponse:
+        """Returns the HMAC of up to 4,096 bytes."""
+        request = wire.GenerateMacRequest(
+            message=message,
+            key_id=key_id,
+            mac_algorithm=mac_algorithm,
+            grant_tokens=members(grant_tokens),
+            dry_run=dry_run,
         )
-        return await self._call(_LIST_KEY_ROTATIONS, request, timeout)
+        return await self._call(_GENERATE_MAC, request, timeout)
 
-    async def get_key_last_usage(self, *, key_id: str, timeout: float | None = None) -> wire.GetKeyLastUsageResponse:
-        """Returns the time, operation and event id of a key's last use."""
-        request = wire.GetKeyLastUsageRequest(key_id=key_id)
-        return await self._call(_GET_KEY_LAST_USAGE, request, timeout)
+    async def verify_mac(
+        self,
+        *,
+        message: bytes,
+        key_id: str,
+        mac_algorithm: str,
+        mac: bytes,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> wire.VerifyMacResponse:
+        """Verifies an HMAC. Raises KMSInvalidMacException if it is invalid."""
+        request = wire.VerifyMacRequest(
+            message=message,
+            key_id=key_id,
+            mac_algorithm=mac_algorithm,
+            mac=mac,
+            grant_tokens=members(grant_tokens),
+            dry_run=dry_run,
+        )
+        return await self._call(_VERIFY_MAC, request, timeout)
 
     async def create_key(
         self,
@@ -581,6 +502,25 @@ class Operations(Calls):
         )
         return await self._call(_CREATE_KEY, request, timeout)
 
+    async def describe_key(
+        self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
+    ) -> wire.DescribeKeyResponse:
+        """Describes a key, given its id, ARN, alias or alias ARN."""
+        request = wire.DescribeKeyRequest(key_id=key_id, grant_tokens=members(grant_tokens))
+        return await self._call(_DESCRIBE_KEY, request, timeout)
+
+    async def list_keys(
+        self,
+        *,
+        limit: int | None = None,
+        marker: str | None = None,
+        resource_owners: Sequence[str] | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListKeysResponse:
+        """Lists the account's keys (paginated)."""
+        request = wire.ListKeysRequest(limit=limit, marker=marker, resource_owners=members(resource_owners))
+        return await self._call(_LIST_KEYS, request, timeout)
+
     async def enable_key(self, *, key_id: str, timeout: float | None = None) -> wire.EnableKeyResponse:
         """Enables a disabled key."""
         request = wire.EnableKeyRequest(key_id=key_id)
@@ -610,38 +550,6 @@ class Operations(Calls):
         request = wire.UpdateKeyDescriptionRequest(key_id=key_id, description=description)
         return await self._call(_UPDATE_KEY_DESCRIPTION, request, timeout)
 
-    async def put_key_policy(
-        self,
-        *,
-        key_id: str,
-        policy: str,
-        policy_name: str | None = None,
-        bypass_policy_lockout_safety_check: bool | None = None,
-        timeout: float | None = None,
-    ) -> wire.PutKeyPolicyResponse:
-        """Replaces a key's policy."""
-        request = wire.PutKeyPolicyRequest(
-            key_id=key_id,
-            policy_name=policy_name,
-            policy=policy,
-            bypass_policy_lockout_safety_check=bypass_policy_lockout_safety_check,
-        )
-        return await self._call(_PUT_KEY_POLICY, request, timeout)
-
-    async def tag_resource(
-        self, *, key_id: str, tags: Sequence[wire.Tag], timeout: float | None = None
-    ) -> wire.TagResourceResponse:
-        """Adds tags to a key, or overwrites their values."""
-        request = wire.TagResourceRequest(key_id=key_id, tags=listed(tags))
-        return await self._call(_TAG_RESOURCE, request, timeout)
-
-    async def untag_resource(
-        self, *, key_id: str, tag_keys: Sequence[str], timeout: float | None = None
-    ) -> wire.UntagResourceResponse:
-        """Removes the tags with the given tag keys."""
-        request = wire.UntagResourceRequest(key_id=key_id, tag_keys=listed(tag_keys))
-        return await self._call(_UNTAG_RESOURCE, request, timeout)
-
     async def create_alias(
         self, *, alias_name: str, target_key_id: str, timeout: float | None = None
     ) -> wire.CreateAliasResponse:
@@ -661,97 +569,70 @@ class Operations(Calls):
         request = wire.DeleteAliasRequest(alias_name=alias_name)
         return await self._call(_DELETE_ALIAS, request, timeout)
 
-    async def enable_key_rotation(
-        self, *, key_id: str, rotation_period_in_days: int | None = None, timeout: float | None = None
-    ) -> wire.EnableKeyRotationResponse:
-        """Rotates a key automatically every `rotation_period_in_days` (default 365)."""
-        request = wire.EnableKeyRotationRequest(key_id=key_id, rotation_period_in_days=rotation_period_in_days)
-        return await self._call(_ENABLE_KEY_ROTATION, request, timeout)
-
-    async def disable_key_rotation(
-        self, *, key_id: str, timeout: float | None = None
-    ) -> wire.DisableKeyRotationResponse:
-        """Stops automatic rotation. Existing ciphertexts still decrypt."""
-        request = wire.DisableKeyRotationRequest(key_id=key_id)
-        return await self._call(_DISABLE_KEY_ROTATION, request, timeout)
-
-    async def rotate_key_on_demand(
-        self, *, key_id: str, timeout: float | None = None
-    ) -> wire.RotateKeyOnDemandResponse:
-        """Rotates a key now. Existing ciphertexts still decrypt."""
-        request = wire.RotateKeyOnDemandRequest(key_id=key_id)
-        return await self._call(_ROTATE_KEY_ON_DEMAND, request, timeout)
-
-    async def get_parameters_for_import(
-        self, *, key_id: str, wrapping_algorithm: str, wrapping_key_spec: str, timeout: float | None = None
-    ) -> wire.GetParametersForImportResponse:
-        """Returns a public key for wrapping key material, and an import token. Valid at any node for 24 hours."""
-        request = wire.GetParametersForImportRequest(
-            key_id=key_id, wrapping_algorithm=wrapping_algorithm, wrapping_key_spec=wrapping_key_spec
-        )
-        return await self._call(_GET_PARAMETERS_FOR_IMPORT, request, timeout)
-
-    async def import_key_material(
+    async def list_aliases(
         self,
         *,
-        key_id: str,
-        import_token: bytes,
-        encrypted_key_material: bytes,
-        valid_to: wire.UnixSeconds | None = None,
-        expiration_model: str | None = None,
-        import_type: str | None = None,
-        key_material_description: str | None = None,
-        key_material_id: str | None = None,
+        key_id: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
         timeout: float | None = None,
-    ) -> wire.ImportKeyMaterialResponse:
-        """Imports new key material into a key with origin EXTERNAL, or reimports material that it has had."""
-        request = wire.ImportKeyMaterialRequest(
-            key_id=key_id,
-            import_token=import_token,
-            encrypted_key_material=encrypted_key_material,
-            valid_to=valid_to,
-            expiration_model=expiration_model,
-            import_type=import_type,
-            key_material_description=key_material_description,
-            key_material_id=key_material_id,
-        )
-        return await self._call(_IMPORT_KEY_MATERIAL, request, timeout)
+    ) -> wire.ListAliasesResponse:
+        """Lists the aliases of the account or of one key (paginated)."""
+        request = wire.ListAliasesRequest(key_id=key_id, limit=limit, marker=marker)
+        return await self._call(_LIST_ALIASES, request, timeout)
 
-    async def delete_imported_key_material(
-        self, *, key_id: str, key_material_id: str | None = None, timeout: float | None = None
-    ) -> wire.DeleteImportedKeyMaterialResponse:
-        """Deletes imported key material immediately. On return, no node of the region uses it."""
-        request = wire.DeleteImportedKeyMaterialRequest(key_id=key_id, key_material_id=key_material_id)
-        return await self._call(_DELETE_IMPORTED_KEY_MATERIAL, request, timeout)
+    async def tag_resource(
+        self, *, key_id: str, tags: Sequence[wire.Tag], timeout: float | None = None
+    ) -> wire.TagResourceResponse:
+        """Adds tags to a key, or overwrites their values."""
+        request = wire.TagResourceRequest(key_id=key_id, tags=listed(tags))
+        return await self._call(_TAG_RESOURCE, request, timeout)
 
-    async def replicate_key(
+    async def untag_resource(
+        self, *, key_id: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> wire.UntagResourceResponse:
+        """Removes the tags with the given tag keys."""
+        request = wire.UntagResourceRequest(key_id=key_id, tag_keys=listed(tag_keys))
+        return await self._call(_UNTAG_RESOURCE, request, timeout)
+
+    async def list_resource_tags(
+        self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> wire.ListResourceTagsResponse:
+        """Lists a key's tags (paginated)."""
+        request = wire.ListResourceTagsRequest(key_id=key_id, limit=limit, marker=marker)
+        return await self._call(_LIST_RESOURCE_TAGS, request, timeout)
+
+    async def put_key_policy(
         self,
         *,
         key_id: str,
-        replica_region: str,
-        policy: str | None = None,
+        policy: str,
+        policy_name: str | None = None,
         bypass_policy_lockout_safety_check: bool | None = None,
-        description: str | None = None,
-        tags: Sequence[wire.Tag] | None = None,
         timeout: float | None = None,
-    ) -> wire.ReplicateKeyResponse:
-        """Creates a replica of a multi-Region key in a linked region."""
-        request = wire.ReplicateKeyRequest(
+    ) -> wire.PutKeyPolicyResponse:
+        """Replaces a key's policy."""
+        request = wire.PutKeyPolicyRequest(
             key_id=key_id,
-            replica_region=replica_region,
+            policy_name=policy_name,
             policy=policy,
             bypass_policy_lockout_safety_check=bypass_policy_lockout_safety_check,
-            description=description,
-            tags=members(tags),
         )
-        return await self._call(_REPLICATE_KEY, request, timeout)
+        return await self._call(_PUT_KEY_POLICY, request, timeout)
 
-    async def update_primary_region(
-        self, *, key_id: str, primary_region: str, timeout: float | None = None
-    ) -> wire.UpdatePrimaryRegionResponse:
-        """Makes a replica the primary of a multi-Region key."""
-        request = wire.UpdatePrimaryRegionRequest(key_id=key_id, primary_region=primary_region)
-        return await self._call(_UPDATE_PRIMARY_REGION, request, timeout)
+    async def get_key_policy(
+        self, *, key_id: str, policy_name: str | None = None, timeout: float | None = None
+    ) -> wire.GetKeyPolicyResponse:
+        """Returns a key's policy as a JSON string."""
+        request = wire.GetKeyPolicyRequest(key_id=key_id, policy_name=policy_name)
+        return await self._call(_GET_KEY_POLICY, request, timeout)
+
+    async def list_key_policies(
+        self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> wire.ListKeyPoliciesResponse:
+        """Lists a key's policy names. The only one is `default`."""
+        request = wire.ListKeyPoliciesRequest(key_id=key_id, limit=limit, marker=marker)
+        return await self._call(_LIST_KEY_POLICIES, request, timeout)
 
     async def create_grant(
         self,
@@ -842,6 +723,96 @@ class Operations(Calls):
         """Deletes a grant. On return, no node of the region honours it."""
         request = wire.RevokeGrantRequest(key_id=key_id, grant_id=grant_id, dry_run=dry_run)
         return await self._call(_REVOKE_GRANT, request, timeout)
+
+    async def enable_key_rotation(
+        self, *, key_id: str, rotation_period_in_days: int | None = None, timeout: float | None = None
+    ) -> wire.EnableKeyRotationResponse:
+        """Rotates a key automatically every `rotation_period_in_days` (default 365)."""
+        request = wire.EnableKeyRotationRequest(key_id=key_id, rotation_period_in_days=rotation_period_in_days)
+        return await self._call(_ENABLE_KEY_ROTATION, request, timeout)
+
+    async def disable_key_rotation(
+        self, *, key_id: str, timeout: float | None = None
+    ) -> wire.DisableKeyRotationResponse:
+        """Stops automatic rotation. Existing ciphertexts still decrypt."""
+        request = wire.DisableKeyRotationRequest(key_id=key_id)
+        return await self._call(_DISABLE_KEY_ROTATION, request, timeout)
+
+    async def rotate_key_on_demand(
+        self, *, key_id: str, timeout: float | None = None
+    ) -> wire.RotateKeyOnDemandResponse:
+        """Rotates a key now. Existing ciphertexts still decrypt."""
+        request = wire.RotateKeyOnDemandRequest(key_id=key_id)
+        return await self._call(_ROTATE_KEY_ON_DEMAND, request, timeout)
+
+    async def get_key_rotation_status(
+        self, *, key_id: str, timeout: float | None = None
+    ) -> wire.GetKeyRotationStatusResponse:
+        """Returns a key's automatic rotation settings."""
+        request = wire.GetKeyRotationStatusRequest(key_id=key_id)
+        return await self._call(_GET_KEY_ROTATION_STATUS, request, timeout)
+
+    async def list_key_rotations(
+        self,
+        *,
+        key_id: str,
+        include_key_material: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListKeyRotationsResponse:
+        """Lists a key's rotations (paginated)."""
+        request = wire.ListKeyRotationsRequest(
+            key_id=key_id, include_key_material=include_key_material, limit=limit, marker=marker
+        )
+        return await self._call(_LIST_KEY_ROTATIONS, request, timeout)
+
+    async def get_parameters_for_import(
+        self, *, key_id: str, wrapping_algorithm: str, wrapping_key_spec: str, timeout: float | None = None
+    ) -> wire.GetParametersForImportResponse:
+        """Returns a public key for wrapping key material, and an import token. Valid at any node for 24 hours."""
+        request = wire.GetParametersForImportRequest(
+            key_id=key_id, wrapping_algorithm=wrapping_algorithm, wrapping_key_spec=wrapping_key_spec
+        )
+        return await self._call(_GET_PARAMETERS_FOR_IMPORT, request, timeout)
+
+    async def import_key_material(
+        self,
+        *,
+        key_id: str,
+        import_token: bytes,
+        encrypted_key_material: bytes,
+        valid_to: wire.UnixSeconds | None = None,
+        expiration_model: str | None = None,
+        import_type: str | None = None,
+        key_material_description: str | None = None,
+        key_material_id: str | None = None,
+        timeout: float | None = None,
+    ) -> wire.ImportKeyMaterialResponse:
+        """Imports new key material into a key with origin EXTERNAL, or reimports material that it has had."""
+        request = wire.ImportKeyMaterialRequest(
+            key_id=key_id,
+            import_token=import_token,
+            encrypted_key_material=encrypted_key_material,
+            valid_to=valid_to,
+            expiration_model=expiration_model,
+            import_type=import_type,
+            key_material_description=key_material_description,
+            key_material_id=key_material_id,
+        )
+        return await self._call(_IMPORT_KEY_MATERIAL, request, timeout)
+
+    async def delete_imported_key_material(
+        self, *, key_id: str, key_material_id: str | None = None, timeout: float | None = None
+    ) -> wire.DeleteImportedKeyMaterialResponse:
+        """Deletes imported key material immediately. On return, no node of the region uses it."""
+        request = wire.DeleteImportedKeyMaterialRequest(key_id=key_id, key_material_id=key_material_id)
+        return await self._call(_DELETE_IMPORTED_KEY_MATERIAL, request, timeout)
+
+    async def get_key_last_usage(self, *, key_id: str, timeout: float | None = None) -> wire.GetKeyLastUsageResponse:
+        """Returns the time, operation and event id of a key's last use."""
+        request = wire.GetKeyLastUsageRequest(key_id=key_id)
+        return await self._call(_GET_KEY_LAST_USAGE, request, timeout)
 
     async def create_custom_key_store(
         self,
@@ -944,6 +915,35 @@ class Operations(Calls):
         request = wire.DisconnectCustomKeyStoreRequest(custom_key_store_id=custom_key_store_id)
         return await self._call(_DISCONNECT_CUSTOM_KEY_STORE, request, timeout)
 
+    async def replicate_key(
+        self,
+        *,
+        key_id: str,
+        replica_region: str,
+        policy: str | None = None,
+        bypass_policy_lockout_safety_check: bool | None = None,
+        description: str | None = None,
+        tags: Sequence[wire.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> wire.ReplicateKeyResponse:
+        """Creates a replica of a multi-Region key in a linked region."""
+        request = wire.ReplicateKeyRequest(
+            key_id=key_id,
+            replica_region=replica_region,
+            policy=policy,
+            bypass_policy_lockout_safety_check=bypass_policy_lockout_safety_check,
+            description=description,
+            tags=members(tags),
+        )
+        return await self._call(_REPLICATE_KEY, request, timeout)
+
+    async def update_primary_region(
+        self, *, key_id: str, primary_region: str, timeout: float | None = None
+    ) -> wire.UpdatePrimaryRegionResponse:
+        """Makes a replica the primary of a multi-Region key."""
+        request = wire.UpdatePrimaryRegionRequest(key_id=key_id, primary_region=primary_region)
+        return await self._call(_UPDATE_PRIMARY_REGION, request, timeout)
+
     async def search_keys(
         self,
         *,
@@ -973,33 +973,6 @@ class Operations(Calls):
             marker=marker,
         )
         return await self._call(_SEARCH_KEYS, request, timeout)
-
-    async def register_hsm_cluster(
-        self,
-        *,
-        cluster_id: str,
-        trust_anchor: bytes,
-        hsms: Sequence[hsm_clusters.Hsm],
-        client_certificate: bytes | None = None,
-        timeout: float | None = None,
-    ) -> hsm_clusters.RegisterHsmClusterResponse:
-        """Registers an HSM cluster for the account, or updates its members."""
-        request = hsm_clusters.RegisterHsmClusterRequest(
-            cluster_id=cluster_id, trust_anchor=trust_anchor, hsms=listed(hsms), client_certificate=client_certificate
-        )
-        return await self._call(_REGISTER_HSM_CLUSTER, request, timeout)
-
-    async def deregister_hsm_cluster(
-        self, *, cluster_id: str, timeout: float | None = None
-    ) -> hsm_clusters.DeregisterHsmClusterResponse:
-        """Deregisters an HSM cluster that no custom key store uses."""
-        request = hsm_clusters.DeregisterHsmClusterRequest(cluster_id=cluster_id)
-        return await self._call(_DEREGISTER_HSM_CLUSTER, request, timeout)
-
-    async def list_hsm_clusters(self, *, timeout: float | None = None) -> hsm_clusters.ListHsmClustersResponse:
-        """Lists the account's HSM clusters."""
-        request = hsm_clusters.ListHsmClustersRequest()
-        return await self._call(_LIST_HSM_CLUSTERS, request, timeout)
 
     async def get_key_access(
         self,
@@ -1037,249 +1010,32 @@ class Operations(Calls):
         )
         return await self._call(_PREVIEW_KEY_POLICY, request, timeout)
 
-    async def simulate_access(
+    async def register_hsm_cluster(
         self,
         *,
-        action_name: str,
-        principal: str | None = None,
-        web_identity_token: str | None = None,
-        resource: str | None = None,
-        encryption_context: dict[str, str] | None = None,
-        conditions: Sequence[access.ConditionKeyValues] | None = None,
-        session_policy: str | None = None,
-        session_policy_arns: Sequence[str] | None = None,
-        session_tags: dict[str, str] | None = None,
+        cluster_id: str,
+        trust_anchor: bytes,
+        hsms: Sequence[hsm_clusters.Hsm],
+        client_certificate: bytes | None = None,
         timeout: float | None = None,
-    ) -> access.SimulateAccessResponse:
-        """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
-        request = access.SimulateAccessRequest(
-            principal=principal,
-            web_identity_token=web_identity_token,
-            action_name=action_name,
-            resource=resource,
-            encryption_context=encryption_context,
-            conditions=members(conditions),
-            session_policy=session_policy,
-            session_policy_arns=members(session_policy_arns),
-            session_tags=session_tags,
+    ) -> hsm_clusters.RegisterHsmClusterResponse:
+        """Registers an HSM cluster for the account, or updates its members."""
+        request = hsm_clusters.RegisterHsmClusterRequest(
+            cluster_id=cluster_id, trust_anchor=trust_anchor, hsms=listed(hsms), client_certificate=client_certificate
         )
-        return await self._call(_SIMULATE_ACCESS, request, timeout)
+        return await self._call(_REGISTER_HSM_CLUSTER, request, timeout)
 
-    async def list_nodes(self, *, timeout: float | None = None) -> nodes.ListNodesResponse:
-        """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
-        request = nodes.ListNodesRequest()
-        return await self._call(_LIST_NODES, request, timeout)
+    async def deregister_hsm_cluster(
+        self, *, cluster_id: str, timeout: float | None = None
+    ) -> hsm_clusters.DeregisterHsmClusterResponse:
+        """Deregisters an HSM cluster that no custom key store uses."""
+        request = hsm_clusters.DeregisterHsmClusterRequest(cluster_id=cluster_id)
+        return await self._call(_DEREGISTER_HSM_CLUSTER, request, timeout)
 
-    async def lookup_events(
-        self,
-        *,
-        lookup_attributes: Sequence[trail.LookupAttribute] | None = None,
-        key: str | None = None,
-        principal: str | None = None,
-        operation: str | None = None,
-        result: str | None = None,
-        start_time: float | None = None,
-        end_time: float | None = None,
-        event_category: str | None = None,
-        max_results: int | None = None,
-        interval_seconds: int | None = None,
-        next_token: str | None = None,
-        timeout: float | None = None,
-    ) -> trail.LookupEventsResponse:
-        """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
-        request = trail.LookupEventsRequest(
-            lookup_attributes=members(lookup_attributes),
-            key=key,
-            principal=principal,
-            operation=operation,
-            result=result,
-            start_time=start_time,
-            end_time=end_time,
-            event_category=event_category,
-            max_results=max_results,
-            interval_seconds=interval_seconds,
-            next_token=next_token,
-        )
-        return await self._call(_LOOKUP_EVENTS, request, timeout)
-
-    async def get_usage(
-        self,
-        *,
-        month: str | None = None,
-        limit: int | None = None,
-        marker: str | None = None,
-        timeout: float | None = None,
-    ) -> trail.GetUsageResponse:
-        """Reports the account's calls, key-hours and costs by month."""
-        request = trail.GetUsageRequest(month=month, limit=limit, marker=marker)
-        return await self._call(_GET_USAGE, request, timeout)
-
-    async def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
-        """Verifies the account's recent audit files and digests."""
-        request = trail.VerifyTrailRequest(days=days)
-        return await self._call(_VERIFY_TRAIL, request, timeout)
-
-    async def node_status(self, *, timeout: float | None = None) -> admin.NodeStatusResponse:
-        """Returns one node's view of itself and the region. `client.at(node)` selects the node."""
-        request = admin.NodeStatusRequest()
-        return await self._call(_NODE_STATUS, request, timeout)
-
-    async def issue_join_token(
-        self, *, az: str, role: str, timeout: float | None = None
-    ) -> admin.IssueJoinTokenResponse:
-        """Issues a single-use token that lets one node join within an hour."""
-        request = admin.IssueJoinTokenRequest(az=az, role=role)
-        return await self._call(_ISSUE_JOIN_TOKEN, request, timeout)
-
-    async def revoke_join_token(self, *, token_id: str, timeout: float | None = None) -> admin.RevokeJoinTokenResponse:
-        """Revokes a join token that no node has used."""
-        request = admin.RevokeJoinTokenRequest(token_id=token_id)
-        return await self._call(_REVOKE_JOIN_TOKEN, request, timeout)
-
-    async def remove_node(
-        self, *, node_id: str, stolen: bool | None = None, timeout: float | None = None
-    ) -> admin.RemoveNodeResponse:
-        """Starts removing a node. Poll `node_status` to see when it has left."""
-        request = admin.RemoveNodeRequest(node_id=node_id, stolen=stolen)
-        return await self._call(_REMOVE_NODE, request, timeout)
-
-    async def transfer_leadership(
-        self, *, node_id: str | None = None, timeout: float | None = None
-    ) -> admin.TransferLeadershipResponse:
-        """Transfers leadership to the given voter, or to one that the leader chooses."""
-        request = admin.TransferLeadershipRequest(node_id=node_id)
-        return await self._call(_TRANSFER_LEADERSHIP, request, timeout)
-
-    async def deliver_audit_records(self, *, timeout: float | None = None) -> admin.DeliverAuditRecordsResponse:
-        """Delivers one node's audit spool now. `client.at(node)` selects the node."""
-        request = admin.DeliverAuditRecordsRequest()
-        return await self._call(_DELIVER_AUDIT_RECORDS, request, timeout)
-
-    async def create_access_key(
-        self, *, account: str, operator: bool | None = None, timeout: float | None = None
-    ) -> admin.CreateAccessKeyResponse:
-        """Creates an access key for an account. Its secret is shown only once."""
-        request = admin.CreateAccessKeyRequest(account=account, operator=operator)
-        return await self._call(_CREATE_ACCESS_KEY, request, timeout)
-
-    async def create_scoped_access_key(
-        self, *, account: str, scope: str, timeout: float | None = None
-    ) -> admin.CreateScopedAccessKeyResponse:
-        """Creates an operator's access key with the scope `read` or `backup`."""
-        request = admin.CreateScopedAccessKeyRequest(account=account, scope=scope)
-        return await self._call(_CREATE_SCOPED_ACCESS_KEY, request, timeout)
-
-    async def deactivate_access_key(
-        self, *, access_key_id: str, timeout: float | None = None
-    ) -> admin.DeactivateAccessKeyResponse:
-        """Permanently deactivates an access key. On return, no node accepts it."""
-        request = admin.DeactivateAccessKeyRequest(access_key_id=access_key_id)
-        return await self._call(_DEACTIVATE_ACCESS_KEY, request, timeout)
-
-    async def list_access_keys(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListAccessKeysResponse:
-        """Lists the region's access keys, without their secrets (paginated)."""
-        request = admin.ListAccessKeysRequest(limit=limit, marker=marker)
-        return await self._call(_LIST_ACCESS_KEYS, request, timeout)
-
-    async def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
-        """Returns an account's usage of keys and bytes, and its quota."""
-        request = admin.DescribeAccountRequest(account=account)
-        return await self._call(_DESCRIBE_ACCOUNT, request, timeout)
-
-    async def set_account_quota(
-        self,
-        *,
-        account: str,
-        keys_max: int | None = None,
-        aliases_max: int | None = None,
-        bytes_max: int | None = None,
-        timeout: float | None = None,
-    ) -> admin.SetAccountQuotaResponse:
-        """Changes an account's quota of keys, aliases and bytes."""
-        request = admin.SetAccountQuotaRequest(
-            account=account, keys_max=keys_max, aliases_max=aliases_max, bytes_max=bytes_max
-        )
-        return await self._call(_SET_ACCOUNT_QUOTA, request, timeout)
-
-    async def list_audit_heads(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListAuditHeadsResponse:
-        """Lists each account's newest audit digest, for an external witness (paginated)."""
-        request = admin.ListAuditHeadsRequest(limit=limit, marker=marker)
-        return await self._call(_LIST_AUDIT_HEADS, request, timeout)
-
-    async def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
-        """Confirms that the region's time is right after a clock jump. Deletions resume."""
-        request = admin.ConfirmTimeRequest()
-        return await self._call(_CONFIRM_TIME, request, timeout)
-
-    async def create_backup(
-        self, *, with_region_id: bool | None = None, timeout: float | None = None
-    ) -> admin.CreateBackupResponse:
-        """Creates an encrypted backup on one node. Download it with `read_backup`."""
-        request = admin.CreateBackupRequest(with_region_id=with_region_id)
-        return await self._call(_CREATE_BACKUP, request, timeout)
-
-    async def read_backup(
-        self, *, backup_id: str, number: int, timeout: float | None = None
-    ) -> admin.ReadBackupResponse:
-        """Returns part of a backup. Call it on the node that created it, with `client.at(node)`."""
-        request = admin.ReadBackupRequest(backup_id=backup_id, number=number)
-        return await self._call(_READ_BACKUP, request, timeout)
-
-    async def record_backup(
-        self, *, taken: int, recovery_key: str, timeout: float | None = None
-    ) -> admin.RecordBackupResponse:
-        """Records that a backup was stored and verified, for `status` and metrics."""
-        request = admin.RecordBackupRequest(taken=taken, recovery_key=recovery_key)
-        return await self._call(_RECORD_BACKUP, request, timeout)
-
-    async def set_recovery_key(
-        self, *, public_key: bytes, authentication_key: bytes, replace: bool | None = None, timeout: float | None = None
-    ) -> admin.SetRecoveryKeyResponse:
-        """Sets the recovery key, to which backups are encrypted."""
-        request = admin.SetRecoveryKeyRequest(
-            public_key=public_key, authentication_key=authentication_key, replace=replace
-        )
-        return await self._call(_SET_RECOVERY_KEY, request, timeout)
-
-    async def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
-        """Returns the times of an unconfirmed restore and of its backup."""
-        request = admin.DescribeRestoreRequest()
-        return await self._call(_DESCRIBE_RESTORE, request, timeout)
-
-    async def replay_revocation(
-        self,
-        *,
-        kind: str,
-        account: str | None = None,
-        target: str | None = None,
-        name: str | None = None,
-        value: str | None = None,
-        time: int | None = None,
-        event_id: str | None = None,
-        dry_run: bool | None = None,
-        timeout: float | None = None,
-    ) -> admin.ReplayRevocationResponse:
-        """Repeats a revocation in any account, until a restore is confirmed."""
-        request = admin.ReplayRevocationRequest(
-            kind=kind,
-            account=account,
-            target=target,
-            name=name,
-            value=value,
-            time=time,
-            event_id=event_id,
-            dry_run=dry_run,
-        )
-        return await self._call(_REPLAY_REVOCATION, request, timeout)
-
-    async def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
-        """Confirms a restore. Older access keys work again, and deletions resume a day later."""
-        request = admin.ConfirmRestoreRequest()
-        return await self._call(_CONFIRM_RESTORE, request, timeout)
+    async def list_hsm_clusters(self, *, timeout: float | None = None) -> hsm_clusters.ListHsmClustersResponse:
+        """Lists the account's HSM clusters."""
+        request = hsm_clusters.ListHsmClustersRequest()
+        return await self._call(_LIST_HSM_CLUSTERS, request, timeout)
 
     async def promote_replica(self, *, key_id: str, timeout: float | None = None) -> admin.PromoteReplicaResponse:
         """Makes a replica the primary of a multi-Region key whose primary's region is lost."""
@@ -1299,96 +1055,6 @@ class Operations(Calls):
         """Lists the multi-Region keys that have a related key in a region (paginated)."""
         request = admin.ListRelatedKeysRequest(related_region=related_region, limit=limit, marker=marker)
         return await self._call(_LIST_RELATED_KEYS, request, timeout)
-
-    async def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
-        """Starts generating a new domain key and re-encrypting all secrets under it."""
-        request = admin.RotateDomainKeyRequest()
-        return await self._call(_ROTATE_DOMAIN_KEY, request, timeout)
-
-    async def renew_authorities(
-        self, *, new_keys: bool | None = None, timeout: float | None = None
-    ) -> admin.RenewAuthoritiesResponse:
-        """Starts extending the region's two CA certificates, or replacing their keys."""
-        request = admin.RenewAuthoritiesRequest(new_keys=new_keys)
-        return await self._call(_RENEW_AUTHORITIES, request, timeout)
-
-    async def describe_rotation(self, *, timeout: float | None = None) -> admin.DescribeRotationResponse:
-        """Describes the region's domain keys and CAs, and any rotation in progress."""
-        request = admin.DescribeRotationRequest()
-        return await self._call(_DESCRIBE_ROTATION, request, timeout)
-
-    async def register_issuer(
-        self,
-        *,
-        url: str,
-        audiences: Sequence[str] | None = None,
-        keys: bytes | None = None,
-        replace: bool | None = None,
-        discovery_url: str | None = None,
-        allowed_hosts: Sequence[str] | None = None,
-        ca_certificates: bytes | None = None,
-        bearer_token: str | None = None,
-        timeout: float | None = None,
-    ) -> admin.RegisterIssuerResponse:
-        """Registers an issuer whose identity tokens may assume roles, or replaces its keys."""
-        request = admin.RegisterIssuerRequest(
-            url=url,
-            audiences=members(audiences),
-            keys=keys,
-            replace=replace,
-            discovery_url=discovery_url,
-            allowed_hosts=members(allowed_hosts),
-            ca_certificates=ca_certificates,
-            bearer_token=bearer_token,
-        )
-        return await self._call(_REGISTER_ISSUER, request, timeout)
-
-    async def deregister_issuer(self, *, url: str, timeout: float | None = None) -> admin.DeregisterIssuerResponse:
-        """Removes an issuer of identity tokens, and revokes its tokens' sessions."""
-        request = admin.DeregisterIssuerRequest(url=url)
-        return await self._call(_DEREGISTER_ISSUER, request, timeout)
-
-    async def register_service(
-        self, *, name: str, account: str | None = None, timeout: float | None = None
-    ) -> admin.RegisterServiceResponse:
-        """Registers a service, to which accounts can then grant access."""
-        request = admin.RegisterServiceRequest(name=name, account=account)
-        return await self._call(_REGISTER_SERVICE, request, timeout)
-
-    async def list_services(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListServicesResponse:
-        """Lists the region's services (paginated)."""
-        request = admin.ListServicesRequest(limit=limit, marker=marker)
-        return await self._call(_LIST_SERVICES, request, timeout)
-
-    async def add_account_to_organisation(
-        self, *, account: str, organisation_id: str, path: str | None = None, timeout: float | None = None
-    ) -> admin.AddAccountToOrganisationResponse:
-        """Adds an account to an organisation, for `aws:PrincipalOrgID`."""
-        request = admin.AddAccountToOrganisationRequest(account=account, organisation_id=organisation_id, path=path)
-        return await self._call(_ADD_ACCOUNT_TO_ORGANISATION, request, timeout)
-
-    async def remove_account_from_organisation(
-        self, *, account: str, timeout: float | None = None
-    ) -> admin.RemoveAccountFromOrganisationResponse:
-        """Removes an account from its organisation."""
-        request = admin.RemoveAccountFromOrganisationRequest(account=account)
-        return await self._call(_REMOVE_ACCOUNT_FROM_ORGANISATION, request, timeout)
-
-    async def list_organisation_accounts(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListOrganisationAccountsResponse:
-        """Lists the accounts that are in organisations (paginated)."""
-        request = admin.ListOrganisationAccountsRequest(limit=limit, marker=marker)
-        return await self._call(_LIST_ORGANISATION_ACCOUNTS, request, timeout)
-
-    async def list_issuers(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListIssuersResponse:
-        """Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."""
-        request = admin.ListIssuersRequest(limit=limit, marker=marker)
-        return await self._call(_LIST_ISSUERS, request, timeout)
 
     async def offer_region_link(
         self, *, peer_region: str, accounts: Sequence[str] | None = None, timeout: float | None = None
@@ -1467,3 +1133,337 @@ class Operations(Calls):
         """Revokes one session or all of a role's, and those chained from them. On return, no node accepts them."""
         request = access.RevokeRoleSessionsRequest(role_name=role_name, access_key_id=access_key_id)
         return await self._call(_REVOKE_ROLE_SESSIONS, request, timeout)
+
+    async def register_issuer(
+        self,
+        *,
+        url: str,
+        audiences: Sequence[str] | None = None,
+        keys: bytes | None = None,
+        replace: bool | None = None,
+        discovery_url: str | None = None,
+        allowed_hosts: Sequence[str] | None = None,
+        ca_certificates: bytes | None = None,
+        bearer_token: str | None = None,
+        timeout: float | None = None,
+    ) -> admin.RegisterIssuerResponse:
+        """Registers an issuer whose identity tokens may assume roles, or replaces its keys."""
+        request = admin.RegisterIssuerRequest(
+            url=url,
+            audiences=members(audiences),
+            keys=keys,
+            replace=replace,
+            discovery_url=discovery_url,
+            allowed_hosts=members(allowed_hosts),
+            ca_certificates=ca_certificates,
+            bearer_token=bearer_token,
+        )
+        return await self._call(_REGISTER_ISSUER, request, timeout)
+
+    async def deregister_issuer(self, *, url: str, timeout: float | None = None) -> admin.DeregisterIssuerResponse:
+        """Removes an issuer of identity tokens, and revokes its tokens' sessions."""
+        request = admin.DeregisterIssuerRequest(url=url)
+        return await self._call(_DEREGISTER_ISSUER, request, timeout)
+
+    async def list_issuers(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListIssuersResponse:
+        """Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."""
+        request = admin.ListIssuersRequest(limit=limit, marker=marker)
+        return await self._call(_LIST_ISSUERS, request, timeout)
+
+    async def register_service(
+        self, *, name: str, account: str | None = None, timeout: float | None = None
+    ) -> admin.RegisterServiceResponse:
+        """Registers a service, to which accounts can then grant access."""
+        request = admin.RegisterServiceRequest(name=name, account=account)
+        return await self._call(_REGISTER_SERVICE, request, timeout)
+
+    async def list_services(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListServicesResponse:
+        """Lists the region's services (paginated)."""
+        request = admin.ListServicesRequest(limit=limit, marker=marker)
+        return await self._call(_LIST_SERVICES, request, timeout)
+
+    async def add_account_to_organisation(
+        self, *, account: str, organisation_id: str, path: str | None = None, timeout: float | None = None
+    ) -> admin.AddAccountToOrganisationResponse:
+        """Adds an account to an organisation, for `aws:PrincipalOrgID`."""
+        request = admin.AddAccountToOrganisationRequest(account=account, organisation_id=organisation_id, path=path)
+        return await self._call(_ADD_ACCOUNT_TO_ORGANISATION, request, timeout)
+
+    async def remove_account_from_organisation(
+        self, *, account: str, timeout: float | None = None
+    ) -> admin.RemoveAccountFromOrganisationResponse:
+        """Removes an account from its organisation."""
+        request = admin.RemoveAccountFromOrganisationRequest(account=account)
+        return await self._call(_REMOVE_ACCOUNT_FROM_ORGANISATION, request, timeout)
+
+    async def list_organisation_accounts(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListOrganisationAccountsResponse:
+        """Lists the accounts that are in organisations (paginated)."""
+        request = admin.ListOrganisationAccountsRequest(limit=limit, marker=marker)
+        return await self._call(_LIST_ORGANISATION_ACCOUNTS, request, timeout)
+
+    async def simulate_access(
+        self,
+        *,
+        action_name: str,
+        principal: str | None = None,
+        web_identity_token: str | None = None,
+        resource: str | None = None,
+        encryption_context: dict[str, str] | None = None,
+        conditions: Sequence[access.ConditionKeyValues] | None = None,
+        session_policy: str | None = None,
+        session_policy_arns: Sequence[str] | None = None,
+        session_tags: dict[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> access.SimulateAccessResponse:
+        """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
+        request = access.SimulateAccessRequest(
+            principal=principal,
+            web_identity_token=web_identity_token,
+            action_name=action_name,
+            resource=resource,
+            encryption_context=encryption_context,
+            conditions=members(conditions),
+            session_policy=session_policy,
+            session_policy_arns=members(session_policy_arns),
+            session_tags=session_tags,
+        )
+        return await self._call(_SIMULATE_ACCESS, request, timeout)
+
+    async def lookup_events(
+        self,
+        *,
+        lookup_attributes: Sequence[trail.LookupAttribute] | None = None,
+        key: str | None = None,
+        principal: str | None = None,
+        operation: str | None = None,
+        result: str | None = None,
+        start_time: float | None = None,
+        end_time: float | None = None,
+        event_category: str | None = None,
+        max_results: int | None = None,
+        interval_seconds: int | None = None,
+        next_token: str | None = None,
+        timeout: float | None = None,
+    ) -> trail.LookupEventsResponse:
+        """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
+        request = trail.LookupEventsRequest(
+            lookup_attributes=members(lookup_attributes),
+            key=key,
+            principal=principal,
+            operation=operation,
+            result=result,
+            start_time=start_time,
+            end_time=end_time,
+            event_category=event_category,
+            max_results=max_results,
+            interval_seconds=interval_seconds,
+            next_token=next_token,
+        )
+        return await self._call(_LOOKUP_EVENTS, request, timeout)
+
+    async def get_usage(
+        self,
+        *,
+        month: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> trail.GetUsageResponse:
+        """Reports the account's calls, key-hours and costs by month."""
+        request = trail.GetUsageRequest(month=month, limit=limit, marker=marker)
+        return await self._call(_GET_USAGE, request, timeout)
+
+    async def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
+        """Verifies the account's recent audit files and digests."""
+        request = trail.VerifyTrailRequest(days=days)
+        return await self._call(_VERIFY_TRAIL, request, timeout)
+
+    async def list_audit_heads(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListAuditHeadsResponse:
+        """Lists each account's newest audit digest, for an external witness (paginated)."""
+        request = admin.ListAuditHeadsRequest(limit=limit, marker=marker)
+        return await self._call(_LIST_AUDIT_HEADS, request, timeout)
+
+    async def deliver_audit_records(self, *, timeout: float | None = None) -> admin.DeliverAuditRecordsResponse:
+        """Delivers one node's audit spool now. `client.at(node)` selects the node."""
+        request = admin.DeliverAuditRecordsRequest()
+        return await self._call(_DELIVER_AUDIT_RECORDS, request, timeout)
+
+    async def node_status(self, *, timeout: float | None = None) -> admin.NodeStatusResponse:
+        """Returns one node's view of itself and the region. `client.at(node)` selects the node."""
+        request = admin.NodeStatusRequest()
+        return await self._call(_NODE_STATUS, request, timeout)
+
+    async def list_nodes(self, *, timeout: float | None = None) -> nodes.ListNodesResponse:
+        """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
+        request = nodes.ListNodesRequest()
+        return await self._call(_LIST_NODES, request, timeout)
+
+    async def issue_join_token(
+        self, *, az: str, role: str, timeout: float | None = None
+    ) -> admin.IssueJoinTokenResponse:
+        """Issues a single-use token that lets one node join within an hour."""
+        request = admin.IssueJoinTokenRequest(az=az, role=role)
+        return await self._call(_ISSUE_JOIN_TOKEN, request, timeout)
+
+    async def revoke_join_token(self, *, token_id: str, timeout: float | None = None) -> admin.RevokeJoinTokenResponse:
+        """Revokes a join token that no node has used."""
+        request = admin.RevokeJoinTokenRequest(token_id=token_id)
+        return await self._call(_REVOKE_JOIN_TOKEN, request, timeout)
+
+    async def remove_node(
+        self, *, node_id: str, stolen: bool | None = None, timeout: float | None = None
+    ) -> admin.RemoveNodeResponse:
+        """Starts removing a node. Poll `node_status` to see when it has left."""
+        request = admin.RemoveNodeRequest(node_id=node_id, stolen=stolen)
+        return await self._call(_REMOVE_NODE, request, timeout)
+
+    async def transfer_leadership(
+        self, *, node_id: str | None = None, timeout: float | None = None
+    ) -> admin.TransferLeadershipResponse:
+        """Transfers leadership to the given voter, or to one that the leader chooses."""
+        request = admin.TransferLeadershipRequest(node_id=node_id)
+        return await self._call(_TRANSFER_LEADERSHIP, request, timeout)
+
+    async def create_access_key(
+        self, *, account: str, operator: bool | None = None, timeout: float | None = None
+    ) -> admin.CreateAccessKeyResponse:
+        """Creates an access key for an account. Its secret is shown only once."""
+        request = admin.CreateAccessKeyRequest(account=account, operator=operator)
+        return await self._call(_CREATE_ACCESS_KEY, request, timeout)
+
+    async def create_scoped_access_key(
+        self, *, account: str, scope: str, timeout: float | None = None
+    ) -> admin.CreateScopedAccessKeyResponse:
+        """Creates an operator's access key with the scope `read` or `backup`."""
+        request = admin.CreateScopedAccessKeyRequest(account=account, scope=scope)
+        return await self._call(_CREATE_SCOPED_ACCESS_KEY, request, timeout)
+
+    async def deactivate_access_key(
+        self, *, access_key_id: str, timeout: float | None = None
+    ) -> admin.DeactivateAccessKeyResponse:
+        """Permanently deactivates an access key. On return, no node accepts it."""
+        request = admin.DeactivateAccessKeyRequest(access_key_id=access_key_id)
+        return await self._call(_DEACTIVATE_ACCESS_KEY, request, timeout)
+
+    async def list_access_keys(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListAccessKeysResponse:
+        """Lists the region's access keys, without their secrets (paginated)."""
+        request = admin.ListAccessKeysRequest(limit=limit, marker=marker)
+        return await self._call(_LIST_ACCESS_KEYS, request, timeout)
+
+    async def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
+        """Returns an account's usage of keys and bytes, and its quota."""
+        request = admin.DescribeAccountRequest(account=account)
+        return await self._call(_DESCRIBE_ACCOUNT, request, timeout)
+
+    async def set_account_quota(
+        self,
+        *,
+        account: str,
+        keys_max: int | None = None,
+        aliases_max: int | None = None,
+        bytes_max: int | None = None,
+        timeout: float | None = None,
+    ) -> admin.SetAccountQuotaResponse:
+        """Changes an account's quota of keys, aliases and bytes."""
+        request = admin.SetAccountQuotaRequest(
+            account=account, keys_max=keys_max, aliases_max=aliases_max, bytes_max=bytes_max
+        )
+        return await self._call(_SET_ACCOUNT_QUOTA, request, timeout)
+
+    async def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
+        """Confirms that the region's time is right after a clock jump. Deletions resume."""
+        request = admin.ConfirmTimeRequest()
+        return await self._call(_CONFIRM_TIME, request, timeout)
+
+    async def create_backup(
+        self, *, with_region_id: bool | None = None, timeout: float | None = None
+    ) -> admin.CreateBackupResponse:
+        """Creates an encrypted backup on one node. Download it with `read_backup`."""
+        request = admin.CreateBackupRequest(with_region_id=with_region_id)
+        return await self._call(_CREATE_BACKUP, request, timeout)
+
+    async def read_backup(
+        self, *, backup_id: str, number: int, timeout: float | None = None
+    ) -> admin.ReadBackupResponse:
+        """Returns part of a backup. Call it on the node that created it, with `client.at(node)`."""
+        request = admin.ReadBackupRequest(backup_id=backup_id, number=number)
+        return await self._call(_READ_BACKUP, request, timeout)
+
+    async def record_backup(
+        self, *, taken: int, recovery_key: str, timeout: float | None = None
+    ) -> admin.RecordBackupResponse:
+        """Records that a backup was stored and verified, for `status` and metrics."""
+        request = admin.RecordBackupRequest(taken=taken, recovery_key=recovery_key)
+        return await self._call(_RECORD_BACKUP, request, timeout)
+
+    async def set_recovery_key(
+        self, *, public_key: bytes, authentication_key: bytes, replace: bool | None = None, timeout: float | None = None
+    ) -> admin.SetRecoveryKeyResponse:
+        """Sets the recovery key, to which backups are encrypted."""
+        request = admin.SetRecoveryKeyRequest(
+            public_key=public_key, authentication_key=authentication_key, replace=replace
+        )
+        return await self._call(_SET_RECOVERY_KEY, request, timeout)
+
+    async def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
+        """Returns the times of an unconfirmed restore and of its backup."""
+        request = admin.DescribeRestoreRequest()
+        return await self._call(_DESCRIBE_RESTORE, request, timeout)
+
+    async def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
+        """Confirms a restore. Older access keys work again, and deletions resume a day later."""
+        request = admin.ConfirmRestoreRequest()
+        return await self._call(_CONFIRM_RESTORE, request, timeout)
+
+    async def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
+        """Starts generating a new domain key and re-encrypting all secrets under it."""
+        request = admin.RotateDomainKeyRequest()
+        return await self._call(_ROTATE_DOMAIN_KEY, request, timeout)
+
+    async def renew_authorities(
+        self, *, new_keys: bool | None = None, timeout: float | None = None
+    ) -> admin.RenewAuthoritiesResponse:
+        """Starts extending the region's two CA certificates, or replacing their keys."""
+        request = admin.RenewAuthoritiesRequest(new_keys=new_keys)
+        return await self._call(_RENEW_AUTHORITIES, request, timeout)
+
+    async def describe_rotation(self, *, timeout: float | None = None) -> admin.DescribeRotationResponse:
+        """Describes the region's domain keys and CAs, and any rotation in progress."""
+        request = admin.DescribeRotationRequest()
+        return await self._call(_DESCRIBE_ROTATION, request, timeout)
+
+    async def replay_revocation(
+        self,
+        *,
+        kind: str,
+        account: str | None = None,
+        target: str | None = None,
+        name: str | None = None,
+        value: str | None = None,
+        time: int | None = None,
+        event_id: str | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> admin.ReplayRevocationResponse:
+        """Repeats a revocation in any account, until a restore is confirmed."""
+        request = admin.ReplayRevocationRequest(
+            kind=kind,
+            account=account,
+            target=target,
+            name=name,
+            value=value,
+            time=time,
+            event_id=event_id,
+            dry_run=dry_run,
+        )
+        return await self._call(_REPLAY_REVOCATION, request, timeout)

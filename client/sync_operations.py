@@ -198,6 +198,24 @@ class SyncOperations(BlockingMethods[Operations]):
             )
         )
 
+    def generate_random(
+        self,
+        *,
+        number_of_bytes: int | None = None,
+        custom_key_store_id: str | None = None,
+        recipient: wire.RecipientInfo | None = None,
+        timeout: float | None = None,
+    ) -> wire.GenerateRandomResponse:
+        """Returns up to 1,024 random bytes."""
+        return self._run(
+            lambda client: client.generate_random(
+                number_of_bytes=number_of_bytes,
+                custom_key_store_id=custom_key_store_id,
+                recipient=recipient,
+                timeout=timeout,
+            )
+        )
+
     def get_public_key(
         self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
     ) -> wire.GetPublicKeyResponse:
@@ -250,52 +268,6 @@ class SyncOperations(BlockingMethods[Operations]):
                 signature=signature,
                 signing_algorithm=signing_algorithm,
                 message_type=message_type,
-                grant_tokens=grant_tokens,
-                dry_run=dry_run,
-                timeout=timeout,
-            )
-        )
-
-    def generate_mac(
-        self,
-        *,
-        message: bytes,
-        key_id: str,
-        mac_algorithm: str,
-        grant_tokens: Sequence[str] | None = None,
-        dry_run: bool | None = None,
-        timeout: float | None = None,
-    ) -> wire.GenerateMacResponse:
-        """Returns the HMAC of up to 4,096 bytes."""
-        return self._run(
-            lambda client: client.generate_mac(
-                message=message,
-                key_id=key_id,
-                mac_algorithm=mac_algorithm,
-                grant_tokens=grant_tokens,
-                dry_run=dry_run,
-                timeout=timeout,
-            )
-        )
-
-    def verify_mac(
-        self,
-        *,
-        message: bytes,
-        key_id: str,
-        mac_algorithm: str,
-        mac: bytes,
-        grant_tokens: Sequence[str] | None = None,
-        dry_run: bool | None = None,
-        timeout: float | None = None,
-    ) -> wire.VerifyMacResponse:
-        """Verifies an HMAC. Raises KMSInvalidMacException if it is invalid."""
-        return self._run(
-            lambda client: client.verify_mac(
-                message=message,
-                key_id=key_id,
-                mac_algorithm=mac_algorithm,
-                mac=mac,
                 grant_tokens=grant_tokens,
                 dry_run=dry_run,
                 timeout=timeout,
@@ -368,103 +340,51 @@ class SyncOperations(BlockingMethods[Operations]):
             )
         )
 
-    def generate_random(
+    def generate_mac(
         self,
         *,
-        number_of_bytes: int | None = None,
-        custom_key_store_id: str | None = None,
-        recipient: wire.RecipientInfo | None = None,
+        message: bytes,
+        key_id: str,
+        mac_algorithm: str,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
         timeout: float | None = None,
-    ) -> wire.GenerateRandomResponse:
-        """Returns up to 1,024 random bytes."""
+    ) -> wire.GenerateMacResponse:
+        """Returns the HMAC of up to 4,096 bytes."""
         return self._run(
-            lambda client: client.generate_random(
-                number_of_bytes=number_of_bytes,
-                custom_key_store_id=custom_key_store_id,
-                recipient=recipient,
+            lambda client: client.generate_mac(
+                message=message,
+                key_id=key_id,
+                mac_algorithm=mac_algorithm,
+                grant_tokens=grant_tokens,
+                dry_run=dry_run,
                 timeout=timeout,
             )
         )
 
-    def describe_key(
-        self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
-    ) -> wire.DescribeKeyResponse:
-        """Describes a key, given its id, ARN, alias or alias ARN."""
-        return self._run(lambda client: client.describe_key(key_id=key_id, grant_tokens=grant_tokens, timeout=timeout))
-
-    def list_keys(
+    def verify_mac(
         self,
         *,
-        limit: int | None = None,
-        marker: str | None = None,
-        resource_owners: Sequence[str] | None = None,
-        timeout: float | None = None,
-    ) -> wire.ListKeysResponse:
-        """Lists the account's keys (paginated)."""
-        return self._run(
-            lambda client: client.list_keys(
-                limit=limit, marker=marker, resource_owners=resource_owners, timeout=timeout
-            )
-        )
-
-    def list_aliases(
-        self,
-        *,
-        key_id: str | None = None,
-        limit: int | None = None,
-        marker: str | None = None,
-        timeout: float | None = None,
-    ) -> wire.ListAliasesResponse:
-        """Lists the aliases of the account or of one key (paginated)."""
-        return self._run(lambda client: client.list_aliases(key_id=key_id, limit=limit, marker=marker, timeout=timeout))
-
-    def list_resource_tags(
-        self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> wire.ListResourceTagsResponse:
-        """Lists a key's tags (paginated)."""
-        return self._run(
-            lambda client: client.list_resource_tags(key_id=key_id, limit=limit, marker=marker, timeout=timeout)
-        )
-
-    def get_key_policy(
-        self, *, key_id: str, policy_name: str | None = None, timeout: float | None = None
-    ) -> wire.GetKeyPolicyResponse:
-        """Returns a key's policy as a JSON string."""
-        return self._run(lambda client: client.get_key_policy(key_id=key_id, policy_name=policy_name, timeout=timeout))
-
-    def list_key_policies(
-        self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> wire.ListKeyPoliciesResponse:
-        """Lists a key's policy names. The only one is `default`."""
-        return self._run(
-            lambda client: client.list_key_policies(key_id=key_id, limit=limit, marker=marker, timeout=timeout)
-        )
-
-    def get_key_rotation_status(
-        self, *, key_id: str, timeout: float | None = None
-    ) -> wire.GetKeyRotationStatusResponse:
-        """Returns a key's automatic rotation settings."""
-        return self._run(lambda client: client.get_key_rotation_status(key_id=key_id, timeout=timeout))
-
-    def list_key_rotations(
-        self,
-        *,
+        message: bytes,
         key_id: str,
-        include_key_material: str | None = None,
-        limit: int | None = None,
-        marker: str | None = None,
+        mac_algorithm: str,
+        mac: bytes,
+        grant_tokens: Sequence[str] | None = None,
+        dry_run: bool | None = None,
         timeout: float | None = None,
-    ) -> wire.ListKeyRotationsResponse:
-        """Lists a key's rotations (paginated)."""
+    ) -> wire.VerifyMacResponse:
+        """Verifies an HMAC. Raises KMSInvalidMacException if it is invalid."""
         return self._run(
-            lambda client: client.list_key_rotations(
-                key_id=key_id, include_key_material=include_key_material, limit=limit, marker=marker, timeout=timeout
+            lambda client: client.verify_mac(
+                message=message,
+                key_id=key_id,
+                mac_algorithm=mac_algorithm,
+                mac=mac,
+                grant_tokens=grant_tokens,
+                dry_run=dry_run,
+                timeout=timeout,
             )
         )
-
-    def get_key_last_usage(self, *, key_id: str, timeout: float | None = None) -> wire.GetKeyLastUsageResponse:
-        """Returns the time, operation and event id of a key's last use."""
-        return self._run(lambda client: client.get_key_last_usage(key_id=key_id, timeout=timeout))
 
     def create_key(
         self,
@@ -500,6 +420,27 @@ class SyncOperations(BlockingMethods[Operations]):
             )
         )
 
+    def describe_key(
+        self, *, key_id: str, grant_tokens: Sequence[str] | None = None, timeout: float | None = None
+    ) -> wire.DescribeKeyResponse:
+        """Describes a key, given its id, ARN, alias or alias ARN."""
+        return self._run(lambda client: client.describe_key(key_id=key_id, grant_tokens=grant_tokens, timeout=timeout))
+
+    def list_keys(
+        self,
+        *,
+        limit: int | None = None,
+        marker: str | None = None,
+        resource_owners: Sequence[str] | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListKeysResponse:
+        """Lists the account's keys (paginated)."""
+        return self._run(
+            lambda client: client.list_keys(
+                limit=limit, marker=marker, resource_owners=resource_owners, timeout=timeout
+            )
+        )
+
     def enable_key(self, *, key_id: str, timeout: float | None = None) -> wire.EnableKeyResponse:
         """Enables a disabled key."""
         return self._run(lambda client: client.enable_key(key_id=key_id, timeout=timeout))
@@ -530,38 +471,6 @@ class SyncOperations(BlockingMethods[Operations]):
             lambda client: client.update_key_description(key_id=key_id, description=description, timeout=timeout)
         )
 
-    def put_key_policy(
-        self,
-        *,
-        key_id: str,
-        policy: str,
-        policy_name: str | None = None,
-        bypass_policy_lockout_safety_check: bool | None = None,
-        timeout: float | None = None,
-    ) -> wire.PutKeyPolicyResponse:
-        """Replaces a key's policy."""
-        return self._run(
-            lambda client: client.put_key_policy(
-                key_id=key_id,
-                policy=policy,
-                policy_name=policy_name,
-                bypass_policy_lockout_safety_check=bypass_policy_lockout_safety_check,
-                timeout=timeout,
-            )
-        )
-
-    def tag_resource(
-        self, *, key_id: str, tags: Sequence[wire.Tag], timeout: float | None = None
-    ) -> wire.TagResourceResponse:
-        """Adds tags to a key, or overwrites their values."""
-        return self._run(lambda client: client.tag_resource(key_id=key_id, tags=tags, timeout=timeout))
-
-    def untag_resource(
-        self, *, key_id: str, tag_keys: Sequence[str], timeout: float | None = None
-    ) -> wire.UntagResourceResponse:
-        """Removes the tags with the given tag keys."""
-        return self._run(lambda client: client.untag_resource(key_id=key_id, tag_keys=tag_keys, timeout=timeout))
-
     def create_alias(
         self, *, alias_name: str, target_key_id: str, timeout: float | None = None
     ) -> wire.CreateAliasResponse:
@@ -582,105 +491,69 @@ class SyncOperations(BlockingMethods[Operations]):
         """Deletes an alias, but not its key."""
         return self._run(lambda client: client.delete_alias(alias_name=alias_name, timeout=timeout))
 
-    def enable_key_rotation(
-        self, *, key_id: str, rotation_period_in_days: int | None = None, timeout: float | None = None
-    ) -> wire.EnableKeyRotationResponse:
-        """Rotates a key automatically every `rotation_period_in_days` (default 365)."""
-        return self._run(
-            lambda client: client.enable_key_rotation(
-                key_id=key_id, rotation_period_in_days=rotation_period_in_days, timeout=timeout
-            )
-        )
-
-    def disable_key_rotation(self, *, key_id: str, timeout: float | None = None) -> wire.DisableKeyRotationResponse:
-        """Stops automatic rotation. Existing ciphertexts still decrypt."""
-        return self._run(lambda client: client.disable_key_rotation(key_id=key_id, timeout=timeout))
-
-    def rotate_key_on_demand(self, *, key_id: str, timeout: float | None = None) -> wire.RotateKeyOnDemandResponse:
-        """Rotates a key now. Existing ciphertexts still decrypt."""
-        return self._run(lambda client: client.rotate_key_on_demand(key_id=key_id, timeout=timeout))
-
-    def get_parameters_for_import(
-        self, *, key_id: str, wrapping_algorithm: str, wrapping_key_spec: str, timeout: float | None = None
-    ) -> wire.GetParametersForImportResponse:
-        """Returns a public key for wrapping key material, and an import token. Valid at any node for 24 hours."""
-        return self._run(
-            lambda client: client.get_parameters_for_import(
-                key_id=key_id,
-                wrapping_algorithm=wrapping_algorithm,
-                wrapping_key_spec=wrapping_key_spec,
-                timeout=timeout,
-            )
-        )
-
-    def import_key_material(
+    def list_aliases(
         self,
         *,
-        key_id: str,
-        import_token: bytes,
-        encrypted_key_material: bytes,
-        valid_to: wire.UnixSeconds | None = None,
-        expiration_model: str | None = None,
-        import_type: str | None = None,
-        key_material_description: str | None = None,
-        key_material_id: str | None = None,
+        key_id: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
         timeout: float | None = None,
-    ) -> wire.ImportKeyMaterialResponse:
-        """Imports new key material into a key with origin EXTERNAL, or reimports material that it has had."""
+    ) -> wire.ListAliasesResponse:
+        """Lists the aliases of the account or of one key (paginated)."""
+        return self._run(lambda client: client.list_aliases(key_id=key_id, limit=limit, marker=marker, timeout=timeout))
+
+    def tag_resource(
+        self, *, key_id: str, tags: Sequence[wire.Tag], timeout: float | None = None
+    ) -> wire.TagResourceResponse:
+        """Adds tags to a key, or overwrites their values."""
+        return self._run(lambda client: client.tag_resource(key_id=key_id, tags=tags, timeout=timeout))
+
+    def untag_resource(
+        self, *, key_id: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> wire.UntagResourceResponse:
+        """Removes the tags with the given tag keys."""
+        return self._run(lambda client: client.untag_resource(key_id=key_id, tag_keys=tag_keys, timeout=timeout))
+
+    def list_resource_tags(
+        self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> wire.ListResourceTagsResponse:
+        """Lists a key's tags (paginated)."""
         return self._run(
-            lambda client: client.import_key_material(
-                key_id=key_id,
-                import_token=import_token,
-                encrypted_key_material=encrypted_key_material,
-                valid_to=valid_to,
-                expiration_model=expiration_model,
-                import_type=import_type,
-                key_material_description=key_material_description,
-                key_material_id=key_material_id,
-                timeout=timeout,
-            )
+            lambda client: client.list_resource_tags(key_id=key_id, limit=limit, marker=marker, timeout=timeout)
         )
 
-    def delete_imported_key_material(
-        self, *, key_id: str, key_material_id: str | None = None, timeout: float | None = None
-    ) -> wire.DeleteImportedKeyMaterialResponse:
-        """Deletes imported key material immediately. On return, no node of the region uses it."""
-        return self._run(
-            lambda client: client.delete_imported_key_material(
-                key_id=key_id, key_material_id=key_material_id, timeout=timeout
-            )
-        )
-
-    def replicate_key(
+    def put_key_policy(
         self,
         *,
         key_id: str,
-        replica_region: str,
-        policy: str | None = None,
+        policy: str,
+        policy_name: str | None = None,
         bypass_policy_lockout_safety_check: bool | None = None,
-        description: str | None = None,
-        tags: Sequence[wire.Tag] | None = None,
         timeout: float | None = None,
-    ) -> wire.ReplicateKeyResponse:
-        """Creates a replica of a multi-Region key in a linked region."""
+    ) -> wire.PutKeyPolicyResponse:
+        """Replaces a key's policy."""
         return self._run(
-            lambda client: client.replicate_key(
+            lambda client: client.put_key_policy(
                 key_id=key_id,
-                replica_region=replica_region,
                 policy=policy,
+                policy_name=policy_name,
                 bypass_policy_lockout_safety_check=bypass_policy_lockout_safety_check,
-                description=description,
-                tags=tags,
                 timeout=timeout,
             )
         )
 
-    def update_primary_region(
-        self, *, key_id: str, primary_region: str, timeout: float | None = None
-    ) -> wire.UpdatePrimaryRegionResponse:
-        """Makes a replica the primary of a multi-Region key."""
+    def get_key_policy(
+        self, *, key_id: str, policy_name: str | None = None, timeout: float | None = None
+    ) -> wire.GetKeyPolicyResponse:
+        """Returns a key's policy as a JSON string."""
+        return self._run(lambda client: client.get_key_policy(key_id=key_id, policy_name=policy_name, timeout=timeout))
+
+    def list_key_policies(
+        self, *, key_id: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> wire.ListKeyPoliciesResponse:
+        """Lists a key's policy names. The only one is `default`."""
         return self._run(
-            lambda client: client.update_primary_region(key_id=key_id, primary_region=primary_region, timeout=timeout)
+            lambda client: client.list_key_policies(key_id=key_id, limit=limit, marker=marker, timeout=timeout)
         )
 
     def create_grant(
@@ -782,6 +655,101 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(
             lambda client: client.revoke_grant(key_id=key_id, grant_id=grant_id, dry_run=dry_run, timeout=timeout)
         )
+
+    def enable_key_rotation(
+        self, *, key_id: str, rotation_period_in_days: int | None = None, timeout: float | None = None
+    ) -> wire.EnableKeyRotationResponse:
+        """Rotates a key automatically every `rotation_period_in_days` (default 365)."""
+        return self._run(
+            lambda client: client.enable_key_rotation(
+                key_id=key_id, rotation_period_in_days=rotation_period_in_days, timeout=timeout
+            )
+        )
+
+    def disable_key_rotation(self, *, key_id: str, timeout: float | None = None) -> wire.DisableKeyRotationResponse:
+        """Stops automatic rotation. Existing ciphertexts still decrypt."""
+        return self._run(lambda client: client.disable_key_rotation(key_id=key_id, timeout=timeout))
+
+    def rotate_key_on_demand(self, *, key_id: str, timeout: float | None = None) -> wire.RotateKeyOnDemandResponse:
+        """Rotates a key now. Existing ciphertexts still decrypt."""
+        return self._run(lambda client: client.rotate_key_on_demand(key_id=key_id, timeout=timeout))
+
+    def get_key_rotation_status(
+        self, *, key_id: str, timeout: float | None = None
+    ) -> wire.GetKeyRotationStatusResponse:
+        """Returns a key's automatic rotation settings."""
+        return self._run(lambda client: client.get_key_rotation_status(key_id=key_id, timeout=timeout))
+
+    def list_key_rotations(
+        self,
+        *,
+        key_id: str,
+        include_key_material: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> wire.ListKeyRotationsResponse:
+        """Lists a key's rotations (paginated)."""
+        return self._run(
+            lambda client: client.list_key_rotations(
+                key_id=key_id, include_key_material=include_key_material, limit=limit, marker=marker, timeout=timeout
+            )
+        )
+
+    def get_parameters_for_import(
+        self, *, key_id: str, wrapping_algorithm: str, wrapping_key_spec: str, timeout: float | None = None
+    ) -> wire.GetParametersForImportResponse:
+        """Returns a public key for wrapping key material, and an import token. Valid at any node for 24 hours."""
+        return self._run(
+            lambda client: client.get_parameters_for_import(
+                key_id=key_id,
+                wrapping_algorithm=wrapping_algorithm,
+                wrapping_key_spec=wrapping_key_spec,
+                timeout=timeout,
+            )
+        )
+
+    def import_key_material(
+        self,
+        *,
+        key_id: str,
+        import_token: bytes,
+        encrypted_key_material: bytes,
+        valid_to: wire.UnixSeconds | None = None,
+        expiration_model: str | None = None,
+        import_type: str | None = None,
+        key_material_description: str | None = None,
+        key_material_id: str | None = None,
+        timeout: float | None = None,
+    ) -> wire.ImportKeyMaterialResponse:
+        """Imports new key material into a key with origin EXTERNAL, or reimports material that it has had."""
+        return self._run(
+            lambda client: client.import_key_material(
+                key_id=key_id,
+                import_token=import_token,
+                encrypted_key_material=encrypted_key_material,
+                valid_to=valid_to,
+                expiration_model=expiration_model,
+                import_type=import_type,
+                key_material_description=key_material_description,
+                key_material_id=key_material_id,
+                timeout=timeout,
+            )
+        )
+
+    def delete_imported_key_material(
+        self, *, key_id: str, key_material_id: str | None = None, timeout: float | None = None
+    ) -> wire.DeleteImportedKeyMaterialResponse:
+        """Deletes imported key material immediately. On return, no node of the region uses it."""
+        return self._run(
+            lambda client: client.delete_imported_key_material(
+                key_id=key_id, key_material_id=key_material_id, timeout=timeout
+            )
+        )
+
+    def get_key_last_usage(self, *, key_id: str, timeout: float | None = None) -> wire.GetKeyLastUsageResponse:
+        """Returns the time, operation and event id of a key's last use."""
+        return self._run(lambda client: client.get_key_last_usage(key_id=key_id, timeout=timeout))
 
     def create_custom_key_store(
         self,
@@ -893,6 +861,38 @@ class SyncOperations(BlockingMethods[Operations]):
             lambda client: client.disconnect_custom_key_store(custom_key_store_id=custom_key_store_id, timeout=timeout)
         )
 
+    def replicate_key(
+        self,
+        *,
+        key_id: str,
+        replica_region: str,
+        policy: str | None = None,
+        bypass_policy_lockout_safety_check: bool | None = None,
+        description: str | None = None,
+        tags: Sequence[wire.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> wire.ReplicateKeyResponse:
+        """Creates a replica of a multi-Region key in a linked region."""
+        return self._run(
+            lambda client: client.replicate_key(
+                key_id=key_id,
+                replica_region=replica_region,
+                policy=policy,
+                bypass_policy_lockout_safety_check=bypass_policy_lockout_safety_check,
+                description=description,
+                tags=tags,
+                timeout=timeout,
+            )
+        )
+
+    def update_primary_region(
+        self, *, key_id: str, primary_region: str, timeout: float | None = None
+    ) -> wire.UpdatePrimaryRegionResponse:
+        """Makes a replica the primary of a multi-Region key."""
+        return self._run(
+            lambda client: client.update_primary_region(key_id=key_id, primary_region=primary_region, timeout=timeout)
+        )
+
     def search_keys(
         self,
         *,
@@ -924,36 +924,6 @@ class SyncOperations(BlockingMethods[Operations]):
                 timeout=timeout,
             )
         )
-
-    def register_hsm_cluster(
-        self,
-        *,
-        cluster_id: str,
-        trust_anchor: bytes,
-        hsms: Sequence[hsm_clusters.Hsm],
-        client_certificate: bytes | None = None,
-        timeout: float | None = None,
-    ) -> hsm_clusters.RegisterHsmClusterResponse:
-        """Registers an HSM cluster for the account, or updates its members."""
-        return self._run(
-            lambda client: client.register_hsm_cluster(
-                cluster_id=cluster_id,
-                trust_anchor=trust_anchor,
-                hsms=hsms,
-                client_certificate=client_certificate,
-                timeout=timeout,
-            )
-        )
-
-    def deregister_hsm_cluster(
-        self, *, cluster_id: str, timeout: float | None = None
-    ) -> hsm_clusters.DeregisterHsmClusterResponse:
-        """Deregisters an HSM cluster that no custom key store uses."""
-        return self._run(lambda client: client.deregister_hsm_cluster(cluster_id=cluster_id, timeout=timeout))
-
-    def list_hsm_clusters(self, *, timeout: float | None = None) -> hsm_clusters.ListHsmClustersResponse:
-        """Lists the account's HSM clusters."""
-        return self._run(lambda client: client.list_hsm_clusters(timeout=timeout))
 
     def get_key_access(
         self,
@@ -999,232 +969,35 @@ class SyncOperations(BlockingMethods[Operations]):
             )
         )
 
-    def simulate_access(
+    def register_hsm_cluster(
         self,
         *,
-        action_name: str,
-        principal: str | None = None,
-        web_identity_token: str | None = None,
-        resource: str | None = None,
-        encryption_context: dict[str, str] | None = None,
-        conditions: Sequence[access.ConditionKeyValues] | None = None,
-        session_policy: str | None = None,
-        session_policy_arns: Sequence[str] | None = None,
-        session_tags: dict[str, str] | None = None,
+        cluster_id: str,
+        trust_anchor: bytes,
+        hsms: Sequence[hsm_clusters.Hsm],
+        client_certificate: bytes | None = None,
         timeout: float | None = None,
-    ) -> access.SimulateAccessResponse:
-        """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
+    ) -> hsm_clusters.RegisterHsmClusterResponse:
+        """Registers an HSM cluster for the account, or updates its members."""
         return self._run(
-            lambda client: client.simulate_access(
-                action_name=action_name,
-                principal=principal,
-                web_identity_token=web_identity_token,
-                resource=resource,
-                encryption_context=encryption_context,
-                conditions=conditions,
-                session_policy=session_policy,
-                session_policy_arns=session_policy_arns,
-                session_tags=session_tags,
+            lambda client: client.register_hsm_cluster(
+                cluster_id=cluster_id,
+                trust_anchor=trust_anchor,
+                hsms=hsms,
+                client_certificate=client_certificate,
                 timeout=timeout,
             )
         )
 
-    def list_nodes(self, *, timeout: float | None = None) -> nodes.ListNodesResponse:
-        """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
-        return self._run(lambda client: client.list_nodes(timeout=timeout))
+    def deregister_hsm_cluster(
+        self, *, cluster_id: str, timeout: float | None = None
+    ) -> hsm_clusters.DeregisterHsmClusterResponse:
+        """Deregisters an HSM cluster that no custom key store uses."""
+        return self._run(lambda client: client.deregister_hsm_cluster(cluster_id=cluster_id, timeout=timeout))
 
-    def lookup_events(
-        self,
-        *,
-        lookup_attributes: Sequence[trail.LookupAttribute] | None = None,
-        key: str | None = None,
-        principal: str | None = None,
-        operation: str | None = None,
-        result: str | None = None,
-        start_time: float | None = None,
-        end_time: float | None = None,
-        event_category: str | None = None,
-        max_results: int | None = None,
-        interval_seconds: int | None = None,
-        next_token: str | None = None,
-        timeout: float | None = None,
-    ) -> trail.LookupEventsResponse:
-        """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
-        return self._run(
-            lambda client: client.lookup_events(
-                lookup_attributes=lookup_attributes,
-                key=key,
-                principal=principal,
-                operation=operation,
-                result=result,
-                start_time=start_time,
-                end_time=end_time,
-                event_category=event_category,
-                max_results=max_results,
-                interval_seconds=interval_seconds,
-                next_token=next_token,
-                timeout=timeout,
-            )
-        )
-
-    def get_usage(
-        self,
-        *,
-        month: str | None = None,
-        limit: int | None = None,
-        marker: str | None = None,
-        timeout: float | None = None,
-    ) -> trail.GetUsageResponse:
-        """Reports the account's calls, key-hours and costs by month."""
-        return self._run(lambda client: client.get_usage(month=month, limit=limit, marker=marker, timeout=timeout))
-
-    def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
-        """Verifies the account's recent audit files and digests."""
-        return self._run(lambda client: client.verify_trail(days=days, timeout=timeout))
-
-    def node_status(self, *, timeout: float | None = None) -> admin.NodeStatusResponse:
-        """Returns one node's view of itself and the region. `client.at(node)` selects the node."""
-        return self._run(lambda client: client.node_status(timeout=timeout))
-
-    def issue_join_token(self, *, az: str, role: str, timeout: float | None = None) -> admin.IssueJoinTokenResponse:
-        """Issues a single-use token that lets one node join within an hour."""
-        return self._run(lambda client: client.issue_join_token(az=az, role=role, timeout=timeout))
-
-    def revoke_join_token(self, *, token_id: str, timeout: float | None = None) -> admin.RevokeJoinTokenResponse:
-        """Revokes a join token that no node has used."""
-        return self._run(lambda client: client.revoke_join_token(token_id=token_id, timeout=timeout))
-
-    def remove_node(
-        self, *, node_id: str, stolen: bool | None = None, timeout: float | None = None
-    ) -> admin.RemoveNodeResponse:
-        """Starts removing a node. Poll `node_status` to see when it has left."""
-        return self._run(lambda client: client.remove_node(node_id=node_id, stolen=stolen, timeout=timeout))
-
-    def transfer_leadership(
-        self, *, node_id: str | None = None, timeout: float | None = None
-    ) -> admin.TransferLeadershipResponse:
-        """Transfers leadership to the given voter, or to one that the leader chooses."""
-        return self._run(lambda client: client.transfer_leadership(node_id=node_id, timeout=timeout))
-
-    def deliver_audit_records(self, *, timeout: float | None = None) -> admin.DeliverAuditRecordsResponse:
-        """Delivers one node's audit spool now. `client.at(node)` selects the node."""
-        return self._run(lambda client: client.deliver_audit_records(timeout=timeout))
-
-    def create_access_key(
-        self, *, account: str, operator: bool | None = None, timeout: float | None = None
-    ) -> admin.CreateAccessKeyResponse:
-        """Creates an access key for an account. Its secret is shown only once."""
-        return self._run(lambda client: client.create_access_key(account=account, operator=operator, timeout=timeout))
-
-    def create_scoped_access_key(
-        self, *, account: str, scope: str, timeout: float | None = None
-    ) -> admin.CreateScopedAccessKeyResponse:
-        """Creates an operator's access key with the scope `read` or `backup`."""
-        return self._run(lambda client: client.create_scoped_access_key(account=account, scope=scope, timeout=timeout))
-
-    def deactivate_access_key(
-        self, *, access_key_id: str, timeout: float | None = None
-    ) -> admin.DeactivateAccessKeyResponse:
-        """Permanently deactivates an access key. On return, no node accepts it."""
-        return self._run(lambda client: client.deactivate_access_key(access_key_id=access_key_id, timeout=timeout))
-
-    def list_access_keys(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListAccessKeysResponse:
-        """Lists the region's access keys, without their secrets (paginated)."""
-        return self._run(lambda client: client.list_access_keys(limit=limit, marker=marker, timeout=timeout))
-
-    def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
-        """Returns an account's usage of keys and bytes, and its quota."""
-        return self._run(lambda client: client.describe_account(account=account, timeout=timeout))
-
-    def set_account_quota(
-        self,
-        *,
-        account: str,
-        keys_max: int | None = None,
-        aliases_max: int | None = None,
-        bytes_max: int | None = None,
-        timeout: float | None = None,
-    ) -> admin.SetAccountQuotaResponse:
-        """Changes an account's quota of keys, aliases and bytes."""
-        return self._run(
-            lambda client: client.set_account_quota(
-                account=account, keys_max=keys_max, aliases_max=aliases_max, bytes_max=bytes_max, timeout=timeout
-            )
-        )
-
-    def list_audit_heads(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListAuditHeadsResponse:
-        """Lists each account's newest audit digest, for an external witness (paginated)."""
-        return self._run(lambda client: client.list_audit_heads(limit=limit, marker=marker, timeout=timeout))
-
-    def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
-        """Confirms that the region's time is right after a clock jump. Deletions resume."""
-        return self._run(lambda client: client.confirm_time(timeout=timeout))
-
-    def create_backup(
-        self, *, with_region_id: bool | None = None, timeout: float | None = None
-    ) -> admin.CreateBackupResponse:
-        """Creates an encrypted backup on one node. Download it with `read_backup`."""
-        return self._run(lambda client: client.create_backup(with_region_id=with_region_id, timeout=timeout))
-
-    def read_backup(self, *, backup_id: str, number: int, timeout: float | None = None) -> admin.ReadBackupResponse:
-        """Returns part of a backup. Call it on the node that created it, with `client.at(node)`."""
-        return self._run(lambda client: client.read_backup(backup_id=backup_id, number=number, timeout=timeout))
-
-    def record_backup(
-        self, *, taken: int, recovery_key: str, timeout: float | None = None
-    ) -> admin.RecordBackupResponse:
-        """Records that a backup was stored and verified, for `status` and metrics."""
-        return self._run(lambda client: client.record_backup(taken=taken, recovery_key=recovery_key, timeout=timeout))
-
-    def set_recovery_key(
-        self, *, public_key: bytes, authentication_key: bytes, replace: bool | None = None, timeout: float | None = None
-    ) -> admin.SetRecoveryKeyResponse:
-        """Sets the recovery key, to which backups are encrypted."""
-        return self._run(
-            lambda client: client.set_recovery_key(
-                public_key=public_key, authentication_key=authentication_key, replace=replace, timeout=timeout
-            )
-        )
-
-    def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
-        """Returns the times of an unconfirmed restore and of its backup."""
-        return self._run(lambda client: client.describe_restore(timeout=timeout))
-
-    def replay_revocation(
-        self,
-        *,
-        kind: str,
-        account: str | None = None,
-        target: str | None = None,
-        name: str | None = None,
-        value: str | None = None,
-        time: int | None = None,
-        event_id: str | None = None,
-        dry_run: bool | None = None,
-        timeout: float | None = None,
-    ) -> admin.ReplayRevocationResponse:
-        """Repeats a revocation in any account, until a restore is confirmed."""
-        return self._run(
-            lambda client: client.replay_revocation(
-                kind=kind,
-                account=account,
-                target=target,
-                name=name,
-                value=value,
-                time=time,
-                event_id=event_id,
-                dry_run=dry_run,
-                timeout=timeout,
-            )
-        )
-
-    def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
-        """Confirms a restore. Older access keys work again, and deletions resume a day later."""
-        return self._run(lambda client: client.confirm_restore(timeout=timeout))
+    def list_hsm_clusters(self, *, timeout: float | None = None) -> hsm_clusters.ListHsmClustersResponse:
+        """Lists the account's HSM clusters."""
+        return self._run(lambda client: client.list_hsm_clusters(timeout=timeout))
 
     def promote_replica(self, *, key_id: str, timeout: float | None = None) -> admin.PromoteReplicaResponse:
         """Makes a replica the primary of a multi-Region key whose primary's region is lost."""
@@ -1247,92 +1020,6 @@ class SyncOperations(BlockingMethods[Operations]):
                 related_region=related_region, limit=limit, marker=marker, timeout=timeout
             )
         )
-
-    def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
-        """Starts generating a new domain key and re-encrypting all secrets under it."""
-        return self._run(lambda client: client.rotate_domain_key(timeout=timeout))
-
-    def renew_authorities(
-        self, *, new_keys: bool | None = None, timeout: float | None = None
-    ) -> admin.RenewAuthoritiesResponse:
-        """Starts extending the region's two CA certificates, or replacing their keys."""
-        return self._run(lambda client: client.renew_authorities(new_keys=new_keys, timeout=timeout))
-
-    def describe_rotation(self, *, timeout: float | None = None) -> admin.DescribeRotationResponse:
-        """Describes the region's domain keys and CAs, and any rotation in progress."""
-        return self._run(lambda client: client.describe_rotation(timeout=timeout))
-
-    def register_issuer(
-        self,
-        *,
-        url: str,
-        audiences: Sequence[str] | None = None,
-        keys: bytes | None = None,
-        replace: bool | None = None,
-        discovery_url: str | None = None,
-        allowed_hosts: Sequence[str] | None = None,
-        ca_certificates: bytes | None = None,
-        bearer_token: str | None = None,
-        timeout: float | None = None,
-    ) -> admin.RegisterIssuerResponse:
-        """Registers an issuer whose identity tokens may assume roles, or replaces its keys."""
-        return self._run(
-            lambda client: client.register_issuer(
-                url=url,
-                audiences=audiences,
-                keys=keys,
-                replace=replace,
-                discovery_url=discovery_url,
-                allowed_hosts=allowed_hosts,
-                ca_certificates=ca_certificates,
-                bearer_token=bearer_token,
-                timeout=timeout,
-            )
-        )
-
-    def deregister_issuer(self, *, url: str, timeout: float | None = None) -> admin.DeregisterIssuerResponse:
-        """Removes an issuer of identity tokens, and revokes its tokens' sessions."""
-        return self._run(lambda client: client.deregister_issuer(url=url, timeout=timeout))
-
-    def register_service(
-        self, *, name: str, account: str | None = None, timeout: float | None = None
-    ) -> admin.RegisterServiceResponse:
-        """Registers a service, to which accounts can then grant access."""
-        return self._run(lambda client: client.register_service(name=name, account=account, timeout=timeout))
-
-    def list_services(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListServicesResponse:
-        """Lists the region's services (paginated)."""
-        return self._run(lambda client: client.list_services(limit=limit, marker=marker, timeout=timeout))
-
-    def add_account_to_organisation(
-        self, *, account: str, organisation_id: str, path: str | None = None, timeout: float | None = None
-    ) -> admin.AddAccountToOrganisationResponse:
-        """Adds an account to an organisation, for `aws:PrincipalOrgID`."""
-        return self._run(
-            lambda client: client.add_account_to_organisation(
-                account=account, organisation_id=organisation_id, path=path, timeout=timeout
-            )
-        )
-
-    def remove_account_from_organisation(
-        self, *, account: str, timeout: float | None = None
-    ) -> admin.RemoveAccountFromOrganisationResponse:
-        """Removes an account from its organisation."""
-        return self._run(lambda client: client.remove_account_from_organisation(account=account, timeout=timeout))
-
-    def list_organisation_accounts(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListOrganisationAccountsResponse:
-        """Lists the accounts that are in organisations (paginated)."""
-        return self._run(lambda client: client.list_organisation_accounts(limit=limit, marker=marker, timeout=timeout))
-
-    def list_issuers(
-        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
-    ) -> admin.ListIssuersResponse:
-        """Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."""
-        return self._run(lambda client: client.list_issuers(limit=limit, marker=marker, timeout=timeout))
 
     def offer_region_link(
         self, *, peer_region: str, accounts: Sequence[str] | None = None, timeout: float | None = None
@@ -1413,6 +1100,319 @@ class SyncOperations(BlockingMethods[Operations]):
             )
         )
 
+    def register_issuer(
+        self,
+        *,
+        url: str,
+        audiences: Sequence[str] | None = None,
+        keys: bytes | None = None,
+        replace: bool | None = None,
+        discovery_url: str | None = None,
+        allowed_hosts: Sequence[str] | None = None,
+        ca_certificates: bytes | None = None,
+        bearer_token: str | None = None,
+        timeout: float | None = None,
+    ) -> admin.RegisterIssuerResponse:
+        """Registers an issuer whose identity tokens may assume roles, or replaces its keys."""
+        return self._run(
+            lambda client: client.register_issuer(
+                url=url,
+                audiences=audiences,
+                keys=keys,
+                replace=replace,
+                discovery_url=discovery_url,
+                allowed_hosts=allowed_hosts,
+                ca_certificates=ca_certificates,
+                bearer_token=bearer_token,
+                timeout=timeout,
+            )
+        )
+
+    def deregister_issuer(self, *, url: str, timeout: float | None = None) -> admin.DeregisterIssuerResponse:
+        """Removes an issuer of identity tokens, and revokes its tokens' sessions."""
+        return self._run(lambda client: client.deregister_issuer(url=url, timeout=timeout))
+
+    def list_issuers(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListIssuersResponse:
+        """Lists the issuers of identity tokens, with their keys' fingerprints (paginated)."""
+        return self._run(lambda client: client.list_issuers(limit=limit, marker=marker, timeout=timeout))
+
+    def register_service(
+        self, *, name: str, account: str | None = None, timeout: float | None = None
+    ) -> admin.RegisterServiceResponse:
+        """Registers a service, to which accounts can then grant access."""
+        return self._run(lambda client: client.register_service(name=name, account=account, timeout=timeout))
+
+    def list_services(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListServicesResponse:
+        """Lists the region's services (paginated)."""
+        return self._run(lambda client: client.list_services(limit=limit, marker=marker, timeout=timeout))
+
+    def add_account_to_organisation(
+        self, *, account: str, organisation_id: str, path: str | None = None, timeout: float | None = None
+    ) -> admin.AddAccountToOrganisationResponse:
+        """Adds an account to an organisation, for `aws:PrincipalOrgID`."""
+        return self._run(
+            lambda client: client.add_account_to_organisation(
+                account=account, organisation_id=organisation_id, path=path, timeout=timeout
+            )
+        )
+
+    def remove_account_from_organisation(
+        self, *, account: str, timeout: float | None = None
+    ) -> admin.RemoveAccountFromOrganisationResponse:
+        """Removes an account from its organisation."""
+        return self._run(lambda client: client.remove_account_from_organisation(account=account, timeout=timeout))
+
+    def list_organisation_accounts(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListOrganisationAccountsResponse:
+        """Lists the accounts that are in organisations (paginated)."""
+        return self._run(lambda client: client.list_organisation_accounts(limit=limit, marker=marker, timeout=timeout))
+
+    def simulate_access(
+        self,
+        *,
+        action_name: str,
+        principal: str | None = None,
+        web_identity_token: str | None = None,
+        resource: str | None = None,
+        encryption_context: dict[str, str] | None = None,
+        conditions: Sequence[access.ConditionKeyValues] | None = None,
+        session_policy: str | None = None,
+        session_policy_arns: Sequence[str] | None = None,
+        session_tags: dict[str, str] | None = None,
+        timeout: float | None = None,
+    ) -> access.SimulateAccessResponse:
+        """Reports whether a user, role or account may perform an action, and which statement or grant decides."""
+        return self._run(
+            lambda client: client.simulate_access(
+                action_name=action_name,
+                principal=principal,
+                web_identity_token=web_identity_token,
+                resource=resource,
+                encryption_context=encryption_context,
+                conditions=conditions,
+                session_policy=session_policy,
+                session_policy_arns=session_policy_arns,
+                session_tags=session_tags,
+                timeout=timeout,
+            )
+        )
+
+    def lookup_events(
+        self,
+        *,
+        lookup_attributes: Sequence[trail.LookupAttribute] | None = None,
+        key: str | None = None,
+        principal: str | None = None,
+        operation: str | None = None,
+        result: str | None = None,
+        start_time: float | None = None,
+        end_time: float | None = None,
+        event_category: str | None = None,
+        max_results: int | None = None,
+        interval_seconds: int | None = None,
+        next_token: str | None = None,
+        timeout: float | None = None,
+    ) -> trail.LookupEventsResponse:
+        """Searches the account's audit trail, newest first (paginated). The AWS API serves it as CloudTrail's."""
+        return self._run(
+            lambda client: client.lookup_events(
+                lookup_attributes=lookup_attributes,
+                key=key,
+                principal=principal,
+                operation=operation,
+                result=result,
+                start_time=start_time,
+                end_time=end_time,
+                event_category=event_category,
+                max_results=max_results,
+                interval_seconds=interval_seconds,
+                next_token=next_token,
+                timeout=timeout,
+            )
+        )
+
+    def get_usage(
+        self,
+        *,
+        month: str | None = None,
+        limit: int | None = None,
+        marker: str | None = None,
+        timeout: float | None = None,
+    ) -> trail.GetUsageResponse:
+        """Reports the account's calls, key-hours and costs by month."""
+        return self._run(lambda client: client.get_usage(month=month, limit=limit, marker=marker, timeout=timeout))
+
+    def verify_trail(self, *, days: int | None = None, timeout: float | None = None) -> trail.VerifyTrailResponse:
+        """Verifies the account's recent audit files and digests."""
+        return self._run(lambda client: client.verify_trail(days=days, timeout=timeout))
+
+    def list_audit_heads(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListAuditHeadsResponse:
+        """Lists each account's newest audit digest, for an external witness (paginated)."""
+        return self._run(lambda client: client.list_audit_heads(limit=limit, marker=marker, timeout=timeout))
+
+    def deliver_audit_records(self, *, timeout: float | None = None) -> admin.DeliverAuditRecordsResponse:
+        """Delivers one node's audit spool now. `client.at(node)` selects the node."""
+        return self._run(lambda client: client.deliver_audit_records(timeout=timeout))
+
+    def node_status(self, *, timeout: float | None = None) -> admin.NodeStatusResponse:
+        """Returns one node's view of itself and the region. `client.at(node)` selects the node."""
+        return self._run(lambda client: client.node_status(timeout=timeout))
+
+    def list_nodes(self, *, timeout: float | None = None) -> nodes.ListNodesResponse:
+        """Lists the region's nodes and their addresses. `KeyClient` calls this to discover nodes."""
+        return self._run(lambda client: client.list_nodes(timeout=timeout))
+
+    def issue_join_token(self, *, az: str, role: str, timeout: float | None = None) -> admin.IssueJoinTokenResponse:
+        """Issues a single-use token that lets one node join within an hour."""
+        return self._run(lambda client: client.issue_join_token(az=az, role=role, timeout=timeout))
+
+    def revoke_join_token(self, *, token_id: str, timeout: float | None = None) -> admin.RevokeJoinTokenResponse:
+        """Revokes a join token that no node has used."""
+        return self._run(lambda client: client.revoke_join_token(token_id=token_id, timeout=timeout))
+
+    def remove_node(
+        self, *, node_id: str, stolen: bool | None = None, timeout: float | None = None
+    ) -> admin.RemoveNodeResponse:
+        """Starts removing a node. Poll `node_status` to see when it has left."""
+        return self._run(lambda client: client.remove_node(node_id=node_id, stolen=stolen, timeout=timeout))
+
+    def transfer_leadership(
+        self, *, node_id: str | None = None, timeout: float | None = None
+    ) -> admin.TransferLeadershipResponse:
+        """Transfers leadership to the given voter, or to one that the leader chooses."""
+        return self._run(lambda client: client.transfer_leadership(node_id=node_id, timeout=timeout))
+
+    def create_access_key(
+        self, *, account: str, operator: bool | None = None, timeout: float | None = None
+    ) -> admin.CreateAccessKeyResponse:
+        """Creates an access key for an account. Its secret is shown only once."""
+        return self._run(lambda client: client.create_access_key(account=account, operator=operator, timeout=timeout))
+
+    def create_scoped_access_key(
+        self, *, account: str, scope: str, timeout: float | None = None
+    ) -> admin.CreateScopedAccessKeyResponse:
+        """Creates an operator's access key with the scope `read` or `backup`."""
+        return self._run(lambda client: client.create_scoped_access_key(account=account, scope=scope, timeout=timeout))
+
+    def deactivate_access_key(
+        self, *, access_key_id: str, timeout: float | None = None
+    ) -> admin.DeactivateAccessKeyResponse:
+        """Permanently deactivates an access key. On return, no node accepts it."""
+        return self._run(lambda client: client.deactivate_access_key(access_key_id=access_key_id, timeout=timeout))
+
+    def list_access_keys(
+        self, *, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+    ) -> admin.ListAccessKeysResponse:
+        """Lists the region's access keys, without their secrets (paginated)."""
+        return self._run(lambda client: client.list_access_keys(limit=limit, marker=marker, timeout=timeout))
+
+    def describe_account(self, *, account: str, timeout: float | None = None) -> admin.DescribeAccountResponse:
+        """Returns an account's usage of keys and bytes, and its quota."""
+        return self._run(lambda client: client.describe_account(account=account, timeout=timeout))
+
+    def set_account_quota(
+        self,
+        *,
+        account: str,
+        keys_max: int | None = None,
+        aliases_max: int | None = None,
+        bytes_max: int | None = None,
+        timeout: float | None = None,
+    ) -> admin.SetAccountQuotaResponse:
+        """Changes an account's quota of keys, aliases and bytes."""
+        return self._run(
+            lambda client: client.set_account_quota(
+                account=account, keys_max=keys_max, aliases_max=aliases_max, bytes_max=bytes_max, timeout=timeout
+            )
+        )
+
+    def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
+        """Confirms that the region's time is right after a clock jump. Deletions resume."""
+        return self._run(lambda client: client.confirm_time(timeout=timeout))
+
+    def create_backup(
+        self, *, with_region_id: bool | None = None, timeout: float | None = None
+    ) -> admin.CreateBackupResponse:
+        """Creates an encrypted backup on one node. Download it with `read_backup`."""
+        return self._run(lambda client: client.create_backup(with_region_id=with_region_id, timeout=timeout))
+
+    def read_backup(self, *, backup_id: str, number: int, timeout: float | None = None) -> admin.ReadBackupResponse:
+        """Returns part of a backup. Call it on the node that created it, with `client.at(node)`."""
+        return self._run(lambda client: client.read_backup(backup_id=backup_id, number=number, timeout=timeout))
+
+    def record_backup(
+        self, *, taken: int, recovery_key: str, timeout: float | None = None
+    ) -> admin.RecordBackupResponse:
+        """Records that a backup was stored and verified, for `status` and metrics."""
+        return self._run(lambda client: client.record_backup(taken=taken, recovery_key=recovery_key, timeout=timeout))
+
+    def set_recovery_key(
+        self, *, public_key: bytes, authentication_key: bytes, replace: bool | None = None, timeout: float | None = None
+    ) -> admin.SetRecoveryKeyResponse:
+        """Sets the recovery key, to which backups are encrypted."""
+        return self._run(
+            lambda client: client.set_recovery_key(
+                public_key=public_key, authentication_key=authentication_key, replace=replace, timeout=timeout
+            )
+        )
+
+    def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
+        """Returns the times of an unconfirmed restore and of its backup."""
+        return self._run(lambda client: client.describe_restore(timeout=timeout))
+
+    def confirm_restore(self, *, timeout: float | None = None) -> admin.ConfirmRestoreResponse:
+        """Confirms a restore. Older access keys work again, and deletions resume a day later."""
+        return self._run(lambda client: client.confirm_restore(timeout=timeout))
+
+    def rotate_domain_key(self, *, timeout: float | None = None) -> admin.RotateDomainKeyResponse:
+        """Starts generating a new domain key and re-encrypting all secrets under it."""
+        return self._run(lambda client: client.rotate_domain_key(timeout=timeout))
+
+    def renew_authorities(
+        self, *, new_keys: bool | None = None, timeout: float | None = None
+    ) -> admin.RenewAuthoritiesResponse:
+        """Starts extending the region's two CA certificates, or replacing their keys."""
+        return self._run(lambda client: client.renew_authorities(new_keys=new_keys, timeout=timeout))
+
+    def describe_rotation(self, *, timeout: float | None = None) -> admin.DescribeRotationResponse:
+        """Describes the region's domain keys and CAs, and any rotation in progress."""
+        return self._run(lambda client: client.describe_rotation(timeout=timeout))
+
+    def replay_revocation(
+        self,
+        *,
+        kind: str,
+        account: str | None = None,
+        target: str | None = None,
+        name: str | None = None,
+        value: str | None = None,
+        time: int | None = None,
+        event_id: str | None = None,
+        dry_run: bool | None = None,
+        timeout: float | None = None,
+    ) -> admin.ReplayRevocationResponse:
+        """Repeats a revocation in any account, until a restore is confirmed."""
+        return self._run(
+            lambda client: client.replay_revocation(
+                kind=kind,
+                account=account,
+                target=target,
+                name=name,
+                value=value,
+                time=time,
+                event_id=event_id,
+                dry_run=dry_run,
+                timeout=timeout,
+            )
+        )
+
 
 class SyncIamOperations(BlockingMethods[IamOperations]):
     """The methods of `IamOperations`, blocking."""
@@ -1455,6 +1455,66 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     def delete_user(self, *, user_name: str, timeout: float | None = None) -> iam.DeleteUserResponse:
         """Deletes a user that has no access keys, policies or groups."""
         return self._run(lambda client: client.delete_user(user_name=user_name, timeout=timeout))
+
+    def update_user(
+        self,
+        *,
+        user_name: str,
+        new_path: str | None = None,
+        new_user_name: str | None = None,
+        timeout: float | None = None,
+    ) -> iam.UpdateUserResponse:
+        """Changes a user's name or path. Its unique id and access keys stay."""
+        return self._run(
+            lambda client: client.update_user(
+                user_name=user_name, new_path=new_path, new_user_name=new_user_name, timeout=timeout
+            )
+        )
+
+    def create_access_key(
+        self, *, user_name: str | None = None, timeout: float | None = None
+    ) -> iam.CreateAccessKeyResponse:
+        """Creates an access key for a user. Its secret is shown only once."""
+        return self._run(lambda client: client.create_access_key(user_name=user_name, timeout=timeout))
+
+    def list_access_keys(
+        self,
+        *,
+        user_name: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListAccessKeysResponse:
+        """Lists a user's access keys, without their secrets."""
+        return self._run(
+            lambda client: client.list_access_keys(
+                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def update_access_key(
+        self, *, access_key_id: str, status: str, user_name: str | None = None, timeout: float | None = None
+    ) -> iam.UpdateAccessKeyResponse:
+        """Activates or deactivates a user's access key."""
+        return self._run(
+            lambda client: client.update_access_key(
+                access_key_id=access_key_id, status=status, user_name=user_name, timeout=timeout
+            )
+        )
+
+    def delete_access_key(
+        self, *, access_key_id: str, user_name: str | None = None, timeout: float | None = None
+    ) -> iam.DeleteAccessKeyResponse:
+        """Deletes a user's access key. On return, no node accepts it."""
+        return self._run(
+            lambda client: client.delete_access_key(access_key_id=access_key_id, user_name=user_name, timeout=timeout)
+        )
+
+    def get_access_key_last_used(
+        self, *, access_key_id: str, timeout: float | None = None
+    ) -> iam.GetAccessKeyLastUsedResponse:
+        """Returns when a user's access key was last used, and for which service."""
+        return self._run(lambda client: client.get_access_key_last_used(access_key_id=access_key_id, timeout=timeout))
 
     def create_role(
         self,
@@ -1505,30 +1565,27 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         """Deletes a role that has no policies, and revokes its sessions."""
         return self._run(lambda client: client.delete_role(role_name=role_name, timeout=timeout))
 
-    def create_service_linked_role(
-        self, *, aws_service_name: str, description: str | None = None, timeout: float | None = None
-    ) -> iam.CreateServiceLinkedRoleResponse:
-        """Lets a service use the keys that the account allows it, and creates its AWS managed key."""
+    def update_role(
+        self,
+        *,
+        role_name: str,
+        description: str | None = None,
+        max_session_duration: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.UpdateRoleResponse:
+        """Changes a role's description or longest session duration."""
         return self._run(
-            lambda client: client.create_service_linked_role(
-                aws_service_name=aws_service_name, description=description, timeout=timeout
+            lambda client: client.update_role(
+                role_name=role_name, description=description, max_session_duration=max_session_duration, timeout=timeout
             )
         )
 
-    def delete_service_linked_role(
-        self, *, role_name: str, timeout: float | None = None
-    ) -> iam.DeleteServiceLinkedRoleResponse:
-        """Revokes a service's access to the account, and its sessions."""
-        return self._run(lambda client: client.delete_service_linked_role(role_name=role_name, timeout=timeout))
-
-    def get_service_linked_role_deletion_status(
-        self, *, deletion_task_id: str, timeout: float | None = None
-    ) -> iam.GetServiceLinkedRoleDeletionStatusResponse:
-        """Returns the status of a DeleteServiceLinkedRole, which is complete as soon as that call returns."""
+    def update_role_description(
+        self, *, role_name: str, description: str, timeout: float | None = None
+    ) -> iam.UpdateRoleDescriptionResponse:
+        """Changes a role's description."""
         return self._run(
-            lambda client: client.get_service_linked_role_deletion_status(
-                deletion_task_id=deletion_task_id, timeout=timeout
-            )
+            lambda client: client.update_role_description(role_name=role_name, description=description, timeout=timeout)
         )
 
     def update_assume_role_policy(
@@ -1538,6 +1595,80 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.update_assume_role_policy(
                 role_name=role_name, policy_document=policy_document, timeout=timeout
+            )
+        )
+
+    def create_group(
+        self, *, group_name: str, path: str | None = None, timeout: float | None = None
+    ) -> iam.CreateGroupResponse:
+        """Creates a group."""
+        return self._run(lambda client: client.create_group(group_name=group_name, path=path, timeout=timeout))
+
+    def get_group(
+        self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.GetGroupResponse:
+        """Describes a group, and lists its users (paginated)."""
+        return self._run(
+            lambda client: client.get_group(group_name=group_name, marker=marker, max_items=max_items, timeout=timeout)
+        )
+
+    def list_groups(
+        self,
+        *,
+        path_prefix: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListGroupsResponse:
+        """Lists the account's groups (paginated)."""
+        return self._run(
+            lambda client: client.list_groups(
+                path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def update_group(
+        self,
+        *,
+        group_name: str,
+        new_path: str | None = None,
+        new_group_name: str | None = None,
+        timeout: float | None = None,
+    ) -> iam.UpdateGroupResponse:
+        """Changes a group's name or path."""
+        return self._run(
+            lambda client: client.update_group(
+                group_name=group_name, new_path=new_path, new_group_name=new_group_name, timeout=timeout
+            )
+        )
+
+    def delete_group(self, *, group_name: str, timeout: float | None = None) -> iam.DeleteGroupResponse:
+        """Deletes a group that has no users or policies."""
+        return self._run(lambda client: client.delete_group(group_name=group_name, timeout=timeout))
+
+    def add_user_to_group(
+        self, *, group_name: str, user_name: str, timeout: float | None = None
+    ) -> iam.AddUserToGroupResponse:
+        """Adds a user to a group."""
+        return self._run(
+            lambda client: client.add_user_to_group(group_name=group_name, user_name=user_name, timeout=timeout)
+        )
+
+    def remove_user_from_group(
+        self, *, group_name: str, user_name: str, timeout: float | None = None
+    ) -> iam.RemoveUserFromGroupResponse:
+        """Removes a user from a group."""
+        return self._run(
+            lambda client: client.remove_user_from_group(group_name=group_name, user_name=user_name, timeout=timeout)
+        )
+
+    def list_groups_for_user(
+        self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListGroupsForUserResponse:
+        """Lists a user's groups (paginated)."""
+        return self._run(
+            lambda client: client.list_groups_for_user(
+                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
             )
         )
 
@@ -1613,88 +1744,41 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
             lambda client: client.delete_role_policy(role_name=role_name, policy_name=policy_name, timeout=timeout)
         )
 
-    def create_access_key(
-        self, *, user_name: str | None = None, timeout: float | None = None
-    ) -> iam.CreateAccessKeyResponse:
-        """Creates an access key for a user. Its secret is shown only once."""
-        return self._run(lambda client: client.create_access_key(user_name=user_name, timeout=timeout))
-
-    def list_access_keys(
-        self,
-        *,
-        user_name: str | None = None,
-        marker: str | None = None,
-        max_items: int | None = None,
-        timeout: float | None = None,
-    ) -> iam.ListAccessKeysResponse:
-        """Lists a user's access keys, without their secrets."""
+    def put_group_policy(
+        self, *, group_name: str, policy_name: str, policy_document: str, timeout: float | None = None
+    ) -> iam.PutGroupPolicyResponse:
+        """Adds a policy to a group, or replaces it."""
         return self._run(
-            lambda client: client.list_access_keys(
-                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
+            lambda client: client.put_group_policy(
+                group_name=group_name, policy_name=policy_name, policy_document=policy_document, timeout=timeout
             )
         )
 
-    def update_access_key(
-        self, *, access_key_id: str, status: str, user_name: str | None = None, timeout: float | None = None
-    ) -> iam.UpdateAccessKeyResponse:
-        """Activates or deactivates a user's access key."""
+    def get_group_policy(
+        self, *, group_name: str, policy_name: str, timeout: float | None = None
+    ) -> iam.GetGroupPolicyResponse:
+        """Returns a group's policy as a JSON string."""
         return self._run(
-            lambda client: client.update_access_key(
-                access_key_id=access_key_id, status=status, user_name=user_name, timeout=timeout
+            lambda client: client.get_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout)
+        )
+
+    def list_group_policies(
+        self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListGroupPoliciesResponse:
+        """Lists the names of a group's policies (paginated)."""
+        return self._run(
+            lambda client: client.list_group_policies(
+                group_name=group_name, marker=marker, max_items=max_items, timeout=timeout
             )
         )
 
-    def delete_access_key(
-        self, *, access_key_id: str, user_name: str | None = None, timeout: float | None = None
-    ) -> iam.DeleteAccessKeyResponse:
-        """Deletes a user's access key. On return, no node accepts it."""
+    def delete_group_policy(
+        self, *, group_name: str, policy_name: str, timeout: float | None = None
+    ) -> iam.DeleteGroupPolicyResponse:
+        """Removes a policy from a group."""
         return self._run(
-            lambda client: client.delete_access_key(access_key_id=access_key_id, user_name=user_name, timeout=timeout)
+            lambda client: client.delete_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout)
         )
-
-    def update_user(
-        self,
-        *,
-        user_name: str,
-        new_path: str | None = None,
-        new_user_name: str | None = None,
-        timeout: float | None = None,
-    ) -> iam.UpdateUserResponse:
-        """Changes a user's name or path. Its unique id and access keys stay."""
-        return self._run(
-            lambda client: client.update_user(
-                user_name=user_name, new_path=new_path, new_user_name=new_user_name, timeout=timeout
-            )
-        )
-
-    def update_role(
-        self,
-        *,
-        role_name: str,
-        description: str | None = None,
-        max_session_duration: int | None = None,
-        timeout: float | None = None,
-    ) -> iam.UpdateRoleResponse:
-        """Changes a role's description or longest session duration."""
-        return self._run(
-            lambda client: client.update_role(
-                role_name=role_name, description=description, max_session_duration=max_session_duration, timeout=timeout
-            )
-        )
-
-    def update_role_description(
-        self, *, role_name: str, description: str, timeout: float | None = None
-    ) -> iam.UpdateRoleDescriptionResponse:
-        """Changes a role's description."""
-        return self._run(
-            lambda client: client.update_role_description(role_name=role_name, description=description, timeout=timeout)
-        )
-
-    def get_access_key_last_used(
-        self, *, access_key_id: str, timeout: float | None = None
-    ) -> iam.GetAccessKeyLastUsedResponse:
-        """Returns when a user's access key was last used, and for which service."""
-        return self._run(lambda client: client.get_access_key_last_used(access_key_id=access_key_id, timeout=timeout))
 
     def create_policy(
         self,
@@ -1796,30 +1880,6 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
             lambda client: client.delete_policy_version(policy_arn=policy_arn, version_id=version_id, timeout=timeout)
         )
 
-    def list_entities_for_policy(
-        self,
-        *,
-        policy_arn: str,
-        entity_filter: str | None = None,
-        path_prefix: str | None = None,
-        policy_usage_filter: str | None = None,
-        marker: str | None = None,
-        max_items: int | None = None,
-        timeout: float | None = None,
-    ) -> iam.ListEntitiesForPolicyResponse:
-        """Lists the users, roles and groups that use a managed policy (paginated)."""
-        return self._run(
-            lambda client: client.list_entities_for_policy(
-                policy_arn=policy_arn,
-                entity_filter=entity_filter,
-                path_prefix=path_prefix,
-                policy_usage_filter=policy_usage_filter,
-                marker=marker,
-                max_items=max_items,
-                timeout=timeout,
-            )
-        )
-
     def attach_user_policy(
         self, *, user_name: str, policy_arn: str, timeout: float | None = None
     ) -> iam.AttachUserPolicyResponse:
@@ -1916,6 +1976,30 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
             )
         )
 
+    def list_entities_for_policy(
+        self,
+        *,
+        policy_arn: str,
+        entity_filter: str | None = None,
+        path_prefix: str | None = None,
+        policy_usage_filter: str | None = None,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListEntitiesForPolicyResponse:
+        """Lists the users, roles and groups that use a managed policy (paginated)."""
+        return self._run(
+            lambda client: client.list_entities_for_policy(
+                policy_arn=policy_arn,
+                entity_filter=entity_filter,
+                path_prefix=path_prefix,
+                policy_usage_filter=policy_usage_filter,
+                marker=marker,
+                max_items=max_items,
+                timeout=timeout,
+            )
+        )
+
     def put_user_permissions_boundary(
         self, *, user_name: str, permissions_boundary: str, timeout: float | None = None
     ) -> iam.PutUserPermissionsBoundaryResponse:
@@ -1948,116 +2032,6 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         """Removes a role's permissions boundary."""
         return self._run(lambda client: client.delete_role_permissions_boundary(role_name=role_name, timeout=timeout))
 
-    def create_group(
-        self, *, group_name: str, path: str | None = None, timeout: float | None = None
-    ) -> iam.CreateGroupResponse:
-        """Creates a group."""
-        return self._run(lambda client: client.create_group(group_name=group_name, path=path, timeout=timeout))
-
-    def get_group(
-        self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
-    ) -> iam.GetGroupResponse:
-        """Describes a group, and lists its users (paginated)."""
-        return self._run(
-            lambda client: client.get_group(group_name=group_name, marker=marker, max_items=max_items, timeout=timeout)
-        )
-
-    def list_groups(
-        self,
-        *,
-        path_prefix: str | None = None,
-        marker: str | None = None,
-        max_items: int | None = None,
-        timeout: float | None = None,
-    ) -> iam.ListGroupsResponse:
-        """Lists the account's groups (paginated)."""
-        return self._run(
-            lambda client: client.list_groups(
-                path_prefix=path_prefix, marker=marker, max_items=max_items, timeout=timeout
-            )
-        )
-
-    def update_group(
-        self,
-        *,
-        group_name: str,
-        new_path: str | None = None,
-        new_group_name: str | None = None,
-        timeout: float | None = None,
-    ) -> iam.UpdateGroupResponse:
-        """Changes a group's name or path."""
-        return self._run(
-            lambda client: client.update_group(
-                group_name=group_name, new_path=new_path, new_group_name=new_group_name, timeout=timeout
-            )
-        )
-
-    def delete_group(self, *, group_name: str, timeout: float | None = None) -> iam.DeleteGroupResponse:
-        """Deletes a group that has no users or policies."""
-        return self._run(lambda client: client.delete_group(group_name=group_name, timeout=timeout))
-
-    def add_user_to_group(
-        self, *, group_name: str, user_name: str, timeout: float | None = None
-    ) -> iam.AddUserToGroupResponse:
-        """Adds a user to a group."""
-        return self._run(
-            lambda client: client.add_user_to_group(group_name=group_name, user_name=user_name, timeout=timeout)
-        )
-
-    def remove_user_from_group(
-        self, *, group_name: str, user_name: str, timeout: float | None = None
-    ) -> iam.RemoveUserFromGroupResponse:
-        """Removes a user from a group."""
-        return self._run(
-            lambda client: client.remove_user_from_group(group_name=group_name, user_name=user_name, timeout=timeout)
-        )
-
-    def list_groups_for_user(
-        self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
-    ) -> iam.ListGroupsForUserResponse:
-        """Lists a user's groups (paginated)."""
-        return self._run(
-            lambda client: client.list_groups_for_user(
-                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
-            )
-        )
-
-    def put_group_policy(
-        self, *, group_name: str, policy_name: str, policy_document: str, timeout: float | None = None
-    ) -> iam.PutGroupPolicyResponse:
-        """Adds a policy to a group, or replaces it."""
-        return self._run(
-            lambda client: client.put_group_policy(
-                group_name=group_name, policy_name=policy_name, policy_document=policy_document, timeout=timeout
-            )
-        )
-
-    def get_group_policy(
-        self, *, group_name: str, policy_name: str, timeout: float | None = None
-    ) -> iam.GetGroupPolicyResponse:
-        """Returns a group's policy as a JSON string."""
-        return self._run(
-            lambda client: client.get_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout)
-        )
-
-    def list_group_policies(
-        self, *, group_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
-    ) -> iam.ListGroupPoliciesResponse:
-        """Lists the names of a group's policies (paginated)."""
-        return self._run(
-            lambda client: client.list_group_policies(
-                group_name=group_name, marker=marker, max_items=max_items, timeout=timeout
-            )
-        )
-
-    def delete_group_policy(
-        self, *, group_name: str, policy_name: str, timeout: float | None = None
-    ) -> iam.DeleteGroupPolicyResponse:
-        """Removes a policy from a group."""
-        return self._run(
-            lambda client: client.delete_group_policy(group_name=group_name, policy_name=policy_name, timeout=timeout)
-        )
-
     def tag_user(self, *, user_name: str, tags: Sequence[iam.Tag], timeout: float | None = None) -> iam.TagUserResponse:
         """Adds tags to a user, or replaces their values."""
         return self._run(lambda client: client.tag_user(user_name=user_name, tags=tags, timeout=timeout))
@@ -2068,16 +2042,6 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         """Removes tags from a user."""
         return self._run(lambda client: client.untag_user(user_name=user_name, tag_keys=tag_keys, timeout=timeout))
 
-    def list_user_tags(
-        self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
-    ) -> iam.ListUserTagsResponse:
-        """Lists a user's tags (paginated)."""
-        return self._run(
-            lambda client: client.list_user_tags(
-                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
-            )
-        )
-
     def tag_role(self, *, role_name: str, tags: Sequence[iam.Tag], timeout: float | None = None) -> iam.TagRoleResponse:
         """Adds tags to a role, or replaces their values."""
         return self._run(lambda client: client.tag_role(role_name=role_name, tags=tags, timeout=timeout))
@@ -2087,16 +2051,6 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.UntagRoleResponse:
         """Removes tags from a role."""
         return self._run(lambda client: client.untag_role(role_name=role_name, tag_keys=tag_keys, timeout=timeout))
-
-    def list_role_tags(
-        self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
-    ) -> iam.ListRoleTagsResponse:
-        """Lists a role's tags (paginated)."""
-        return self._run(
-            lambda client: client.list_role_tags(
-                role_name=role_name, marker=marker, max_items=max_items, timeout=timeout
-            )
-        )
 
     def tag_policy(
         self, *, policy_arn: str, tags: Sequence[iam.Tag], timeout: float | None = None
@@ -2110,6 +2064,26 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         """Removes tags from a managed policy."""
         return self._run(lambda client: client.untag_policy(policy_arn=policy_arn, tag_keys=tag_keys, timeout=timeout))
 
+    def list_user_tags(
+        self, *, user_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListUserTagsResponse:
+        """Lists a user's tags (paginated)."""
+        return self._run(
+            lambda client: client.list_user_tags(
+                user_name=user_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def list_role_tags(
+        self, *, role_name: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
+    ) -> iam.ListRoleTagsResponse:
+        """Lists a role's tags (paginated)."""
+        return self._run(
+            lambda client: client.list_role_tags(
+                role_name=role_name, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
     def list_policy_tags(
         self, *, policy_arn: str, marker: str | None = None, max_items: int | None = None, timeout: float | None = None
     ) -> iam.ListPolicyTagsResponse:
@@ -2117,6 +2091,142 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
         return self._run(
             lambda client: client.list_policy_tags(
                 policy_arn=policy_arn, marker=marker, max_items=max_items, timeout=timeout
+            )
+        )
+
+    def create_open_id_connect_provider(
+        self,
+        *,
+        url: str,
+        client_id_list: Sequence[str] | None = None,
+        thumbprint_list: Sequence[str] | None = None,
+        tags: Sequence[iam.Tag] | None = None,
+        timeout: float | None = None,
+    ) -> iam.CreateOpenIDConnectProviderResponse:
+        """Sets the audiences that the account accepts from an issuer. An operator registers the issuer itself."""
+        return self._run(
+            lambda client: client.create_open_id_connect_provider(
+                url=url, client_id_list=client_id_list, thumbprint_list=thumbprint_list, tags=tags, timeout=timeout
+            )
+        )
+
+    def get_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, timeout: float | None = None
+    ) -> iam.GetOpenIDConnectProviderResponse:
+        """Describes an OpenID Connect provider."""
+        return self._run(
+            lambda client: client.get_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, timeout=timeout
+            )
+        )
+
+    def list_open_id_connect_providers(self, *, timeout: float | None = None) -> iam.ListOpenIDConnectProvidersResponse:
+        """Lists the account's OpenID Connect providers."""
+        return self._run(lambda client: client.list_open_id_connect_providers(timeout=timeout))
+
+    def delete_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, timeout: float | None = None
+    ) -> iam.DeleteOpenIDConnectProviderResponse:
+        """Deletes a provider. The account then rejects its tokens."""
+        return self._run(
+            lambda client: client.delete_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, timeout=timeout
+            )
+        )
+
+    def add_client_id_to_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, client_id: str, timeout: float | None = None
+    ) -> iam.AddClientIDToOpenIDConnectProviderResponse:
+        """Adds an accepted audience."""
+        return self._run(
+            lambda client: client.add_client_id_to_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id, timeout=timeout
+            )
+        )
+
+    def remove_client_id_from_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, client_id: str, timeout: float | None = None
+    ) -> iam.RemoveClientIDFromOpenIDConnectProviderResponse:
+        """Removes an audience."""
+        return self._run(
+            lambda client: client.remove_client_id_from_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id, timeout=timeout
+            )
+        )
+
+    def update_open_id_connect_provider_thumbprint(
+        self, *, open_id_connect_provider_arn: str, thumbprint_list: Sequence[str], timeout: float | None = None
+    ) -> iam.UpdateOpenIDConnectProviderThumbprintResponse:
+        """Replaces a provider's thumbprints, which are stored but have no effect."""
+        return self._run(
+            lambda client: client.update_open_id_connect_provider_thumbprint(
+                open_id_connect_provider_arn=open_id_connect_provider_arn,
+                thumbprint_list=thumbprint_list,
+                timeout=timeout,
+            )
+        )
+
+    def tag_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, tags: Sequence[iam.Tag], timeout: float | None = None
+    ) -> iam.TagOpenIDConnectProviderResponse:
+        """Adds or replaces a provider's tags."""
+        return self._run(
+            lambda client: client.tag_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, tags=tags, timeout=timeout
+            )
+        )
+
+    def untag_open_id_connect_provider(
+        self, *, open_id_connect_provider_arn: str, tag_keys: Sequence[str], timeout: float | None = None
+    ) -> iam.UntagOpenIDConnectProviderResponse:
+        """Removes tags from a provider."""
+        return self._run(
+            lambda client: client.untag_open_id_connect_provider(
+                open_id_connect_provider_arn=open_id_connect_provider_arn, tag_keys=tag_keys, timeout=timeout
+            )
+        )
+
+    def list_open_id_connect_provider_tags(
+        self,
+        *,
+        open_id_connect_provider_arn: str,
+        marker: str | None = None,
+        max_items: int | None = None,
+        timeout: float | None = None,
+    ) -> iam.ListOpenIDConnectProviderTagsResponse:
+        """Lists a provider's tags (paginated)."""
+        return self._run(
+            lambda client: client.list_open_id_connect_provider_tags(
+                open_id_connect_provider_arn=open_id_connect_provider_arn,
+                marker=marker,
+                max_items=max_items,
+                timeout=timeout,
+            )
+        )
+
+    def create_service_linked_role(
+        self, *, aws_service_name: str, description: str | None = None, timeout: float | None = None
+    ) -> iam.CreateServiceLinkedRoleResponse:
+        """Lets a service use the keys that the account allows it, and creates its AWS managed key."""
+        return self._run(
+            lambda client: client.create_service_linked_role(
+                aws_service_name=aws_service_name, description=description, timeout=timeout
+            )
+        )
+
+    def delete_service_linked_role(
+        self, *, role_name: str, timeout: float | None = None
+    ) -> iam.DeleteServiceLinkedRoleResponse:
+        """Revokes a service's access to the account, and its sessions."""
+        return self._run(lambda client: client.delete_service_linked_role(role_name=role_name, timeout=timeout))
+
+    def get_service_linked_role_deletion_status(
+        self, *, deletion_task_id: str, timeout: float | None = None
+    ) -> iam.GetServiceLinkedRoleDeletionStatusResponse:
+        """Returns the status of a DeleteServiceLinkedRole, which is complete as soon as that call returns."""
+        return self._run(
+            lambda client: client.get_service_linked_role_deletion_status(
+                deletion_task_id=deletion_task_id, timeout=timeout
             )
         )
 
@@ -2246,116 +2356,6 @@ class SyncIamOperations(BlockingMethods[IamOperations]):
     ) -> iam.DeleteLoginProfileResponse:
         """Fails with NoSuchEntity: users have no passwords."""
         return self._run(lambda client: client.delete_login_profile(user_name=user_name, timeout=timeout))
-
-    def create_open_id_connect_provider(
-        self,
-        *,
-        url: str,
-        client_id_list: Sequence[str] | None = None,
-        thumbprint_list: Sequence[str] | None = None,
-        tags: Sequence[iam.Tag] | None = None,
-        timeout: float | None = None,
-    ) -> iam.CreateOpenIDConnectProviderResponse:
-        """Sets the audiences that the account accepts from an issuer. An operator registers the issuer itself."""
-        return self._run(
-            lambda client: client.create_open_id_connect_provider(
-                url=url, client_id_list=client_id_list, thumbprint_list=thumbprint_list, tags=tags, timeout=timeout
-            )
-        )
-
-    def get_open_id_connect_provider(
-        self, *, open_id_connect_provider_arn: str, timeout: float | None = None
-    ) -> iam.GetOpenIDConnectProviderResponse:
-        """Describes an OpenID Connect provider."""
-        return self._run(
-            lambda client: client.get_open_id_connect_provider(
-                open_id_connect_provider_arn=open_id_connect_provider_arn, timeout=timeout
-            )
-        )
-
-    def list_open_id_connect_providers(self, *, timeout: float | None = None) -> iam.ListOpenIDConnectProvidersResponse:
-        """Lists the account's OpenID Connect providers."""
-        return self._run(lambda client: client.list_open_id_connect_providers(timeout=timeout))
-
-    def delete_open_id_connect_provider(
-        self, *, open_id_connect_provider_arn: str, timeout: float | None = None
-    ) -> iam.DeleteOpenIDConnectProviderResponse:
-        """Deletes a provider. The account then rejects its tokens."""
-        return self._run(
-            lambda client: client.delete_open_id_connect_provider(
-                open_id_connect_provider_arn=open_id_connect_provider_arn, timeout=timeout
-            )
-        )
-
-    def add_client_id_to_open_id_connect_provider(
-        self, *, open_id_connect_provider_arn: str, client_id: str, timeout: float | None = None
-    ) -> iam.AddClientIDToOpenIDConnectProviderResponse:
-        """Adds an accepted audience."""
-        return self._run(
-            lambda client: client.add_client_id_to_open_id_connect_provider(
-                open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id, timeout=timeout
-            )
-        )
-
-    def remove_client_id_from_open_id_connect_provider(
-        self, *, open_id_connect_provider_arn: str, client_id: str, timeout: float | None = None
-    ) -> iam.RemoveClientIDFromOpenIDConnectProviderResponse:
-        """Removes an audience."""
-        return self._run(
-            lambda client: client.remove_client_id_from_open_id_connect_provider(
-                open_id_connect_provider_arn=open_id_connect_provider_arn, client_id=client_id, timeout=timeout
-            )
-        )
-
-    def update_open_id_connect_provider_thumbprint(
-        self, *, open_id_connect_provider_arn: str, thumbprint_list: Sequence[str], timeout: float | None = None
-    ) -> iam.UpdateOpenIDConnectProviderThumbprintResponse:
-        """Replaces a provider's thumbprints, which are stored but have no effect."""
-        return self._run(
-            lambda client: client.update_open_id_connect_provider_thumbprint(
-                open_id_connect_provider_arn=open_id_connect_provider_arn,
-                thumbprint_list=thumbprint_list,
-                timeout=timeout,
-            )
-        )
-
-    def tag_open_id_connect_provider(
-        self, *, open_id_connect_provider_arn: str, tags: Sequence[iam.Tag], timeout: float | None = None
-    ) -> iam.TagOpenIDConnectProviderResponse:
-        """Adds or replaces a provider's tags."""
-        return self._run(
-            lambda client: client.tag_open_id_connect_provider(
-                open_id_connect_provider_arn=open_id_connect_provider_arn, tags=tags, timeout=timeout
-            )
-        )
-
-    def untag_open_id_connect_provider(
-        self, *, open_id_connect_provider_arn: str, tag_keys: Sequence[str], timeout: float | None = None
-    ) -> iam.UntagOpenIDConnectProviderResponse:
-        """Removes tags from a provider."""
-        return self._run(
-            lambda client: client.untag_open_id_connect_provider(
-                open_id_connect_provider_arn=open_id_connect_provider_arn, tag_keys=tag_keys, timeout=timeout
-            )
-        )
-
-    def list_open_id_connect_provider_tags(
-        self,
-        *,
-        open_id_connect_provider_arn: str,
-        marker: str | None = None,
-        max_items: int | None = None,
-        timeout: float | None = None,
-    ) -> iam.ListOpenIDConnectProviderTagsResponse:
-        """Lists a provider's tags (paginated)."""
-        return self._run(
-            lambda client: client.list_open_id_connect_provider_tags(
-                open_id_connect_provider_arn=open_id_connect_provider_arn,
-                marker=marker,
-                max_items=max_items,
-                timeout=timeout,
-            )
-        )
 
 
 class SyncStsOperations(BlockingMethods[StsOperations]):

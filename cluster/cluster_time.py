@@ -8,7 +8,7 @@ of clocks the lower median is used, because it is safer for a deadline to pass l
 
 *Running time* is how long the region has run under leaders, by their monotonic clocks. Wrong wall clocks can't move it.
 It stands still while there is no leader, so it errs on the short side. The state machine compares it with cluster time
-before it destroys anything (state_machine/timekeeping.py), and uses it to measure how long requests are remembered
+before it destroys anything (state_machine/region/clock.py), and uses it to measure how long requests are remembered
 (state_machine/requests.py).
 
 A leader's running time advances to at most `AHEAD_NS_MAX` beyond the newest timestamp that it has applied. Any further

@@ -9,7 +9,7 @@ from collections.abc import Iterable, Mapping
 from types import MappingProxyType
 from typing import Final
 
-from keycluster.cluster.schema.records import MemberRecord, MemberRole, MemberState
+from keycluster.cluster.schema.region.members import MemberRecord, MemberRole, MemberState
 from keycluster.cluster.types import NodeId
 
 SPREAD_AZS: Final = 3  # From this many AZs on, none may hold a majority.

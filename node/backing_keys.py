@@ -5,7 +5,7 @@ from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES, NONCE_BYTES, T
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, KEY_SPECS, SYMMETRIC_DEFAULT
 from keycluster.cluster.schema.command_parts import NewBackingKey
-from keycluster.cluster.schema.records import AWS_KMS
+from keycluster.cluster.schema.keys.records import AWS_KMS
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import KMSInternalException
 

@@ -23,7 +23,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.raft.config import RaftConfig
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.text import name_of, read_text
 from keycluster.cluster.types import MILLISECOND, NodeId
 from keycluster.node.addresses import AddressMalformed, split_address

@@ -1,7 +1,7 @@
 """A node's data directory: its files, and how `init` and `join` create it.
 
     node.sealed   the node's secrets, encrypted under its seal (sealing.py)
-    node.resealed the secrets under a new seal; exists only during a seal change (seal_change.py)
+    node.resealed the secrets under a new seal; exists only during a seal change (seals/change.py)
     pin-rejected.NAME  identifies a PIN file that the token of seal NAME has rejected (seal_devices.py)
     log/ state/   the stores, each with its own lock
     lock          locked by the process that uses the directory: a running node, `init` or `join`
@@ -28,7 +28,7 @@ from keycluster.cluster.store.rows import SumElsewhere
 from keycluster.cluster.store.state import StateStore
 from keycluster.node.config import NodeConfig
 from keycluster.node.identity.domain_keys import follow_state
-from keycluster.node.identity.sealing import PENDING_NAME, SEALED_NAME, NodeSecrets
+from keycluster.node.seals.sealing import PENDING_NAME, SEALED_NAME, NodeSecrets
 
 MARK_NAME = "unfinished"
 LOCK_NAME = "lock"

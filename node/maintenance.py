@@ -7,8 +7,8 @@ Each command includes the state that its proposer saw, and `apply` rejects it if
 twice, even if two nodes both believe they are the leader, or one checks again before its own command is applied. A lost
 command is proposed again at the next check.
 
-Due times are in cluster time. While destruction is on hold after a clock jump (timekeeping.py), no deletion is
-proposed, and `apply` would reject one.
+Due times are in cluster time. While destruction is on hold after a clock jump (state_machine/region/clock.py), no
+deletion is proposed, and `apply` would reject one.
 """
 
 from collections.abc import Iterator
@@ -18,37 +18,24 @@ import trio
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy
-from keycluster.cluster.schema.commands import (
-    CommandBody,
-    CompleteKeyDeletion,
-    CountKeys,
-    Outcome,
-    RotateKeyAutomatically,
-    Tick,
-    encode_command,
-    region_caller,
-)
-from keycluster.cluster.schema.import_commands import ForgetImportTokens
-from keycluster.cluster.schema.multi_region import is_primary, is_restoring
-from keycluster.cluster.schema.records import (
-    DueKind,
-    KeyRecord,
-    Table,
-    due_prefix,
-    load_clock,
-    load_key,
-    load_region,
-    parse_due_row,
-    region_version,
-)
+from keycluster.cluster.schema.commands import CommandBody, Outcome, encode_command, region_caller
+from keycluster.cluster.schema.keys.imports import ForgetImportTokens
+from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion
+from keycluster.cluster.schema.keys.records import DueKind, KeyRecord, due_prefix, load_key, parse_due_row
+from keycluster.cluster.schema.keys.rotation import RotateKeyAutomatically
+from keycluster.cluster.schema.multi_region.records import is_primary, is_restoring
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.accounts import CountKeys
+from keycluster.cluster.schema.region.clock import Tick, load_clock
+from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.state_machine import row_charges
-from keycluster.cluster.state_machine.apply_imports import expiry_commands
+from keycluster.cluster.state_machine.iam.session_rows import needs_cleanup
+from keycluster.cluster.state_machine.keys.imports import expiry_commands
 from keycluster.cluster.state_machine.policy_review import needs_recheck
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
+from keycluster.cluster.state_machine.region.clock import destruction_held
 from keycluster.cluster.state_machine.requests import has_expired
-from keycluster.cluster.state_machine.session_rows import needs_cleanup
-from keycluster.cluster.state_machine.timekeeping import destruction_held
 from keycluster.cluster.types import ClusterTime, NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.backing_keys import new_backing_key

@@ -31,7 +31,8 @@ from keycluster.cluster.raft.errors import RaftError
 from keycluster.cluster.raft.messages import Entry, SnapshotMeta
 from keycluster.cluster.replica import Replica, ReplicaConfig
 from keycluster.cluster.schema.commands import Outcome, stamp
-from keycluster.cluster.schema.records import Table, region_version
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
 from keycluster.node.actors import ActorSpec, OnFailure
@@ -46,7 +47,6 @@ from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetentio
 from keycluster.node.consensus.state_applier import ServerProcesses
 from keycluster.node.consensus.store_executor import StoreExecutor
 from keycluster.node.data_directory import Stores
-from keycluster.node.identity.sealing import SealedFile
 from keycluster.node.maintenance import Maintenance
 from keycluster.node.membership.actor import MembershipActor
 from keycluster.node.membership.address_updater import AddressUpdater
@@ -60,6 +60,7 @@ from keycluster.node.rotation.certificates import CertificateKeeper
 from keycluster.node.rotation.domain_keys import DomainKeyKeeper
 from keycluster.node.rotation.exchange import DomainKeyExchange
 from keycluster.node.rotation.rotator import Rotator
+from keycluster.node.seals.sealing import SealedFile
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.warnings import clock_warning, deletions_held_warning, swap_warning
 

@@ -14,8 +14,9 @@ import trio
 from keycluster.cluster.authorisation.principal_policies import IdentityPolicies, load_identity_policies
 from keycluster.cluster.environment import Helpers
 from keycluster.cluster.policies.budget import IN_THREAD
-from keycluster.cluster.schema.identities import RoleRecord, UserRecord
-from keycluster.cluster.schema.records import RegionRecord, StateReader, load_region
+from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.state_machine import policy_review
 from keycluster.cluster.state_machine.policy_checks import (
     BATCH_STEPS,
@@ -25,7 +26,7 @@ from keycluster.cluster.state_machine.policy_checks import (
     PolicyFindingRecord,
     holder_in,
 )
-from keycluster.node.operations.handlers.policy_warnings import NAMED_MAX, finding_warnings
+from keycluster.node.operations.handlers.region.policy_warnings import NAMED_MAX, finding_warnings
 
 PAUSE_SECONDS: Final = 30.0
 """The time between two scans."""

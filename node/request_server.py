@@ -16,7 +16,8 @@ from msgspec import Struct
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import AddressReport, Environment, TlsIdentity
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.api.aws import AwsServer
@@ -36,7 +37,7 @@ from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.links.server import LinkServer
 from keycluster.node.multi_region.receiver import KeyReceiver
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX, NodeContext
-from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.seal_config import sealing_regions
 from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock

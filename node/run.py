@@ -23,7 +23,6 @@ from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
 from keycluster.node.data_directory import Stores
-from keycluster.node.identity.sealing import NodeSecrets, Seal, SealedFile
 from keycluster.node.member import Member
 from keycluster.node.monitoring.listener import MonitoringListener
 from keycluster.node.monitoring.snapshot import MetricsSnapshot
@@ -32,6 +31,7 @@ from keycluster.node.processes.rpc_server import RpcTargets
 from keycluster.node.processes.supervised import ServerState
 from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.request_server import FIRST_SERVER, INCARNATION_BYTES, RequestServer, ServerConfig
+from keycluster.node.seals.sealing import NodeSecrets, Seal, SealedFile
 from keycluster.node.services import NodeServices
 from keycluster.node.shared_counters import ALONE
 from keycluster.node.system.certificate_files import CertificateFiles

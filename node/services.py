@@ -10,7 +10,7 @@ import trio
 from msgspec import Struct
 
 from keycluster.cluster.environment import Bucket, Environment
-from keycluster.cluster.schema.records import load_members
+from keycluster.cluster.schema.region.members import load_members
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.admin import DeliverAuditRecordsResponse, RequestServerStatus
 from keycluster.cluster.wire.errors import KMSInternalException
@@ -30,7 +30,6 @@ from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.peer_link import lease_timing
 from keycluster.node.data_directory import BACKUP_NAME
-from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.node.issuers.fetcher import IssuerKeyFetcher
 from keycluster.node.key_stores.connector import KeyStoreConnector
 from keycluster.node.key_stores.deletions import HsmDeletions
@@ -38,9 +37,11 @@ from keycluster.node.key_stores.monitor import KeyStoreMonitor
 from keycluster.node.links.supervisor import RegionLinks
 from keycluster.node.membership.admission import Admitter
 from keycluster.node.multi_region.replicator import KeyReplicator
-from keycluster.node.operations.handlers.admin import AdminHandlers, AuditStatus, OperatorCall
+from keycluster.node.operations.framework.operator_context import AuditStatus, OperatorCall, OperatorContext
+from keycluster.node.operations.registry import OPERATOR_HANDLERS
 from keycluster.node.policy_precheck import PolicyPrecheck
 from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
+from keycluster.node.seals.sealing import NodeSecrets
 
 DELIVER_S_MAX: Final = 4.0
 INCIDENT_S_MAX: Final = 3.0
@@ -137,7 +138,7 @@ class NodeServices:
             disk=environment.disk,
         )
         self._precheck = PolicyPrecheck(lambda: consensus.view, environment.helpers)
-        self._handlers = AdminHandlers(
+        self._operator_context = OperatorContext(
             server.context,
             config.az,
             consensus,
@@ -148,7 +149,7 @@ class NodeServices:
             dial_https=environment.dial_https,
             links=self.links.describe,
             precheck_warnings=self._precheck.warnings,
-        ).by_name()
+        )
         self._admitter = Admitter(
             secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
         )
@@ -158,7 +159,7 @@ class NodeServices:
             # A region restored without the signing key would create a new one, and couldn't verify its predecessor's
             # trail.
             await self._signing_key()
-        response = await self._handlers[operation](call)
+        response = await OPERATOR_HANDLERS[operation](self._operator_context, call)
         if operation == "ConfirmRestore":  # The operator's next step is `audit verify`.
             await self._incidents.until_recorded(INCIDENT_S_MAX)
         return response

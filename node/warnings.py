@@ -2,8 +2,9 @@
 
 from keycluster.cluster.cluster_time import ClockVerdict
 from keycluster.cluster.replica import Replica
-from keycluster.cluster.schema.records import load_clock, load_region
-from keycluster.cluster.state_machine.timekeeping import destruction_held
+from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.records import load_region
+from keycluster.cluster.state_machine.region.clock import destruction_held
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, Instant
 from keycluster.node.system.hardening import Hardening

@@ -9,7 +9,8 @@ from typing import Any
 
 from botocore.loaders import Loader
 
-from keycluster.cluster.schema.operations import OPERATIONS, Service
+from keycluster.cluster.schema.operation import Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from tools.api import TITLES, Api, Member, Operation, Type, api_file, write_api
 
 

@@ -5,7 +5,7 @@ from collections import Counter
 from collections.abc import Sequence
 from typing import Final
 
-from keycluster.cluster.schema.operations import Operation, Plane, Service
+from keycluster.cluster.schema.operation import Operation, Plane, Service
 from tools.api import Api
 
 _KINDS: Final = {Plane.DATA: "use", Plane.READ: "read", Plane.WRITE: "write", Plane.OPERATOR: "operator"}

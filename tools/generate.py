@@ -9,7 +9,8 @@ import sys
 from pathlib import Path
 from typing import Final
 
-from keycluster.cluster.schema.operations import OPERATIONS, Service
+from keycluster.cluster.schema.operation import Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from tools.api import TITLES, api_file, read_api
 from tools.cli_reference import write_cli_reference
 from tools.client_methods import write_client_methods, write_service_methods

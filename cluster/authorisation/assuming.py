@@ -8,8 +8,8 @@ from keycluster.cluster.authorisation.request_context import Values, named_value
 from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, PolicyKind, Reason
 from keycluster.cluster.policies.budget import Budget
-from keycluster.cluster.schema.identities import RoleRecord
-from keycluster.cluster.schema.sessions import SessionTermsRecord
+from keycluster.cluster.schema.iam.identities import RoleRecord
+from keycluster.cluster.schema.iam.sessions import SessionTermsRecord
 
 TAG_SESSION: Final = "sts:TagSession"
 

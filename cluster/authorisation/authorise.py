@@ -18,17 +18,15 @@ from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy
 from keycluster.cluster.schema.command_parts import Body
-from keycluster.cluster.schema.commands import Caller, CreateKey
-from keycluster.cluster.schema.identities import BY_ID_SINCE, still_stands
-from keycluster.cluster.schema.records import (
-    AccessKeyRecord,
-    KeyRecord,
-    RegionRecord,
-    StateReader,
-    is_confirmed,
-    load_access_key,
-)
-from keycluster.cluster.schema.sessions import is_session_token
+from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
+from keycluster.cluster.schema.iam.identities import BY_ID_SINCE
+from keycluster.cluster.schema.iam.sessions import is_session_token
+from keycluster.cluster.schema.iam.standing import still_stands
+from keycluster.cluster.schema.keys.lifecycle import CreateKey
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.records import RegionRecord, is_confirmed
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import AccessDeniedException, ExpiredTokenException, UnrecognizedClientException
 

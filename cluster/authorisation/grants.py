@@ -9,7 +9,7 @@ Request servers use the cache `GrantCache` instead of `grantee_in`.
 For CreateGrant, `given_by` replaces `use`: a principal whose permission to create grants comes only from a grant may
 delegate only that grant's operations, under a constraint that is at least as strict.
 
-A request reads one row for each of its principal's identities, and no other grantee's rows (`schema/grants.py`).
+A request reads one row for each of its principal's identities, and no other grantee's rows (`schema/keys/grants.py`).
 """
 
 from collections.abc import Callable, Iterable, Mapping
@@ -18,12 +18,14 @@ from typing import Final
 
 from keycluster.cluster.policies import Principal, fold
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, read_named
-from keycluster.cluster.schema.grant_commands import CreateGrant
-from keycluster.cluster.schema.grants import (
+from keycluster.cluster.schema.iam.identities import IdentityKind, unique_id_of
+from keycluster.cluster.schema.iam.services import is_aws_linked_role
+from keycluster.cluster.schema.keys.grants import (
     CONTEXT_CHARACTERS_MAX,
     CREATE_GRANT,
     IN_CONTEXT,
     OPERATIONS,
+    CreateGrant,
     GranteeRecord,
     GrantForm,
     GrantPrincipal,
@@ -34,9 +36,7 @@ from keycluster.cluster.schema.grants import (
     service_identity,
     values_digest,
 )
-from keycluster.cluster.schema.identities import IdentityKind, unique_id_of
 from keycluster.cluster.schema.records import StateReader, Table
-from keycluster.cluster.schema.services import is_aws_linked_role
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import InvalidArnException
 

@@ -19,8 +19,8 @@ from typing import Any, Final
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet, compiled
 from keycluster.cluster.policies import Policy, PolicyKind
 from keycluster.cluster.policies.budget import EVENT_LOOP_STEPS_MAX, SERVING, Budget, Meter, OverBudget
+from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.limits import check_policy_size
-from keycluster.cluster.schema.records import KeyRecord
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException, UnsupportedOperationException
 

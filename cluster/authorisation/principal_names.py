@@ -12,14 +12,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.identities import (
-    UNIQUE_ID_PATTERN,
-    IdentityKind,
-    kind_of,
-    load_identity,
-    load_user,
-)
-from keycluster.cluster.schema.records import AccessKeyRecord, StateReader
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.iam.identities import UNIQUE_ID_PATTERN, IdentityKind, kind_of, load_identity, load_user
+from keycluster.cluster.schema.records import StateReader
 
 _STRING: Final = re.compile(r'"(?:[^"\\]++|\\.)*+"')
 _JSON_TOKEN: Final = re.compile(rf"({_STRING.pattern})\s*:|(?:{_STRING.pattern}(?!\s*:)[\s,]*+)++|[{{}}]")

@@ -6,11 +6,11 @@ copy for all of them.
 
 from typing import Final, NamedTuple
 
-from keycluster.cluster.schema.groups import groups_of_user
-from keycluster.cluster.schema.identities import PolicyRecord, RoleRecord, Tags, UserRecord
-from keycluster.cluster.schema.managed_policies import attached_policy, load_default_version, policy_ids
+from keycluster.cluster.schema.iam.groups import groups_of_user
+from keycluster.cluster.schema.iam.identities import PolicyRecord, RoleRecord, Tags, UserRecord
+from keycluster.cluster.schema.iam.managed_policies import attached_policy, load_default_version, policy_ids
+from keycluster.cluster.schema.iam.sessions import SessionTermsRecord
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.sessions import SessionTermsRecord
 from keycluster.cluster.types import AccountId
 
 INLINE_SESSION_POLICY: Final = "inline"

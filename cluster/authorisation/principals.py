@@ -36,9 +36,11 @@ from keycluster.cluster.policies import (
 from keycluster.cluster.policies.budget import Budget, OverBudget
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.decision import LimitKind
-from keycluster.cluster.schema.identities import RoleRecord, Tags, UserRecord, issuer_name, owner_of, role_arn, user_arn
-from keycluster.cluster.schema.records import AccessKeyRecord, StateReader, WebIdentity
-from keycluster.cluster.schema.sessions import is_session_token, load_session_terms
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, WebIdentity
+from keycluster.cluster.schema.iam.identities import RoleRecord, Tags, UserRecord, owner_of, role_arn, user_arn
+from keycluster.cluster.schema.iam.issuers import issuer_name
+from keycluster.cluster.schema.iam.sessions import is_session_token, load_session_terms
+from keycluster.cluster.schema.records import StateReader
 
 PRINCIPALS_MAX: Final = 4_096
 

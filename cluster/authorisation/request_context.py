@@ -14,25 +14,24 @@ from typing import Any, Final, NamedTuple, NoReturn
 from keycluster.cluster.key_specs import RAW, SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Context, fold
 from keycluster.cluster.policies.condition_keys import ORGANISATION_ID, ORGANISATION_PATH, UNUSED_DAYS
-from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.grant_commands import CreateGrant, Pairs
-from keycluster.cluster.schema.identities import issuer_arn
-from keycluster.cluster.schema.import_commands import GetParametersForImport, ImportKeyMaterial
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
+from keycluster.cluster.schema.iam.issuers import issuer_arn
+from keycluster.cluster.schema.iam.organisations import load_membership
+from keycluster.cluster.schema.keys.grants import CreateGrant, Pairs
+from keycluster.cluster.schema.keys.imports import GetParametersForImport, ImportKeyMaterial
+from keycluster.cluster.schema.keys.last_use import load_key_use
+from keycluster.cluster.schema.keys.lifecycle import CreateKey, ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.keys.records import KeyRecord, load_key
+from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
+from keycluster.cluster.schema.keys.tags import TagResource, UntagResource
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.multi_region import PRIMARY, key_type
-from keycluster.cluster.schema.multi_region_commands import ReplicateKey, UpdatePrimaryRegion
-from keycluster.cluster.schema.organisations import load_membership
-from keycluster.cluster.schema.records import (
-    AccessKeyRecord,
-    KeyRecord,
-    StateReader,
-    load_access_key,
-    load_key,
-    load_key_use,
-    load_region,
-)
+from keycluster.cluster.schema.multi_region.records import PRIMARY, key_type
+from keycluster.cluster.schema.multi_region.replicas import ReplicateKey, UpdatePrimaryRegion
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId
 
 Values = Mapping[tuple[str, str], tuple[str, ...]]
@@ -254,7 +253,7 @@ def values_of_command(body: Body | None) -> Values:
     """Returns the condition values that derive from a command's parameters."""
     values: Values = NO_VALUES
     match body:
-        case commands.CreateKey():
+        case CreateKey():
             kind = _kind(body.key_spec, body.key_usage, body.origin, PRIMARY if body.lineage else "")
             values = {**kind, **request_tags(body.tags), **_bypass(body.bypasses_lockout_check)}
         case ReplicateKey():
@@ -263,15 +262,15 @@ def values_of_command(body: Body | None) -> Values:
             values = {("kms:PrimaryRegion", ""): (body.primary_region,)}
         case CreateGrant():
             values = _values_of_grant(body)
-        case commands.PutKeyPolicy():
+        case PutKeyPolicy():
             values = _bypass(body.bypasses_lockout_check)
-        case commands.TagResource():
+        case TagResource():
             values = request_tags(body.tags)
-        case commands.UntagResource():
+        case UntagResource():
             values = {("aws:TagKeys", ""): body.tag_keys}
-        case commands.ScheduleKeyDeletion():
+        case ScheduleKeyDeletion():
             values = {("kms:ScheduleKeyDeletionPendingWindowInDays", ""): (str(body.window_days),)}
-        case commands.EnableKeyRotation():
+        case EnableKeyRotation():
             values = {("kms:RotationPeriodInDays", ""): (str(body.period_days),)}
         case GetParametersForImport():
             values = {

@@ -18,18 +18,11 @@ from keycluster.cluster.authorisation.sharing import is_shared, owns_key
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.policies import BETWEEN_ACCOUNTS
 from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.keys.aliases import AliasRecord, alias_row
+from keycluster.cluster.schema.keys.records import KeyRecord, load_key
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.records import (
-    AliasRecord,
-    KeyRecord,
-    RegionRecord,
-    StateReader,
-    Table,
-    alias_row,
-    load,
-    load_key,
-    load_region,
-)
+from keycluster.cluster.schema.records import StateReader, Table, load
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import InvalidArnException, NotFoundException
 

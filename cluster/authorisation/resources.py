@@ -4,7 +4,7 @@ import re
 from typing import Final
 
 from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN, UUID_PATTERN
-from keycluster.cluster.schema.identities import NAME_CHARACTERS_MAX, PATH_CHARACTERS_MAX
+from keycluster.cluster.schema.iam.identities import NAME_CHARACTERS_MAX, PATH_CHARACTERS_MAX
 
 _KEY: Final = rf"kms:[^:]{{1,64}}:[0-9]{{12}}:key/(?:{UUID_PATTERN.pattern}|{MULTI_REGION_PATTERN.pattern})"
 _PATH: Final = rf"/(?:[!-~]{{1,{PATH_CHARACTERS_MAX}}}/)?"

@@ -12,9 +12,10 @@ from typing import Final
 
 from keycluster.cluster.policies import Document
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.grants import grantee_row
-from keycluster.cluster.schema.identities import IdentityKind
-from keycluster.cluster.schema.records import KeyRecord, StateReader, Table, account_key_row, shared_key_row
+from keycluster.cluster.schema.iam.identities import IdentityKind
+from keycluster.cluster.schema.keys.grants import grantee_row
+from keycluster.cluster.schema.keys.records import KeyRecord, account_key_row, shared_key_row
+from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.types import AccountId, KeyId
 
 EVERYBODY: Final = "*"

@@ -12,7 +12,7 @@ from typing import Any, Final
 from keycluster.cluster.authorisation.request_context import Values
 from keycluster.cluster.policies.condition_keys import ConditionKey, Source, UnknownKey, ValueType, find_key, fold
 from keycluster.cluster.policies.operators import parse_date, parse_number
-from keycluster.cluster.schema.grants import OPERATIONS
+from keycluster.cluster.schema.keys.grants import OPERATIONS
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.errors import ValidationException
 

@@ -4,7 +4,7 @@ The decision is made by the same functions as for real requests. Condition value
 action and the resource, and the caller may supply more (`SimulatedAction`). Everything else is as in the simplest
 request of its kind, sent now, from the caller's own address and connection.
 
-This module doesn't check that the caller may see the result: `node/operations/handlers/simulated_access.py` does.
+This module doesn't check that the caller may see the result: `node/operations/handlers/iam/simulation.py` does.
 """
 
 from collections.abc import Callable, Mapping
@@ -54,23 +54,23 @@ from keycluster.cluster.policies import (
 from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.principal_element import InvalidPrincipal, read_named
-from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.commands import Caller, web_identity_caller
-from keycluster.cluster.schema.grant_commands import CreateGrant
-from keycluster.cluster.schema.identities import (
-    issuer_arn,
-    load_role,
-    load_user,
-    role_arn,
-    session_arn,
-    still_stands,
-    user_arn,
-)
+from keycluster.cluster.schema.iam.credentials import WebIdentity, load_access_key
+from keycluster.cluster.schema.iam.identities import load_role, load_user, role_arn, session_arn, user_arn
+from keycluster.cluster.schema.iam.issuers import issuer_arn
+from keycluster.cluster.schema.iam.sessions import NO_TERMS, SessionTermsRecord, load_session_terms
+from keycluster.cluster.schema.iam.standing import still_stands
+from keycluster.cluster.schema.keys.grants import CreateGrant
+from keycluster.cluster.schema.keys.lifecycle import CreateKey, ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
-from keycluster.cluster.schema.records import KeyRecord, RegionRecord, StateReader, WebIdentity, load_access_key
-from keycluster.cluster.schema.sessions import NO_TERMS, SessionTermsRecord, load_session_terms
+from keycluster.cluster.schema.operation import Operation, Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import NoSuchEntityException, ValidationException
 
@@ -95,10 +95,10 @@ _LISTS: Final = {
 }
 """Maps each IAM list action to the last part of the resource ARN that it is authorised against."""
 _PLAIN: Final[dict[str, Body]] = {
-    "kms:CreateKey": commands.CreateKey(NO_KEY, NewBackingKey(b"", b""), "", None, ()),
-    "kms:PutKeyPolicy": commands.PutKeyPolicy("", ""),
-    "kms:ScheduleKeyDeletion": commands.ScheduleKeyDeletion("", 30),
-    "kms:EnableKeyRotation": commands.EnableKeyRotation("", 365),
+    "kms:CreateKey": CreateKey(NO_KEY, NewBackingKey(b"", b""), "", None, ()),
+    "kms:PutKeyPolicy": PutKeyPolicy("", ""),
+    "kms:ScheduleKeyDeletion": ScheduleKeyDeletion("", 30),
+    "kms:EnableKeyRotation": EnableKeyRotation("", 365),
 }
 """The simplest command for each action that has condition keys of its own."""
 

@@ -22,7 +22,7 @@ from keycluster.cluster.policies.budget import (
 )
 from keycluster.cluster.policies.compiling import unreadable_policy
 from keycluster.cluster.policies.document import check_ordinary_cost
-from keycluster.cluster.schema.identities import PolicyRecord
+from keycluster.cluster.schema.iam.identities import PolicyRecord
 from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException
 
 CACHE_BYTES_MAX: Final = 32 << 20

@@ -109,7 +109,7 @@ BYTES_MAX: Final = {PolicyKind.KEY: 32_768, PolicyKind.IDENTITY: 32_768, PolicyK
 
 For key policies it is AWS's limit. For trust policies it is the most that AWS allows after a quota increase (its
 default is 2,048). The limit for one identity policy also applies to all of a user's or role's together
-(`schema/identities.py`).
+(`schema/iam/identities.py`).
 """
 _TOO_LONG: Final = {
     PolicyKind.KEY: "A key policy has at most {} bytes",

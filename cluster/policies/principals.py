@@ -14,7 +14,7 @@ from msgspec import Struct
 EVERYBODY = "*"
 LINKED_PATH: Final = "/aws-service-role/"
 """The path prefix of service-linked roles, which is followed by the service principal. CreateRole rejects it
-(`schema/services.py`)."""
+(`schema/iam/services.py`)."""
 SERVICE: Final = "AWSService"
 
 

@@ -1,1 +1,1 @@
-"""The schema of the region's state: `records.py` defines its rows, `commands.py` the commands that change them."""
+"""The region's rows, commands and operations, by subject. `operations.py` collects their declarations."""

@@ -1,4 +1,4 @@
-"""Base classes of the commands in the log. The commands are in `commands.py` and the `*_commands.py` modules."""
+"""Base classes of the commands in the log. Each command is in the module of its subject."""
 
 from typing import ClassVar, Final
 
@@ -16,8 +16,6 @@ class Body(Part, frozen=True):
 
     since: ClassVar[int] = FIRST
     """The region version that introduces the command. It must not be proposed in an earlier version."""
-    grows: ClassVar[bool] = False
-    """Whether the command may enlarge the state. Such commands are rejected while disks are nearly full."""
 
 
 class NewBackingKey(Part, frozen=True):

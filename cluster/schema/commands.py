@@ -1,4 +1,4 @@
-"""The commands in the log, the stamp that the leader prepends to each, and the outcome of applying one.
+"""The envelope of a command in the log, the stamp that the leader prepends to it, and the outcome of applying it.
 
     log payload = stamp version 1 byte (1) ‖ cluster time u64 ‖ running time u64 ‖ command          (big-endian)
     command     = msgpack array [version, request id, caller, parameters' hash, running time when received, body]
@@ -17,41 +17,25 @@ A caller's command has a timestamp, `asked`. `apply` rejects a command that was 
 
 import struct
 from hashlib import sha256
-from typing import TYPE_CHECKING, Annotated, Any, ClassVar, Union
+from typing import TYPE_CHECKING, Annotated, Any, Union
 
 import msgspec
 from msgspec import Struct
 from msgspec.structs import replace
 
-from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
-from keycluster.cluster.schema import (  # Imported so that `CommandBody` includes their commands.
-    audit_spools,  # noqa: F401
-    grant_commands,  # noqa: F401
-    iam_commands,  # noqa: F401
-    identity_commands,  # noqa: F401
-    import_commands,  # noqa: F401
-    issuer_commands,  # noqa: F401
-    key_store_commands,  # noqa: F401
-    link_commands,  # noqa: F401
-    multi_region_commands,  # noqa: F401
-    organisations,  # noqa: F401
-    replay_commands,  # noqa: F401
-    rotation_commands,  # noqa: F401
-    service_commands,  # noqa: F401
-)
-from keycluster.cluster.schema.command_parts import Body, NewBackingKey, Part
-from keycluster.cluster.schema.identities import BY_ID_SINCE, IdentityKind, issuer_name
-from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
-from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL, AuthorityRecord, KeyUseRecord, MemberRole, WebIdentity
-from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
-from keycluster.cluster.versions import FIRST, KNOWN, Since, encode, version_of
+from keycluster.cluster.schema.command_parts import Body, Part
+from keycluster.cluster.schema.iam.credentials import WebIdentity
+from keycluster.cluster.schema.iam.identities import BY_ID_SINCE, IdentityKind
+from keycluster.cluster.schema.iam.issuers import issuer_name
+from keycluster.cluster.schema.operations import COMMANDS
+from keycluster.cluster.types import AccountId, ClusterTime, RunningTime
+from keycluster.cluster.versions import KNOWN, Since, encode, version_of
 from keycluster.cluster.wire.errors import KmsError, UnsupportedOperationException, error_of
 from keycluster.cluster.wire.shape import without_secrets
 
 STAMP_VERSION = 1
 COMMAND_VERSION = 1
 REQUEST_ID_BYTES = 16
-TOKEN_ID_BYTES = 16  # The length of a join token's id.
 PARAMS_HASH_BYTES = 32
 NO_REQUEST_ID = bytes(REQUEST_ID_BYTES)  # For internal commands, whose outcomes are not stored for retries.
 NO_PARAMS_HASH = bytes(PARAMS_HASH_BYTES)
@@ -62,6 +46,16 @@ TIME_MAX = ClusterTime(2**62)  # In the year 2116. Any time scheduled from it st
 
 _STAMP = struct.Struct(">BQQ")
 STAMP_BYTES = _STAMP.size
+
+
+if TYPE_CHECKING:
+    CommandBody = Body
+else:
+    CommandBody = Union[tuple(COMMANDS)]  # noqa: UP007  # The only way to build a union from a tuple.
+    """The union of all command bodies. A decoder tells them apart by their tags."""
+
+
+_ENCODER = msgspec.msgpack.Encoder()
 
 
 class CommandMalformed(Exception):
@@ -146,391 +140,6 @@ def web_identity_caller(account: AccountId, web_identity: WebIdentity, source: s
     )
 
 
-class CreateKey(Body, frozen=True, tag=1):
-    grows: ClassVar[bool] = True
-
-    key_id: KeyId
-    backing: NewBackingKey
-    description: str
-    policy: str | None
-    tags: tuple[tuple[str, str], ...]
-    # If set, the backing key is in this store's HSMs and has no key token.
-    custom_key_store_id: Annotated[str | None, Since(2)] = None
-    bypasses_lockout_check: Annotated[bool, Since(2)] = False  # If true, the policy may lock the caller out.
-    key_spec: Annotated[str, Since(2)] = SYMMETRIC_DEFAULT
-    key_usage: Annotated[str, Since(2)] = ENCRYPT_DECRYPT
-    public_key: Annotated[bytes, Since(2)] = b""
-    is_imported: Annotated[bool, Since(2)] = False
-    lineage: Annotated[bytes, Since(3)] = b""  # Set if and only if the key is multi-Region: `MultiRegion.lineage`.
-
-    @property
-    def multi_region(self) -> bool | None:
-        """The request's field, for audit records."""
-        return bool(self.lineage) or None
-
-    @property
-    def origin(self) -> str:
-        if self.custom_key_store_id is not None:
-            return AWS_CLOUDHSM
-        return EXTERNAL if self.is_imported else AWS_KMS
-
-
-class EnableKey(Body, frozen=True, tag=2):
-    key: str
-
-
-class DisableKey(Body, frozen=True, tag=3):
-    key: str
-
-
-class ScheduleKeyDeletion(Body, frozen=True, tag=4):
-    key: str
-    window_days: int
-
-
-class CancelKeyDeletion(Body, frozen=True, tag=5):
-    key: str
-
-
-class UpdateKeyDescription(Body, frozen=True, tag=6):
-    grows: ClassVar[bool] = True
-
-    key: str
-    description: str
-
-
-class CreateAlias(Body, frozen=True, tag=7):
-    grows: ClassVar[bool] = True
-
-    alias: str
-    key: str
-
-
-class UpdateAlias(Body, frozen=True, tag=8):
-    alias: str
-    key: str
-
-
-class DeleteAlias(Body, frozen=True, tag=9):
-    alias: str
-
-
-class TagResource(Body, frozen=True, tag=10):
-    grows: ClassVar[bool] = True
-
-    key: str
-    tags: tuple[tuple[str, str], ...]
-
-
-class UntagResource(Body, frozen=True, tag=11):
-    key: str
-    tag_keys: tuple[str, ...]
-
-
-class PutKeyPolicy(Body, frozen=True, tag=12):
-    grows: ClassVar[bool] = True
-
-    key: str
-    policy: str
-    bypasses_lockout_check: Annotated[bool, Since(2)] = False  # If true, the policy may lock the caller out.
-
-
-class EnableKeyRotation(Body, frozen=True, tag=13):
-    key: str
-    period_days: int
-
-
-class DisableKeyRotation(Body, frozen=True, tag=14):
-    key: str
-
-
-class RotateKeyOnDemand(Body, frozen=True, tag=15):
-    grows: ClassVar[bool] = True
-
-    key: str
-    backing: NewBackingKey | None  # None if the proposer could not find the key. `apply` then returns the error.
-
-
-class CompleteKeyDeletion(Body, frozen=True, tag=32):
-    """Internal: destroys a key after its waiting period. `deletion_at` is the deletion date that the proposer saw."""
-
-    key_id: KeyId
-    deletion_at: ClusterTime
-
-
-class RotateKeyAutomatically(Body, frozen=True, tag=33):
-    """Internal: rotates a key that is due. `replaces` is the id of the current backing key, as the proposer saw it."""
-
-    key_id: KeyId
-    replaces: bytes
-    backing: NewBackingKey
-
-
-class Tick(Body, frozen=True, tag=34):
-    """Internal, without fields: advances the time by its stamp, and cleans up a batch of expired rows."""
-
-
-class CountKeys(Body, frozen=True, tag=35):
-    """Internal, without fields: counts the next batch of rows that predate quotas (quotas.py, row_charges.py)."""
-
-    since: ClassVar[int] = 2
-
-
-class ForgetChanges(Body, frozen=True, tag=36):
-    """Internal: deletes the journal rows of the writes in `events`, whose audit records are now on a node's disk."""
-
-    since: ClassVar[int] = 2
-
-    events: tuple[bytes, ...]
-
-
-class NewMember(Part, frozen=True):
-    node: NodeId
-    az: str
-    wanted: MemberRole
-    identity_key: bytes
-    wrap_key: bytes
-    certificates: tuple[bytes, ...]
-    peer_address: str
-    native_address: str
-    aws_address: str
-    # Release 0.1.0 put (generation, HPKE wrap to wrap_key) here. Later releases leave it empty.
-    wraps: tuple[tuple[int, bytes], ...]
-
-
-class NewAccessKey(Part, frozen=True):
-    access_key_id: str
-    account: AccountId
-    principal: str
-    secret_sealed: bytes
-    operator: bool
-
-    def __repr__(self) -> str:
-        return f"NewAccessKey({self.access_key_id}, account={self.account})"
-
-
-class FoundRegion(Body, frozen=True, tag=64):
-    """The first command of a region's log: everything that the region starts with."""
-
-    region: str
-    generation: int
-    member: NewMember
-    authorities: tuple[AuthorityRecord, ...]
-    access_key: NewAccessKey
-
-
-class IssueJoinToken(Body, frozen=True, tag=65):
-    token_id: bytes
-    secret_sealed: bytes
-    role: MemberRole
-    az: str
-
-    def __repr__(self) -> str:
-        return f"IssueJoinToken({self.token_id.hex()}, role={self.role}, az={self.az})"
-
-
-class RevokeJoinToken(Body, frozen=True, tag=74):
-    """Deletes a join token that no node has used."""
-
-    since: ClassVar[int] = 3
-
-    token_id: bytes
-
-
-class AdmitMember(Body, frozen=True, tag=66):
-    """Consumes the join token and pins the node's keys. The leader then adds the node to Raft's membership."""
-
-    token_id: bytes
-    member: NewMember
-    reads: Annotated[int, Since(2)] = FIRST  # The newest region version that the node's release can read.
-
-
-class BeginRemoveMember(Body, frozen=True, tag=67):
-    node: NodeId
-    stolen: Annotated[bool, Since(2)] = False
-
-
-class CreateAccessKey(Body, frozen=True, tag=68):
-    access_key: NewAccessKey
-
-
-class DeactivateAccessKey(Body, frozen=True, tag=69):
-    access_key_id: str
-
-
-class ConfirmTime(Body, frozen=True, tag=70):
-    """An operator confirms that the clocks are right, which lifts the hold on destruction after a clock jump."""
-
-
-class SetAccountQuota(Body, frozen=True, tag=72):
-    """Updates an account's quota. A field that is None leaves that limit unchanged."""
-
-    since: ClassVar[int] = 2
-
-    account: AccountId
-    keys_max: int | None
-    aliases_max: int | None
-    bytes_max: int | None
-
-
-class UpdateMemberAddresses(Body, frozen=True, tag=71):
-    """Internal: announces the new addresses of a member that restarted with different ones."""
-
-    node: NodeId
-    peer_address: str
-    native_address: str
-    aws_address: str
-
-
-class RegisterHybridKey(Body, frozen=True, tag=73):
-    """Internal: announces the public key to which future domain keys are wrapped for a member."""
-
-    since: ClassVar[int] = 2
-
-    node: NodeId
-    public_key: bytes
-    # The member's sealed file has every generation in use, up to this one.
-    generation: Annotated[int, Since(2)] = FIRST_GENERATION
-
-
-class RecoverRegion(Body, frozen=True, tag=170):
-    """Internal: an operator has told this member to continue alone, because most voters are permanently lost."""
-
-    since: ClassVar[int] = 2
-
-    node: NodeId
-
-
-class RecoverAccessKey(Body, frozen=True, tag=171):
-    """Internal: creates an operator's access key for someone who has a member's disk and seal."""
-
-    since: ClassVar[int] = 2
-
-    access_key: NewAccessKey
-
-
-class AnnouncedFile(Part, frozen=True):
-    """An audit trail file that has been delivered. The node that wrote the file computed its hash."""
-
-    account: AccountId
-    bucket: str
-    name: str
-    sha256: bytes  # The hash of the uncompressed file.
-    oldest: ClusterTime
-    newest: ClusterTime
-
-
-class AnnounceFiles(Body, frozen=True, tag=80):
-    """Internal: queues delivered audit files for inclusion in the next digests."""
-
-    since: ClassVar[int] = 2
-    grows: ClassVar[bool] = True
-
-    files: tuple[AnnouncedFile, ...]
-
-
-class CreateDigestKey(Body, frozen=True, tag=81):
-    """Internal: stores the key pair that signs audit digests. Only the first such command has any effect."""
-
-    since: ClassVar[int] = 2
-
-    public_key: bytes
-    private_key_sealed: bytes
-
-    def __repr__(self) -> str:
-        return f"CreateDigestKey(public key of {len(self.public_key)} bytes)"
-
-
-class BeginDigest(Body, frozen=True, tag=82):
-    """Internal: fixes the content of an account's next audit digest, so that any leader would build the same one.
-
-    If it replaces an unfinished digest that can't be uploaded, `instead_of` is that digest's end time, and otherwise 0.
-    """
-
-    since: ClassVar[int] = 2
-
-    account: AccountId
-    bucket: str
-    prefix: str
-    instead_of: ClusterTime
-
-
-class EndDigest(Body, frozen=True, tag=83):
-    """Internal: reports that an audit digest started by `BeginDigest`, identified by its end time, is uploaded."""
-
-    since: ClassVar[int] = 2
-
-    account: AccountId
-    end: ClusterTime
-    sha256: bytes
-    signature: bytes
-
-
-class NoteKeyUses(Body, frozen=True, tag=84):
-    """Internal: reports when a node last used these keys."""
-
-    since: ClassVar[int] = 2
-    grows: ClassVar[bool] = True
-
-    uses: tuple[tuple[KeyId, KeyUseRecord], ...]
-
-
-class SetRecoveryKey(Body, frozen=True, tag=160):
-    """Sets the recovery key, to which all later backups are encrypted."""
-
-    since: ClassVar[int] = 2
-
-    public_key: bytes
-    authentication_sealed: bytes
-    wraps: tuple[tuple[int, bytes], ...]  # Each domain key generation, wrapped to the public key.
-    replaces: bytes  # The current recovery public key, or empty if there is none.
-
-    def __repr__(self) -> str:
-        return f"SetRecoveryKey(public key of {len(self.public_key)} bytes)"
-
-
-class RestoreRegion(Body, frozen=True, tag=161):
-    """Internal: starts a new region from a backup's state. It must be the first command after that state."""
-
-    since: ClassVar[int] = 2
-
-    after: LogIndex  # The last log index in the backup.
-    member: NewMember
-    access_key: NewAccessKey
-    backup_time: Annotated[ClusterTime, Since(3)] = ClusterTime(0)  # The stamp of the backup's last command.
-
-
-class ConfirmRestore(Body, frozen=True, tag=162):
-    """An operator confirms that revocations made since the backup have been repeated. Older access keys work again."""
-
-    since: ClassVar[int] = 2
-
-
-class RecordBackup(Body, frozen=True, tag=163):
-    """A client has stored and verified a backup. The fields are from the backup's header."""
-
-    since: ClassVar[int] = 3
-
-    taken: ClusterTime
-    recovery_key: str
-
-
-class CreateScopedAccessKey(Body, frozen=True, tag=164):
-    """Creates an operator's access key that is limited to a scope."""
-
-    since: ClassVar[int] = 3
-
-    access_key: NewAccessKey
-    scope: str
-
-
-if TYPE_CHECKING:
-    CommandBody = Body
-else:
-    CommandBody = Union[tuple(Body.__subclasses__())]  # noqa: UP007  # The only way to build a union from a tuple.
-    """The union of all command bodies, here and in the imported modules. A decoder tells them apart by their tags."""
-
-
 class Command(Part, frozen=True):
     """A complete command: its body, and the fields that all commands share."""
 
@@ -584,7 +193,6 @@ class Outcome(Part, frozen=True):
         return None if self.error_code is None else error_of(self.error_code, self.error_message)
 
 
-_ENCODER = msgspec.msgpack.Encoder()
 _COMMAND_DECODER = msgspec.msgpack.Decoder(Command)
 _BEGINNING_DECODER = msgspec.msgpack.Decoder(_Beginning)
 _OUTCOME_DECODER = msgspec.msgpack.Decoder(Outcome)

@@ -1,10 +1,13 @@
-"""`Operation`, one entry in the catalogue of operations (`operations.py`), and the enumerations that it uses."""
+"""`Operation`, one entry in the catalogue of operations (`operations.py`), and the functions that begin one.
+
+The functions in `declaration.py` complete it with its plane and its audit fields.
+"""
 
 import re
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from enum import Enum, StrEnum
 
-from keycluster.cluster.wire.errors import KmsError
+from keycluster.cluster.wire.errors import KmsError, KMSInternalException
 
 
 class Service(StrEnum):
@@ -40,6 +43,14 @@ class KeyStates(Enum):
     PENDING = "pending deletion"
 
 
+class Scope(StrEnum):
+    """The scope of an operator's access key."""
+
+    READ = "read"
+    BACKUP = "backup"
+    ALL = "all"
+
+
 @dataclass(frozen=True, slots=True)
 class Operation:
     """One entry in the catalogue of operations."""
@@ -62,7 +73,7 @@ class Operation:
     aliases: bool = False
     """Whether the key may be named by an alias."""
     recorded: tuple[str, ...] = ()
-    """The request fields that the audit record includes. No other field is ever recorded."""
+    """The request fields that the audit record includes. No other field is ever recorded. Append only."""
     service: Service = Service.KMS
     refused: tuple[str, ...] = ()
     """The request fields of unsupported features. A request that sets one is rejected, because it asks for a
@@ -71,6 +82,12 @@ class Operation:
     """If false, the operation needs no access key, and the request's content must authenticate the caller."""
     hides_its_time: bool = False
     """Whether responses are padded to a constant latency, which would otherwise reveal if another account has a key."""
+    resources: tuple[str, ...] = ()
+    """The request fields that name an existing key, alias or role, which a failed call's audit record lists."""
+    shown: tuple[str, ...] = ()
+    """The fields of an operator's response that its audit record shows. Others may be secret, such as a join token."""
+    scopes: tuple[Scope, ...] = ()
+    """The scopes other than `all` that allow it. `apply` checks a write's, so those change only with a version."""
 
     @property
     def is_aws(self) -> bool:
@@ -84,5 +101,51 @@ class Operation:
 
     @property
     def function(self) -> str:
-        """The name of its handlers and of the client's method."""
+        """The name of the client's method."""
         return re.sub(r"(?<=[a-z])(?=[A-Z])|(?<=[A-Z])(?=[A-Z][a-z])", "_", self.title).lower()
+
+
+def kms_operation(
+    name: str,
+    summary: str,
+    key_states: KeyStates | None,
+    unavailable: type[KmsError],
+    *,
+    action: str | None = None,
+    destination_action: str | None = None,
+    clearances: int = 1,
+    aliases: bool = False,
+) -> Operation:
+    """Describes an operation of AWS KMS. Its action is `kms:NAME` by default."""
+    action = action or f"kms:{name}"
+    return Operation(
+        name, Plane.READ, key_states, unavailable, summary, action, destination_action, clearances, aliases
+    )
+
+
+def iam_operation(name: str, summary: str, *, refused: tuple[str, ...] = (), clearances: int = 1) -> Operation:
+    """Describes an operation of AWS IAM or AWS STS. `name` begins with the service, and is also the action."""
+    operation = Operation(name, Plane.READ, None, KMSInternalException, summary, name)
+    return replace(operation, service=Service(name.partition(":")[0]), refused=refused, clearances=clearances)
+
+
+def native_operation(
+    name: str,
+    summary: str,
+    key_states: KeyStates | None = None,
+    unavailable: type[KmsError] = KMSInternalException,
+    *,
+    action: str,
+    clearances: int = 1,
+    hides_its_time: bool = False,
+    scopes: tuple[Scope, ...] = (),
+) -> Operation:
+    """Describes an operation that AWS lacks, and that a policy can allow."""
+    operation = Operation(name, Plane.READ, key_states, unavailable, summary, action, service=Service.KEYCLUSTER)
+    return replace(operation, clearances=clearances, hides_its_time=hides_its_time, scopes=scopes)
+
+
+def operator_operation(name: str, summary: str, *, scopes: tuple[Scope, ...], shown: tuple[str, ...]) -> Operation:
+    """Describes an operation that needs an operator's access key."""
+    operation = native_operation(name, summary, action=f"keycluster:{name}", scopes=scopes)
+    return replace(operation, plane=Plane.OPERATOR, shown=shown)

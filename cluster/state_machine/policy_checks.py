@@ -10,11 +10,13 @@ from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.authorisation.stored_policies import identity_policies, is_over_budget
 from keycluster.cluster.policies import Policy, root, trust
 from keycluster.cluster.policies.budget import POLICY_STEPS_MAX, READ_STEPS_MAX, Budget
-from keycluster.cluster.schema.groups import GroupRecord
-from keycluster.cluster.schema.identities import PolicyRecord, RoleRecord, UserRecord
-from keycluster.cluster.schema.managed_policies import DocumentRecord
-from keycluster.cluster.schema.records import KeyRecord, Record, RegionRecord, Table, account_of_row, decode_record
-from keycluster.cluster.state_machine.iam_targets import Holder, holder_arn
+from keycluster.cluster.schema.iam.groups import GroupRecord
+from keycluster.cluster.schema.iam.identities import PolicyRecord, RoleRecord, UserRecord
+from keycluster.cluster.schema.iam.managed_policies import DocumentRecord
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.records import Record, Table, account_of_row, decode_record
+from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.state_machine.iam.targets import Holder, holder_arn
 from keycluster.cluster.versions import Since
 
 BATCH_STEPS: Final = 2 * READ_STEPS_MAX

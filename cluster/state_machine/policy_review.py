@@ -16,11 +16,10 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies
 from keycluster.cluster.policies.budget import Budget
-from keycluster.cluster.schema.groups import GroupRecord
-from keycluster.cluster.schema.identities import RoleRecord, UserRecord
+from keycluster.cluster.schema.iam.groups import GroupRecord
+from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord
 from keycluster.cluster.schema.records import (
     Record,
-    RegionRecord,
     StateReader,
     StateWriter,
     Table,
@@ -29,6 +28,8 @@ from keycluster.cluster.schema.records import (
     load,
     store,
 )
+from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.state_machine.iam.policy_holders import find_holder_by_id
 from keycluster.cluster.state_machine.policy_checks import (
     BATCH_STEPS,
     HOLDERS,
@@ -39,7 +40,6 @@ from keycluster.cluster.state_machine.policy_checks import (
     PolicyFindingRecord,
     holder_in,
 )
-from keycluster.cluster.state_machine.policy_holders import find_holder_by_id
 
 SINCE: Final = 4
 

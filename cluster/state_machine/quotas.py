@@ -14,21 +14,19 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.limits import ALIASES_PER_KEY_MAX
 from keycluster.cluster.schema.records import (
     ONLY_ROW,
-    AccountRecord,
-    KeyRecord,
-    RegionRecord,
     StateReader,
     StateWriter,
     Table,
     account_row,
     decode_record,
-    load_account,
     store,
 )
+from keycluster.cluster.schema.region.accounts import AccountRecord, SetAccountQuota, load_account
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import LimitExceededException
@@ -115,7 +113,7 @@ def count_keys(state: StateWriter, region: RegionRecord) -> None:
     store(state, Table.REGION, ONLY_ROW, replace(region, counted=upto))
 
 
-def set_quota(state: StateWriter, body: commands.SetAccountQuota) -> AccountRecord:
+def set_quota(state: StateWriter, body: SetAccountQuota) -> AccountRecord:
     """Updates the limits that the command sets, and leaves the others unchanged."""
     account = load_account(state, body.account)
     changed = replace(

@@ -11,7 +11,7 @@ rejected, the client sees the error and fixes the cause, and then the delayed co
 client was told that it had failed. Errors that are `retryable` are not stored, because a retry must be able to succeed.
 
 The limits are per principal. They are measured in running time, which is independent of wall clocks and stands still
-while there is no leader (timekeeping.py):
+while there is no leader (state_machine/region/clock.py):
 
 - Each outcome is kept for `REMEMBERED_NS`, 10 minutes.
 - Beyond `REMEMBERED_FREELY` outcomes, those older than `REMEMBERED_LEAST_NS` are dropped early. That is 3 minutes,
@@ -43,20 +43,15 @@ from keycluster.cluster.schema.commands import (
     decode_outcome,
     encode_outcome,
 )
-from keycluster.cluster.schema.identities import BY_ID_SINCE
-from keycluster.cluster.schema.records import (
+from keycluster.cluster.schema.iam.identities import BY_ID_SINCE
+from keycluster.cluster.schema.records import StateReader, StateWriter, Table, decode_record, load, store
+from keycluster.cluster.schema.requests import (
     PrincipalRecord,
     RequestOrderRecord,
     RequestRecord,
-    StateReader,
-    StateWriter,
-    Table,
-    decode_record,
-    load,
     principal_row,
     request_order_row,
     request_row,
-    store,
 )
 from keycluster.cluster.types import SECOND, RunningTime
 from keycluster.cluster.versions import FIRST

@@ -12,22 +12,21 @@ from collections.abc import Callable
 from contextlib import AbstractContextManager
 from typing import Final
 
-from keycluster.cluster.schema.groups import GroupRecord
-from keycluster.cluster.schema.identities import RoleRecord, UserRecord
+from keycluster.cluster.schema.iam.groups import GroupRecord
+from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord
+from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.records import (
     ONLY_ROW,
-    KeyRecord,
     Record,
-    RegionRecord,
     StateReader,
     StateWriter,
     Table,
     account_of_row,
     decode_record,
     load,
-    region_version,
     store,
 )
+from keycluster.cluster.schema.region.records import RegionRecord, region_version
 from keycluster.cluster.state_machine import policy_review
 from keycluster.cluster.state_machine.quotas import BLOCK_BYTES, count_bytes, in_blocks
 from keycluster.cluster.types import AccountId

@@ -14,22 +14,16 @@ from msgspec.structs import replace
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import TAG_BYTES, TokenInvalid, TokenMeta, generation_of
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.schema.issuers import DiscoveryRecord
-from keycluster.cluster.schema.key_stores import HsmClusterRecord, KeyStoreRecord
-from keycluster.cluster.schema.links import LinkRecord
-from keycluster.cluster.schema.records import (
-    AccessKeyRecord,
-    AuthorityRecord,
-    DigestKeyRecord,
-    JoinTokenRecord,
-    KeyRecord,
-    Record,
-    RecoveryKeyRecord,
-    StateReader,
-    Table,
-    decode_record,
-)
-from keycluster.cluster.schema.rotation import Place
+from keycluster.cluster.schema.audit.digests import DigestKeyRecord
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.iam.issuers import DiscoveryRecord
+from keycluster.cluster.schema.key_stores.records import HsmClusterRecord, KeyStoreRecord
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.multi_region.links import LinkRecord
+from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record
+from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
+from keycluster.cluster.schema.region.members import JoinTokenRecord
+from keycluster.cluster.schema.region.rotation import AuthorityRecord, Place
 
 BEGINNING: Final[Place] = (0, b"")
 STEP_ROWS: Final = 64

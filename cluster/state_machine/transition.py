@@ -1,9 +1,11 @@
 """The context in which a command's handler works: the transaction, the region, the time and the caller."""
 
+from collections.abc import Callable, Mapping
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Any, Final
 
+from msgspec import Struct
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.authorise import (
@@ -37,26 +39,24 @@ from keycluster.cluster.policies import Context
 from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.schema.command_parts import Body, NewBackingKey
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.grant_commands import CreateGrant
-from keycluster.cluster.schema.multi_region import region_key_row, rotates_itself
-from keycluster.cluster.schema.operations import Operation, check_key
-from keycluster.cluster.schema.records import (
-    EMPTY_ROW,
-    AccessKeyRecord,
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.keys.grants import CreateGrant
+from keycluster.cluster.schema.keys.records import (
     BackingKey,
-    ClockRecord,
     DueKind,
     KeyRecord,
     KeyState,
-    RegionRecord,
     RotationType,
-    StateWriter,
-    Table,
     due_row,
-    encode_record,
     key_row,
     shared_key_row,
 )
+from keycluster.cluster.schema.keys.states import check_key
+from keycluster.cluster.schema.multi_region.records import region_key_row, rotates_itself
+from keycluster.cluster.schema.operation import Operation
+from keycluster.cluster.schema.records import EMPTY_ROW, StateWriter, Table, encode_record
+from keycluster.cluster.schema.region.clock import ClockRecord
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine import row_charges
 from keycluster.cluster.state_machine.multi_region.settle import settle
 from keycluster.cluster.state_machine.quotas import count_key, in_blocks
@@ -80,7 +80,7 @@ class Transition:
     clock: ClockRecord
     caller: Caller
     access_key: AccessKeyRecord | None  # The caller's access key. None for internal commands and identity tokens.
-    operation: Operation | None = None  # The catalogue entry of the requested operation.
+    operation: Operation | None = None  # The requested operation, if policies must allow it.
     clearances: int = 0  # The number of permission checks that the handler has made.
     changed: str = ""  # The ARN of the affected key, for the journal.
     body: Body | None = None  # The command's body, which supplies condition values.
@@ -127,7 +127,7 @@ class Transition:
 
     def authorise(self, key: KeyRecord | None) -> None:
         """Raises AccessDeniedException unless the caller may perform the operation on `key` (on `*` if None)."""
-        action = self._asked.action
+        action = self.action
         if key is None:
             self.authorise_on("*", action)
             for further in further_actions(self.body, self.version):
@@ -154,7 +154,7 @@ class Transition:
 
     def authorise_alias(self, alias: str) -> None:
         """Authorises the operation on an alias, which needs its own permission in addition to that on its key."""
-        self.authorise_on(alias_arn(self.region, self.caller.account, alias), self._asked.action)
+        self.authorise_on(alias_arn(self.region, self.caller.account, alias), self.action)
 
     def key(self, reference: str) -> KeyRecord:
         """Returns the key that `reference` names.
@@ -167,6 +167,11 @@ class Transition:
         self.changed = self.arn(key)
         check_key(operation, key, self.changed, self.state, version=self.version)
         return key
+
+    @property
+    def action(self) -> str:
+        """The action that policies must allow."""
+        return self._asked.action
 
     @property
     def _asked(self) -> Operation:
@@ -246,6 +251,16 @@ class Transition:
         if key.backing_key(backing.id) is not None:
             raise KMSInternalException("The new backing key's id is taken: try again")
         return replace(key, backing_keys=(*key.backing_keys, self.accept(backing, rotation)), current_id=b"")
+
+
+Handlers = Mapping[type[Body], Callable[[Transition, Any], Struct | None]]
+"""The functions that apply commands. Each writes rows and returns the operation's response, or raises KmsError."""
+
+
+def check_field(is_valid: object, name: str) -> None:
+    """Rejects a command whose proposer generated a malformed field."""
+    if not is_valid:
+        raise ValidationException(f"The command's {name} is malformed")
 
 
 def check_backing_key(backing: NewBackingKey, spec: str) -> None:

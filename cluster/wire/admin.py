@@ -360,7 +360,7 @@ class DescribeRestoreResponse(Shape, frozen=True, kw_only=True):
 class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):
     """Repeats one revocation after a restore.
 
-    `Revocation` in cluster/schema/replay_commands.py lists the kinds, and the fields that each one uses.
+    `Revocation` in cluster/schema/replay/revocations.py lists the kinds, and the fields that each one uses.
     """
 
     kind: Annotated[str, Length(1, 64)]

@@ -2,7 +2,7 @@
 """Requests and responses of AWS IAM, for the supported operations (API version 2010-05-08).
 
 They are built like those of KMS in operations.py. In the AWS API, requests are form-encoded and responses are XML
-(`node/api/query_protocol.py`). `cluster/schema/identity_operations.py` lists the fields that are rejected.
+(`node/api/query_protocol.py`). `cluster/schema/iam/` lists the fields that are rejected.
 """
 
 from typing import Annotated
@@ -21,17 +21,15 @@ ExistingUserNameText = Annotated[str, Length(1, 128), Pattern(r"[\w+=,.@-]+")]
 PathPrefixText = Annotated[str, Length(1, 512), Pattern(r"\u002F[\u0021-\u007F]*")]
 MarkerText = Annotated[str, Length(1, 320), Pattern(r"[\u0020-\u00FF]+")]
 MaxItems = Annotated[int, Range(1, 1000)]
+AccessKeyIdText = Annotated[str, Length(16, 128), Pattern(r"[\w]+")]
+StatusText = Annotated[str, OneOf("Active", "Inactive", "Expired")]
 RoleNameText = Annotated[str, Length(1, 64), Pattern(r"[\w+=,.@-]+")]
 PolicyDocumentText = Annotated[str, Length(1, 131072), Pattern(r"[\u0009\u000A\u000D\u0020-\u00FF]+")]
 RoleDescriptionText = Annotated[str, Length(0, 1000), Pattern(r"[\u0009\u000A\u000D\u0020-\u007E\u00A1-\u00FF]*")]
 RoleMaxSessionDuration = Annotated[int, Range(3600, 43200)]
 MaxSigninSessionDuration = Annotated[int, Range(3600, 7776000)]
 GroupNameText = Annotated[str, Length(1, 128), Pattern(r"[\w+=,.@-]+")]
-CustomSuffixText = Annotated[str, Length(1, 64), Pattern(r"[\w+=,.@-]+")]
-DeletionTaskIdText = Annotated[str, Length(1, 1000)]
 PolicyNameText = Annotated[str, Length(1, 128), Pattern(r"[\w+=,.@-]+")]
-AccessKeyIdText = Annotated[str, Length(16, 128), Pattern(r"[\w]+")]
-StatusText = Annotated[str, OneOf("Active", "Inactive", "Expired")]
 PolicyPathText = Annotated[str, Length(1, 512), Pattern(r"((/[A-Za-z0-9\.,\+@=_-]+)*)/")]
 PolicyDescriptionText = Annotated[str, Length(0, 1000)]
 PolicyScopeText = Annotated[str, OneOf("All", "AWS", "Local")]
@@ -39,7 +37,6 @@ PolicyUsageText = Annotated[str, OneOf("PermissionsPolicy", "PermissionsBoundary
 PolicyVersionIdText = Annotated[str, Pattern(r"v[1-9][0-9]*(\.[A-Za-z0-9-]*)?")]
 EntityText = Annotated[str, OneOf("User", "Role", "Group", "LocalManagedPolicy", "AWSManagedPolicy")]
 TagKeyList = Annotated[tuple[TagKeyText, ...], Length(0, 50)]
-AssignmentStatusText = Annotated[str, OneOf("Assigned", "Unassigned", "Any")]
 OpenIDConnectProviderUrlText = Annotated[str, Length(1, 255)]
 ClientIDText = Annotated[str, Length(1, 255)]
 ThumbprintText = Annotated[str, Length(40, 40)]
@@ -47,6 +44,9 @@ ContextProviderSourceKeyText = Annotated[str, Length(1, 128)]
 ContextProviderTargetKeyText = Annotated[str, Length(1, 128)]
 SubjectTypeValueText = Annotated[str, Length(0, 128)]
 IdentityCenterInstanceArnText = Annotated[str, Length(10, 1224)]
+CustomSuffixText = Annotated[str, Length(1, 64), Pattern(r"[\w+=,.@-]+")]
+DeletionTaskIdText = Annotated[str, Length(1, 1000)]
+AssignmentStatusText = Annotated[str, OneOf("Assigned", "Unassigned", "Any")]
 
 
 class Tag(Shape, frozen=True, kw_only=True):
@@ -107,6 +107,85 @@ class DeleteUserRequest(Shape, frozen=True, kw_only=True):
 
 class DeleteUserResponse(Shape, frozen=True, kw_only=True):
     """DeleteUser returns an empty response."""
+
+
+class UpdateUserRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText
+    new_path: PathText | None = None
+    new_user_name: UserNameText | None = None
+
+
+class UpdateUserResponse(Shape, frozen=True, kw_only=True):
+    """UpdateUser returns an empty response."""
+
+
+class CreateAccessKeyRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText | None = None
+
+
+class AccessKey(Shape, frozen=True, kw_only=True):
+    user_name: str
+    access_key_id: str
+    status: str
+    secret_access_key: str
+    create_date: UnixSeconds
+
+
+class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
+    access_key: AccessKey
+
+
+class ListAccessKeysRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class AccessKeyMetadata(Shape, frozen=True, kw_only=True):
+    user_name: str
+    access_key_id: str
+    status: str
+    create_date: UnixSeconds
+
+
+class ListAccessKeysResponse(Shape, frozen=True, kw_only=True):
+    access_key_metadata: tuple[AccessKeyMetadata, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class UpdateAccessKeyRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText | None = None
+    access_key_id: AccessKeyIdText
+    status: StatusText
+
+
+class UpdateAccessKeyResponse(Shape, frozen=True, kw_only=True):
+    """UpdateAccessKey returns an empty response."""
+
+
+class DeleteAccessKeyRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText | None = None
+    access_key_id: AccessKeyIdText
+
+
+class DeleteAccessKeyResponse(Shape, frozen=True, kw_only=True):
+    """DeleteAccessKey returns an empty response."""
+
+
+class GetAccessKeyLastUsedRequest(Shape, frozen=True, kw_only=True):
+    access_key_id: AccessKeyIdText
+
+
+class AccessKeyLastUsed(Shape, frozen=True, kw_only=True):
+    last_used_date: UnixSeconds | None = None
+    service_name: str
+    region: str
+
+
+class GetAccessKeyLastUsedResponse(Shape, frozen=True, kw_only=True):
+    user_name: str
+    access_key_last_used: AccessKeyLastUsed
 
 
 class CreateRoleRequest(Shape, frozen=True, kw_only=True):
@@ -178,41 +257,25 @@ class DeleteRoleResponse(Shape, frozen=True, kw_only=True):
     """DeleteRole returns an empty response."""
 
 
-class CreateServiceLinkedRoleRequest(Shape, frozen=True, kw_only=True):
-    aws_service_name: GroupNameText = field(name="AWSServiceName")
-    description: RoleDescriptionText | None = None
-    custom_suffix: CustomSuffixText | None = None
-
-
-class CreateServiceLinkedRoleResponse(Shape, frozen=True, kw_only=True):
-    role: Role | None = None
-
-
-class DeleteServiceLinkedRoleRequest(Shape, frozen=True, kw_only=True):
+class UpdateRoleRequest(Shape, frozen=True, kw_only=True):
     role_name: RoleNameText
+    description: RoleDescriptionText | None = None
+    max_session_duration: RoleMaxSessionDuration | None = None
+    max_signin_session_duration: MaxSigninSessionDuration | None = None
+    reset_max_signin_session_duration: bool | None = None
 
 
-class DeleteServiceLinkedRoleResponse(Shape, frozen=True, kw_only=True):
-    deletion_task_id: str
+class UpdateRoleResponse(Shape, frozen=True, kw_only=True):
+    """UpdateRole returns an empty response."""
 
 
-class GetServiceLinkedRoleDeletionStatusRequest(Shape, frozen=True, kw_only=True):
-    deletion_task_id: DeletionTaskIdText
+class UpdateRoleDescriptionRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    description: RoleDescriptionText
 
 
-class RoleUsageType(Shape, frozen=True, kw_only=True):
-    region: str | None = None
-    resources: tuple[str, ...] | None = None
-
-
-class DeletionTaskFailureReasonType(Shape, frozen=True, kw_only=True):
-    reason: str | None = None
-    role_usage_list: tuple[RoleUsageType, ...] | None = None
-
-
-class GetServiceLinkedRoleDeletionStatusResponse(Shape, frozen=True, kw_only=True):
-    status: str
-    reason: DeletionTaskFailureReasonType | None = None
+class UpdateRoleDescriptionResponse(Shape, frozen=True, kw_only=True):
+    role: Role | None = None
 
 
 class UpdateAssumeRolePolicyRequest(Shape, frozen=True, kw_only=True):
@@ -222,6 +285,96 @@ class UpdateAssumeRolePolicyRequest(Shape, frozen=True, kw_only=True):
 
 class UpdateAssumeRolePolicyResponse(Shape, frozen=True, kw_only=True):
     """UpdateAssumeRolePolicy returns an empty response."""
+
+
+class CreateGroupRequest(Shape, frozen=True, kw_only=True):
+    path: PathText | None = None
+    group_name: GroupNameText
+
+
+class Group(Shape, frozen=True, kw_only=True):
+    path: str
+    group_name: str
+    group_id: str
+    arn: str
+    create_date: UnixSeconds
+
+
+class CreateGroupResponse(Shape, frozen=True, kw_only=True):
+    group: Group
+
+
+class GetGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class GetGroupResponse(Shape, frozen=True, kw_only=True):
+    group: Group
+    users: tuple[User, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListGroupsRequest(Shape, frozen=True, kw_only=True):
+    path_prefix: PathPrefixText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListGroupsResponse(Shape, frozen=True, kw_only=True):
+    groups: tuple[Group, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class UpdateGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    new_path: PathText | None = None
+    new_group_name: GroupNameText | None = None
+
+
+class UpdateGroupResponse(Shape, frozen=True, kw_only=True):
+    """UpdateGroup returns an empty response."""
+
+
+class DeleteGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+
+
+class DeleteGroupResponse(Shape, frozen=True, kw_only=True):
+    """DeleteGroup returns an empty response."""
+
+
+class AddUserToGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    user_name: ExistingUserNameText
+
+
+class AddUserToGroupResponse(Shape, frozen=True, kw_only=True):
+    """AddUserToGroup returns an empty response."""
+
+
+class RemoveUserFromGroupRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    user_name: ExistingUserNameText
+
+
+class RemoveUserFromGroupResponse(Shape, frozen=True, kw_only=True):
+    """RemoveUserFromGroup returns an empty response."""
+
+
+class ListGroupsForUserRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListGroupsForUserResponse(Shape, frozen=True, kw_only=True):
+    groups: tuple[Group, ...]
+    is_truncated: bool
+    marker: str | None = None
 
 
 class PutUserPolicyRequest(Shape, frozen=True, kw_only=True):
@@ -308,104 +461,46 @@ class DeleteRolePolicyResponse(Shape, frozen=True, kw_only=True):
     """DeleteRolePolicy returns an empty response."""
 
 
-class CreateAccessKeyRequest(Shape, frozen=True, kw_only=True):
-    user_name: ExistingUserNameText | None = None
+class PutGroupPolicyRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    policy_name: PolicyNameText
+    policy_document: PolicyDocumentText
 
 
-class AccessKey(Shape, frozen=True, kw_only=True):
-    user_name: str
-    access_key_id: str
-    status: str
-    secret_access_key: str
-    create_date: UnixSeconds
+class PutGroupPolicyResponse(Shape, frozen=True, kw_only=True):
+    """PutGroupPolicy returns an empty response."""
 
 
-class CreateAccessKeyResponse(Shape, frozen=True, kw_only=True):
-    access_key: AccessKey
+class GetGroupPolicyRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    policy_name: PolicyNameText
 
 
-class ListAccessKeysRequest(Shape, frozen=True, kw_only=True):
-    user_name: ExistingUserNameText | None = None
+class GetGroupPolicyResponse(Shape, frozen=True, kw_only=True):
+    group_name: str
+    policy_name: str
+    policy_document: str
+
+
+class ListGroupPoliciesRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
     marker: MarkerText | None = None
     max_items: MaxItems | None = None
 
 
-class AccessKeyMetadata(Shape, frozen=True, kw_only=True):
-    user_name: str
-    access_key_id: str
-    status: str
-    create_date: UnixSeconds
-
-
-class ListAccessKeysResponse(Shape, frozen=True, kw_only=True):
-    access_key_metadata: tuple[AccessKeyMetadata, ...]
+class ListGroupPoliciesResponse(Shape, frozen=True, kw_only=True):
+    policy_names: tuple[str, ...]
     is_truncated: bool
     marker: str | None = None
 
 
-class UpdateAccessKeyRequest(Shape, frozen=True, kw_only=True):
-    user_name: ExistingUserNameText | None = None
-    access_key_id: AccessKeyIdText
-    status: StatusText
+class DeleteGroupPolicyRequest(Shape, frozen=True, kw_only=True):
+    group_name: GroupNameText
+    policy_name: PolicyNameText
 
 
-class UpdateAccessKeyResponse(Shape, frozen=True, kw_only=True):
-    """UpdateAccessKey returns an empty response."""
-
-
-class DeleteAccessKeyRequest(Shape, frozen=True, kw_only=True):
-    user_name: ExistingUserNameText | None = None
-    access_key_id: AccessKeyIdText
-
-
-class DeleteAccessKeyResponse(Shape, frozen=True, kw_only=True):
-    """DeleteAccessKey returns an empty response."""
-
-
-class UpdateUserRequest(Shape, frozen=True, kw_only=True):
-    user_name: ExistingUserNameText
-    new_path: PathText | None = None
-    new_user_name: UserNameText | None = None
-
-
-class UpdateUserResponse(Shape, frozen=True, kw_only=True):
-    """UpdateUser returns an empty response."""
-
-
-class UpdateRoleRequest(Shape, frozen=True, kw_only=True):
-    role_name: RoleNameText
-    description: RoleDescriptionText | None = None
-    max_session_duration: RoleMaxSessionDuration | None = None
-    max_signin_session_duration: MaxSigninSessionDuration | None = None
-    reset_max_signin_session_duration: bool | None = None
-
-
-class UpdateRoleResponse(Shape, frozen=True, kw_only=True):
-    """UpdateRole returns an empty response."""
-
-
-class UpdateRoleDescriptionRequest(Shape, frozen=True, kw_only=True):
-    role_name: RoleNameText
-    description: RoleDescriptionText
-
-
-class UpdateRoleDescriptionResponse(Shape, frozen=True, kw_only=True):
-    role: Role | None = None
-
-
-class GetAccessKeyLastUsedRequest(Shape, frozen=True, kw_only=True):
-    access_key_id: AccessKeyIdText
-
-
-class AccessKeyLastUsed(Shape, frozen=True, kw_only=True):
-    last_used_date: UnixSeconds | None = None
-    service_name: str
-    region: str
-
-
-class GetAccessKeyLastUsedResponse(Shape, frozen=True, kw_only=True):
-    user_name: str
-    access_key_last_used: AccessKeyLastUsed
+class DeleteGroupPolicyResponse(Shape, frozen=True, kw_only=True):
+    """DeleteGroupPolicy returns an empty response."""
 
 
 class CreatePolicyRequest(Shape, frozen=True, kw_only=True):
@@ -522,38 +617,6 @@ class DeletePolicyVersionResponse(Shape, frozen=True, kw_only=True):
     """DeletePolicyVersion returns an empty response."""
 
 
-class ListEntitiesForPolicyRequest(Shape, frozen=True, kw_only=True):
-    policy_arn: ArnText
-    entity_filter: EntityText | None = None
-    path_prefix: PathText | None = None
-    policy_usage_filter: PolicyUsageText | None = None
-    marker: MarkerText | None = None
-    max_items: MaxItems | None = None
-
-
-class PolicyGroup(Shape, frozen=True, kw_only=True):
-    group_name: str
-    group_id: str
-
-
-class PolicyUser(Shape, frozen=True, kw_only=True):
-    user_name: str
-    user_id: str
-
-
-class PolicyRole(Shape, frozen=True, kw_only=True):
-    role_name: str
-    role_id: str
-
-
-class ListEntitiesForPolicyResponse(Shape, frozen=True, kw_only=True):
-    policy_groups: tuple[PolicyGroup, ...]
-    policy_users: tuple[PolicyUser, ...]
-    policy_roles: tuple[PolicyRole, ...]
-    is_truncated: bool
-    marker: str | None = None
-
-
 class AttachUserPolicyRequest(Shape, frozen=True, kw_only=True):
     user_name: UserNameText
     policy_arn: ArnText
@@ -652,6 +715,38 @@ class ListAttachedGroupPoliciesResponse(Shape, frozen=True, kw_only=True):
     marker: str | None = None
 
 
+class ListEntitiesForPolicyRequest(Shape, frozen=True, kw_only=True):
+    policy_arn: ArnText
+    entity_filter: EntityText | None = None
+    path_prefix: PathText | None = None
+    policy_usage_filter: PolicyUsageText | None = None
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class PolicyGroup(Shape, frozen=True, kw_only=True):
+    group_name: str
+    group_id: str
+
+
+class PolicyUser(Shape, frozen=True, kw_only=True):
+    user_name: str
+    user_id: str
+
+
+class PolicyRole(Shape, frozen=True, kw_only=True):
+    role_name: str
+    role_id: str
+
+
+class ListEntitiesForPolicyResponse(Shape, frozen=True, kw_only=True):
+    policy_groups: tuple[PolicyGroup, ...]
+    policy_users: tuple[PolicyUser, ...]
+    policy_roles: tuple[PolicyRole, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
 class PutUserPermissionsBoundaryRequest(Shape, frozen=True, kw_only=True):
     user_name: UserNameText
     permissions_boundary: ArnText
@@ -686,138 +781,6 @@ class DeleteRolePermissionsBoundaryResponse(Shape, frozen=True, kw_only=True):
     """DeleteRolePermissionsBoundary returns an empty response."""
 
 
-class CreateGroupRequest(Shape, frozen=True, kw_only=True):
-    path: PathText | None = None
-    group_name: GroupNameText
-
-
-class Group(Shape, frozen=True, kw_only=True):
-    path: str
-    group_name: str
-    group_id: str
-    arn: str
-    create_date: UnixSeconds
-
-
-class CreateGroupResponse(Shape, frozen=True, kw_only=True):
-    group: Group
-
-
-class GetGroupRequest(Shape, frozen=True, kw_only=True):
-    group_name: GroupNameText
-    marker: MarkerText | None = None
-    max_items: MaxItems | None = None
-
-
-class GetGroupResponse(Shape, frozen=True, kw_only=True):
-    group: Group
-    users: tuple[User, ...]
-    is_truncated: bool
-    marker: str | None = None
-
-
-class ListGroupsRequest(Shape, frozen=True, kw_only=True):
-    path_prefix: PathPrefixText | None = None
-    marker: MarkerText | None = None
-    max_items: MaxItems | None = None
-
-
-class ListGroupsResponse(Shape, frozen=True, kw_only=True):
-    groups: tuple[Group, ...]
-    is_truncated: bool
-    marker: str | None = None
-
-
-class UpdateGroupRequest(Shape, frozen=True, kw_only=True):
-    group_name: GroupNameText
-    new_path: PathText | None = None
-    new_group_name: GroupNameText | None = None
-
-
-class UpdateGroupResponse(Shape, frozen=True, kw_only=True):
-    """UpdateGroup returns an empty response."""
-
-
-class DeleteGroupRequest(Shape, frozen=True, kw_only=True):
-    group_name: GroupNameText
-
-
-class DeleteGroupResponse(Shape, frozen=True, kw_only=True):
-    """DeleteGroup returns an empty response."""
-
-
-class AddUserToGroupRequest(Shape, frozen=True, kw_only=True):
-    group_name: GroupNameText
-    user_name: ExistingUserNameText
-
-
-class AddUserToGroupResponse(Shape, frozen=True, kw_only=True):
-    """AddUserToGroup returns an empty response."""
-
-
-class RemoveUserFromGroupRequest(Shape, frozen=True, kw_only=True):
-    group_name: GroupNameText
-    user_name: ExistingUserNameText
-
-
-class RemoveUserFromGroupResponse(Shape, frozen=True, kw_only=True):
-    """RemoveUserFromGroup returns an empty response."""
-
-
-class ListGroupsForUserRequest(Shape, frozen=True, kw_only=True):
-    user_name: ExistingUserNameText
-    marker: MarkerText | None = None
-    max_items: MaxItems | None = None
-
-
-class ListGroupsForUserResponse(Shape, frozen=True, kw_only=True):
-    groups: tuple[Group, ...]
-    is_truncated: bool
-    marker: str | None = None
-
-
-class PutGroupPolicyRequest(Shape, frozen=True, kw_only=True):
-    group_name: GroupNameText
-    policy_name: PolicyNameText
-    policy_document: PolicyDocumentText
-
-
-class PutGroupPolicyResponse(Shape, frozen=True, kw_only=True):
-    """PutGroupPolicy returns an empty response."""
-
-
-class GetGroupPolicyRequest(Shape, frozen=True, kw_only=True):
-    group_name: GroupNameText
-    policy_name: PolicyNameText
-
-
-class GetGroupPolicyResponse(Shape, frozen=True, kw_only=True):
-    group_name: str
-    policy_name: str
-    policy_document: str
-
-
-class ListGroupPoliciesRequest(Shape, frozen=True, kw_only=True):
-    group_name: GroupNameText
-    marker: MarkerText | None = None
-    max_items: MaxItems | None = None
-
-
-class ListGroupPoliciesResponse(Shape, frozen=True, kw_only=True):
-    policy_names: tuple[str, ...]
-    is_truncated: bool
-    marker: str | None = None
-
-
-class DeleteGroupPolicyRequest(Shape, frozen=True, kw_only=True):
-    group_name: GroupNameText
-    policy_name: PolicyNameText
-
-
-class DeleteGroupPolicyResponse(Shape, frozen=True, kw_only=True):
-    """DeleteGroupPolicy returns an empty response."""
-
-
 class TagUserRequest(Shape, frozen=True, kw_only=True):
     user_name: ExistingUserNameText
     tags: Annotated[tuple[Tag, ...], Length(0, 50)]
@@ -834,18 +797,6 @@ class UntagUserRequest(Shape, frozen=True, kw_only=True):
 
 class UntagUserResponse(Shape, frozen=True, kw_only=True):
     """UntagUser returns an empty response."""
-
-
-class ListUserTagsRequest(Shape, frozen=True, kw_only=True):
-    user_name: ExistingUserNameText
-    marker: MarkerText | None = None
-    max_items: MaxItems | None = None
-
-
-class ListUserTagsResponse(Shape, frozen=True, kw_only=True):
-    tags: tuple[Tag, ...]
-    is_truncated: bool
-    marker: str | None = None
 
 
 class TagRoleRequest(Shape, frozen=True, kw_only=True):
@@ -866,18 +817,6 @@ class UntagRoleResponse(Shape, frozen=True, kw_only=True):
     """UntagRole returns an empty response."""
 
 
-class ListRoleTagsRequest(Shape, frozen=True, kw_only=True):
-    role_name: RoleNameText
-    marker: MarkerText | None = None
-    max_items: MaxItems | None = None
-
-
-class ListRoleTagsResponse(Shape, frozen=True, kw_only=True):
-    tags: tuple[Tag, ...]
-    is_truncated: bool
-    marker: str | None = None
-
-
 class TagPolicyRequest(Shape, frozen=True, kw_only=True):
     policy_arn: ArnText
     tags: Annotated[tuple[Tag, ...], Length(0, 50)]
@@ -896,6 +835,30 @@ class UntagPolicyResponse(Shape, frozen=True, kw_only=True):
     """UntagPolicy returns an empty response."""
 
 
+class ListUserTagsRequest(Shape, frozen=True, kw_only=True):
+    user_name: ExistingUserNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListUserTagsResponse(Shape, frozen=True, kw_only=True):
+    tags: tuple[Tag, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class ListRoleTagsRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListRoleTagsResponse(Shape, frozen=True, kw_only=True):
+    tags: tuple[Tag, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
 class ListPolicyTagsRequest(Shape, frozen=True, kw_only=True):
     policy_arn: ArnText
     marker: MarkerText | None = None
@@ -906,6 +869,164 @@ class ListPolicyTagsResponse(Shape, frozen=True, kw_only=True):
     tags: tuple[Tag, ...]
     is_truncated: bool
     marker: str | None = None
+
+
+class ContextProviderKeyDefinition(Shape, frozen=True, kw_only=True):
+    source_key: ContextProviderSourceKeyText
+    target_key: ContextProviderTargetKeyText | None = None
+
+
+class ContextProvider(Shape, frozen=True, kw_only=True):
+    key_definition_list: Annotated[tuple[ContextProviderKeyDefinition, ...], Length(0, 10)] | None = None
+    subject_source_key: ContextProviderSourceKeyText
+    subject_type_value: SubjectTypeValueText | None = None
+    subject_type_source_key: ContextProviderSourceKeyText | None = None
+
+
+class CreateOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    url: OpenIDConnectProviderUrlText
+    client_id_list: tuple[ClientIDText, ...] | None = field(default=None, name="ClientIDList")
+    thumbprint_list: tuple[ThumbprintText, ...] | None = None
+    tags: Annotated[tuple[Tag, ...], Length(0, 50)] | None = None
+    context_provider: ContextProvider | None = None
+    identity_center_instance_arn: IdentityCenterInstanceArnText | None = None
+
+
+class CreateOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: str | None = field(default=None, name="OpenIDConnectProviderArn")
+    tags: tuple[Tag, ...]
+
+
+class GetOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+
+
+class GetOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    url: str | None = None
+    client_id_list: tuple[str, ...] | None = field(default=None, name="ClientIDList")
+    thumbprint_list: tuple[str, ...] | None = None
+    create_date: UnixSeconds
+    tags: tuple[Tag, ...]
+    context_provider: ContextProvider | None = None
+    identity_center_instance_arn: str | None = None
+    identity_store_arn: str | None = None
+
+
+class ListOpenIDConnectProvidersRequest(Shape, frozen=True, kw_only=True):
+    """ListOpenIDConnectProviders has no parameters."""
+
+
+class OpenIDConnectProviderListEntry(Shape, frozen=True, kw_only=True):
+    arn: str
+    is_trusted_identity_propagation_enabled: bool | None = None
+
+
+class ListOpenIDConnectProvidersResponse(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_list: tuple[OpenIDConnectProviderListEntry, ...] | None = field(
+        default=None, name="OpenIDConnectProviderList"
+    )
+
+
+class DeleteOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+
+
+class DeleteOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """DeleteOpenIDConnectProvider returns an empty response."""
+
+
+class AddClientIDToOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    client_id: ClientIDText = field(name="ClientID")
+
+
+class AddClientIDToOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """AddClientIDToOpenIDConnectProvider returns an empty response."""
+
+
+class RemoveClientIDFromOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    client_id: ClientIDText = field(name="ClientID")
+
+
+class RemoveClientIDFromOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """RemoveClientIDFromOpenIDConnectProvider returns an empty response."""
+
+
+class UpdateOpenIDConnectProviderThumbprintRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    thumbprint_list: tuple[ThumbprintText, ...]
+
+
+class UpdateOpenIDConnectProviderThumbprintResponse(Shape, frozen=True, kw_only=True):
+    """UpdateOpenIDConnectProviderThumbprint returns an empty response."""
+
+
+class TagOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    tags: Annotated[tuple[Tag, ...], Length(0, 50)]
+
+
+class TagOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """TagOpenIDConnectProvider returns an empty response."""
+
+
+class UntagOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    tag_keys: TagKeyList
+
+
+class UntagOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
+    """UntagOpenIDConnectProvider returns an empty response."""
+
+
+class ListOpenIDConnectProviderTagsRequest(Shape, frozen=True, kw_only=True):
+    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
+    marker: MarkerText | None = None
+    max_items: MaxItems | None = None
+
+
+class ListOpenIDConnectProviderTagsResponse(Shape, frozen=True, kw_only=True):
+    tags: tuple[Tag, ...]
+    is_truncated: bool
+    marker: str | None = None
+
+
+class CreateServiceLinkedRoleRequest(Shape, frozen=True, kw_only=True):
+    aws_service_name: GroupNameText = field(name="AWSServiceName")
+    description: RoleDescriptionText | None = None
+    custom_suffix: CustomSuffixText | None = None
+
+
+class CreateServiceLinkedRoleResponse(Shape, frozen=True, kw_only=True):
+    role: Role | None = None
+
+
+class DeleteServiceLinkedRoleRequest(Shape, frozen=True, kw_only=True):
+    role_name: RoleNameText
+
+
+class DeleteServiceLinkedRoleResponse(Shape, frozen=True, kw_only=True):
+    deletion_task_id: str
+
+
+class GetServiceLinkedRoleDeletionStatusRequest(Shape, frozen=True, kw_only=True):
+    deletion_task_id: DeletionTaskIdText
+
+
+class RoleUsageType(Shape, frozen=True, kw_only=True):
+    region: str | None = None
+    resources: tuple[str, ...] | None = None
+
+
+class DeletionTaskFailureReasonType(Shape, frozen=True, kw_only=True):
+    reason: str | None = None
+    role_usage_list: tuple[RoleUsageType, ...] | None = None
+
+
+class GetServiceLinkedRoleDeletionStatusResponse(Shape, frozen=True, kw_only=True):
+    status: str
+    reason: DeletionTaskFailureReasonType | None = None
 
 
 class ListInstanceProfilesRequest(Shape, frozen=True, kw_only=True):
@@ -1077,124 +1198,3 @@ class DeleteLoginProfileRequest(Shape, frozen=True, kw_only=True):
 
 class DeleteLoginProfileResponse(Shape, frozen=True, kw_only=True):
     """DeleteLoginProfile returns an empty response."""
-
-
-class ContextProviderKeyDefinition(Shape, frozen=True, kw_only=True):
-    source_key: ContextProviderSourceKeyText
-    target_key: ContextProviderTargetKeyText | None = None
-
-
-class ContextProvider(Shape, frozen=True, kw_only=True):
-    key_definition_list: Annotated[tuple[ContextProviderKeyDefinition, ...], Length(0, 10)] | None = None
-    subject_source_key: ContextProviderSourceKeyText
-    subject_type_value: SubjectTypeValueText | None = None
-    subject_type_source_key: ContextProviderSourceKeyText | None = None
-
-
-class CreateOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
-    url: OpenIDConnectProviderUrlText
-    client_id_list: tuple[ClientIDText, ...] | None = field(default=None, name="ClientIDList")
-    thumbprint_list: tuple[ThumbprintText, ...] | None = None
-    tags: Annotated[tuple[Tag, ...], Length(0, 50)] | None = None
-    context_provider: ContextProvider | None = None
-    identity_center_instance_arn: IdentityCenterInstanceArnText | None = None
-
-
-class CreateOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_arn: str | None = field(default=None, name="OpenIDConnectProviderArn")
-    tags: tuple[Tag, ...]
-
-
-class GetOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
-
-
-class GetOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
-    url: str | None = None
-    client_id_list: tuple[str, ...] | None = field(default=None, name="ClientIDList")
-    thumbprint_list: tuple[str, ...] | None = None
-    create_date: UnixSeconds
-    tags: tuple[Tag, ...]
-    context_provider: ContextProvider | None = None
-    identity_center_instance_arn: str | None = None
-    identity_store_arn: str | None = None
-
-
-class ListOpenIDConnectProvidersRequest(Shape, frozen=True, kw_only=True):
-    """ListOpenIDConnectProviders has no parameters."""
-
-
-class OpenIDConnectProviderListEntry(Shape, frozen=True, kw_only=True):
-    arn: str
-    is_trusted_identity_propagation_enabled: bool | None = None
-
-
-class ListOpenIDConnectProvidersResponse(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_list: tuple[OpenIDConnectProviderListEntry, ...] | None = field(
-        default=None, name="OpenIDConnectProviderList"
-    )
-
-
-class DeleteOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
-
-
-class DeleteOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
-    """DeleteOpenIDConnectProvider returns an empty response."""
-
-
-class AddClientIDToOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
-    client_id: ClientIDText = field(name="ClientID")
-
-
-class AddClientIDToOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
-    """AddClientIDToOpenIDConnectProvider returns an empty response."""
-
-
-class RemoveClientIDFromOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
-    client_id: ClientIDText = field(name="ClientID")
-
-
-class RemoveClientIDFromOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
-    """RemoveClientIDFromOpenIDConnectProvider returns an empty response."""
-
-
-class UpdateOpenIDConnectProviderThumbprintRequest(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
-    thumbprint_list: tuple[ThumbprintText, ...]
-
-
-class UpdateOpenIDConnectProviderThumbprintResponse(Shape, frozen=True, kw_only=True):
-    """UpdateOpenIDConnectProviderThumbprint returns an empty response."""
-
-
-class TagOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
-    tags: Annotated[tuple[Tag, ...], Length(0, 50)]
-
-
-class TagOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
-    """TagOpenIDConnectProvider returns an empty response."""
-
-
-class UntagOpenIDConnectProviderRequest(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
-    tag_keys: TagKeyList
-
-
-class UntagOpenIDConnectProviderResponse(Shape, frozen=True, kw_only=True):
-    """UntagOpenIDConnectProvider returns an empty response."""
-
-
-class ListOpenIDConnectProviderTagsRequest(Shape, frozen=True, kw_only=True):
-    open_id_connect_provider_arn: ArnText = field(name="OpenIDConnectProviderArn")
-    marker: MarkerText | None = None
-    max_items: MaxItems | None = None
-
-
-class ListOpenIDConnectProviderTagsResponse(Shape, frozen=True, kw_only=True):
-    tags: tuple[Tag, ...]
-    is_truncated: bool
-    marker: str | None = None

@@ -49,6 +49,7 @@ DataKeyPairSpecText = Annotated[
         "ML_DSA_87",
     ),
 ]
+CustomKeyStoreIdText = Annotated[str, Length(1, 64)]
 MessageText = Annotated[str, OneOf("RAW", "DIGEST", "EXTERNAL_MU", "PRE_HASH")]
 SigningAlgorithmSpecText = Annotated[
     str,
@@ -68,19 +69,10 @@ SigningAlgorithmSpecText = Annotated[
         "ED25519_PH_SHA_512",
     ),
 ]
-MacAlgorithmSpecText = Annotated[str, OneOf("HMAC_SHA_224", "HMAC_SHA_256", "HMAC_SHA_384", "HMAC_SHA_512")]
 KeyAgreementAlgorithmSpecText = Annotated[str, OneOf("ECDH")]
 PublicKey = Annotated[bytes, Length(1, 8192)]
 EncapsulationAlgorithmSpecText = Annotated[str, OneOf("ML_KEM")]
-CustomKeyStoreIdText = Annotated[str, Length(1, 64)]
-Limit = Annotated[int, Range(1, 1000)]
-MarkerText = Annotated[str, Length(1, 1024), Pattern(r"[\u0020-\u00FF]*")]
-ResourceOwnerText = Annotated[str, OneOf("SELF", "OTHER_ACCOUNTS_VIA_RAM")]
-ResourceOwnersList = Annotated[tuple[ResourceOwnerText, ...], Length(1, 2)]
-TagKeyText = Annotated[str, Length(1, 128)]
-TagValueText = Annotated[str, Length(0, 256)]
-PolicyNameText = Annotated[str, Length(1, 128), Pattern(r"[\w]+")]
-IncludeKeyMaterialText = Annotated[str, OneOf("ALL_KEY_MATERIAL", "ROTATIONS_ONLY")]
+MacAlgorithmSpecText = Annotated[str, OneOf("HMAC_SHA_224", "HMAC_SHA_256", "HMAC_SHA_384", "HMAC_SHA_512")]
 PolicyText = Annotated[str, Length(1, 131072), Pattern(r"[\u0009\u000A\u000D\u0020-\u00FF]+")]
 DescriptionText = Annotated[str, Length(0, 8192)]
 KeyUsageText = Annotated[
@@ -130,27 +122,16 @@ KeySpecText = Annotated[
     ),
 ]
 OriginText = Annotated[str, OneOf("AWS_KMS", "EXTERNAL", "AWS_CLOUDHSM", "EXTERNAL_KEY_STORE")]
+TagKeyText = Annotated[str, Length(1, 128)]
+TagValueText = Annotated[str, Length(0, 256)]
 XksKeyIdText = Annotated[str, Length(1, 128), Pattern(r"^[a-zA-Z0-9-_.]+$")]
+Limit = Annotated[int, Range(1, 1000)]
+MarkerText = Annotated[str, Length(1, 1024), Pattern(r"[\u0020-\u00FF]*")]
+ResourceOwnerText = Annotated[str, OneOf("SELF", "OTHER_ACCOUNTS_VIA_RAM")]
+ResourceOwnersList = Annotated[tuple[ResourceOwnerText, ...], Length(1, 2)]
 PendingWindowInDays = Annotated[int, Range(1, 365)]
 AliasNameText = Annotated[str, Length(1, 256), Pattern(r"^[a-zA-Z0-9:/_-]+$")]
-RotationPeriodInDays = Annotated[int, Range(90, 2560)]
-AlgorithmSpecText = Annotated[
-    str,
-    OneOf(
-        "RSAES_PKCS1_V1_5",
-        "RSAES_OAEP_SHA_1",
-        "RSAES_OAEP_SHA_256",
-        "RSA_AES_KEY_WRAP_SHA_1",
-        "RSA_AES_KEY_WRAP_SHA_256",
-        "SM2PKE",
-    ),
-]
-WrappingKeySpecText = Annotated[str, OneOf("RSA_2048", "RSA_3072", "RSA_4096", "SM2")]
-ExpirationModelText = Annotated[str, OneOf("KEY_MATERIAL_EXPIRES", "KEY_MATERIAL_DOES_NOT_EXPIRE")]
-ImportText = Annotated[str, OneOf("NEW_KEY_MATERIAL", "EXISTING_KEY_MATERIAL")]
-KeyMaterialDescriptionText = Annotated[str, Length(0, 256), Pattern(r"^[a-zA-Z0-9:/_\s.-]+$")]
-BackingKeyIdText = Annotated[str, Length(64, 64), Pattern(r"^[a-f0-9]+$")]
-RegionText = Annotated[str, Length(1, 32), Pattern(r"^([a-z]+-){2,3}\d+$")]
+PolicyNameText = Annotated[str, Length(1, 128), Pattern(r"[\w]+")]
 PrincipalIdText = Annotated[str, Length(1, 256), Pattern(r"^[\w+=,.@:/-]+$")]
 GrantOperationText = Annotated[
     str,
@@ -184,6 +165,24 @@ ServicePrincipalText = Annotated[
     str, Length(1, 128), Pattern(r"^([A-Za-z0-9\-]+)\.([A-Za-z0-9\-]+)(\.[A-Za-z0-9\-]+)+$")
 ]
 GrantIdText = Annotated[str, Length(1, 128)]
+RotationPeriodInDays = Annotated[int, Range(90, 2560)]
+IncludeKeyMaterialText = Annotated[str, OneOf("ALL_KEY_MATERIAL", "ROTATIONS_ONLY")]
+AlgorithmSpecText = Annotated[
+    str,
+    OneOf(
+        "RSAES_PKCS1_V1_5",
+        "RSAES_OAEP_SHA_1",
+        "RSAES_OAEP_SHA_256",
+        "RSA_AES_KEY_WRAP_SHA_1",
+        "RSA_AES_KEY_WRAP_SHA_256",
+        "SM2PKE",
+    ),
+]
+WrappingKeySpecText = Annotated[str, OneOf("RSA_2048", "RSA_3072", "RSA_4096", "SM2")]
+ExpirationModelText = Annotated[str, OneOf("KEY_MATERIAL_EXPIRES", "KEY_MATERIAL_DOES_NOT_EXPIRE")]
+ImportText = Annotated[str, OneOf("NEW_KEY_MATERIAL", "EXISTING_KEY_MATERIAL")]
+KeyMaterialDescriptionText = Annotated[str, Length(0, 256), Pattern(r"^[a-zA-Z0-9:/_\s.-]+$")]
+BackingKeyIdText = Annotated[str, Length(64, 64), Pattern(r"^[a-f0-9]+$")]
 CustomKeyStoreNameText = Annotated[str, Length(1, 256)]
 CloudHsmClusterIdText = Annotated[str, Length(19, 24), Pattern(r"cluster-[2-7a-zA-Z]{11,16}")]
 TrustAnchorCertificateText = Annotated[str, Length(1, 5000)]
@@ -200,6 +199,7 @@ AccountIdText = Annotated[str, Length(12, 12), Pattern(r"[0-9]{12}")]
 XksProxyAuthenticationAccessKeyIdText = Annotated[str, Length(20, 30), Pattern(r"^[A-Z2-7]+$")]
 XksProxyAuthenticationRawSecretAccessKeyText = Annotated[str, Length(43, 64), Pattern(r"^[a-zA-Z0-9\/+=]+$")]
 XksProxyConnectivityText = Annotated[str, OneOf("PUBLIC_ENDPOINT", "VPC_ENDPOINT_SERVICE")]
+RegionText = Annotated[str, Length(1, 32), Pattern(r"^([a-z]+-){2,3}\d+$")]
 
 
 class EncryptRequest(Shape, frozen=True, kw_only=True):
@@ -332,6 +332,17 @@ class GenerateDataKeyPairWithoutPlaintextResponse(Shape, frozen=True, kw_only=Tr
     key_material_id: str | None = None
 
 
+class GenerateRandomRequest(Shape, frozen=True, kw_only=True):
+    number_of_bytes: NumberOfBytes | None = None
+    custom_key_store_id: CustomKeyStoreIdText | None = None
+    recipient: RecipientInfo | None = None
+
+
+class GenerateRandomResponse(Shape, frozen=True, kw_only=True):
+    plaintext: bytes
+    ciphertext_for_recipient: bytes | None = None
+
+
 class GetPublicKeyRequest(Shape, frozen=True, kw_only=True):
     key_id: KeyIdText
     grant_tokens: GrantTokenList | None = None
@@ -380,35 +391,6 @@ class VerifyResponse(Shape, frozen=True, kw_only=True):
     signing_algorithm: str
 
 
-class GenerateMacRequest(Shape, frozen=True, kw_only=True):
-    message: Plaintext
-    key_id: KeyIdText
-    mac_algorithm: MacAlgorithmSpecText
-    grant_tokens: GrantTokenList | None = None
-    dry_run: bool | None = None
-
-
-class GenerateMacResponse(Shape, frozen=True, kw_only=True):
-    mac: bytes
-    mac_algorithm: str
-    key_id: str
-
-
-class VerifyMacRequest(Shape, frozen=True, kw_only=True):
-    message: Plaintext
-    key_id: KeyIdText
-    mac_algorithm: MacAlgorithmSpecText
-    mac: Ciphertext
-    grant_tokens: GrantTokenList | None = None
-    dry_run: bool | None = None
-
-
-class VerifyMacResponse(Shape, frozen=True, kw_only=True):
-    key_id: str
-    mac_valid: bool
-    mac_algorithm: str
-
-
 class DeriveSharedSecretRequest(Shape, frozen=True, kw_only=True):
     key_id: KeyIdText
     key_agreement_algorithm: KeyAgreementAlgorithmSpecText
@@ -454,20 +436,52 @@ class DecapsulateResponse(Shape, frozen=True, kw_only=True):
     encapsulation_algorithm: str
 
 
-class GenerateRandomRequest(Shape, frozen=True, kw_only=True):
-    number_of_bytes: NumberOfBytes | None = None
-    custom_key_store_id: CustomKeyStoreIdText | None = None
-    recipient: RecipientInfo | None = None
-
-
-class GenerateRandomResponse(Shape, frozen=True, kw_only=True):
-    plaintext: bytes
-    ciphertext_for_recipient: bytes | None = None
-
-
-class DescribeKeyRequest(Shape, frozen=True, kw_only=True):
+class GenerateMacRequest(Shape, frozen=True, kw_only=True):
+    message: Plaintext
     key_id: KeyIdText
+    mac_algorithm: MacAlgorithmSpecText
     grant_tokens: GrantTokenList | None = None
+    dry_run: bool | None = None
+
+
+class GenerateMacResponse(Shape, frozen=True, kw_only=True):
+    mac: bytes
+    mac_algorithm: str
+    key_id: str
+
+
+class VerifyMacRequest(Shape, frozen=True, kw_only=True):
+    message: Plaintext
+    key_id: KeyIdText
+    mac_algorithm: MacAlgorithmSpecText
+    mac: Ciphertext
+    grant_tokens: GrantTokenList | None = None
+    dry_run: bool | None = None
+
+
+class VerifyMacResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    mac_valid: bool
+    mac_algorithm: str
+
+
+class Tag(Shape, frozen=True, kw_only=True):
+    tag_key: TagKeyText
+    tag_value: TagValueText
+
+
+class CreateKeyRequest(Shape, frozen=True, kw_only=True):
+    policy: PolicyText | None = None
+    description: DescriptionText | None = None
+    key_usage: KeyUsageText | None = None
+    customer_master_key_spec: CustomerMasterKeySpecText | None = None
+    key_spec: KeySpecText | None = None
+    origin: OriginText | None = None
+    custom_key_store_id: CustomKeyStoreIdText | None = None
+    bypass_policy_lockout_safety_check: bool | None = None
+    tags: tuple[Tag, ...] | None = None
+    multi_region: bool | None = None
+    xks_key_id: XksKeyIdText | None = None
 
 
 class MultiRegionKey(Shape, frozen=True, kw_only=True):
@@ -515,6 +529,15 @@ class KeyMetadata(Shape, frozen=True, kw_only=True):
     current_key_material_id: str | None = None
 
 
+class CreateKeyResponse(Shape, frozen=True, kw_only=True):
+    key_metadata: KeyMetadata
+
+
+class DescribeKeyRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    grant_tokens: GrantTokenList | None = None
+
+
 class DescribeKeyResponse(Shape, frozen=True, kw_only=True):
     key_metadata: KeyMetadata
 
@@ -534,138 +557,6 @@ class ListKeysResponse(Shape, frozen=True, kw_only=True):
     keys: tuple[KeyListEntry, ...]
     next_marker: str | None = None
     truncated: bool
-
-
-class ListAliasesRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText | None = None
-    limit: Limit | None = None
-    marker: MarkerText | None = None
-
-
-class AliasListEntry(Shape, frozen=True, kw_only=True, gc=False):
-    alias_name: str
-    alias_arn: str
-    target_key_id: str | None = None
-    creation_date: UnixSeconds | None = None
-    last_updated_date: UnixSeconds | None = None
-
-
-class ListAliasesResponse(Shape, frozen=True, kw_only=True):
-    aliases: tuple[AliasListEntry, ...]
-    next_marker: str | None = None
-    truncated: bool
-
-
-class ListResourceTagsRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    limit: Limit | None = None
-    marker: MarkerText | None = None
-
-
-class Tag(Shape, frozen=True, kw_only=True):
-    tag_key: TagKeyText
-    tag_value: TagValueText
-
-
-class ListResourceTagsResponse(Shape, frozen=True, kw_only=True):
-    tags: tuple[Tag, ...]
-    next_marker: str | None = None
-    truncated: bool
-
-
-class GetKeyPolicyRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    policy_name: PolicyNameText | None = None
-
-
-class GetKeyPolicyResponse(Shape, frozen=True, kw_only=True):
-    policy: str
-    policy_name: str
-
-
-class ListKeyPoliciesRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    limit: Limit | None = None
-    marker: MarkerText | None = None
-
-
-class ListKeyPoliciesResponse(Shape, frozen=True, kw_only=True):
-    policy_names: tuple[str, ...]
-    next_marker: str | None = None
-    truncated: bool
-
-
-class GetKeyRotationStatusRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-
-
-class GetKeyRotationStatusResponse(Shape, frozen=True, kw_only=True):
-    key_rotation_enabled: bool
-    key_id: str
-    rotation_period_in_days: int | None = None
-    next_rotation_date: UnixSeconds | None = None
-    on_demand_rotation_start_date: UnixSeconds | None = None
-
-
-class ListKeyRotationsRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    include_key_material: IncludeKeyMaterialText | None = None
-    limit: Limit | None = None
-    marker: MarkerText | None = None
-
-
-class RotationsListEntry(Shape, frozen=True, kw_only=True):
-    key_id: str
-    key_material_id: str | None = None
-    key_material_description: str | None = None
-    import_state: str | None = None
-    key_material_state: str | None = None
-    expiration_model: str | None = None
-    valid_to: UnixSeconds | None = None
-    rotation_date: UnixSeconds | None = None
-    rotation_type: str | None = None
-
-
-class ListKeyRotationsResponse(Shape, frozen=True, kw_only=True):
-    rotations: tuple[RotationsListEntry, ...]
-    next_marker: str | None = None
-    truncated: bool
-
-
-class GetKeyLastUsageRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-
-
-class KeyLastUsageData(Shape, frozen=True, kw_only=True):
-    operation: str | None = None
-    timestamp: UnixSeconds | None = None
-    cloud_trail_event_id: str | None = None
-    kms_request_id: str | None = None
-
-
-class GetKeyLastUsageResponse(Shape, frozen=True, kw_only=True):
-    key_id: str
-    key_last_usage: KeyLastUsageData | None = None
-    tracking_start_date: UnixSeconds | None = None
-    key_creation_date: UnixSeconds | None = None
-
-
-class CreateKeyRequest(Shape, frozen=True, kw_only=True):
-    policy: PolicyText | None = None
-    description: DescriptionText | None = None
-    key_usage: KeyUsageText | None = None
-    customer_master_key_spec: CustomerMasterKeySpecText | None = None
-    key_spec: KeySpecText | None = None
-    origin: OriginText | None = None
-    custom_key_store_id: CustomKeyStoreIdText | None = None
-    bypass_policy_lockout_safety_check: bool | None = None
-    tags: tuple[Tag, ...] | None = None
-    multi_region: bool | None = None
-    xks_key_id: XksKeyIdText | None = None
-
-
-class CreateKeyResponse(Shape, frozen=True, kw_only=True):
-    key_metadata: KeyMetadata
 
 
 class EnableKeyRequest(Shape, frozen=True, kw_only=True):
@@ -713,35 +604,6 @@ class UpdateKeyDescriptionResponse(Shape, frozen=True, kw_only=True):
     """UpdateKeyDescription returns an empty response."""
 
 
-class PutKeyPolicyRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    policy_name: PolicyNameText | None = None
-    policy: PolicyText
-    bypass_policy_lockout_safety_check: bool | None = None
-
-
-class PutKeyPolicyResponse(Shape, frozen=True, kw_only=True):
-    """PutKeyPolicy returns an empty response."""
-
-
-class TagResourceRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    tags: tuple[Tag, ...]
-
-
-class TagResourceResponse(Shape, frozen=True, kw_only=True):
-    """TagResource returns an empty response."""
-
-
-class UntagResourceRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    tag_keys: tuple[TagKeyText, ...]
-
-
-class UntagResourceResponse(Shape, frozen=True, kw_only=True):
-    """UntagResource returns an empty response."""
-
-
 class CreateAliasRequest(Shape, frozen=True, kw_only=True):
     alias_name: AliasNameText
     target_key_id: KeyIdText
@@ -768,92 +630,87 @@ class DeleteAliasResponse(Shape, frozen=True, kw_only=True):
     """DeleteAlias returns an empty response."""
 
 
-class EnableKeyRotationRequest(Shape, frozen=True, kw_only=True):
+class ListAliasesRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText | None = None
+    limit: Limit | None = None
+    marker: MarkerText | None = None
+
+
+class AliasListEntry(Shape, frozen=True, kw_only=True, gc=False):
+    alias_name: str
+    alias_arn: str
+    target_key_id: str | None = None
+    creation_date: UnixSeconds | None = None
+    last_updated_date: UnixSeconds | None = None
+
+
+class ListAliasesResponse(Shape, frozen=True, kw_only=True):
+    aliases: tuple[AliasListEntry, ...]
+    next_marker: str | None = None
+    truncated: bool
+
+
+class TagResourceRequest(Shape, frozen=True, kw_only=True):
     key_id: KeyIdText
-    rotation_period_in_days: RotationPeriodInDays | None = None
+    tags: tuple[Tag, ...]
 
 
-class EnableKeyRotationResponse(Shape, frozen=True, kw_only=True):
-    """EnableKeyRotation returns an empty response."""
+class TagResourceResponse(Shape, frozen=True, kw_only=True):
+    """TagResource returns an empty response."""
 
 
-class DisableKeyRotationRequest(Shape, frozen=True, kw_only=True):
+class UntagResourceRequest(Shape, frozen=True, kw_only=True):
     key_id: KeyIdText
+    tag_keys: tuple[TagKeyText, ...]
 
 
-class DisableKeyRotationResponse(Shape, frozen=True, kw_only=True):
-    """DisableKeyRotation returns an empty response."""
+class UntagResourceResponse(Shape, frozen=True, kw_only=True):
+    """UntagResource returns an empty response."""
 
 
-class RotateKeyOnDemandRequest(Shape, frozen=True, kw_only=True):
+class ListResourceTagsRequest(Shape, frozen=True, kw_only=True):
     key_id: KeyIdText
+    limit: Limit | None = None
+    marker: MarkerText | None = None
 
 
-class RotateKeyOnDemandResponse(Shape, frozen=True, kw_only=True):
-    key_id: str
+class ListResourceTagsResponse(Shape, frozen=True, kw_only=True):
+    tags: tuple[Tag, ...]
+    next_marker: str | None = None
+    truncated: bool
 
 
-class GetParametersForImportRequest(Shape, frozen=True, kw_only=True):
+class PutKeyPolicyRequest(Shape, frozen=True, kw_only=True):
     key_id: KeyIdText
-    wrapping_algorithm: AlgorithmSpecText
-    wrapping_key_spec: WrappingKeySpecText
-
-
-class GetParametersForImportResponse(Shape, frozen=True, kw_only=True):
-    key_id: str
-    import_token: bytes
-    public_key: bytes
-    parameters_valid_to: UnixSeconds
-
-
-class ImportKeyMaterialRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    import_token: Ciphertext
-    encrypted_key_material: Ciphertext
-    valid_to: UnixSeconds | None = None
-    expiration_model: ExpirationModelText | None = None
-    import_type: ImportText | None = None
-    key_material_description: KeyMaterialDescriptionText | None = None
-    key_material_id: BackingKeyIdText | None = None
-
-
-class ImportKeyMaterialResponse(Shape, frozen=True, kw_only=True):
-    key_id: str
-    key_material_id: str | None = None
-
-
-class DeleteImportedKeyMaterialRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    key_material_id: BackingKeyIdText | None = None
-
-
-class DeleteImportedKeyMaterialResponse(Shape, frozen=True, kw_only=True):
-    key_id: str
-    key_material_id: str | None = None
-
-
-class ReplicateKeyRequest(Shape, frozen=True, kw_only=True):
-    key_id: KeyIdText
-    replica_region: RegionText
-    policy: PolicyText | None = None
+    policy_name: PolicyNameText | None = None
+    policy: PolicyText
     bypass_policy_lockout_safety_check: bool | None = None
-    description: DescriptionText | None = None
-    tags: tuple[Tag, ...] | None = None
 
 
-class ReplicateKeyResponse(Shape, frozen=True, kw_only=True):
-    replica_key_metadata: KeyMetadata | None = None
-    replica_policy: str | None = None
-    replica_tags: tuple[Tag, ...] | None = None
+class PutKeyPolicyResponse(Shape, frozen=True, kw_only=True):
+    """PutKeyPolicy returns an empty response."""
 
 
-class UpdatePrimaryRegionRequest(Shape, frozen=True, kw_only=True):
+class GetKeyPolicyRequest(Shape, frozen=True, kw_only=True):
     key_id: KeyIdText
-    primary_region: RegionText
+    policy_name: PolicyNameText | None = None
 
 
-class UpdatePrimaryRegionResponse(Shape, frozen=True, kw_only=True):
-    """UpdatePrimaryRegion returns an empty response."""
+class GetKeyPolicyResponse(Shape, frozen=True, kw_only=True):
+    policy: str
+    policy_name: str
+
+
+class ListKeyPoliciesRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    limit: Limit | None = None
+    marker: MarkerText | None = None
+
+
+class ListKeyPoliciesResponse(Shape, frozen=True, kw_only=True):
+    policy_names: tuple[str, ...]
+    next_marker: str | None = None
+    truncated: bool
 
 
 class GrantConstraints(Shape, frozen=True, kw_only=True):
@@ -941,6 +798,125 @@ class RevokeGrantRequest(Shape, frozen=True, kw_only=True):
 
 class RevokeGrantResponse(Shape, frozen=True, kw_only=True):
     """RevokeGrant returns an empty response."""
+
+
+class EnableKeyRotationRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    rotation_period_in_days: RotationPeriodInDays | None = None
+
+
+class EnableKeyRotationResponse(Shape, frozen=True, kw_only=True):
+    """EnableKeyRotation returns an empty response."""
+
+
+class DisableKeyRotationRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+
+
+class DisableKeyRotationResponse(Shape, frozen=True, kw_only=True):
+    """DisableKeyRotation returns an empty response."""
+
+
+class RotateKeyOnDemandRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+
+
+class RotateKeyOnDemandResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+
+
+class GetKeyRotationStatusRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+
+
+class GetKeyRotationStatusResponse(Shape, frozen=True, kw_only=True):
+    key_rotation_enabled: bool
+    key_id: str
+    rotation_period_in_days: int | None = None
+    next_rotation_date: UnixSeconds | None = None
+    on_demand_rotation_start_date: UnixSeconds | None = None
+
+
+class ListKeyRotationsRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    include_key_material: IncludeKeyMaterialText | None = None
+    limit: Limit | None = None
+    marker: MarkerText | None = None
+
+
+class RotationsListEntry(Shape, frozen=True, kw_only=True):
+    key_id: str
+    key_material_id: str | None = None
+    key_material_description: str | None = None
+    import_state: str | None = None
+    key_material_state: str | None = None
+    expiration_model: str | None = None
+    valid_to: UnixSeconds | None = None
+    rotation_date: UnixSeconds | None = None
+    rotation_type: str | None = None
+
+
+class ListKeyRotationsResponse(Shape, frozen=True, kw_only=True):
+    rotations: tuple[RotationsListEntry, ...]
+    next_marker: str | None = None
+    truncated: bool
+
+
+class GetParametersForImportRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    wrapping_algorithm: AlgorithmSpecText
+    wrapping_key_spec: WrappingKeySpecText
+
+
+class GetParametersForImportResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    import_token: bytes
+    public_key: bytes
+    parameters_valid_to: UnixSeconds
+
+
+class ImportKeyMaterialRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    import_token: Ciphertext
+    encrypted_key_material: Ciphertext
+    valid_to: UnixSeconds | None = None
+    expiration_model: ExpirationModelText | None = None
+    import_type: ImportText | None = None
+    key_material_description: KeyMaterialDescriptionText | None = None
+    key_material_id: BackingKeyIdText | None = None
+
+
+class ImportKeyMaterialResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    key_material_id: str | None = None
+
+
+class DeleteImportedKeyMaterialRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    key_material_id: BackingKeyIdText | None = None
+
+
+class DeleteImportedKeyMaterialResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    key_material_id: str | None = None
+
+
+class GetKeyLastUsageRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+
+
+class KeyLastUsageData(Shape, frozen=True, kw_only=True):
+    operation: str | None = None
+    timestamp: UnixSeconds | None = None
+    cloud_trail_event_id: str | None = None
+    kms_request_id: str | None = None
+
+
+class GetKeyLastUsageResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    key_last_usage: KeyLastUsageData | None = None
+    tracking_start_date: UnixSeconds | None = None
+    key_creation_date: UnixSeconds | None = None
 
 
 class XksProxyAuthenticationCredentialType(Shape, frozen=True, kw_only=True):
@@ -1039,3 +1015,27 @@ class DisconnectCustomKeyStoreRequest(Shape, frozen=True, kw_only=True):
 
 class DisconnectCustomKeyStoreResponse(Shape, frozen=True, kw_only=True):
     """DisconnectCustomKeyStore returns an empty response."""
+
+
+class ReplicateKeyRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    replica_region: RegionText
+    policy: PolicyText | None = None
+    bypass_policy_lockout_safety_check: bool | None = None
+    description: DescriptionText | None = None
+    tags: tuple[Tag, ...] | None = None
+
+
+class ReplicateKeyResponse(Shape, frozen=True, kw_only=True):
+    replica_key_metadata: KeyMetadata | None = None
+    replica_policy: str | None = None
+    replica_tags: tuple[Tag, ...] | None = None
+
+
+class UpdatePrimaryRegionRequest(Shape, frozen=True, kw_only=True):
+    key_id: KeyIdText
+    primary_region: RegionText
+
+
+class UpdatePrimaryRegionResponse(Shape, frozen=True, kw_only=True):
+    """UpdatePrimaryRegion returns an empty response."""

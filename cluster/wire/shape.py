@@ -22,7 +22,7 @@ SECRET_TEXTS: Final = frozenset(
 GRANT_TOKENS: Final = frozenset({"grant_token", "grant_tokens"})
 """Fields that no error, log or audit record quotes. Unlike secrets they count in the hash of a request's parameters."""
 _GRANT_TOKEN: Final = re.compile(r"(?<![\w-])AT[\w-]{128}(?![\w-])", re.ASCII)
-"""Matches a grant token in a string (`schema/grant_tokens.py`)."""
+"""Matches a grant token in a string (`schema/keys/grant_tokens.py`)."""
 
 
 class Shape(Struct, frozen=True, omit_defaults=True, rename="pascal"):

@@ -12,7 +12,8 @@ import re
 from collections.abc import Mapping
 from typing import Any, Final, Protocol
 
-from keycluster.cluster.schema.operations import OPERATIONS, Service
+from keycluster.cluster.schema.operation import Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import (
     IncompleteSignatureException,
     KmsError,

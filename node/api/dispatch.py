@@ -42,9 +42,10 @@ from keycluster.cluster.schema.commands import (
     encode_command,
     hash_parameters,
 )
-from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
-from keycluster.cluster.schema.records import is_confirmed
-from keycluster.cluster.state_machine.journal import receipt_of
+from keycluster.cluster.schema.operation import Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.region.records import is_confirmed
+from keycluster.cluster.state_machine.audit.journal import receipt_of
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND, Instant, LogIndex, RunningTime
@@ -68,19 +69,20 @@ from keycluster.node.audit.resources import find_resources, names_other_account
 from keycluster.node.audit.spool_capacity import SpoolCapacity
 from keycluster.node.consensus.interface import NoLeader, NotSettledYet
 from keycluster.node.identity.session_token import TEMPORARY_PREFIX
-from keycluster.node.identity.web_identity import UnknownSigningKey
 from keycluster.node.issuers.refresh import IssuerKeyRefresh
+from keycluster.node.issuers.web_identity import UnknownSigningKey
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.caches.credential import Credential
 from keycluster.node.operations.framework.invocation import Invocation, carry_out, check_write
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 from keycluster.node.operations.framework.node_context import NodeContext
+from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.operations.framework.refusal_reasons import EXPLAINABLE, reason_for
 from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone, compilation
-from keycluster.node.operations.handlers.admin import OperatorCall
-from keycluster.node.operations.handlers.identity_writes import caller_of, with_secret
-from keycluster.node.operations.handlers.multi_region import wait_for_other_region
-from keycluster.node.operations.handlers.trails import TRAIL_HANDLERS
+from keycluster.node.operations.handlers.audit.trails import TRAIL_HANDLERS
+from keycluster.node.operations.handlers.iam.credentials import with_secret
+from keycluster.node.operations.handlers.iam.sessions import caller_of
+from keycluster.node.operations.handlers.multi_region.replicas import wait_for_other_region
 from keycluster.node.operations.registry import HANDLERS, request_type
 from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
@@ -313,7 +315,9 @@ class Dispatch:
 
     def _is_write_to_other_account(self, waiting: PendingRequest) -> bool:
         is_write = waiting.route.operation.plane is Plane.WRITE
-        return is_write and names_other_account(waiting.request, waiting.caller, waiting.details)
+        return is_write and names_other_account(
+            waiting.route.operation, waiting.request, waiting.caller, waiting.details
+        )
 
     async def _pad_latency(self, since: Instant) -> None:
         """Sleeps until `HELD_BACK_NS` after `since`, so that a response's latency doesn't reveal its

@@ -7,9 +7,10 @@ response, and new ones get an error that gives the reason.
 
 from collections.abc import Iterable, Sequence
 
-from keycluster.cluster.schema.identities import still_stands
-from keycluster.cluster.schema.records import Table, load_access_key
-from keycluster.cluster.schema.sessions import source_row
+from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.iam.sessions import source_row
+from keycluster.cluster.schema.iam.standing import still_stands
+from keycluster.cluster.schema.records import Table
 from keycluster.node.api.connections import Connections
 from keycluster.node.consensus.interface import ServerConsensus
 

@@ -6,13 +6,13 @@ from typing import Any
 import msgspec
 
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.operations import Operation, Plane
+from keycluster.cluster.schema.operation import Operation, Plane
 from keycluster.cluster.types import Instant, RunningTime
 from keycluster.cluster.wire.errors import KmsError, ValidationException
 from keycluster.node.audit.call_result import CallDetails
 from keycluster.node.operations.framework.invocation import Handler
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
-from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.operations.registry import response_type
 
 OperatorHandler = Callable[[OperatorCall], Awaitable[msgspec.Struct]]

@@ -19,7 +19,7 @@ import trio
 from msgspec import Struct
 
 from keycluster.cluster.schema.commands import REQUEST_ID_BYTES
-from keycluster.cluster.schema.operations import Plane
+from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import HsmMessage, HsmRefusal

@@ -6,7 +6,7 @@ from typing import Any, Final
 import msgspec
 
 from keycluster.cluster.schema.commands import Caller, CommandBody, Receipt
-from keycluster.cluster.schema.records import WebIdentity
+from keycluster.cluster.schema.iam.credentials import WebIdentity
 from keycluster.cluster.wire.errors import KmsError
 
 

@@ -19,8 +19,10 @@ import msgspec
 from keycluster.cluster.authorisation.resolve import is_key_id
 from keycluster.cluster.authorisation.resources import is_role, owner_of
 from keycluster.cluster.schema.commands import TIME_MAX
-from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
-from keycluster.cluster.state_machine.describe import key_material_id
+from keycluster.cluster.schema.operation import Operation, Plane, Service
+from keycluster.cluster.schema.operations import AUDITED_WRITES, OPERATIONS
+from keycluster.cluster.schema.region.clock import precise_time
+from keycluster.cluster.state_machine.keys.descriptions import key_material_id
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.node.audit.record import (
     DESCRIBE_TRAILS,
@@ -49,8 +51,6 @@ KINDS_KEPT: Final = 1_024
 _EVENT_LABEL: Final = b"keycluster/audit-event/1"
 _COPY_LABEL: Final = b"keycluster/audit-copy/1"
 _UNKNOWN: Final = "Unknown"
-_READING: Final = ("List", "Describe", "Get", "Read", "NodeStatus", "DeliverAuditRecords")
-"""Name prefixes of read-only operator calls."""
 _TAGS: Final = "tags"
 _CONSTRAINTS: Final = "constraints"
 _UNSHOWN: Final = frozenset({"GrantToken"})
@@ -179,7 +179,7 @@ def _kind(name: str, version: int) -> tuple[str, str, bool]:
 def is_read_only(operation: Operation) -> bool:
     """Returns CloudTrail's `readOnly`: true for reads and cryptographic operations, with two exceptions."""
     if operation.plane is Plane.OPERATOR:
-        return operation.name.startswith(_READING)
+        return operation.name not in AUDITED_WRITES
     is_exception = operation.name in ("GetParametersForImport", "iam:DeleteLoginProfile")
     return (operation.plane in (Plane.DATA, Plane.READ)) != is_exception
 
@@ -320,12 +320,6 @@ def _camel(name: str) -> str:
 @lru_cache(maxsize=1)
 def _time(seconds: int) -> str:
     return time.strftime("%Y-%m-%dT%H:%M:%SZ", time.gmtime(seconds))
-
-
-def precise_time(cluster_time: int) -> str:
-    """Formats a time as ISO 8601 with nanoseconds. These strings sort chronologically."""
-    seconds, nanoseconds = divmod(cluster_time, SECOND)
-    return f"{_time(seconds).removesuffix('Z')}.{nanoseconds:09}Z"
 
 
 def uuid_text(content: bytes) -> str:

@@ -11,8 +11,10 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.schema.audit_spools import SINCE, ReportSpool, SpoolRecord, load_spool
-from keycluster.cluster.schema.records import MemberRole, Table, load_members, region_version
+from keycluster.cluster.schema.audit.spools import SINCE, ReportSpool, SpoolRecord, load_spool
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.members import MemberRole, load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import NodeId
 from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.digests.announcements import FileAnnouncer

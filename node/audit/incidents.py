@@ -1,6 +1,6 @@
 """Records incidents that affect the trail itself, and has them signed without waiting for the next digest.
 
-`apply` registers them (`cluster/state_machine/apply_spools.py`), and `audit verify` reads them
+`apply` registers them (`cluster/state_machine/audit/spools.py`), and `audit verify` reads them
 (`node/audit_tools/checking/incidents.py`).
 """
 
@@ -9,7 +9,7 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.schema.audit_spools import (
+from keycluster.cluster.schema.audit.spools import (
     ForgetIncident,
     IncidentKind,
     IncidentRecord,
@@ -17,7 +17,7 @@ from keycluster.cluster.schema.audit_spools import (
     oldest_incident,
 )
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.state_machine.journal import EVENT_ID_BYTES
+from keycluster.cluster.state_machine.audit.journal import EVENT_ID_BYTES
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.digests.content import FORK, GAP, iso_time

@@ -5,8 +5,9 @@ Every key use updates it, so an entry holds only values that already exist. The 
 
 from typing import Final
 
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
-from keycluster.cluster.schema.records import KeyUseRecord
+from keycluster.cluster.schema.keys.last_use import KeyUseRecord
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.audit.cloudtrail import event_at
 

@@ -19,6 +19,9 @@ BACKING_KEY: Final = slice(19, 35)
 VERSION: Final = 2
 """The record format version that this release writes."""
 
+IMPLIED_PARAMETERS: Final = frozenset({"principal_tags", "transitive_tag_keys", "incoming_transitive_tags"})
+"""Recorded parameters that a request may lack. `writes.with_implied` takes them from the command."""
+
 LOG_IN: Final = "LogIn"
 JOIN: Final = "JoinRegion"
 REFUSALS: Final = "RefusedRequests"
@@ -85,7 +88,7 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     error: str = ""
     message: str = ""
     event: bytes = b""
-    """A write's event id (`state_machine/journal.py`). If it is empty, an id is derived from the record."""
+    """A write's event id (`state_machine/audit/journal.py`). If it is empty, an id is derived from the record."""
     count: int = 1
     """Number of requests that the record stands for. Similar rejections are aggregated for a minute."""
     is_region: bool = False
@@ -123,7 +126,7 @@ def _nothing(_request: object) -> tuple[Any, ...]:
 def _getter(names: Sequence[str]) -> Callable[[Any], tuple[Any, ...]]:
     if not names:
         return _nothing
-    if {"principal_tags", "incoming_transitive_tags"} & set(names):  # Not request fields: see `writes.with_implied`.
+    if IMPLIED_PARAMETERS.intersection(names):
         return lambda request: tuple(getattr(request, name, None) for name in names)
     if len(names) == 1:
         get = attrgetter(names[0])

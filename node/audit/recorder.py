@@ -8,11 +8,12 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resources import is_resource, owner_of
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
+from keycluster.cluster.schema.audit.journal import ChangeRecord
 from keycluster.cluster.schema.commands import Caller, Receipt, decode_command, web_identity_caller
-from keycluster.cluster.schema.identities import USER_KEY_PREFIX
-from keycluster.cluster.schema.multi_region_commands import ReceiveKeyReport
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
-from keycluster.cluster.schema.records import ChangeRecord
+from keycluster.cluster.schema.iam.identities import USER_KEY_PREFIX
+from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import COMMANDS, OPERATIONS
 from keycluster.cluster.types import AccountId, ClusterTime
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, UnknownOperationException
 from keycluster.cluster.wire.shape import without_grant_tokens
@@ -158,7 +159,7 @@ class AuditRecorder:
     def note_change(self, event: bytes, change: ChangeRecord) -> None:
         """Records a write from the journal, on behalf of the node that responded or should have."""
         command = decode_command(change.command)
-        caller, body = command.caller, command.body
+        caller, body, declared = command.caller, command.body, COMMANDS[type(command.body)]
         if isinstance(body, ReceiveKeyReport):
             name, shown = replication_event(body, change)
             self._put_all(
@@ -170,7 +171,7 @@ class AuditRecorder:
             return
         record = self._new(
             caller.account or owner_of(change.key),
-            writes.event_name(body),
+            declared.event,
             time=change.time,
             is_applied=True,
             request_id="" if caller.is_region else command.request_id.hex(),
@@ -183,7 +184,7 @@ class AuditRecorder:
             unique_ids=change.unique_ids,
             caller=self._recorded(caller) if caller.identity else None,
         )
-        resources = change.resources or filter(is_resource, (change.key, getattr(body, "role_arn", "")))
+        resources = change.resources or filter(is_resource, (change.key, declared.cost(body).assumed_role))
         self._put_all(record, dict.fromkeys(resources, BOTH))
 
     def note_region_event(self, name: str, *, event: bytes, time: int, shown: dict[str, Any]) -> None:
@@ -277,7 +278,7 @@ def _failed(record: AuditRecord, error: KmsError, details: CallDetails) -> Audit
     if isinstance(error, UnknownOperationException):
         operation = MADE_UP + operation[:OPERATION_CHARS_MAX]
     elif parameters and details.command is not None:
-        parameters = writes.with_implied(OPERATIONS[operation], parameters, details.command)
+        parameters = writes.with_implied(parameters, details.command)
     return replace(
         record,
         operation=operation,
@@ -291,7 +292,7 @@ def _written(record: AuditRecord, answer: CallResult, caller: Caller, details: C
     """Adds the response fields, implied parameters and event id to a successful write's or operator call's record."""
     operation, body, parameters = OPERATIONS[record.operation], details.command, record.parameters
     if body is not None:
-        parameters = writes.with_implied(operation, parameters, body)
+        parameters = writes.with_implied(parameters, body)
     shown = writes.shown_of_answer(operation, answer.request, answer.response, body)
     record = replace(record, parameters=parameters, shown=shown)
     return record if details.receipt is None else _identified(record, details.receipt, caller)

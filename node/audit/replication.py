@@ -4,8 +4,8 @@ from typing import Any
 
 import msgspec
 
-from keycluster.cluster.schema.multi_region_commands import KeyEvent, ReceiveKeyReport
-from keycluster.cluster.schema.records import ChangeRecord
+from keycluster.cluster.schema.audit.journal import ChangeRecord
+from keycluster.cluster.schema.multi_region.reports import KeyEvent, ReceiveKeyReport
 from keycluster.node.audit.cloudtrail import REPLICATED, uuid_text
 
 

@@ -17,27 +17,20 @@ from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
 from keycluster.cluster.authorisation.resources import is_role, owner_of
 from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.grant_commands import RetireGrant
-from keycluster.cluster.schema.identities import load_role, role_arn
-from keycluster.cluster.schema.operations import Operation, Plane
-from keycluster.cluster.schema.records import (
-    AliasRecord,
-    RegionRecord,
-    StateReader,
-    Table,
-    alias_row,
-    key_row,
-    load,
-    load_access_key,
-    load_region,
-)
-from keycluster.cluster.schema.sessions import is_role_session
+from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.iam.identities import load_role, role_arn
+from keycluster.cluster.schema.iam.sessions import is_role_session
+from keycluster.cluster.schema.keys.aliases import AliasRecord, alias_row
+from keycluster.cluster.schema.keys.grants import RetireGrant
+from keycluster.cluster.schema.keys.records import key_row
+from keycluster.cluster.schema.operation import Operation, Plane
+from keycluster.cluster.schema.records import StateReader, Table, load
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.audit.call_result import Audience, CallDetails
 
-_KEY_FIELDS: Final = ("key_id", "destination_key_id", "source_key_id", "target_key_id")
-_ON_EXISTING_ALIAS: Final = frozenset({"UpdateAlias", "DeleteAlias"})
+_ROLE_FIELDS: Final = ("role_arn", "role_name")
 
 
 class _KeyOwner(msgspec.Struct, frozen=True, array_like=True):
@@ -55,10 +48,8 @@ def find_resources(
     if region is None:
         return
     found, is_write = details.resources, operation.plane is Plane.WRITE
-    references = list(_key_references(request, details))
-    if operation.name in _ON_EXISTING_ALIAS:
-        references.append(request.alias_name)
-    named = [*_named_keys(state, region, caller, references), *_named_roles(state, region, caller, request)]
+    references = list(_key_references(operation, request, details))
+    named = [*_named_keys(state, region, caller, references), *_named_roles(state, region, operation, caller, request)]
     for arn in named:
         # Writes name other accounts' resources only by ARN, and `apply` doesn't report at which check a write failed.
         found.setdefault(arn, Audience.BOTH if is_write and _exists(state, region, arn) else Audience.CALLER)
@@ -68,16 +59,19 @@ def find_resources(
         found[denied] = Audience.BOTH if is_known else Audience.OWNER
 
 
-def names_other_account(request: Any, caller: Caller, details: CallDetails) -> bool:
+def names_other_account(operation: Operation, request: Any, caller: Caller, details: CallDetails) -> bool:
     """Whether a write names a key or role of another account."""
-    texts = (*_key_references(request, details), getattr(request, "role_arn", None) or "")
+    texts = (
+        *_key_references(operation, request, details),
+        request.role_arn if "role_arn" in operation.resources else "",
+    )
     return any(owner_of(text) not in ("", caller.account) for text in texts)
 
 
-def _key_references(request: Any, details: CallDetails) -> Iterator[str]:
+def _key_references(operation: Operation, request: Any, details: CallDetails) -> Iterator[str]:
     if isinstance(details.command, RetireGrant):  # The request may contain only a grant token.
         return iter((details.command.key,))
-    return filter(None, (getattr(request, name, None) for name in _KEY_FIELDS))
+    return filter(None, (getattr(request, name) for name in operation.resources if name not in _ROLE_FIELDS))
 
 
 def _named_keys(state: StateReader, region: RegionRecord, caller: Caller, references: list[str]) -> Iterator[str]:
@@ -93,10 +87,12 @@ def _named_keys(state: StateReader, region: RegionRecord, caller: Caller, refere
             yield arn
 
 
-def _named_roles(state: StateReader, region: RegionRecord, caller: Caller, request: Any) -> Iterator[str]:
-    if is_role(arn := getattr(request, "role_arn", None) or ""):
+def _named_roles(
+    state: StateReader, region: RegionRecord, operation: Operation, caller: Caller, request: Any
+) -> Iterator[str]:
+    if "role_arn" in operation.resources and is_role(arn := request.role_arn):
         yield arn
-    if hasattr(request, "role_name") and (name := request.role_name or _role_of_session(state, caller, request)):
+    if "role_name" in operation.resources and (name := request.role_name or _role_of_session(state, caller, request)):
         role = load_role(state, caller.account, name)
         path = getattr(request, "path", None) or "/"
         if role is not None:

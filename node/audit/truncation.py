@@ -7,7 +7,8 @@ import msgspec
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.commands import COMMAND_BYTES_MAX
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.audit.record import AuditRecord
 
 WHOLE_BYTES_MAX: Final = 3_072

@@ -13,9 +13,9 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.schema.commands import NoteKeyUses
-from keycluster.cluster.schema.records import load_key_use, region_version
-from keycluster.cluster.state_machine.apply_uses import USES_PER_COMMAND_MAX
+from keycluster.cluster.schema.keys.last_use import NoteKeyUses, load_key_use
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.state_machine.keys.last_use import USES_PER_COMMAND_MAX
 from keycluster.cluster.types import SECOND, KeyId, NodeId
 from keycluster.node.audit.key_uses import KeyUses, Use
 from keycluster.node.audit.spool import Spool

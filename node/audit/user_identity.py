@@ -16,7 +16,8 @@ import time
 from typing import Any
 
 from keycluster.cluster.policies import LINKED_PATH
-from keycluster.cluster.schema.identities import IdentityKind, issuer_arn
+from keycluster.cluster.schema.iam.identities import IdentityKind
+from keycluster.cluster.schema.iam.issuers import issuer_arn
 from keycluster.cluster.types import SECOND, AccountId
 from keycluster.node.audit.record import AuditRecord, RecordedCaller, RoleSession
 

@@ -1,8 +1,8 @@
 """Ensures that every committed write has an audit record, even if the node that should have recorded it fails.
 
-A write stays in the region's journal until its record is on a disk (`cluster/state_machine/journal.py`). Normally the
-node that responded to the caller writes the record and reports that. If no node reports a write, the leader records it.
-Both records would have the same event id, so a duplicate is harmless.
+A write stays in the region's journal until its record is on a disk (`cluster/state_machine/audit/journal.py`). Normally
+the node that responded to the caller writes the record and reports that. If no node reports a write, the leader records
+it. Both records would have the same event id, so a duplicate is harmless.
 """
 
 from collections.abc import Iterable, Iterator
@@ -11,9 +11,11 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.schema.commands import ForgetChanges, encode_command, region_caller
-from keycluster.cluster.schema.records import Table, load_change, region_version
-from keycluster.cluster.state_machine.journal import FORGOTTEN_MAX
+from keycluster.cluster.schema.audit.journal import ForgetChanges, load_change
+from keycluster.cluster.schema.commands import encode_command, region_caller
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.state_machine.audit.journal import FORGOTTEN_MAX
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.audit.recorder import AuditRecorder

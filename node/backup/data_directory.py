@@ -15,7 +15,8 @@ import msgspec
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
 from keycluster.cluster.crypto.token import TokenInvalid
 from keycluster.cluster.environment import Disk, Environment, WrapError
-from keycluster.cluster.schema.records import ONLY_ROW, RecoveryKeyRecord, Table, decode_record
+from keycluster.cluster.schema.records import ONLY_ROW, Table, decode_record
+from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.store.state import StateStore, read_unverified
 from keycluster.node.backup.format import BackupRefused, OpenedBackup
 from keycluster.node.data_directory import BACKUP_NAME, STATE_FOLDER, lock_data

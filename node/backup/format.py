@@ -33,10 +33,11 @@ from msgspec import Meta, Struct
 from keycluster.cluster.crypto.hierarchy import Generations
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.raft.messages import SnapshotMeta
+from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.versions import Since, encode
-from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey, recovery_key_id
-from keycluster.node.identity.sealing import GenerationKey, GenerationNumber
+from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
+from keycluster.node.seals.sealing import GenerationKey, GenerationNumber
 
 MAGIC: Final = b"KCBACK\x00\x01"
 LABEL: Final = b"keycluster/backup/1"

@@ -15,9 +15,11 @@ from keycluster.cluster.crypto.hierarchy import Generations, GenerationUnknown, 
 from keycluster.cluster.crypto.token import TokenInvalid
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.raft.messages import SnapshotMeta
-from keycluster.cluster.schema.commands import SetRecoveryKey
-from keycluster.cluster.schema.records import StateReader, load_clock, load_recovery_key, load_region, region_version
-from keycluster.cluster.schema.rotation import load_generations
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.backups import SetRecoveryKey, load_recovery_key
+from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.records import load_region, region_version
+from keycluster.cluster.schema.region.rotation import load_generations
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import (
     ConflictException,

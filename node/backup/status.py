@@ -1,8 +1,8 @@
 """Reports whether the region could be restored: its recovery key and its newest verified backup."""
 
-from keycluster.cluster.schema.backups import load_last_backup, recovery_key_id
-from keycluster.cluster.schema.commands import RecordBackup
-from keycluster.cluster.schema.records import StateReader, load_recovery_key, region_version
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.backups import RecordBackup, load_last_backup, load_recovery_key, recovery_key_id
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import BackupStatus
 

@@ -11,34 +11,21 @@ from dataclasses import dataclass
 from typing import Final
 
 from keycluster.cluster.authorisation.principal_policies import load_session_policies
-from keycluster.cluster.schema import iam_commands
-from keycluster.cluster.schema.commands import Caller, Command, CommandMalformed, decode_command
-from keycluster.cluster.schema.groups import load_group
-from keycluster.cluster.schema.identities import (
-    IdentityKind,
-    load_identity,
-    load_role,
-    load_user,
-)
-from keycluster.cluster.schema.issuers import provider_row, provider_url
+from keycluster.cluster.schema.commands import Caller, CommandMalformed, decode_command
+from keycluster.cluster.schema.declaration import Footprint, SentBy
+from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.iam.groups import load_group
+from keycluster.cluster.schema.iam.identities import IdentityKind, UserRecord, load_identity, load_role, load_user
+from keycluster.cluster.schema.iam.managed_policies import attached_policy, load_default_version, policy_row
+from keycluster.cluster.schema.iam.providers import provider_row, provider_url
+from keycluster.cluster.schema.iam.sessions import load_session_terms
+from keycluster.cluster.schema.keys.aliases import AliasRecord, alias_row
+from keycluster.cluster.schema.keys.records import KeyRecord, key_row
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.managed_policies import attached_policy, load_default_version, policy_row
-from keycluster.cluster.schema.records import (
-    AliasRecord,
-    KeyRecord,
-    StateReader,
-    Table,
-    alias_row,
-    decode_record,
-    encode_record,
-    key_row,
-    load,
-    load_access_key,
-)
-from keycluster.cluster.schema.sessions import load_session_terms
-from keycluster.cluster.state_machine.apply import OPERATORS_COMMANDS
-from keycluster.cluster.state_machine.iam_targets import Holder
-from keycluster.cluster.state_machine.policy_holders import identity_policies_of
+from keycluster.cluster.schema.operations import COMMANDS
+from keycluster.cluster.schema.records import StateReader, Table, decode_record, encode_record, load
+from keycluster.cluster.state_machine.iam.policy_holders import identity_policies_of
+from keycluster.cluster.state_machine.iam.targets import Holder
 from keycluster.cluster.types import AccountId, KeyId
 
 UNIT_BYTES: Final = 1_024
@@ -54,14 +41,6 @@ UNIT_NAMES: Final = 4
 """
 POLICY_CHARACTERS_MAX: Final = 262_144
 """Limits the policies of one principal that the estimate reads. The step budget stops `apply` at about this much."""
-
-_ADDING_POLICIES: Final = (
-    iam_commands.AttachUserPolicy,
-    iam_commands.AttachRolePolicy,
-    iam_commands.AttachGroupPolicy,
-    iam_commands.AddUserToGroup,
-    iam_commands.PutGroupPolicy,
-)
 
 
 @dataclass(frozen=True, slots=True)
@@ -83,24 +62,26 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
         decoded = decode_command(command)
     except CommandMalformed:
         return SMALLEST  # `apply` rejects it.
-    body = decoded.body
-    keys, target = _key_rows(decoded, state), _target(decoded, state)
+    declared, account = COMMANDS[type(decoded.body)], decoded.caller.account
+    footprint = declared.cost(decoded.body)
+    keys, target = _key_rows(footprint, account, state), _target(footprint, account, state)
     written = max(len(command), sum(map(len, keys)), 0 if target is None else len(encode_record(target)))
-    written = max(written, len(_provider_row(decoded, state)))
-    if arn := getattr(body, "policy_arn", ""):
-        written = max(written, len(state.get(Table.MANAGED_POLICIES, policy_row(decoded.caller.account, arn)) or b""))
-    new = "".join(getattr(body, field, None) or "" for field in ("policy", "trust_policy", "document"))
+    if url := provider_url(footprint.provider):
+        written = max(written, len(state.get(Table.OIDC_PROVIDERS, provider_row(account, url)) or b""))
+    if arn := footprint.managed_policy:
+        written = max(written, len(state.get(Table.MANAGED_POLICIES, policy_row(account, arn)) or b""))
+    new = footprint.new_policy or ""
     policies = [
         new,
         *(decode_record(row, KeyRecord).policy or "" for row in keys),
         *_caller_policies(decoded.caller, state),
-        *_budgeted_policies(decoded, target, state),
-        _trust_policy(getattr(body, "role_arn", ""), state),
+        *_budgeted_policies(footprint, target, state),
+        _trust_policy(footprint.assumed_role, state),
     ]
     return CommandCost(
         units=1 + written // UNIT_BYTES + _policy_units("".join(policies)) + _names_in(new) // UNIT_NAMES,
-        grows=body.grows,
-        operators=type(body) in OPERATORS_COMMANDS,
+        grows=declared.grows,
+        operators=declared.sent_by is SentBy.OPERATOR,
     )
 
 
@@ -117,29 +98,24 @@ def _names_in(policy: str) -> int:
     return policy.count("/") + policy.count("\\u") if has_principals else 0
 
 
-def _key_rows(command: Command, state: StateReader) -> list[bytes]:
+def _key_rows(footprint: Footprint, account: AccountId, state: StateReader) -> list[bytes]:
     """Returns the rows of the keys that the command refers to, directly or through an alias."""
     key_ids = []
-    for reference in filter(None, (getattr(command.body, "key", ""), getattr(command.body, "alias", ""))):
+    for reference in filter(None, footprint.keys):
         if not reference.startswith(ALIAS_PREFIX):
             key_ids.append(KeyId(reference.rpartition("/")[2]))
-        elif alias := load(state, Table.ALIASES, alias_row(command.caller.account, reference), AliasRecord):
+        elif alias := load(state, Table.ALIASES, alias_row(account, reference), AliasRecord):
             key_ids.append(alias.key_id)
     return [row for key_id in key_ids if (row := state.get(Table.KEYS, key_row(key_id))) is not None]
 
 
-def _provider_row(command: Command, state: StateReader) -> bytes:
-    """Returns the row of the OpenID Connect provider that the command rewrites, if any."""
-    url = provider_url(getattr(command.body, "provider", ""))
-    return (url and state.get(Table.OIDC_PROVIDERS, provider_row(command.caller.account, url))) or b""
-
-
-def _target(command: Command, state: StateReader) -> Holder | None:
+def _target(footprint: Footprint, account: AccountId, state: StateReader) -> Holder | None:
     """The user, role or group that the command rewrites."""
-    for field, load_holder in (("user", load_user), ("role", load_role), ("group", load_group)):
-        if isinstance(name := getattr(command.body, field, None), str):
-            return load_holder(state, command.caller.account, name)
-    return None
+    if footprint.user:
+        return load_user(state, account, footprint.user)
+    if footprint.role:
+        return load_role(state, account, footprint.role)
+    return load_group(state, account, footprint.group) if footprint.group else None
 
 
 def _caller_policies(caller: Caller, state: StateReader) -> list[str]:
@@ -157,14 +133,13 @@ def _caller_policies(caller: Caller, state: StateReader) -> list[str]:
     return boundary + of_session + _documents(owner, state)
 
 
-def _budgeted_policies(command: Command, target: Holder | None, state: StateReader) -> list[str]:
+def _budgeted_policies(footprint: Footprint, target: Holder | None, state: StateReader) -> list[str]:
     """Returns the stored policies that `apply` compiles to check the total cost of the target's policies."""
-    body, account = command.body, command.caller.account
-    has_more = target is not None and (target.attached or getattr(target, "groups", ()))
-    if target is None or not (isinstance(body, _ADDING_POLICIES) or (has_more and hasattr(body, "policy_name"))):
+    has_more = target is not None and (target.attached or (isinstance(target, UserRecord) and target.groups))
+    if target is None or not (footprint.adds_policies or (has_more and footprint.edits_inline_policy)):
         return []
-    group = load_group(state, account, body.group) if isinstance(body, iam_commands.AddUserToGroup) else None
-    added = load_default_version(state, account, getattr(body, "policy_arn", ""))
+    group = load_group(state, target.account, footprint.group) if footprint.user and footprint.group else None
+    added = load_default_version(state, target.account, footprint.managed_policy)
     return [*_documents(target, state), *(_documents(group, state) if group else ()), added.document if added else ""]
 
 

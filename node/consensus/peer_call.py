@@ -15,7 +15,7 @@ from keycluster.node.consensus.peer_link import (
     encode_opening,
 )
 from keycluster.node.consensus.peers import Peer
-from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.seals.sealing import NodeSecrets
 
 ANSWER_S_MAX: Final = 5.0
 

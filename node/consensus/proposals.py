@@ -29,7 +29,7 @@ from keycluster.cluster.raft.errors import HandingOver, NotLeader, ProposalsFull
 from keycluster.cluster.raft.messages import Entry, SnapshotMeta
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.commands import Outcome, caller_of
-from keycluster.cluster.schema.records import load_access_key
+from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, RunningTime, Term
 from keycluster.cluster.versions import Versions

@@ -29,7 +29,9 @@ from keycluster.cluster.peer_messages import ReplicaMessage
 from keycluster.cluster.raft.messages import Entry, EntryKind, SnapshotMeta, decode_version
 from keycluster.cluster.replica import NO_STAMP, Replica, ReplicaPersist
 from keycluster.cluster.schema.commands import Outcome
-from keycluster.cluster.schema.records import StateReader, load_clock, region_version
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.errors import SnapshotRefused
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.store.transaction import StateTx

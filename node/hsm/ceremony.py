@@ -44,8 +44,8 @@ from keycluster.node.hsm.token.interface import Token
 from keycluster.node.hsm.tokens import open_token, prepare_token, with_pins
 from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
-from keycluster.node.identity.seal_source import new_seal, open_seal
-from keycluster.node.identity.sealing import SEALED_NAME, Seal
+from keycluster.node.seals.sealing import SEALED_NAME, Seal
+from keycluster.node.seals.source import new_seal, open_seal
 
 WRAP_S_MAX: Final = 120.0
 """Timeout for an existing member to wrap the masking key, long enough for a slow PKCS #11 module."""

@@ -1,6 +1,6 @@
 """An HSM node's sealed secrets, and the layout of its data directory.
 
-node.sealed    `HsmSecrets`, sealed as on a KMS node (`identity/sealing.py`)
+node.sealed    `HsmSecrets`, sealed as on a KMS node (`seals/sealing.py`)
 facts/         the replicated records (`fact_store.py`)
 log/           the node's own log (`log_files.py`)
 token/         the software token's keys
@@ -19,7 +19,7 @@ from keycluster.node.hsm.fact_store import STORE_KEY_BYTES
 from keycluster.node.hsm.replicated_state import MemberIdentity
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import public_key_of
-from keycluster.node.identity.sealing import SEALED_NAME, Seal, SealError, open_bytes, read_sealed, seal_bytes
+from keycluster.node.seals.sealing import SEALED_NAME, Seal, SealError, open_bytes, read_sealed, seal_bytes
 
 TOKEN_SECRET_BYTES: Final = 32
 FACTS_FOLDER: Final = "facts"

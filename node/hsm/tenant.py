@@ -37,7 +37,7 @@ from keycluster.node.identity.pki import (
     public_key_of_private,
     to_pem,
 )
-from keycluster.node.identity.sealing import (
+from keycluster.node.seals.sealing import (
     SealError,
     new_passphrase_seal,
     open_bytes,

@@ -1,1 +1,1 @@
-"""The node's own secrets (its seal, private keys and certificates), access keys, and identity token verification."""
+"""Certificates, domain keys, access keys and the recovery key."""

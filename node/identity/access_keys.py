@@ -12,9 +12,9 @@ from dataclasses import dataclass
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, seal_secret
 from keycluster.cluster.environment import Entropy
-from keycluster.cluster.schema.commands import NewAccessKey
-from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, USER_KEY_PREFIX, IdentityKind
-from keycluster.cluster.schema.identity_commands import NewCredential
+from keycluster.cluster.schema.iam.credentials import NewCredential
+from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX, USER_KEY_PREFIX, IdentityKind
+from keycluster.cluster.schema.region.access_keys import NewAccessKey
 from keycluster.cluster.types import AccountId
 
 ID_RANDOM_BYTES = 10  # 16 characters of Base32.

@@ -7,7 +7,9 @@ from msgspec.structs import replace
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, TokenInvalid, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy
-from keycluster.cluster.schema.records import AuthorityRecord, MemberRecord, StateReader, load_authority, load_members
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.members import MemberRecord, load_members
+from keycluster.cluster.schema.region.rotation import AuthorityRecord, load_authority
 from keycluster.cluster.types import SECOND, WallTime
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.identity.pki import (
@@ -20,7 +22,7 @@ from keycluster.node.identity.pki import (
     names_exactly,
     public_key_of,
 )
-from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.seals.sealing import NodeSecrets
 
 STILL_HEARD_NS: Final = 30 * 24 * 3600 * SECOND
 """Grace period for certificates of a replaced peer CA. During this period, a node with an old certificate can still

@@ -4,9 +4,9 @@ from contextlib import suppress
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy, WrapKeyPair
-from keycluster.cluster.schema.records import StateReader, load_wrap
-from keycluster.cluster.schema.rotation import load_generations
-from keycluster.node.identity.sealing import NodeSecrets, SealError, unwrap_generation
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.rotation import load_generations, load_wrap
+from keycluster.node.seals.sealing import NodeSecrets, SealError, unwrap_generation
 
 
 def lacking(keyring: Keyring, state: StateReader) -> list[int]:

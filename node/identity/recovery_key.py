@@ -30,9 +30,7 @@ from cryptography.hazmat.primitives.kdf.hkdf import HKDF
 from keycluster.cluster.crypto.hierarchy import Generations, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy, WrapKeyPair
-from keycluster.cluster.schema.backups import recovery_key_id as recovery_key_id  # noqa: PLC0414  # Re-exported.
-from keycluster.cluster.schema.commands import SetRecoveryKey
-from keycluster.cluster.schema.records import RecoveryKeyRecord
+from keycluster.cluster.schema.region.backups import RecoveryKeyRecord, SetRecoveryKey, recovery_key_id
 
 SECRET_BYTES: Final = 32
 AUTHENTICATION_BYTES: Final = 32

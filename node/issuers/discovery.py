@@ -5,11 +5,11 @@ from typing import Final
 import trio
 
 from keycluster.cluster.environment import DialHttps
-from keycluster.cluster.schema.issuers import DiscoveryRecord
+from keycluster.cluster.schema.iam.issuers import DiscoveryRecord
 from keycluster.cluster.wire.errors import ValidationException
-from keycluster.node.identity.issuer_keys import KeySet, read_key_set
-from keycluster.node.identity.web_identity import read_json_object
 from keycluster.node.issuers.https import FetchFailed, HttpsClient, address_of, quoted
+from keycluster.node.issuers.issuer_keys import KeySet, read_key_set
+from keycluster.node.issuers.web_identity import read_json_object
 
 FETCH_S_MAX: Final = 8.0
 """The timeout for both documents together. A registration that runs into it still responds before its client's."""

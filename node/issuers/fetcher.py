@@ -12,17 +12,20 @@ from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purp
 from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.environment import DialHttps
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
-from keycluster.cluster.schema.identities import IssuerKey, load_issuer
-from keycluster.cluster.schema.issuer_commands import NoteIssuerFetch, UpdateIssuerKeys
-from keycluster.cluster.schema.issuers import (
+from keycluster.cluster.schema.iam.issuers import (
     FETCH_ERROR_CHARACTERS_MAX,
     DiscoveryRecord,
     FetchRecord,
+    IssuerKey,
+    NoteIssuerFetch,
+    UpdateIssuerKeys,
     fetches,
     load_discovery,
     load_fetch,
+    load_issuer,
 )
-from keycluster.cluster.schema.records import Table, load_region
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.consensus.interface import Consensus

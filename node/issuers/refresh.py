@@ -10,8 +10,7 @@ from typing import Final
 import trio
 
 from keycluster.cluster.schema.commands import encode_command, region_caller
-from keycluster.cluster.schema.issuer_commands import RequestIssuerKeys
-from keycluster.cluster.schema.issuers import load_fetch
+from keycluster.cluster.schema.iam.issuers import RequestIssuerKeys, load_fetch
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError, ThrottlingException

@@ -2,23 +2,17 @@
 
 from typing import Final
 
-from keycluster.cluster.schema.identities import issuers
-from keycluster.cluster.schema.issuers import (
-    fetches,
-    load_discovery,
-    load_fetch,
-)
+from keycluster.cluster.schema.iam.issuers import describe_issuer, fetches, load_discovery, load_fetch, load_issuers
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.wire import admin
-from keycluster.node.identity.issuer_description import describe_issuer
 
 NAMED_MAX: Final = 5
 
 
-def list_issuers(state: StateReader, *, after: str, limit: int) -> list[admin.Issuer]:
+def describe_issuers(state: StateReader, *, after: str, limit: int) -> list[admin.Issuer]:
     return [
         describe_issuer(issuer, load_discovery(state, issuer.url), load_fetch(state, issuer.url))
-        for issuer in issuers(state, after=after, limit=limit)
+        for issuer in load_issuers(state, after=after, limit=limit)
     ]
 
 

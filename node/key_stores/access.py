@@ -5,7 +5,12 @@ from dataclasses import dataclass
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.environment import TlsIdentity
-from keycluster.cluster.schema.key_stores import KeyStoreRecord, hsm_cluster_row, key_store_row, load_hsm_cluster
+from keycluster.cluster.schema.key_stores.records import (
+    KeyStoreRecord,
+    hsm_cluster_row,
+    key_store_row,
+    load_hsm_cluster,
+)
 from keycluster.cluster.schema.records import StateReader
 from keycluster.node.hsm_link import HsmMember
 

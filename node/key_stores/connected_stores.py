@@ -5,7 +5,7 @@ from collections.abc import Mapping
 import structlog
 
 from keycluster.cluster.crypto.hierarchy import Keyring
-from keycluster.cluster.schema.key_stores import ConnectionState, load_key_store
+from keycluster.cluster.schema.key_stores.records import ConnectionState, load_key_store
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table
 from keycluster.cluster.types import NodeId
 from keycluster.node.key_stores.access import NoAccess, open_access

@@ -21,15 +21,16 @@ from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purp
 from keycluster.cluster.crypto.token import NONCE_BYTES, seal_secret
 from keycluster.cluster.environment import Entropy, Network
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
-from keycluster.cluster.schema.key_store_commands import ChooseKeyStorePassword, EndConnecting
-from keycluster.cluster.schema.key_stores import (
+from keycluster.cluster.schema.key_stores.records import (
     ConnectionErrorCode,
     ConnectionState,
     KeyStoreRecord,
     key_store_row,
     load_key_store,
 )
-from keycluster.cluster.schema.records import Table, load_region
+from keycluster.cluster.schema.key_stores.stores import ChooseKeyStorePassword, EndConnecting
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import KMS_USER, ChangePassword, HsmCode, HsmRefusal, LogIn, Session, Spread

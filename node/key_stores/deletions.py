@@ -12,8 +12,8 @@ import structlog
 import trio
 
 from keycluster.cluster.schema.commands import encode_command, region_caller
-from keycluster.cluster.schema.key_store_commands import ForgetHsmKeys
-from keycluster.cluster.schema.key_stores import ConnectionState, load_key_store, parse_hsm_deletion_row
+from keycluster.cluster.schema.key_stores.records import ConnectionState, load_key_store, parse_hsm_deletion_row
+from keycluster.cluster.schema.key_stores.stores import ForgetHsmKeys
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError

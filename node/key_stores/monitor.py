@@ -13,8 +13,8 @@ import structlog
 import trio
 
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
-from keycluster.cluster.schema.key_store_commands import NoteKeyStoreOutage, UpdateHsmMembers
-from keycluster.cluster.schema.key_stores import (
+from keycluster.cluster.schema.key_stores.hsm_clusters import UpdateHsmMembers
+from keycluster.cluster.schema.key_stores.records import (
     HSMS_MAX,
     ConnectionErrorCode,
     ConnectionState,
@@ -24,7 +24,8 @@ from keycluster.cluster.schema.key_stores import (
     load_hsm_cluster,
     load_key_store,
 )
-from keycluster.cluster.schema.records import region_version
+from keycluster.cluster.schema.key_stores.stores import NoteKeyStoreOutage
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact

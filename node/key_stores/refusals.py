@@ -6,7 +6,7 @@ The error codes are those that AWS's API model lists for each operation. `UNREAC
 from collections.abc import Mapping
 from typing import Final
 
-from keycluster.cluster.schema.operations import Operation
+from keycluster.cluster.schema.operation import Operation
 from keycluster.cluster.wire.errors import (
     CloudHsmClusterInvalidConfigurationException,
     CustomKeyStoreInvalidStateException,

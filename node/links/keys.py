@@ -10,8 +10,16 @@ from cryptography.hazmat.primitives.asymmetric.ed25519 import Ed25519PrivateKey,
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, TokenInvalid, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy, WrapError, WrapKeyPair
-from keycluster.cluster.schema.links import SIGNING_KEY_BYTES, LinkKeys, LinkPeer, LinkRecord, link_row, load_link
-from keycluster.cluster.schema.records import RegionRecord, StateReader, load_region
+from keycluster.cluster.schema.multi_region.links import (
+    SIGNING_KEY_BYTES,
+    LinkKeys,
+    LinkPeer,
+    LinkRecord,
+    link_row,
+    load_link,
+)
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.wire.errors import AccessDeniedException, KMSInternalException, ValidationException
 
 WRAP_LABEL: Final = "keycluster/link/wrap/1"

@@ -13,9 +13,9 @@ import msgspec
 from msgspec import Meta, Struct
 
 from keycluster.cluster.crypto.hierarchy import Keyring
-from keycluster.cluster.schema.links import LinkKeys, LinkPeer, LinkRecord
-from keycluster.cluster.schema.records import RegionRecord
-from keycluster.cluster.state_machine.apply_links import check_other_region
+from keycluster.cluster.schema.multi_region.links import LinkKeys, LinkPeer, LinkRecord
+from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.state_machine.multi_region.links import check_other_region
 from keycluster.cluster.wire.errors import ValidationException
 from keycluster.cluster.wire.frames import SIGNATURE_BYTES, RegionName
 from keycluster.node.links.keys import is_signed, open_link_keys

@@ -6,9 +6,9 @@ Reports keep each side's knowledge of the other's accounts, addresses and incarn
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.commands import encode_command, region_caller
-from keycluster.cluster.schema.link_commands import UpdateLinkedRegion
-from keycluster.cluster.schema.links import ADDRESSES_MAX
-from keycluster.cluster.schema.records import MemberState, StateReader, load_members
+from keycluster.cluster.schema.multi_region.links import ADDRESSES_MAX, UpdateLinkedRegion
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import ConflictException

@@ -20,7 +20,7 @@ import msgspec
 from msgspec import Meta, Struct
 
 from keycluster.cluster.environment import ByteStream
-from keycluster.cluster.schema.links import ACCOUNTS_MAX, ADDRESS_CHARACTERS_MAX, ADDRESSES_MAX
+from keycluster.cluster.schema.multi_region.links import ACCOUNTS_MAX, ADDRESS_CHARACTERS_MAX, ADDRESSES_MAX
 from keycluster.cluster.types import AccountId, LogIndex
 from keycluster.cluster.wire.frames import (
     FRAME_BYTES_MAX,

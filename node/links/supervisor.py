@@ -13,9 +13,9 @@ import trio
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy, Network
-from keycluster.cluster.schema.link_commands import ActivateRegionLink
-from keycluster.cluster.schema.links import LinkRecord, LinkState, load_links
-from keycluster.cluster.schema.records import RegionRecord, Table, load_region
+from keycluster.cluster.schema.multi_region.links import ActivateRegionLink, LinkRecord, LinkState, load_links
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import KmsError

@@ -22,12 +22,9 @@ from keycluster.cluster.leases.successor import members_heard_lately
 from keycluster.cluster.membership import LEAVING, wanted_voters
 from keycluster.cluster.raft.errors import RaftError
 from keycluster.cluster.replica import Replica
-from keycluster.cluster.schema.records import (
-    MemberRecord,
-    Table,
-    load_members,
-    load_region,
-)
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.members import MemberRecord, load_members
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import FIRST_GENERATION, SECOND, Instant, LogIndex, NodeId
 from keycluster.node.consensus.table_watcher import TableWatcher

@@ -16,8 +16,9 @@ import structlog
 import trio
 
 from keycluster.cluster.peer_messages import Forward
-from keycluster.cluster.schema.commands import UpdateMemberAddresses, encode_command, region_caller
-from keycluster.cluster.schema.records import MemberRecord, MemberState, Table, load_member
+from keycluster.cluster.schema.commands import encode_command, region_caller
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.members import MemberRecord, MemberState, UpdateMemberAddresses, load_member
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.actors import next_look

@@ -15,19 +15,20 @@ from enum import Enum
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.environment import Entropy, WrapError
-from keycluster.cluster.schema.commands import AdmitMember, NewMember, encode_command, region_caller
-from keycluster.cluster.schema.records import (
+from keycluster.cluster.schema.commands import encode_command, region_caller
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.members import (
+    AdmitMember,
     JoinTokenRecord,
     MemberRecord,
-    StateReader,
-    load_authority,
+    NewMember,
     load_join_token,
     load_member,
     load_members,
-    region_version,
 )
-from keycluster.cluster.schema.rotation import load_generations
-from keycluster.cluster.state_machine.apply_region import NAME_PATTERN
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.rotation import load_authority, load_generations
+from keycluster.cluster.state_machine.region.members import NAME_PATTERN
 from keycluster.cluster.types import ClusterTime, NodeId, WallTime
 from keycluster.cluster.versions import FIRST
 from keycluster.cluster.wire.errors import (
@@ -47,7 +48,6 @@ from keycluster.node.identity.pki import (
     is_issued_by,
     issue_certificate,
 )
-from keycluster.node.identity.sealing import Contact, NodeSecrets, wrap_info
 from keycluster.node.membership.join_messages import (
     MALFORMED_TEXT,
     VERSION,
@@ -62,6 +62,7 @@ from keycluster.node.membership.join_token import (
     SECRET_BYTES,
 )
 from keycluster.node.membership.token_issue import introducible
+from keycluster.node.seals.sealing import Contact, NodeSecrets, wrap_info
 
 CONTACTS_MAX = 15
 """Maximum number of members listed in a join response, voters first. This covers any reasonable region and fits in one

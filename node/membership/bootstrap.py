@@ -18,17 +18,10 @@ from keycluster.cluster.raft.messages import (
     encode_membership_entry,
     encode_version,
 )
-from keycluster.cluster.schema.commands import (
-    Caller,
-    CommandBody,
-    FoundRegion,
-    NewMember,
-    SetRecoveryKey,
-    encode_command,
-    region_caller,
-    stamp,
-)
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.commands import Caller, CommandBody, encode_command, region_caller, stamp
+from keycluster.cluster.schema.region.backups import SetRecoveryKey
+from keycluster.cluster.schema.region.founding import FoundRegion
+from keycluster.cluster.schema.region.members import MemberRole, NewMember
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import FIRST_GENERATION, AccountId, ClusterTime, LogIndex, Term, WallTime
@@ -46,8 +39,8 @@ from keycluster.node.identity.pki import (
     public_key_of_private,
 )
 from keycluster.node.identity.recovery_key import NewRecoveryKey, seal_recovery_key
-from keycluster.node.identity.seal_source import new_seal
-from keycluster.node.identity.sealing import NodeSecrets, write_secrets
+from keycluster.node.seals.sealing import NodeSecrets, write_secrets
+from keycluster.node.seals.source import new_seal
 
 FIRST_TERM = Term(1)
 

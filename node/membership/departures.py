@@ -9,8 +9,10 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.schema.audit_spools import SINCE, RequestDrain, load_spool
-from keycluster.cluster.schema.records import MemberRecord, MemberState, Table, load_members, region_version
+from keycluster.cluster.schema.audit.spools import SINCE, RequestDrain, load_spool
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.members import MemberRecord, MemberState, load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out

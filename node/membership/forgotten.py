@@ -12,13 +12,13 @@ from typing import Final
 import trio
 
 from keycluster.cluster.environment import DialError, Network
-from keycluster.cluster.schema.records import ForgottenRecord, MemberState, load_forgotten, load_members
+from keycluster.cluster.schema.region.members import ForgottenRecord, MemberState, load_forgotten, load_members
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
 from keycluster.node.consensus.peer_call import call_peer
 from keycluster.node.consensus.peer_link import Rejection
 from keycluster.node.consensus.peers import Peer
-from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.seals.sealing import NodeSecrets
 
 CALL_EVERY_S: Final = 10.0
 CALLED_FOR_NS: Final = 30 * 24 * 3600 * SECOND

@@ -22,14 +22,13 @@ from typing import Annotated, TypeVar
 import msgspec
 from msgspec import Meta, Struct
 
-from keycluster.cluster.schema.commands import TOKEN_ID_BYTES
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import TOKEN_ID_BYTES, MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import Since, encode
 from keycluster.cluster.wire.frames import GREETING_BYTES_MAX
 from keycluster.node.consensus.peer_link import LeaseTiming
-from keycluster.node.identity.sealing import Contact, GenerationNumber
 from keycluster.node.membership.join_token import SECRET_BYTES
+from keycluster.node.seals.sealing import Contact, GenerationNumber
 
 VERSION = 1
 """Format version of an `Admission`. The version in a request has a different meaning: see `JoinRequest`."""

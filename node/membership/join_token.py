@@ -12,7 +12,7 @@ import binascii
 from dataclasses import dataclass
 from hashlib import sha256
 
-from keycluster.cluster.schema.commands import TOKEN_ID_BYTES
+from keycluster.cluster.schema.region.members import TOKEN_ID_BYTES
 from keycluster.node.addresses import AddressMalformed, split_address
 
 PREFIX = "keycluster-join-1."

@@ -45,18 +45,6 @@ from keycluster.node.identity.pki import (
     public_key_of,
     public_key_of_private,
 )
-from keycluster.node.identity.seal_source import new_seal
-from keycluster.node.identity.sealing import (
-    PENDING_NAME,
-    NodeSecrets,
-    Seal,
-    SealError,
-    accept_generation,
-    open_bytes,
-    read_sealed,
-    seal_bytes,
-    write_secrets,
-)
 from keycluster.node.membership.bootstrap import NO_MEMBERSHIP
 from keycluster.node.membership.join_messages import (
     MALFORMED_TEXT,
@@ -68,6 +56,18 @@ from keycluster.node.membership.join_messages import (
     read_answer,
 )
 from keycluster.node.membership.join_token import JoinToken
+from keycluster.node.seals.sealing import (
+    PENDING_NAME,
+    NodeSecrets,
+    Seal,
+    SealError,
+    accept_generation,
+    open_bytes,
+    read_sealed,
+    seal_bytes,
+    write_secrets,
+)
+from keycluster.node.seals.source import new_seal
 
 ANSWER_SECONDS_MAX = 60.0
 """Timeout per address. The region may have to elect a leader before it can respond."""

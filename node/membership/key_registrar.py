@@ -10,8 +10,9 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.schema.commands import RegisterHybridKey
-from keycluster.cluster.schema.records import MemberState, Table, load_member, load_region, region_version
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.members import MemberState, RegisterHybridKey, load_member
+from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.types import NodeId
 from keycluster.node.actors import next_look
 from keycluster.node.consensus.interface import Consensus

@@ -28,15 +28,9 @@ from keycluster.cluster.raft.messages import (
     encode_membership_entry,
     encode_version,
 )
-from keycluster.cluster.schema.commands import (
-    CommandMalformed,
-    RecoverRegion,
-    decode_payload,
-    encode_command,
-    region_caller,
-    stamp,
-)
-from keycluster.cluster.schema.records import MemberRecord, MemberState, load_members, region_version
+from keycluster.cluster.schema.commands import CommandMalformed, decode_payload, encode_command, region_caller, stamp
+from keycluster.cluster.schema.region.members import MemberRecord, MemberState, RecoverRegion, load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.recovery import apply_decided
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId, Term, WallTime
@@ -48,7 +42,7 @@ from keycluster.node.consensus.peers import Peer
 from keycluster.node.consensus.raft_driver import newest_stamp
 from keycluster.node.data_directory import Stores
 from keycluster.node.identity.domain_keys import lacking
-from keycluster.node.identity.sealing import NodeSecrets, SealedFile
+from keycluster.node.seals.sealing import NodeSecrets, SealedFile
 
 
 class RecoveryRefused(Exception):

@@ -1,8 +1,8 @@
 """Restores a region from a backup by creating its first node in an empty directory, for `keycluster restore`.
 
 The node starts with the backup's state and domain keys. Two log entries follow: the command that turns this state into
-a new region (`apply_recovery.py`), and a membership with this node as the only voter. Both are applied here, so an
-unusable backup is detected now rather than on the node's first start.
+a new region (`state_machine/region/restore.py`), and a membership with this node as the only voter. Both are applied
+here, so an unusable backup is detected now rather than on the node's first start.
 """
 
 from dataclasses import dataclass
@@ -19,17 +19,13 @@ from keycluster.cluster.raft.messages import (
     SnapshotMeta,
     encode_membership_entry,
 )
-from keycluster.cluster.schema.commands import RestoreRegion, encode_command, region_caller, stamp
-from keycluster.cluster.schema.records import (
-    AuditChainRecord,
-    MemberRole,
-    RegionRecord,
-    StateReader,
-    Table,
-    decode_record,
-    load_clock,
-    load_region,
-)
+from keycluster.cluster.schema.audit.digests import AuditChainRecord
+from keycluster.cluster.schema.commands import encode_command, region_caller, stamp
+from keycluster.cluster.schema.records import StateReader, Table, decode_record
+from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.members import MemberRole
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
+from keycluster.cluster.schema.region.restore import RestoreRegion
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
@@ -41,9 +37,9 @@ from keycluster.node.data_directory import INCOMING_NAME, LOG_FOLDER, STATE_FOLD
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, seal_access_key
 from keycluster.node.identity.certificates import open_authority
 from keycluster.node.identity.pki import AuthorityName
-from keycluster.node.identity.seal_source import new_seal
-from keycluster.node.identity.sealing import write_secrets
 from keycluster.node.membership.bootstrap import NO_MEMBERSHIP, FoundedRegion, first_member, new_secrets
+from keycluster.node.seals.sealing import write_secrets
+from keycluster.node.seals.source import new_seal
 
 SCANNED: Final = 1_000
 BACKUP_TIME_SINCE: Final = 3

@@ -5,16 +5,17 @@ from collections.abc import Iterable
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, TokenInvalid, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy
-from keycluster.cluster.schema.commands import TOKEN_ID_BYTES, IssueJoinToken
-from keycluster.cluster.schema.records import (
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.members import (
+    TOKEN_ID_BYTES,
+    IssueJoinToken,
     JoinTokenRecord,
     MemberRecord,
     MemberRole,
     MemberState,
-    StateReader,
-    load_authority,
     load_members,
 )
+from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.identity.pki import AuthorityName, fingerprint
 from keycluster.node.membership.join_token import (

@@ -13,7 +13,8 @@ from keycluster.cluster.environment import Clock
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.raft.errors import RaftError
 from keycluster.cluster.replica import Replica
-from keycluster.cluster.schema.records import MemberState, load_members, region_version
+from keycluster.cluster.schema.region.members import MemberState, load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import Versions

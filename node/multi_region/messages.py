@@ -7,9 +7,10 @@ import msgspec
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.command_parts import Part
-from keycluster.cluster.schema.multi_region import material_ids
-from keycluster.cluster.schema.multi_region_commands import KeyReport, ReceiveKeyReport, SharedMaterial
-from keycluster.cluster.schema.records import BackingKey, KeyRecord, Refusal, StateReader, load_key
+from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, Refusal, load_key
+from keycluster.cluster.schema.multi_region.records import material_ids
+from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport, SharedMaterial
+from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.state_machine.multi_region.reports import is_related, report_of
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.types import AccountId, KeyId, LogIndex

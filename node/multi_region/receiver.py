@@ -10,9 +10,9 @@ from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
 from keycluster.cluster.crypto.token import TokenInvalid, open_backing_key
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.commands import COMMAND_BYTES_MAX, encode_command, region_caller
-from keycluster.cluster.schema.multi_region import related_keys
-from keycluster.cluster.schema.multi_region_commands import SharedMaterial
-from keycluster.cluster.schema.records import BackingKey, KeyRecord, Refusal, load_key
+from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, Refusal, load_key
+from keycluster.cluster.schema.multi_region.records import related_keys
+from keycluster.cluster.schema.multi_region.reports import SharedMaterial
 from keycluster.cluster.state_machine.multi_region.reports import TEXT_CHARACTERS_MAX
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.state_machine.sealed_rows import token_meta

@@ -10,8 +10,9 @@ import trio
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy
-from keycluster.cluster.schema.links import load_link
-from keycluster.cluster.schema.multi_region import (
+from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.multi_region.links import load_link
+from keycluster.cluster.schema.multi_region.records import (
     is_restoring,
     load_update,
     material_ids,
@@ -20,7 +21,7 @@ from keycluster.cluster.schema.multi_region import (
     region_key_row,
     related_keys,
 )
-from keycluster.cluster.schema.records import Table, load_key
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId
 from keycluster.cluster.wire.errors import KmsError, ValidationException, error_of
 from keycluster.node.consensus.interface import Consensus

@@ -1,74 +1,114 @@
-"""Finds the handler and the wire types of each operation by its name.
-
-`CreateKey` takes a `CreateKeyRequest`, and is handled by the function `create_key` in one of its plane's modules.
-Operator requests are handled in `handlers/admin.py`, and IAM and STS requests by `IDENTITY_HANDLERS`.
-"""
+"""Collects the handlers of all operations, and finds their wire types: `CreateKey` takes a `CreateKeyRequest`."""
 
 from typing import Final
 
 from keycluster.cluster.invariant import require
-from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
-from keycluster.cluster.wire import access, admin, hsm_clusters, iam, nodes, sts, trail
+from keycluster.cluster.schema.declaration import handler_table
+from keycluster.cluster.schema.operation import Operation, Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire import access, admin, iam, nodes, sts, trail
+from keycluster.cluster.wire import hsm_clusters as hsm_wire
 from keycluster.cluster.wire import operations as wire
-from keycluster.node.operations.framework.invocation import Handler
-from keycluster.node.operations.handlers import (
+from keycluster.node.audit.record import IMPLIED_PARAMETERS
+from keycluster.node.operations.handlers.audit import digests, lookup, spools
+from keycluster.node.operations.handlers.iam import (
     absent_resources,
-    asymmetric,
-    data,
-    grants,
-    group_reads,
-    iam_writes,
-    identity_reads,
-    identity_writes,
-    imports,
-    key_access,
-    key_search,
-    macs,
-    oidc_providers,
-    policy_reads,
-    reads,
-    role_sessions,
-    service_roles,
-    simulated_access,
-    store_writes,
-    trail_reads,
-    writes,
+    attachments,
+    boundaries,
+    groups,
+    inline_policies,
+    issuers,
+    managed_policies,
+    organisations,
+    providers,
+    roles,
+    services,
+    sessions,
+    simulation,
+    users,
 )
+from keycluster.node.operations.handlers.iam import access_keys as iam_access_keys
+from keycluster.node.operations.handlers.iam import tags as iam_tags
+from keycluster.node.operations.handlers.key_stores import hsm_clusters, stores
+from keycluster.node.operations.handlers.keys import (
+    access_analysis,
+    aliases,
+    asymmetric,
+    encryption,
+    grants,
+    imports,
+    last_use,
+    lifecycle,
+    macs,
+    policies,
+    search,
+)
+from keycluster.node.operations.handlers.keys import rotation as key_rotation
+from keycluster.node.operations.handlers.keys import tags as key_tags
+from keycluster.node.operations.handlers.multi_region import links, replicas
+from keycluster.node.operations.handlers.region import access_keys as region_access_keys
+from keycluster.node.operations.handlers.region import accounts, backups, clock, members, restore, status
+from keycluster.node.operations.handlers.region import rotation as region_rotation
+from keycluster.node.operations.handlers.replay import revocations
 
 _IDENTITY: Final = {Service.IAM: iam, Service.STS: sts}
-_MODULES: Final = {
-    Plane.DATA: (data, asymmetric, macs),
-    Plane.READ: (reads, key_search, trail_reads, grants, key_access, simulated_access, role_sessions),
-    Plane.WRITE: (writes, store_writes, grants, imports, role_sessions),
-}
-IDENTITY_HANDLERS: Final[dict[str, Handler]] = {
-    **identity_reads.HANDLERS,
-    **identity_writes.HANDLERS,
-    **service_roles.HANDLERS,
-    **{
-        operation.name: getattr(module, operation.function)
-        for module in (absent_resources, group_reads, iam_writes, policy_reads)
-        for operation in OPERATIONS.values()
-        if operation.service is Service.IAM and hasattr(module, operation.function)
-    },
-    **oidc_providers.HANDLERS,
-}
-"""The IAM and STS handlers, keyed by operation name. Catalogue entries without one are rejected as unsupported."""
+_OF_OPERATORS: Final = {name for name, operation in OPERATIONS.items() if operation.plane is Plane.OPERATOR}
 
-
-def _handler(operation: Operation) -> Handler:
-    found = (getattr(module, operation.function, None) for module in _MODULES[operation.plane])
-    handler: Handler | None = next(filter(None, found), None)
-    require(handler is not None, f"{operation.name} has no handler {operation.function}")
-    return handler  # type: ignore[return-value]  # `require` has checked that it isn't None.
-
-
-HANDLERS: Final = {
-    operation.name: _handler(operation)
-    for operation in OPERATIONS.values()
-    if operation.plane is not Plane.OPERATOR and operation.service not in _IDENTITY
-} | IDENTITY_HANDLERS
-"""The handlers of all operations that accounts may call, keyed by operation name."""
+HANDLERS: Final = handler_table(
+    OPERATIONS.keys() - _OF_OPERATORS,
+    encryption.HANDLERS,
+    asymmetric.HANDLERS,
+    macs.HANDLERS,
+    lifecycle.HANDLERS,
+    search.HANDLERS,
+    aliases.HANDLERS,
+    key_tags.HANDLERS,
+    policies.HANDLERS,
+    access_analysis.HANDLERS,
+    grants.HANDLERS,
+    key_rotation.HANDLERS,
+    imports.HANDLERS,
+    last_use.HANDLERS,
+    stores.HANDLERS,
+    hsm_clusters.HANDLERS,
+    replicas.HANDLERS,
+    users.HANDLERS,
+    iam_access_keys.HANDLERS,
+    roles.HANDLERS,
+    groups.HANDLERS,
+    inline_policies.HANDLERS,
+    managed_policies.HANDLERS,
+    attachments.HANDLERS,
+    boundaries.HANDLERS,
+    iam_tags.HANDLERS,
+    sessions.HANDLERS,
+    providers.HANDLERS,
+    services.HANDLERS,
+    simulation.HANDLERS,
+    absent_resources.HANDLERS,
+    lookup.HANDLERS,
+    members.HANDLERS,
+)
+"""The handlers of the operations that accounts may call, by name."""
+OPERATOR_HANDLERS: Final = handler_table(
+    _OF_OPERATORS,
+    replicas.OPERATOR_HANDLERS,
+    links.OPERATOR_HANDLERS,
+    issuers.OPERATOR_HANDLERS,
+    services.OPERATOR_HANDLERS,
+    organisations.OPERATOR_HANDLERS,
+    digests.OPERATOR_HANDLERS,
+    spools.OPERATOR_HANDLERS,
+    status.OPERATOR_HANDLERS,
+    members.OPERATOR_HANDLERS,
+    region_access_keys.OPERATOR_HANDLERS,
+    accounts.OPERATOR_HANDLERS,
+    clock.OPERATOR_HANDLERS,
+    backups.OPERATOR_HANDLERS,
+    restore.OPERATOR_HANDLERS,
+    region_rotation.OPERATOR_HANDLERS,
+    revocations.OPERATOR_HANDLERS,
+)
 
 
 def request_type(operation: Operation) -> type[wire.Shape]:
@@ -81,7 +121,19 @@ def response_type(operation: Operation) -> type[wire.Shape]:
 
 def _type(operation: Operation, role: str) -> type[wire.Shape]:
     name = f"{operation.title}{role}"
-    own = next((module for module in (admin, hsm_clusters, access, nodes, trail) if hasattr(module, name)), None)
+    own = next((module for module in (admin, hsm_wire, access, nodes, trail) if hasattr(module, name)), None)
     module = _IDENTITY.get(operation.service) or (wire if operation.is_aws else own)
     found: type[wire.Shape] = getattr(module, name)
     return found
+
+
+def _check_fields(operation: Operation) -> None:
+    """Raises InvariantBroken if a declaration names a field that the operation's request or response lacks."""
+    named = {*operation.recorded, *operation.resources, *operation.refused} - IMPLIED_PARAMETERS
+    unknown = named.difference(request_type(operation).__struct_fields__)
+    unknown |= set(operation.shown).difference(response_type(operation).__struct_encode_fields__)
+    require(not unknown, f"{operation.name} has no fields {unknown}")
+
+
+for _operation in OPERATIONS.values():
+    _check_fields(_operation)

@@ -26,7 +26,7 @@ from keycluster.cluster.policies import (
 from keycluster.cluster.policies.budget import SERVING, Meter, OverBudget
 from keycluster.cluster.policies.document import CURRENT
 from keycluster.cluster.policies.principal_element import named_identity
-from keycluster.cluster.schema.identities import UNIQUE_ID_PATTERN
+from keycluster.cluster.schema.iam.identities import UNIQUE_ID_PATTERN
 from keycluster.cluster.wire.errors import (
     KmsError,
     LimitExceededException,

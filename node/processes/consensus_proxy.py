@@ -6,7 +6,8 @@ import msgspec
 
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.commands import Outcome
-from keycluster.cluster.schema.records import Table, load_clock
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.store.shared_view import SharedView
 from keycluster.cluster.types import ClusterTime, LogIndex, RunningTime
 from keycluster.node.consensus.interface import StateCache

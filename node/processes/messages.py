@@ -11,8 +11,8 @@ from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.types import LogIndex, RunningTime
 from keycluster.node.api.response_counts import CountsReport
-from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.node.request_server import ServerConfig
+from keycluster.node.seals.sealing import NodeSecrets
 
 
 class Message(Struct, frozen=True, array_like=True, tag=True):

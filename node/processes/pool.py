@@ -16,12 +16,12 @@ from keycluster.cluster.types import SECOND, ClusterTime, Instant, LogIndex
 from keycluster.cluster.wire.admin import RequestServerStatus
 from keycluster.node.actors import next_look
 from keycluster.node.consensus.state_applier import Touched
-from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.node.processes.messages import CutSpool, DrainConnections, Finish, ReportUses
 from keycluster.node.processes.rpc_server import RpcTargets
 from keycluster.node.processes.shared_memory import ASKED_AT, SERVE_UNTIL, SETTLED, TIME_OFFSET, SharedMemory
 from keycluster.node.processes.supervised import ServerProcess, ServerState, SupervisedServer, SupervisorContext
 from keycluster.node.request_server import FIRST_SERVER, LAST_RECORDS_S, ServerConfig
+from keycluster.node.seals.sealing import NodeSecrets
 from keycluster.node.system.suspension import WatchedClock
 
 LATE_PART: Final = 4

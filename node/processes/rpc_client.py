@@ -10,7 +10,7 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import ThrottlingException, error_of
 from keycluster.node.actors import PendingReply
 from keycluster.node.consensus.interface import NoLeader
-from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.operations.registry import response_type
 from keycluster.node.processes.link import Link
 from keycluster.node.processes.messages import (

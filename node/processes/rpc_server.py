@@ -8,7 +8,7 @@ import trio
 
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.consensus.interface import NoLeader, ServerConsensus
-from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.operations.registry import request_type
 from keycluster.node.processes.messages import Administer, Admit, Answered, Asked, Propose, Question, ReadTrail, Settle
 from keycluster.node.request_server import MemberServices, RequestServer

@@ -8,8 +8,9 @@ import trio
 from msgspec.structs import replace
 
 from keycluster.cluster.environment import Environment
-from keycluster.cluster.schema.records import Table, load_authority, load_member
-from keycluster.cluster.schema.rotation_commands import NoteCertificates
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.members import load_member
+from keycluster.cluster.schema.region.rotation import NoteCertificates, load_authority
 from keycluster.cluster.types import WallTime
 from keycluster.node.config import NodeConfig, node_hosts
 from keycluster.node.consensus.interface import Consensus
@@ -21,7 +22,7 @@ from keycluster.node.consensus.table_watcher import TableWatcher
 from keycluster.node.data_directory import Stores
 from keycluster.node.identity.certificates import certified_for, replacements_missed
 from keycluster.node.identity.pki import AuthorityName, fingerprint
-from keycluster.node.identity.sealing import NodeSecrets, SealedFile
+from keycluster.node.seals.sealing import NodeSecrets, SealedFile
 
 LOOK_EVERY_S: Final = 3600.0
 TRY_AGAIN_S: Final = 1.0

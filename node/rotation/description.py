@@ -2,8 +2,16 @@
 
 from typing import Final
 
-from keycluster.cluster.schema.records import AuthorityRecord, StateReader, Table, load_authority, load_members
-from keycluster.cluster.schema.rotation import Place, load_generations, load_rotation, voters_without_key
+from keycluster.cluster.schema.records import StateReader, Table
+from keycluster.cluster.schema.region.members import load_members
+from keycluster.cluster.schema.region.rotation import (
+    AuthorityRecord,
+    Place,
+    load_authority,
+    load_generations,
+    load_rotation,
+    voters_without_key,
+)
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import admin
 from keycluster.node.identity.certificates import replacements_missed
@@ -12,7 +20,7 @@ from keycluster.node.identity.pki import AuthorityName, expiry_of, fingerprint
 ALL: Final = 100
 
 
-def describe_rotation(state: StateReader) -> admin.DescribeRotationResponse:
+def rotation_status(state: StateReader) -> admin.DescribeRotationResponse:
     rotation = load_rotation(state)
     authorities = filter(None, (load_authority(state, name) for name in AuthorityName))
     return admin.DescribeRotationResponse(

@@ -21,7 +21,7 @@ import trio
 
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.rotation import load_generations, load_rotation
+from keycluster.cluster.schema.region.rotation import load_generations, load_rotation
 from keycluster.cluster.store.snapshot import snapshot_generation
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId
 from keycluster.node.consensus.state_applier import StateApplier
@@ -29,8 +29,8 @@ from keycluster.node.consensus.store_executor import StoreExecutor
 from keycluster.node.consensus.table_watcher import TableWatcher
 from keycluster.node.data_directory import Stores
 from keycluster.node.identity.domain_keys import follow_state, lacking
-from keycluster.node.identity.sealing import SealedFile
 from keycluster.node.rotation.exchange import DomainKeyExchange
+from keycluster.node.seals.sealing import SealedFile
 
 TRY_AGAIN_S: Final = 0.5
 LOOK_EVERY_S: Final = 60.0

@@ -14,9 +14,11 @@ import trio
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy, WrapError, WrapKeyPair
 from keycluster.cluster.peer_messages import DomainKeysAnswer, DomainKeysAsk, PeerMessage
-from keycluster.cluster.schema.records import MemberState, StateReader, load_member, load_region
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.members import MemberState, load_member
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import NodeId
-from keycluster.node.identity.sealing import SealedFile, SealError, unwrap_generation, wrap_info
+from keycluster.node.seals.sealing import SealedFile, SealError, unwrap_generation, wrap_info
 
 ANSWER_S_MAX: Final = 2.0
 

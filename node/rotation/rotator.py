@@ -9,7 +9,7 @@ from keycluster.cluster.crypto.token import TokenInvalid
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.rotation import load_rotation, voters_without_key
+from keycluster.cluster.schema.region.rotation import load_rotation, voters_without_key
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.consensus.interface import Consensus

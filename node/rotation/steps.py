@@ -13,22 +13,23 @@ from keycluster.cluster.crypto.token import (
 )
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.commands import CommandBody
-from keycluster.cluster.schema.records import StateReader, load_authority, load_recovery_key, region_version
-from keycluster.cluster.schema.rotation import (
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.backups import load_recovery_key
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.rotation import (
     GENERATIONS_MAX,
     SINCE,
+    ActivateAuthorities,
+    ActivateDomainKey,
+    NewAuthority,
     Renewal,
+    ResealSecrets,
+    RetireDomainKey,
+    load_authority,
     load_generations,
     load_rotation,
     recipients,
     voters_without_key,
-)
-from keycluster.cluster.schema.rotation_commands import (
-    ActivateAuthorities,
-    ActivateDomainKey,
-    NewAuthority,
-    ResealSecrets,
-    RetireDomainKey,
 )
 from keycluster.cluster.state_machine.requests import REMEMBERED_NS
 from keycluster.cluster.state_machine.sealed_rows import SealedSecret, next_step
@@ -37,7 +38,7 @@ from keycluster.node.identity.certificates import open_authority, seal_authority
 from keycluster.node.identity.domain_keys import lacking
 from keycluster.node.identity.pki import AUTHORITY_VALIDITY, AuthorityName, is_to_be_renewed, renew_authority
 from keycluster.node.identity.recovery_key import wrap_for_recovery
-from keycluster.node.identity.sealing import wrap_info
+from keycluster.node.seals.sealing import wrap_info
 
 ACTIVE_NS: Final = 90 * 24 * 3600 * SECOND
 RETIRING_NS: Final = REMEMBERED_NS

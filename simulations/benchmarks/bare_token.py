@@ -24,7 +24,7 @@ from keycluster.node.hsm.token.pkcs11.objects import OpenToken
 from keycluster.node.hsm.token.pkcs11.templates import NEW_TENANT_KEY
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
-from keycluster.node.identity.seal_source import open_seal
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.benchmarks.ready_made import PLAINTEXT
 

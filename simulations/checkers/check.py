@@ -3,8 +3,8 @@
 from collections.abc import Collection, Sequence
 from typing import Any, Final
 
+from keycluster.cluster.schema.iam.services import is_managed
 from keycluster.cluster.schema.limits import RESERVED_ALIAS_PREFIX
-from keycluster.cluster.schema.services import is_managed
 from keycluster.simulations.checkers.alias_model import AliasModel
 from keycluster.simulations.checkers.ciphertexts import check_ciphertexts
 from keycluster.simulations.checkers.currency import check_currency

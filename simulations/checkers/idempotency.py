@@ -4,7 +4,7 @@ from collections.abc import Collection, Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.cluster.schema.services import is_managed
+from keycluster.cluster.schema.iam.services import is_managed
 from keycluster.simulations.checkers.history import Call, History, OutcomeKind
 from keycluster.simulations.checkers.key_model import DECIDED_BY_REQUEST, DECIDED_BY_STATE
 from keycluster.simulations.checkers.partitions import merge_repeats

@@ -9,7 +9,8 @@ The history must come from one account, or from accounts that have no alias name
 from collections.abc import Iterable
 from dataclasses import replace
 
-from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
+from keycluster.cluster.schema.operation import Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.simulations.checkers.history import NOT_MADE, REGISTER, Call, OutcomeKind, ok, unknown
 from keycluster.simulations.checkers.key_model import (
     ALREADY_EXISTS,

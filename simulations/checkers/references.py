@@ -3,8 +3,8 @@
 from collections.abc import Iterable
 from typing import Any
 
+from keycluster.cluster.schema.iam.services import is_managed
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.services import is_managed
 from keycluster.cluster.types import SECOND
 from keycluster.simulations.checkers.history import Call
 from keycluster.simulations.faults import LEAPT_NS_MAX

@@ -8,7 +8,7 @@ from collections.abc import Iterable
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.cluster.schema.services import managed_alias, name_in
+from keycluster.cluster.schema.iam.services import managed_alias, name_in
 from keycluster.simulations.checkers.currency import ACCESS_DENIED
 from keycluster.simulations.checkers.history import NEVER, NOT_MADE, Call, History, OutcomeKind
 from keycluster.simulations.checkers.references import alias_named, key_answered, managed_key_named

@@ -13,7 +13,7 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.schema.multi_region import is_primary
+from keycluster.cluster.schema.multi_region.records import is_primary
 from keycluster.cluster.types import MILLISECOND, SECOND
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.simulations.faults import SHAPES, Fault, FaultKind, draw_schedule

@@ -11,8 +11,9 @@ from functools import partial
 from itertools import permutations
 from typing import Final
 
-from keycluster.cluster.schema.multi_region import is_primary
-from keycluster.cluster.schema.records import KeyRecord, KeyState, Table, load_key
+from keycluster.cluster.schema.keys.records import KeyRecord, KeyState, load_key
+from keycluster.cluster.schema.multi_region.records import is_primary
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import KeyId
 from keycluster.node.consensus.state_applier import Touched
 from keycluster.simulations.linked.workload import Found

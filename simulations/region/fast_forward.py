@@ -12,9 +12,11 @@ from typing import Final
 
 import trio
 
+from keycluster.cluster.schema.keys.records import KeyRecord, KeyState, RotationType, load_key
 from keycluster.cluster.schema.limits import DAY, ROTATION_PERIOD_DAYS_MIN
-from keycluster.cluster.schema.records import KeyRecord, KeyState, MemberRole, RotationType, load_clock, load_key
-from keycluster.cluster.state_machine.apply_imports import imported_of
+from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.members import MemberRole
+from keycluster.cluster.state_machine.keys.imports import imported_of
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.consensus.proposals import FORWARD_AGAIN_S, HELD_S_MAX

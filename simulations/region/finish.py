@@ -16,7 +16,7 @@ from typing import Final
 
 import trio
 
-from keycluster.cluster.schema.records import MemberRecord, MemberState
+from keycluster.cluster.schema.region.members import MemberRecord, MemberState
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import KmsError

@@ -21,7 +21,8 @@ import trio
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.schema.commands import hash_parameters
-from keycluster.cluster.schema.records import MemberRecord, MemberRole, MemberState, load_members, region_version
+from keycluster.cluster.schema.region.members import MemberRecord, MemberRole, MemberState, load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import MILLISECOND, SECOND, AccountId, NodeId
 from keycluster.cluster.versions import FIRST
@@ -35,7 +36,7 @@ from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import JoinToken, parse_join_token
 from keycluster.node.membership.joining import JoinFailed, join_region
-from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.framework.operator_context import OperatorCall
 from keycluster.node.operations.registry import request_type
 from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.disk import CrashDisk

@@ -19,8 +19,9 @@ import msgspec
 from msgspec.structs import replace
 
 from keycluster.cluster.raft.messages import Entry
-from keycluster.cluster.schema.commands import AdmitMember, Outcome, decode_command, encode_command
-from keycluster.cluster.state_machine.apply_region import WITHOUT_WRAPS
+from keycluster.cluster.schema.commands import Outcome, decode_command, encode_command
+from keycluster.cluster.schema.region.members import AdmitMember
+from keycluster.cluster.state_machine.region.members import WITHOUT_WRAPS
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.versions import FIRST, KNOWN, Versions
 from keycluster.node.consensus.proposals import Proposals

@@ -18,7 +18,7 @@ from typing import Final
 import trio
 
 from keycluster.cluster.marks import all_marks, forget_hits
-from keycluster.cluster.schema.records import load_region
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
 from keycluster.cluster.types import AccountId

@@ -21,7 +21,8 @@ from collections.abc import Iterable, Iterator
 from itertools import islice
 from typing import Final
 
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, ThrottlingException
 from keycluster.cluster.wire.operations import Shape
 from keycluster.node.audit.recorder import ACCESS_DENIED

@@ -1,7 +1,7 @@
 """Reads all audit records of a stopped region, from delivered files and from the nodes' spools.
 
 It also reads the writes that aren't audited yet, which the region keeps in its state
-(`cluster/state_machine/journal.py`).
+(`cluster/state_machine/audit/journal.py`).
 """
 
 import shutil

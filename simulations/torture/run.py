@@ -20,7 +20,8 @@ import trio
 
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.environment import Bucket
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit_tools.reading.files import DamagedFile
 from keycluster.node.config import load_config

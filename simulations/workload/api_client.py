@@ -8,7 +8,8 @@ from typing import Any, Final, Protocol, TypeAlias
 
 from keycluster.client.endpoints import Credentials
 from keycluster.client.key_client import KeyClient
-from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
+from keycluster.cluster.schema.operation import Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.operations import Shape
 
 CHANGES: Final = frozenset(name for name, operation in OPERATIONS.items() if operation.plane is Plane.WRITE) | {

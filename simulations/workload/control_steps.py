@@ -7,7 +7,7 @@ from collections.abc import Callable
 from typing import Final
 
 from keycluster.cluster.authorisation.policy import default_policy
-from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
+from keycluster.cluster.schema.key_stores.records import AWS_CLOUDHSM
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape, Tag

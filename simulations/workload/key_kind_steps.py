@@ -14,8 +14,8 @@ from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
 
 from keycluster.cluster.crypto.key_pairs import CURVES, pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT, Family, KeySpec
-from keycluster.cluster.schema.import_commands import DOES_NOT_EXPIRE, EXPIRES
-from keycluster.cluster.schema.records import AWS_KMS, EXTERNAL
+from keycluster.cluster.schema.keys.imports import DOES_NOT_EXPIRE, EXPIRES
+from keycluster.cluster.schema.keys.records import AWS_KMS, EXTERNAL
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
 from keycluster.simulations.workload.bursts import look_everywhere

@@ -4,7 +4,7 @@ reconnects it."""
 from collections.abc import Sequence
 from typing import Final
 
-from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM
+from keycluster.cluster.schema.key_stores.records import AWS_CLOUDHSM
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
 from keycluster.simulations.workload.bursts import look_everywhere

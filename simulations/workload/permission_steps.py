@@ -16,8 +16,8 @@ import trio
 from keycluster.client.endpoints import Credentials
 from keycluster.client.errors import KeyclusterError, KmsError
 from keycluster.cluster.authorisation.policy import default_policy
-from keycluster.cluster.schema.identities import HOUR_S
-from keycluster.cluster.schema.services import managed_alias
+from keycluster.cluster.schema.iam.identities import HOUR_S
+from keycluster.cluster.schema.iam.services import managed_alias
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import admin, iam, sts
 from keycluster.cluster.wire import operations as wire

@@ -13,8 +13,8 @@ from enum import Enum
 from typing import Final
 
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
-from keycluster.cluster.schema.records import EXTERNAL
-from keycluster.cluster.schema.services import is_managed
+from keycluster.cluster.schema.iam.services import is_managed
+from keycluster.cluster.schema.keys.records import EXTERNAL
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape
 

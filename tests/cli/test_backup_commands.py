@@ -10,7 +10,7 @@ import pytest
 from keycluster.cli.backup import backup_commands
 from keycluster.cli.main import main
 from keycluster.cli.region import node_commands
-from keycluster.cluster.schema.records import load_recovery_key
+from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.node.backup.format import begin_backup

@@ -11,7 +11,7 @@ from keycluster.cluster.environment import FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import DiskFull, StoreDamaged, StoreFailed
 from keycluster.node.consensus.peers import RejectedByPeer
-from keycluster.node.identity.sealing import SealError
+from keycluster.node.seals.sealing import SealError
 from tests.support.region.unit_sandbox import settings
 
 UNIT = settings(Path(__file__).parents[2] / "deploy/keycluster.service")

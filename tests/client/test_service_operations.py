@@ -9,7 +9,8 @@ import pytest
 from keycluster.client.calls import Calls, Operation, R
 from keycluster.client.iam import IamOperations
 from keycluster.client.sts import StsOperations
-from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
+from keycluster.cluster.schema.operation import Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire import iam, sts
 from keycluster.cluster.wire.operations import Shape
 

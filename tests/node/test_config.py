@@ -8,7 +8,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.environment import Bucket
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import MILLISECOND, NodeId
 from keycluster.node.config import (
     AuditConfig,

@@ -5,10 +5,12 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cluster.schema.commands import ConfirmTime, ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.limits import DAY
-from keycluster.cluster.schema.records import ClockRecord, KeyState, Table, load_clock
-from keycluster.cluster.state_machine.timekeeping import destruction_held
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, load_clock
+from keycluster.cluster.state_machine.region.clock import destruction_held
 from keycluster.cluster.types import KeyId, WallTime
 from keycluster.node import maintenance
 from keycluster.node.audit import write_auditor

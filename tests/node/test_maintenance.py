@@ -5,14 +5,12 @@ from typing import Any
 import pytest
 import trio
 
-from keycluster.cluster.schema.commands import (
-    CompleteKeyDeletion,
-    DisableKey,
-    Outcome,
-    RotateKeyAutomatically,
-    Tick,
-)
-from keycluster.cluster.schema.records import Table, load_key
+from keycluster.cluster.schema.commands import Outcome
+from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, DisableKey
+from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.keys.rotation import RotateKeyAutomatically
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.types import KeyId, NodeId
 from keycluster.cluster.wire import operations as wire

@@ -6,22 +6,15 @@ import pytest
 
 from keycluster import errors
 from keycluster.client.calls import reading
-from keycluster.cluster.authorisation.scopes import LIMITED_SCOPES
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
-from keycluster.cluster.schema.records import region_version
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.wire.shape import Shape
 from keycluster.node.identity.access_keys import AccessKeySecret
 from tests.support.node.region_in_process import ACCESS_KEY, ACCOUNT, client_of, region_in_process
 
 
-def test_every_operator_operation_has_a_scope() -> None:
-    """A new one needs an entry in `LIMITED_SCOPES`."""
-    operators = {name for name, operation in OPERATIONS.items() if operation.plane is Plane.OPERATOR}
-    assert LIMITED_SCOPES.keys() == operators | {"ListNodes"}
-
-
 def test_a_limited_scope_allows_no_write_but_recording_a_backup() -> None:
-    allowed = {name for name, scopes in LIMITED_SCOPES.items() if scopes}
+    allowed = {name for name, operation in OPERATIONS.items() if operation.scopes}
     writes = {name for name in allowed if not name.startswith(("List", "Describe"))}
     assert writes == {"NodeStatus", "CreateBackup", "ReadBackup", "RecordBackup"}
 
@@ -47,7 +40,7 @@ async def test_a_scoped_key_is_denied_every_other_operation(tmp_path: Path, scop
                         if isinstance(refusal, errors.AccessDeniedException):
                             denied[name] = refusal.message
                 assert all(f"has the scope {scope}" in message for message in denied.values())
-                assert OPERATIONS.keys() - denied == {name for name in LIMITED_SCOPES if scope in LIMITED_SCOPES[name]}
+                assert OPERATIONS.keys() - denied == {name for name, one in OPERATIONS.items() if scope in one.scopes}
                 with pytest.raises(errors.AccessDeniedException):
                     await client.encrypt(key_id=key, plaintext=b"x")
                 await operator.deactivate_access_key(access_key_id=made.access_key_id)

@@ -6,8 +6,9 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cluster.schema.commands import AdmitMember, Outcome, decode_command
-from keycluster.cluster.schema.records import MemberRole, load_member, region_version
+from keycluster.cluster.schema.commands import Outcome, decode_command
+from keycluster.cluster.schema.region.members import AdmitMember, MemberRole, load_member
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import FIRST, KNOWN, Versions
@@ -15,10 +16,10 @@ from keycluster.node.actors import describe
 from keycluster.node.consensus.proposals import Proposals
 from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.data_directory import open_stores
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.membership import joining, version_raiser
 from keycluster.node.membership.joining import JoinFailed
+from keycluster.node.seals.sealing import open_secrets
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from tests.support.node.region_in_process import RegionInProcess, region_in_process
 

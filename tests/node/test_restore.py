@@ -7,7 +7,9 @@ import pytest
 import trio
 
 from keycluster import KeyClient, errors
-from keycluster.cluster.schema.records import load_members, load_recovery_key, region_version
+from keycluster.cluster.schema.region.backups import load_recovery_key
+from keycluster.cluster.schema.region.members import load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.node.backup.file import BackupFile
 from keycluster.node.backup.format import OpenedBackup
 from keycluster.node.config import NodeConfig

@@ -11,7 +11,8 @@ import trio
 
 from keycluster.cli.common.node_process import failure_of
 from keycluster.cluster.environment import DEFAULT_LIMITS, ServeLimits
-from keycluster.cluster.schema.records import MemberRole, load_authority, load_member
+from keycluster.cluster.schema.region.members import MemberRole, load_member
+from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import KeyId
 from keycluster.node.api.limits import NEWCOMERS

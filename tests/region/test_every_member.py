@@ -15,7 +15,8 @@ from typing import Any
 import pytest
 from botocore import UNSIGNED, xform_name
 
-from keycluster.cluster.schema.operations import OPERATIONS, Service
+from keycluster.cluster.schema.operation import Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from tests.support.full import FULL
 from tests.support.identity_machine import trust_policy
 from tests.support.node.api.query_values import VALUES

@@ -27,8 +27,9 @@ from keycluster.client.transport import SecureStream, StreamBroken, client_conte
 from keycluster.cluster.environment import ByteStream, DialError
 from keycluster.cluster.peer_messages import Forward, encode_peer_message
 from keycluster.cluster.raft.messages import AppendEntries, AppendReply, VoteRequest
-from keycluster.cluster.schema.commands import ConfirmTime, encode_command, region_caller
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.commands import encode_command, region_caller
+from keycluster.cluster.schema.region.clock import ConfirmTime
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import LogIndex, NodeId, Term
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.frames import (

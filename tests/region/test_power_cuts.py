@@ -14,8 +14,11 @@ import trio
 
 from keycluster.cli.common.bootstrap import init_region
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership
-from keycluster.cluster.schema.commands import UpdateMemberAddresses, encode_command, region_caller, stamp
-from keycluster.cluster.schema.records import load_access_key, load_key, load_members, region_version
+from keycluster.cluster.schema.commands import encode_command, region_caller, stamp
+from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.region.members import UpdateMemberAddresses, load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import KeyId, LogIndex, NodeId
 from keycluster.node.config import NodeConfig, load_config

@@ -25,7 +25,8 @@ import trio.testing
 
 from keycluster import KeyClient
 from keycluster.client.key_client import RegionOperations
-from keycluster.cluster.schema.records import Table, key_row
+from keycluster.cluster.schema.keys.records import key_row
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.store.database import PAGE_BYTES, WAL_PAGES_LARGE
 from keycluster.simulations.benchmarks.ready_made import LogInRefused, logged_in
 from tests.support.region.dev_region import REGION, DevRegion, dev_region, rounds

@@ -8,7 +8,7 @@ import psutil
 import pytest
 
 from keycluster import SyncKeyClient
-from keycluster.node.identity.sealing import SealUnavailable
+from keycluster.node.seals.sealing import SealUnavailable
 from tests.support.node.hsm.node_processes import until
 from tests.support.node.identity.seals import SECRETS, command_seal, sealed_node, secrets_in
 from tests.support.region.sealed_machines import sealed_machines

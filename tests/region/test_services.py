@@ -10,7 +10,7 @@ from typing import Any
 import pytest
 from botocore.exceptions import ClientError
 
-from keycluster.cluster.schema.services import is_managed
+from keycluster.cluster.schema.iam.services import is_managed
 from tests.support.policy_region import allow, policy
 from tests.support.region.callers import ROOT, Callers, Credentials
 from tests.support.region.dev_region import REGION, DevRegion, dev_region

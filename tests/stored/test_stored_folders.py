@@ -15,7 +15,8 @@ import pytest
 import trio
 
 from keycluster import KeyClient
-from keycluster.cluster.schema.records import Table, WrapRecord
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.rotation import WrapRecord
 from keycluster.cluster.store.authentication import RECORD_HEAD_BYTES
 from tests.support.stored.contents import (
     bring_back,

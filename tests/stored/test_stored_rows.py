@@ -14,48 +14,33 @@ import pytest
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import TokenMeta, open_backing_key, open_secret
 from keycluster.cluster.raft.messages import Entry, EntryKind, decode_membership_entry
-from keycluster.cluster.schema import (
-    backups,
-    grants,
-    groups,
-    identities,
-    issuers,
-    key_stores,
-    links,
-    managed_policies,
-    organisations,
-    records,
-    rotation,
-    services,
-    sessions,
-)
+from keycluster.cluster.schema.audit.digests import AuditChainRecord, DigestKeyRecord
 from keycluster.cluster.schema.commands import decode_outcome, decode_payload
-from keycluster.cluster.schema.records import (
-    EMPTY_ROW,
-    AccessKeyRecord,
-    AliasRecord,
-    AuthorityRecord,
-    ClockRecord,
-    GenerationRecord,
-    JoinTokenRecord,
-    KeyRecord,
-    MemberRecord,
-    PrincipalRecord,
-    Record,
-    RegionRecord,
-    RequestOrderRecord,
-    RequestRecord,
-    Table,
-    WrapRecord,
-    decode_record,
-    encode_record,
-)
+from keycluster.cluster.schema.iam import groups, identities, managed_policies, organisations, services, sessions
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.iam.issuers import IssuerRecord
+from keycluster.cluster.schema.iam.providers import ProviderRecord
+from keycluster.cluster.schema.key_stores import records as key_store_records
+from keycluster.cluster.schema.keys import grants
+from keycluster.cluster.schema.keys.aliases import AliasRecord
+from keycluster.cluster.schema.keys.last_use import KeyUseRecord
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.multi_region import links
+from keycluster.cluster.schema.records import EMPTY_ROW, Record, Table, decode_record, encode_record
+from keycluster.cluster.schema.region import backups, rotation
+from keycluster.cluster.schema.region.accounts import AccountRecord
+from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
+from keycluster.cluster.schema.region.clock import ClockRecord
+from keycluster.cluster.schema.region.members import JoinTokenRecord, MemberRecord
+from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.schema.region.rotation import AuthorityRecord, GenerationRecord, WrapRecord
+from keycluster.cluster.schema.requests import PrincipalRecord, RequestOrderRecord, RequestRecord
 from keycluster.cluster.types import LogIndex
 from keycluster.node.config import SealConfig, SealKind, load_config
 from keycluster.node.data_directory import Stores, open_stores
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.membership.join_token import parse_join_token
+from keycluster.node.seals.sealing import open_secrets
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from tests.support.stored.stored_region import ARCHIVES, PASSPHRASE, Manifest, unpack
 
@@ -79,23 +64,23 @@ RECORDS: dict[Table, type[Record]] = {
 }
 """The tables of release 0.1.0 whose rows have a value. Every stored region has rows in each."""
 SINCE_VERSION_2: dict[Table, type[Record]] = {
-    Table.ACCOUNTS: records.AccountRecord,
-    Table.AUDIT_CHAINS: records.AuditChainRecord,
-    Table.DIGEST_KEY: records.DigestKeyRecord,
-    Table.KEY_USES: records.KeyUseRecord,
-    Table.HSM_CLUSTERS: key_stores.HsmClusterRecord,
-    Table.KEY_STORES: key_stores.KeyStoreRecord,
+    Table.ACCOUNTS: AccountRecord,
+    Table.AUDIT_CHAINS: AuditChainRecord,
+    Table.DIGEST_KEY: DigestKeyRecord,
+    Table.KEY_USES: KeyUseRecord,
+    Table.HSM_CLUSTERS: key_store_records.HsmClusterRecord,
+    Table.KEY_STORES: key_store_records.KeyStoreRecord,
     Table.USERS: identities.UserRecord,
     Table.ROLES: identities.RoleRecord,
     Table.IDENTITIES: identities.IdentityRecord,
     Table.IDENTITY_COUNTS: identities.IdentityCountsRecord,
-    Table.ISSUERS: identities.IssuerRecord,
+    Table.ISSUERS: IssuerRecord,
     Table.GRANTS: grants.GrantRecord,
     Table.KEY_GRANTS: grants.KeyGrantsRecord,
     Table.GRANTEES: grants.GranteeRecord,
     Table.SERVICES: services.ServiceRecord,
     Table.SERVICE_ACCOUNTS: services.ServiceAccountRecord,
-    Table.RECOVERY_KEY: records.RecoveryKeyRecord,
+    Table.RECOVERY_KEY: RecoveryKeyRecord,
     Table.ROTATION: rotation.RotationRecord,
 }
 SINCE_VERSION_3: dict[Table, type[Record]] = {
@@ -106,7 +91,7 @@ SINCE_VERSION_3: dict[Table, type[Record]] = {
     Table.GROUP_NAMES: groups.GroupNameRecord,
     Table.SESSION_TERMS: sessions.SessionTermsRecord,
     Table.SESSION_COUNTS: sessions.SessionCountRecord,
-    Table.OIDC_PROVIDERS: issuers.ProviderRecord,
+    Table.OIDC_PROVIDERS: ProviderRecord,
     Table.ORGANISATION_ACCOUNTS: organisations.MembershipRecord,
     Table.LINKS: links.LinkRecord,
     Table.LAST_BACKUP: backups.LastBackupRecord,

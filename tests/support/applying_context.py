@@ -15,7 +15,8 @@ import trio.testing
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, decode_command, stamp
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import ClusterTime, NodeId, RunningTime
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.operations.framework.invocation import Invocation, carry_out

@@ -21,26 +21,20 @@ from keycluster.cluster.crypto.token import TokenMeta, seal_backing_key, seal_se
 from keycluster.cluster.environment import WrapKeyPair
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.commands import Caller, Outcome
-from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.cluster.schema.records import (
-    EMPTY_ROW,
-    ONLY_ROW,
-    AccessKeyRecord,
-    AliasRecord,
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, access_key_row
+from keycluster.cluster.schema.keys.aliases import AliasRecord, alias_row
+from keycluster.cluster.schema.keys.records import (
     BackingKey,
     KeyRecord,
     KeyState,
-    Record,
-    RegionRecord,
     RotationType,
-    Table,
-    access_key_row,
     account_key_row,
-    alias_row,
-    encode_record,
     key_row,
-    load_clock,
 )
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.records import EMPTY_ROW, ONLY_ROW, Record, Table, encode_record
+from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime
 from keycluster.cluster.wire.operations import Shape

@@ -12,7 +12,7 @@ from typing import Any
 
 from keycluster.cluster.authorisation.grants import GrantQuery, allowing_grant, grantee_in, use
 from keycluster.cluster.policies import Principal, root, session, user
-from keycluster.cluster.schema.grant_commands import CreateGrant
+from keycluster.cluster.schema.keys.grants import CreateGrant
 from keycluster.cluster.schema.records import StateWriter
 from keycluster.cluster.versions import KNOWN
 from tests.support.context_on_memory import ACCOUNT

@@ -2,10 +2,10 @@
 
 from typing import Any
 
-from keycluster.cluster.schema import iam_commands as commands
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.identity_commands import PutUserPolicy
-from keycluster.cluster.schema.managed_policies import load_attachment_counts, load_default_version
+from keycluster.cluster.schema.iam.groups import CreateGroup
+from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
+from keycluster.cluster.schema.iam.managed_policies import CreatePolicy, load_attachment_counts, load_default_version
 from keycluster.cluster.wire import iam
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.identity_machine import IdentityMachine
@@ -16,17 +16,15 @@ ADMINISTRATOR = "arn:aws:iam::aws:policy/AdministratorAccess"
 
 
 class IamMachine(IdentityMachine):
-    def new_policy(
-        self, name: str, document: str = ENCRYPTS, *, path: str = "/", tags: Any = ()
-    ) -> commands.CreatePolicy:
-        return commands.CreatePolicy(name, path, self.unique_id("ANPA"), document, "", tags)
+    def new_policy(self, name: str, document: str = ENCRYPTS, *, path: str = "/", tags: Any = ()) -> CreatePolicy:
+        return CreatePolicy(name, path, self.unique_id("ANPA"), document, "", tags)
 
     def create_policy(self, name: str, document: str = ENCRYPTS, **fields: Any) -> str:
         """Returns the ARN."""
         return self.ok(self.new_policy(name, document, **fields), iam.CreatePolicyResponse).policy.arn
 
-    def new_group(self, name: str, path: str = "/") -> commands.CreateGroup:
-        return commands.CreateGroup(name, path, self.unique_id("AGPA"))
+    def new_group(self, name: str, path: str = "/") -> CreateGroup:
+        return CreateGroup(name, path, self.unique_id("AGPA"))
 
     def create_group(self, name: str) -> str:
         """Returns the unique id."""

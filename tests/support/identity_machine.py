@@ -15,18 +15,15 @@ from msgspec.structs import replace
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import Caller, web_identity_caller
-from keycluster.cluster.schema.identities import RoleRecord, UserRecord, load_role, load_user
-from keycluster.cluster.schema.identity_commands import (
-    AssumeRole,
-    AssumeRoleWithWebIdentity,
-    CreateRole,
-    CreateUser,
-    CreateUserAccessKey,
-    NewCredential,
-    PutUserPolicy,
-    RegisterIssuer,
-)
-from keycluster.cluster.schema.records import AccessKeyRecord, StateWriter, WebIdentity, load_access_key
+from keycluster.cluster.schema.iam.access_keys import CreateUserAccessKey
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, NewCredential, WebIdentity, load_access_key
+from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord, load_role, load_user
+from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
+from keycluster.cluster.schema.iam.issuers import RegisterIssuer
+from keycluster.cluster.schema.iam.roles import CreateRole
+from keycluster.cluster.schema.iam.sessions import AssumeRole, AssumeRoleWithWebIdentity
+from keycluster.cluster.schema.iam.users import CreateUser
+from keycluster.cluster.schema.records import StateWriter
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import iam

@@ -2,7 +2,7 @@
 
 import pytest
 
-from keycluster.cluster.schema.commands import Tick
+from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.types import SECOND
 from keycluster.node.maintenance import Maintenance
 from tests.support.applying_context import NODE

@@ -16,31 +16,25 @@ import msgspec
 
 from keycluster.cluster.crypto.token import TOKEN_BYTES
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, encode_membership_entry
+from keycluster.cluster.schema.command_parts import NewBackingKey
 from keycluster.cluster.schema.commands import (
     UNDATED,
     Caller,
     CommandBody,
-    CreateKey,
-    FoundRegion,
-    NewAccessKey,
-    NewBackingKey,
-    NewMember,
     Outcome,
     encode_command,
     region_caller,
     stamp,
 )
-from keycluster.cluster.schema.records import (
-    AuthorityRecord,
-    ClockRecord,
-    KeyRecord,
-    MemberRole,
-    RegionRecord,
-    StateWriter,
-    load_clock,
-    load_key,
-    load_region,
-)
+from keycluster.cluster.schema.keys.lifecycle import CreateKey
+from keycluster.cluster.schema.keys.records import KeyRecord, load_key
+from keycluster.cluster.schema.records import StateWriter
+from keycluster.cluster.schema.region.access_keys import NewAccessKey
+from keycluster.cluster.schema.region.clock import ClockRecord, load_clock
+from keycluster.cluster.schema.region.founding import FoundRegion
+from keycluster.cluster.schema.region.members import MemberRole, NewMember
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
+from keycluster.cluster.schema.region.rotation import AuthorityRecord
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, KeyId, LogIndex, NodeId, RunningTime, Term
 from tests.support.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION, MemoryState
@@ -111,7 +105,7 @@ class KeyMachine:
         self.other = caller_of(OTHER_ACCOUNT, OTHER_KEY)
         self.region_speaks = region_caller("node-a")
         if founded:
-            from keycluster.cluster.schema.commands import CreateAccessKey
+            from keycluster.cluster.schema.region.access_keys import CreateAccessKey
 
             self.ok(FOUNDING, caller=self.region_speaks)
             self.ok(CreateAccessKey(new_access_key(OTHER_KEY, OTHER_ACCOUNT)))

@@ -1,8 +1,8 @@
 """Offers of links from regions that don't exist. They have no address, so accepting one causes no traffic."""
 
 from keycluster.cluster.crypto.hierarchy import Keyring
-from keycluster.cluster.schema.links import LinkRecord, LinkState
-from keycluster.cluster.schema.records import RegionRecord
+from keycluster.cluster.schema.multi_region.links import LinkRecord, LinkState
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.node.links.keys import new_link_keys
 from keycluster.node.links.offers import fingerprint, write_offer
 from keycluster.node.system.environment import RealEntropy

@@ -15,8 +15,9 @@ import msgspec
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.commands import Caller, CommandBody
-from keycluster.cluster.schema.identity_commands import PutRolePolicy, PutUserPolicy
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy, PutUserPolicy
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
@@ -64,7 +65,7 @@ class PolicyRegion(ApplyingContext):
 
     def user_again(self, name: str, *, account: AccountId = ACCOUNT) -> Caller:
         """Returns a caller for an existing user, with a new access key."""
-        from keycluster.cluster.schema.identity_commands import CreateUserAccessKey
+        from keycluster.cluster.schema.iam.access_keys import CreateUserAccessKey
 
         made = self.identities.made(
             CreateUserAccessKey(name, self.identities.credential("AKIA")), caller=self._root_of(account)

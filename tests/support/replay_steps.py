@@ -2,8 +2,8 @@
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema import commands
-from keycluster.cluster.schema.replay_commands import ReplayRevocation
+from keycluster.cluster.schema.region.restore import RestoreRegion
+from keycluster.cluster.schema.replay.revocations import ReplayRevocation
 from keycluster.cluster.wire.admin import ReplayRevocationResponse
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.key_machine import caller_of, new_access_key, new_member
@@ -14,7 +14,7 @@ OPERATOR = "AKIANEWOPERATOR00000"
 def restore(machine):
     machine.pass_time(1)
     access_key = new_access_key(OPERATOR, ACCOUNT, operator=True)
-    body = commands.RestoreRegion(machine.entries[-1].index, new_member("node-a", "az-1"), access_key)
+    body = RestoreRegion(machine.entries[-1].index, new_member("node-a", "az-1"), access_key)
     machine.ok(body, caller=machine.region_speaks)
     machine.caller = caller_of(ACCOUNT, OPERATOR)
 

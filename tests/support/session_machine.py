@@ -2,14 +2,13 @@
 
 import pytest
 
-from keycluster.cluster.schema.commands import Caller, Tick
-from keycluster.cluster.schema.identities import load_identity_counts
-from keycluster.cluster.schema.identity_commands import (
-    CreateUserAccessKey,
-    PutUserPolicy,
-)
-from keycluster.cluster.schema.records import AccessKeyRecord
-from keycluster.cluster.state_machine.session_rows import needs_cleanup
+from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.iam.access_keys import CreateUserAccessKey
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.iam.identities import load_identity_counts
+from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
+from keycluster.cluster.schema.region.clock import Tick
+from keycluster.cluster.state_machine.iam.session_rows import needs_cleanup
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.identity_machine import MAY_TAKE_ROLES, IdentityMachine, trust_policy
 

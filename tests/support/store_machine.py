@@ -11,23 +11,26 @@ from typing import Any
 from msgspec.structs import replace
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import Caller, CreateKey, NewBackingKey
-from keycluster.cluster.schema.key_store_commands import (
-    ChooseKeyStorePassword,
-    ConnectCustomKeyStore,
-    CreateCustomKeyStore,
-    EndConnecting,
-    RegisterHsmCluster,
-)
-from keycluster.cluster.schema.key_stores import (
+from keycluster.cluster.schema.command_parts import NewBackingKey
+from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.key_stores.hsm_clusters import RegisterHsmCluster
+from keycluster.cluster.schema.key_stores.records import (
     ConnectionErrorCode,
     HsmRecord,
     KeyStoreRecord,
     hsm_key_name,
     load_key_store,
 )
-from keycluster.cluster.schema.records import KeyRecord, KeyState, StateWriter, load_key
-from keycluster.cluster.state_machine.describe import key_metadata
+from keycluster.cluster.schema.key_stores.stores import (
+    ChooseKeyStorePassword,
+    ConnectCustomKeyStore,
+    CreateCustomKeyStore,
+    EndConnecting,
+)
+from keycluster.cluster.schema.keys.lifecycle import CreateKey
+from keycluster.cluster.schema.keys.records import KeyRecord, KeyState, load_key
+from keycluster.cluster.schema.records import StateWriter
+from keycluster.cluster.state_machine.keys.descriptions import key_metadata
 from keycluster.cluster.types import KeyId, NodeId
 from keycluster.cluster.versions import KNOWN
 from tests.support.key_machine import KeyMachine

@@ -16,7 +16,7 @@ from cryptography.hazmat.primitives.asymmetric.utils import decode_dss_signature
 from cryptography.hazmat.primitives.hashes import SHA256, SHA384, SHA512
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from keycluster.cluster.schema.identities import IssuerKey, IssuerRecord
+from keycluster.cluster.schema.iam.issuers import IssuerKey, IssuerRecord
 from keycluster.cluster.types import SECOND, ClusterTime
 
 URL = "https://kubernetes.default.svc.cluster.local"

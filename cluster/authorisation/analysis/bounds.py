@@ -48,11 +48,13 @@ from keycluster.cluster.policies.conditions import Resources, Test, keys_tested
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.decision import LimitKind
 from keycluster.cluster.policies.operators import OPERATORS, Operator
-from keycluster.cluster.schema.grants import OPERATIONS as GRANT_OPERATIONS
-from keycluster.cluster.schema.grants import operation_names, operations_of
-from keycluster.cluster.schema.operations import OPERATIONS, Service
-from keycluster.cluster.schema.records import AWS_KMS, KeyRecord, RegionRecord
-from keycluster.cluster.schema.services import ROLE_PREFIX
+from keycluster.cluster.schema.iam.services import ROLE_PREFIX
+from keycluster.cluster.schema.keys.grants import OPERATIONS as GRANT_OPERATIONS
+from keycluster.cluster.schema.keys.grants import operation_names, operations_of
+from keycluster.cluster.schema.keys.records import AWS_KMS, KeyRecord
+from keycluster.cluster.schema.operation import Service
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, DENIED, AccessCondition, AccessDecision, Statement
 
@@ -82,13 +84,27 @@ _TOO_COMPLEX: Final = AccessDecision(
 _NO_ALLOWS: Final = frozenset[int]()
 
 
+_DISPLAY_ORDER: Final = (
+    "Encrypt", "Decrypt", "ReEncrypt", "GenerateDataKey", "GenerateDataKeyWithoutPlaintext", "GenerateDataKeyPair",
+    "GenerateDataKeyPairWithoutPlaintext", "GetPublicKey", "Sign", "Verify", "GenerateMac", "VerifyMac",
+    "DeriveSharedSecret", "Encapsulate", "Decapsulate", "DescribeKey", "ListAliases", "ListResourceTags",
+    "GetKeyPolicy", "ListKeyPolicies", "GetKeyRotationStatus", "ListKeyRotations", "GetKeyLastUsage", "EnableKey",
+    "DisableKey", "ScheduleKeyDeletion", "CancelKeyDeletion", "UpdateKeyDescription", "PutKeyPolicy", "TagResource",
+    "UntagResource", "CreateAlias", "UpdateAlias", "DeleteAlias", "EnableKeyRotation", "DisableKeyRotation",
+    "RotateKeyOnDemand", "GetParametersForImport", "ImportKeyMaterial", "DeleteImportedKeyMaterial", "ReplicateKey",
+    "UpdatePrimaryRegion", "CreateGrant", "ListGrants", "RetireGrant", "RevokeGrant",
+)  # fmt: skip
+"""The order of operations in responses: uses, reads, writes and grants. Any others come last."""
+
+
 def actions_on(key: KeyRecord) -> tuple[str, ...]:
     """Returns the actions that the key's policy decides, except those that a key of its type can't perform."""
     usable = operation_names(operations_of(key.spec, key.usage))
     impossible = {f"kms:{name}" for name in GRANT_OPERATIONS if name not in usable} | _NO_KEY_POLICY
     if key.origin == AWS_KMS:
         impossible |= _OF_IMPORTS
-    on_keys = (one for one in OPERATIONS.values() if one.service is Service.KMS and one.key_states is not None)
+    ordered = (OPERATIONS[name] for name in (*_DISPLAY_ORDER, *OPERATIONS))
+    on_keys = (one for one in ordered if one.service is Service.KMS and one.key_states is not None)
     actions = (action for one in on_keys for action in (one.action, one.destination_action) if action)
     return tuple(action for action in dict.fromkeys(actions) if action not in impossible)
 

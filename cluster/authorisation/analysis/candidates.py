@@ -16,9 +16,8 @@ from keycluster.cluster.authorisation.principals import Subject, compile_subject
 from keycluster.cluster.authorisation.sharing import EVERYBODY
 from keycluster.cluster.policies import Document, Principal, root, session, user
 from keycluster.cluster.policies.budget import IN_THREAD
-from keycluster.cluster.schema.grants import grant_id_in, load_grant
-from keycluster.cluster.schema.groups import groups_of_user
-from keycluster.cluster.schema.identities import (
+from keycluster.cluster.schema.iam.groups import groups_of_user
+from keycluster.cluster.schema.iam.identities import (
     IdentityKind,
     PolicyRecord,
     RoleRecord,
@@ -32,7 +31,9 @@ from keycluster.cluster.schema.identities import (
     user_arn,
     users_of,
 )
-from keycluster.cluster.schema.records import KeyRecord, StateReader, Table
+from keycluster.cluster.schema.keys.grants import grant_id_in, load_grant
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.records import StateReader, Table
 
 ANY_SESSION: Final = "*"
 """The name of the session that stands for a role. It is no valid name, so no statement or grant names it."""

@@ -7,7 +7,7 @@ from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.grants import GrantQuery, allowing_grant, grantee_in, grantee_names, use
 from keycluster.cluster.policies import Principal
-from keycluster.cluster.schema.grants import CREATE_GRANT, load_grant, load_grantee
+from keycluster.cluster.schema.keys.grants import CREATE_GRANT, load_grant, load_grantee
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.access import AccessCondition

@@ -20,7 +20,7 @@ from keycluster.cluster.authorisation.analysis.candidates import Candidate, Cand
 from keycluster.cluster.authorisation.analysis.grant_bounds import load_grant_bounds
 from keycluster.cluster.authorisation.request_context import ContextLoader, Sender, values_of_key
 from keycluster.cluster.policies import Policy
-from keycluster.cluster.schema.records import KeyRecord
+from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.wire import access
 
 LOAD_STEPS: Final = 3_000_000

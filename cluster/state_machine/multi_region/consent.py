@@ -13,10 +13,10 @@ from keycluster.cluster.authorisation.principal_policies import load_identity_po
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.request_context import values_of_key, values_of_new_replica
 from keycluster.cluster.policies import LOCKED_OUT, Reason, root
-from keycluster.cluster.schema.identities import RoleRecord, UserRecord, load_identity, load_role, load_user
-from keycluster.cluster.schema.records import KeyRecord, ReplicaOffer
-from keycluster.cluster.state_machine.apply_policies import policy_fields
-from keycluster.cluster.state_machine.multi_region.calls import creation_actions
+from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord, load_identity, load_role, load_user
+from keycluster.cluster.schema.keys.records import KeyRecord, ReplicaOffer
+from keycluster.cluster.state_machine.keys.policies import policy_fields
+from keycluster.cluster.state_machine.multi_region.replicas import creation_actions
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 
@@ -54,8 +54,8 @@ def check_lockout(transition: Transition, replica: KeyRecord) -> None:
         transition.context(values_of_key(replica)),
     )
     for subject in subjects:
-        question = subject.request("kms:PutKeyPolicy", transition.arn(replica), replica.account, context)
-        if subject.decide(question, policy).allowed:
+        request = subject.request("kms:PutKeyPolicy", transition.arn(replica), replica.account, context)
+        if subject.decide(request, policy).allowed:
             return
     raise MalformedPolicyDocumentException(LOCKED_OUT)
 
@@ -68,10 +68,10 @@ def check_new_primary(transition: Transition, key: KeyRecord, region: str) -> No
     role = load_role(transition.state, key.account, ROLE_PREFIX + region)
     subject = _root(transition, key) if role is None else _subject(transition, role)
     context = transition.context({**values_of_key(key), ("kms:PrimaryRegion", ""): (transition.region.region,)})
-    question = subject.request("kms:UpdatePrimaryRegion", transition.arn(key), key.account, context)
-    decision = subject.decide(question, policy_of(key, transition.region.partition, transition.budget))
+    request = subject.request("kms:UpdatePrimaryRegion", transition.arn(key), key.account, context)
+    decision = subject.decide(request, policy_of(key, transition.region.partition, transition.budget))
     if not decision.allowed and (role is not None or decision.reason is not Reason.NO_RESOURCE_POLICY):
-        raise denial(question, decision)
+        raise denial(request, decision)
 
 
 def _root(transition: Transition, key: KeyRecord) -> Subject:

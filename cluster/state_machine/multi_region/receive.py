@@ -11,20 +11,8 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN
 from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES
 from keycluster.cluster.schema.command_parts import NewBackingKey
-from keycluster.cluster.schema.limits import check_description, check_kind, check_tags, merge_tags
-from keycluster.cluster.schema.links import LinkRecord, LinkState, load_link
-from keycluster.cluster.schema.multi_region import (
-    MATERIALS_MAX,
-    is_restoring,
-    load_update,
-    material_ids,
-    queue_update,
-    remove_update,
-)
-from keycluster.cluster.schema.multi_region_commands import KeyEvent, KeyReport, ReceiveKeyReport, SharedMaterial
-from keycluster.cluster.schema.records import (
+from keycluster.cluster.schema.keys.records import (
     AWS_KMS,
-    EMPTY_ROW,
     EXTERNAL,
     BackingKey,
     Imported,
@@ -34,16 +22,26 @@ from keycluster.cluster.schema.records import (
     Refusal,
     ReplicaOffer,
     RotationType,
-    Table,
     account_key_row,
-    encode_record,
     load_key,
 )
-from keycluster.cluster.schema.rotation import change_rotation
-from keycluster.cluster.state_machine.apply_keys import destroy_key
-from keycluster.cluster.state_machine.key_material import with_materials
+from keycluster.cluster.schema.limits import check_description, check_kind, check_tags, merge_tags
+from keycluster.cluster.schema.multi_region.links import LinkRecord, LinkState, load_link
+from keycluster.cluster.schema.multi_region.records import (
+    MATERIALS_MAX,
+    is_restoring,
+    load_update,
+    material_ids,
+    queue_update,
+    remove_update,
+)
+from keycluster.cluster.schema.multi_region.reports import KeyEvent, KeyReport, ReceiveKeyReport, SharedMaterial
+from keycluster.cluster.schema.records import EMPTY_ROW, Table, encode_record
+from keycluster.cluster.schema.region.rotation import change_rotation
+from keycluster.cluster.state_machine.keys.lifecycle import destroy_key
+from keycluster.cluster.state_machine.keys.material import with_materials
 from keycluster.cluster.state_machine.multi_region import consent
-from keycluster.cluster.state_machine.multi_region.calls import UPDATING_NS, unlinked_members
+from keycluster.cluster.state_machine.multi_region.replicas import UPDATING_NS, unlinked_members
 from keycluster.cluster.state_machine.multi_region.reports import check_report, is_related
 from keycluster.cluster.state_machine.multi_region.settle import (
     shared_of,
@@ -53,7 +51,7 @@ from keycluster.cluster.state_machine.multi_region.settle import (
     without_member,
 )
 from keycluster.cluster.state_machine.quotas import check_room_for_key, in_blocks
-from keycluster.cluster.state_machine.transition import Transition, check_public_key
+from keycluster.cluster.state_machine.transition import Handlers, Transition, check_public_key
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
@@ -284,3 +282,6 @@ def _decide_handover(transition: Transition, key: KeyRecord, previous: str) -> K
         return with_config(key, now, primary=previous, handovers=handovers, handover=None, refusal=refusal)
     accepted = with_config(key, now, handover=None)
     return with_shared(accepted, predecessor=previous, updating_until=ClusterTime(now + UPDATING_NS))
+
+
+HANDLERS: Final[Handlers] = {ReceiveKeyReport: receive_key_report}

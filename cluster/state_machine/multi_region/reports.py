@@ -5,10 +5,10 @@ from typing import Final
 
 from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES
 from keycluster.cluster.schema.commands import REQUEST_ID_BYTES, TIME_MAX
+from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.limits import check_rotation_period
-from keycluster.cluster.schema.multi_region import LINEAGE_BYTES, MEMBERS_MAX, ready_material
-from keycluster.cluster.schema.multi_region_commands import KeyReport
-from keycluster.cluster.schema.records import KeyRecord
+from keycluster.cluster.schema.multi_region.records import LINEAGE_BYTES, MEMBERS_MAX, ready_material
+from keycluster.cluster.schema.multi_region.reports import KeyReport
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.wire.errors import ValidationException
 

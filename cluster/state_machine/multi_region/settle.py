@@ -5,17 +5,18 @@ from typing import Any
 from msgspec.structs import replace
 
 from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.schema.keys.records import DELETION_STATES, KeyRecord, KeyState, MultiRegion, RelatedKey
 from keycluster.cluster.schema.limits import DAY, DELETION_WINDOW_DAYS_DEFAULT
-from keycluster.cluster.schema.links import load_link
-from keycluster.cluster.schema.multi_region import (
+from keycluster.cluster.schema.multi_region.links import load_link
+from keycluster.cluster.schema.multi_region.records import (
     is_restoring,
     material_ids,
     queue_update,
     ready_material,
     replicas_have,
 )
-from keycluster.cluster.schema.records import DELETION_STATES, KeyRecord, KeyState, MultiRegion, RelatedKey, StateWriter
-from keycluster.cluster.state_machine.key_material import make_current
+from keycluster.cluster.schema.records import StateWriter
+from keycluster.cluster.state_machine.keys.material import make_current
 from keycluster.cluster.types import ClusterTime, LogIndex
 
 

@@ -99,7 +99,7 @@ class OptionalLists:
 
 def warn_if_empty(arn: str) -> None:
     """Prints a warning for one of AWS's managed policies that isn't built in."""
-    from keycluster.cluster.schema.aws_policies import ALLOWS_NOTHING, aws_policy_document, is_aws_policy
+    from keycluster.cluster.schema.iam.aws_policies import ALLOWS_NOTHING, aws_policy_document, is_aws_policy
 
     if is_aws_policy(arn) and aws_policy_document(arn) == ALLOWS_NOTHING:
         print(f"warning: {printable(arn)} allows nothing here; see `managed-policy list --aws`", file=sys.stderr)

@@ -56,7 +56,7 @@ def _list(options: argparse.Namespace, output: Output) -> None:
 
 
 def _allow(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cluster.schema.services import managed_alias, principal_of
+    from keycluster.cluster.schema.iam.services import managed_alias, principal_of
 
     principal = principal_of(options.name)
     answer = with_client(options, lambda client: client.iam.create_service_linked_role(aws_service_name=principal))
@@ -65,7 +65,7 @@ def _allow(options: argparse.Namespace, output: Output) -> None:
 
 
 def _remove(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cluster.schema.services import linked_role, managed_alias
+    from keycluster.cluster.schema.iam.services import linked_role, managed_alias
 
     role = linked_role(options.name)
     with_client(options, lambda client: client.iam.delete_service_linked_role(role_name=role))

@@ -238,7 +238,7 @@ def _record(head: "BackupHead", options: argparse.Namespace) -> None:
 
 def _record_or_warn(head: "BackupHead", options: argparse.Namespace) -> None:
     """Reports the backup to the region. A failure is only a warning, because the backup itself is valid."""
-    from keycluster.cluster.schema.commands import RecordBackup
+    from keycluster.cluster.schema.region.backups import RecordBackup
 
     if head.version < RecordBackup.since:
         return
@@ -386,10 +386,10 @@ def _source(
 
     Raises CommandFailed if the source can't be restored, so that this is known before the share holders are called in.
     """
+    from keycluster.cluster.schema.region.backups import recovery_key_id
     from keycluster.cluster.store.errors import StoreError
     from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
     from keycluster.node.backup.format import BackupRefused
-    from keycluster.node.identity.recovery_key import recovery_key_id
 
     disk, entropy = environment.disk, environment.entropy
     if path.is_dir():
@@ -438,7 +438,7 @@ def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:
     _protect_secrets()
     from keycluster.cli.common.recovery_shares import can_hand_out, new_recovery_key
     from keycluster.cli.common.secret_delivery import uninterrupted
-    from keycluster.node.identity.recovery_key import recovery_key_id
+    from keycluster.cluster.schema.region.backups import recovery_key_id
     from keycluster.node.system.environment import RealEntropy
 
     if not can_hand_out(options, json=output.json):

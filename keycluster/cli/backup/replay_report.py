@@ -7,9 +7,9 @@ from datetime import datetime
 from typing import Any, Final
 
 from keycluster.cli.common.output import Output, printable
-from keycluster.cluster.schema.replay_commands import CHECK_ADMINISTRATOR, Revocation
+from keycluster.cluster.schema.declaration import Effect
+from keycluster.cluster.schema.replay.revocations import CHECK_ADMINISTRATOR, Revocation
 from keycluster.node.audit_tools.checking.coverage import Gap
-from keycluster.node.audit_tools.replay.effects import Effect
 from keycluster.node.audit_tools.replay.plan import OPEN, Status, Task, Write
 
 COLUMNS: Final = ("TIME", "ACCOUNT", "CALLER", "OPERATION", "TARGET", "EFFECT", "SIGNED", "STATUS", "EVENT")

@@ -30,10 +30,10 @@ from keycluster.node.identity.access_keys import (
 )
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.identity.recovery_key import NewRecoveryKey
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import SealError, open_secrets
 from keycluster.node.membership.bootstrap import FoundedRegion, found_region
 from keycluster.node.membership.restoring import RestoreFailed
+from keycluster.node.seals.sealing import SealError, open_secrets
+from keycluster.node.seals.source import open_seal
 
 EXPECTED: Final = (
     DirectoryTaken,

@@ -29,7 +29,7 @@ from keycluster.node.hsm.officer import Officer, OfficerFailed
 from keycluster.node.hsm.tenant import KnownCluster, Tenant, TenantMissing, open_tenant, read_known, write_known
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm_link import LinkLost
-from keycluster.node.identity.sealing import PASSPHRASE_BYTES_MAX, SealError
+from keycluster.node.seals.sealing import PASSPHRASE_BYTES_MAX, SealError
 from keycluster.node.system.environment import real_environment
 
 EXPECTED: Final = (

@@ -30,11 +30,11 @@ from keycluster.node.api import IS_COMPILED
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.data_directory import Stores, holds_node, lock_data, open_stores
-from keycluster.node.identity.seal_source import open_seal, seal_warning
-from keycluster.node.identity.sealing import NodeSecrets, Seal, SealError, open_secrets
 from keycluster.node.monitoring.sealed import SealedListener
 from keycluster.node.operations.framework.node_context import CACHE_BYTES_MAX
 from keycluster.node.run import Node
+from keycluster.node.seals.sealing import NodeSecrets, Seal, SealError, open_secrets
+from keycluster.node.seals.source import open_seal, seal_warning
 from keycluster.node.system.children import RealChildren, outlive_children
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.system.network import RealNetwork

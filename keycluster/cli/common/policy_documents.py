@@ -91,7 +91,7 @@ async def whole_arn(client: "KeyClient", who: str) -> str:
         return who
     partition, account = await whose_account(client)
     if who.startswith("service/"):
-        from keycluster.cluster.schema.services import linked_role_arn
+        from keycluster.cluster.schema.iam.services import linked_role_arn
         from keycluster.cluster.types import AccountId
 
         return linked_role_arn(partition, AccountId(account), who.removeprefix("service/"))

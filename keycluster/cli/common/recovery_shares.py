@@ -60,12 +60,8 @@ def new_recovery_key(
     options: argparse.Namespace, region: str, entropy: "Entropy", *, kind: str = "region"
 ) -> "NewRecoveryKey":
     """Generates a recovery key whose shares are output as the options specify. Raises CommandFailed."""
-    from keycluster.node.identity.recovery_key import (
-        SECRET_BYTES,
-        NewRecoveryKey,
-        derive_recovery_key,
-        recovery_key_id,
-    )
+    from keycluster.cluster.schema.region.backups import recovery_key_id
+    from keycluster.node.identity.recovery_key import SECRET_BYTES, NewRecoveryKey, derive_recovery_key
     from keycluster.node.identity.recovery_shares import split_secret
 
     threshold, count = options.shares

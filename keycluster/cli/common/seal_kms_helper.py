@@ -1,4 +1,4 @@
-"""The helper process of a `kms` seal (node/identity/seal_programs.py): one Encrypt or Decrypt in another Keycluster
+"""The helper process of a `kms` seal (node/seals/programs.py): one Encrypt or Decrypt in another Keycluster
 region or in AWS KMS.
 
 It is in this package because it uses the client, which a node's own code must not import.
@@ -14,8 +14,8 @@ import trio
 from keycluster.client import errors
 from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.key_client import KeyClient
-from keycluster.node.identity.seal_programs import HelperRequest, HelperResponse, serve_helper
-from keycluster.node.identity.sealing import SealError, SealUnavailable
+from keycluster.node.seals.programs import HelperRequest, HelperResponse, serve_helper
+from keycluster.node.seals.sealing import SealError, SealUnavailable
 from keycluster.node.system.hardening import harden
 
 CALL_SHARE: Final = 1 / 6

@@ -18,8 +18,10 @@ import structlog
 from keycluster.cli.common import service_manager
 from keycluster.cli.common.output import printable
 from keycluster.cluster.environment import Disk
-from keycluster.node.identity.seal_slots import Unsealer
-from keycluster.node.identity.seal_source import (
+from keycluster.node.seal_config import SealConfig, SealKind
+from keycluster.node.seals.sealing import Seal, SealError, SealUnavailable
+from keycluster.node.seals.slots import Unsealer
+from keycluster.node.seals.source import (
     HasSeal,
     ask_passphrase,
     open_seal,
@@ -29,8 +31,6 @@ from keycluster.node.identity.seal_source import (
     unenrolled,
     uses_slots,
 )
-from keycluster.node.identity.sealing import Seal, SealError, SealUnavailable
-from keycluster.node.seal_config import SealConfig, SealKind
 
 RETRY_FIRST_S: Final = 1.0
 RETRY_LONGEST_S: Final = 15.0

@@ -51,8 +51,8 @@ from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import public_key_of_private
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import SEALED_NAME
+from keycluster.node.seals.sealing import SEALED_NAME
+from keycluster.node.seals.source import open_seal
 
 FOLDER: Final = "hsm"
 PASSWORD_FILE: Final = "officer-password"  # noqa: S105

@@ -9,7 +9,7 @@ import trio
 
 from keycluster import KeyClient, errors
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cluster.schema.links import LinkState
+from keycluster.cluster.schema.multi_region.links import LinkState
 
 LINK_S_MAX: Final = 60.0
 POLL_S: Final = 0.02

@@ -58,7 +58,7 @@ from keycluster.cli.dev.seed_file import Seed, read_seed
 from keycluster.cli.dev.seeding import apply_seed, check_fixed, first_commands
 from keycluster.cli.dev.settings import HOST, DevNode, DevSettings, Seeded, is_free, remember, settle
 from keycluster.cluster.environment import Bucket, FolderInUse, ObjectStoreUnfit
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.config import (
@@ -76,11 +76,11 @@ from keycluster.node.config import (
 )
 from keycluster.node.data_directory import DirectoryTaken, holds_node, lock_data
 from keycluster.node.identity.pki import to_pem
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import SealError, open_secrets
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import JoinFailed, join_region
+from keycluster.node.seals.sealing import SealError, open_secrets
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
 

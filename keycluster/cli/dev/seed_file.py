@@ -18,7 +18,7 @@ from keycluster.cli.common.text_files import read_text_file
 from keycluster.cluster.authorisation.resolve import UUID_PATTERN
 from keycluster.cluster.crypto.key_pairs import pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT, KeySpec
-from keycluster.cluster.schema.identities import (
+from keycluster.cluster.schema.iam.identities import (
     ACCESS_KEY_ID_PATTERN,
     NAME_CHARACTERS_MAX,
     NAME_PATTERN,

@@ -16,10 +16,12 @@ from keycluster.cluster.crypto.key_pairs import PrivateKey
 from keycluster.cluster.crypto.token import TokenMeta
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.command_parts import NewBackingKey
-from keycluster.cluster.schema.commands import CommandBody, CreateKey
-from keycluster.cluster.schema.identities import IdentityKind
-from keycluster.cluster.schema.identity_commands import CreateUser, CreateUserAccessKey
-from keycluster.cluster.schema.records import AWS_KMS
+from keycluster.cluster.schema.commands import CommandBody
+from keycluster.cluster.schema.iam.access_keys import CreateUserAccessKey
+from keycluster.cluster.schema.iam.identities import IdentityKind
+from keycluster.cluster.schema.iam.users import CreateUser
+from keycluster.cluster.schema.keys.lifecycle import CreateKey
+from keycluster.cluster.schema.keys.records import AWS_KMS
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.node.backing_keys import key_token
 from keycluster.node.identity.access_keys import AccessKeySecret, generate_unique_id, seal_credential

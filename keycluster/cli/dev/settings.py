@@ -15,7 +15,7 @@ from msgspec import Struct
 
 from keycluster.cli.common.endpoints_file import write_private
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX, REGION, ConfigError, parse_objects

@@ -28,7 +28,7 @@ from keycluster.cli.common.recovery_shares import ask_for_recovery_key, can_hand
 from keycluster.cli.hsm.ceremony import member_config, token_pins
 from keycluster.cli.hsm.quorum import quorum_json, quorum_text
 from keycluster.cluster.environment import Environment
-from keycluster.cluster.schema.backups import recovery_key_id
+from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetRecoveryKey

@@ -20,10 +20,10 @@ from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.run import HsmNode, open_facts
 from keycluster.node.hsm.secrets import LOCK_NAME, open_hsm_secrets
 from keycluster.node.hsm.token.interface import TokenError
-from keycluster.node.identity.seal_source import seal_warning
-from keycluster.node.identity.sealing import Seal, SealError
 from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.monitoring.sealed import SealedListener
+from keycluster.node.seals.sealing import Seal, SealError
+from keycluster.node.seals.source import seal_warning
 from keycluster.node.system.environment import real_environment
 
 STOPPED_BY: Final = (StoreError, TokenError, InvariantBroken, OSError)

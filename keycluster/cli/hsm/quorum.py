@@ -56,13 +56,7 @@ from keycluster.node.hsm.custody.quorum import stored_quorum
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.tenant import KnownCluster
 from keycluster.node.identity.pki import new_private_key
-from keycluster.node.identity.sealing import (
-    SealError,
-    new_passphrase_seal,
-    open_bytes,
-    open_passphrase_seal,
-    seal_bytes,
-)
+from keycluster.node.seals.sealing import SealError, new_passphrase_seal, open_bytes, open_passphrase_seal, seal_bytes
 from keycluster.node.system.environment import real_environment
 
 KEY_QUESTION: Final = "Passphrase of your officer's key"

@@ -34,7 +34,7 @@ from keycluster.cli.kubernetes.api_client import ApiError, KubernetesApi, Record
 from keycluster.cli.kubernetes.region_secrets import CA, ENDPOINTS, FOUNDER, RegionSecrets
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.environment import Environment
-from keycluster.cluster.schema.records import MemberState
+from keycluster.cluster.schema.region.members import MemberState
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
 from keycluster.node.config import NodeConfig, parse_config

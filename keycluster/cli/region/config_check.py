@@ -39,8 +39,7 @@ from keycluster.node.consensus.store_executor import LOW_BYTES
 from keycluster.node.data_directory import LOCK_NAME, is_unfinished
 from keycluster.node.hsm.config import HSM_TABLES, HsmConfig, hsm_config_of, is_hsm_config
 from keycluster.node.hsm.secrets import open_hsm_secrets
-from keycluster.node.identity.seal_source import OTHERS_MODE, seal_warning, uses_slots
-from keycluster.node.identity.sealing import (
+from keycluster.node.seals.sealing import (
     RESEALED_NAME,
     SEALED_NAME,
     Seal,
@@ -49,6 +48,7 @@ from keycluster.node.identity.sealing import (
     open_passphrase_seal,
     open_secrets,
 )
+from keycluster.node.seals.source import OTHERS_MODE, seal_warning, uses_slots
 from keycluster.node.system.certificate_files import CertificateFiles
 from keycluster.node.system.environment import RealClock, RealDisk
 

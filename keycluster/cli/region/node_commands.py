@@ -139,9 +139,9 @@ def _join(options: argparse.Namespace, output: Output) -> None:
 
     from keycluster.cli.region.join_tokens import read_token
     from keycluster.node.data_directory import DirectoryTaken
-    from keycluster.node.identity.sealing import SealError
     from keycluster.node.membership.join_token import JoinTokenMalformed, parse_join_token
     from keycluster.node.membership.joining import JoinFailed, join_region
+    from keycluster.node.seals.sealing import SealError
 
     config, environment = config_and_environment(options)
     try:

@@ -19,18 +19,11 @@ from keycluster.cli.common.node_setup import check_owner, config_and_environment
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.server_process import set_up_logging
 from keycluster.cluster.environment import Entropy
-from keycluster.cluster.schema.commands import RecoverAccessKey
-from keycluster.cluster.schema.records import (
-    SCAN_ROWS,
-    AccessKeyRecord,
-    MemberState,
-    StateReader,
-    Table,
-    decode_record,
-    load_access_key,
-    load_members,
-    region_version,
-)
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
+from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
+from keycluster.cluster.schema.region.access_keys import RecoverAccessKey
+from keycluster.cluster.schema.region.members import MemberState, load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import AccountId
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.identity.access_keys import (

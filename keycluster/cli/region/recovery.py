@@ -16,7 +16,6 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND
 from keycluster.node.config import NodeConfig, node_hosts
 from keycluster.node.identity.certificates import certified_for
-from keycluster.node.identity.sealing import SealedFile
 from keycluster.node.membership.recovery import (
     RecoveryRefused,
     Survivor,
@@ -24,6 +23,7 @@ from keycluster.node.membership.recovery import (
     go_on_alone,
     look_at_survivor,
 )
+from keycluster.node.seals.sealing import SealedFile
 
 YES: Final = "yes"
 

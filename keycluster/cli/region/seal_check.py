@@ -12,12 +12,12 @@ from pathlib import Path
 from keycluster.cli.common.output import reason
 from keycluster.client.endpoints import read_endpoints
 from keycluster.cluster.environment import Disk
-from keycluster.node.identity.seal_devices import is_pin_rejected, refuse_own_region
-from keycluster.node.identity.seal_programs import COMMAND_VARIABLES, program_environment
-from keycluster.node.identity.seal_slots import Unsealer, pair_slots, slots_of
-from keycluster.node.identity.seal_source import HasSeal, exposure, owner_of, unenrolled
-from keycluster.node.identity.sealing import SEALED_NAME, SealError, open_key_file, read_sealed
 from keycluster.node.seal_config import SealConfig, SealKind, key_region
+from keycluster.node.seals.devices import is_pin_rejected, refuse_own_region
+from keycluster.node.seals.programs import COMMAND_VARIABLES, program_environment
+from keycluster.node.seals.sealing import SEALED_NAME, SealError, open_key_file, read_sealed
+from keycluster.node.seals.slots import Unsealer, pair_slots, slots_of
+from keycluster.node.seals.source import HasSeal, exposure, owner_of, unenrolled
 
 
 def check_seals(config: HasSeal, disk: Disk, *, is_made: bool) -> Iterator[tuple[str, bool]]:

@@ -9,9 +9,9 @@ from keycluster.cli.common.output import CommandFailed, Output
 
 if TYPE_CHECKING:
     from keycluster.cluster.environment import Environment
-    from keycluster.node.identity.seal_slots import Slot
-    from keycluster.node.identity.seal_source import HasSeal
     from keycluster.node.seal_config import SealConfig
+    from keycluster.node.seals.slots import Slot
+    from keycluster.node.seals.source import HasSeal
 
 CHANGE_DESCRIPTION: Final = (
     "Re-encrypts a stopped node's secrets under other seals, and updates its configuration. One current seal must open "
@@ -100,8 +100,8 @@ def _load(path: Path) -> "tuple[HasSeal, Environment]":
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.node.identity.seal_slots import pair_slots, slots_of
-    from keycluster.node.identity.sealing import SealError, read_sealed
+    from keycluster.node.seals.sealing import SealError, read_sealed
+    from keycluster.node.seals.slots import pair_slots, slots_of
 
     config, environment = _load(options.config)
     try:
@@ -138,10 +138,10 @@ def _source(seal: "SealConfig") -> str:
 def _test(options: argparse.Namespace, output: Output) -> int:
     hardened()
     from keycluster.cli.common.output import printable
-    from keycluster.node.identity.seal_slots import Unsealer
-    from keycluster.node.identity.seal_source import ask_passphrase, owner_of
-    from keycluster.node.identity.sealing import RESEALED_NAME, SEALED_NAME, SealError
     from keycluster.node.seal_config import SealKind
+    from keycluster.node.seals.sealing import RESEALED_NAME, SEALED_NAME, SealError
+    from keycluster.node.seals.slots import Unsealer
+    from keycluster.node.seals.source import ask_passphrase, owner_of
 
     config, environment = _load(options.config)
     check_owner(config.data)
@@ -184,9 +184,9 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     hardened()
     from keycluster.cluster.environment import FolderInUse
     from keycluster.node.data_directory import lock_data
-    from keycluster.node.identity.seal_change import change_seal
-    from keycluster.node.identity.seal_source import ask_passphrase
-    from keycluster.node.identity.sealing import SealError
+    from keycluster.node.seals.change import change_seal
+    from keycluster.node.seals.sealing import SealError
+    from keycluster.node.seals.source import ask_passphrase
 
     config, environment = _load(options.config)
     check_owner(config.data)
@@ -254,9 +254,9 @@ def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Enviro
     """Returns the configured seals after --remove and --add. Raises CommandFailed or OSError."""
     from keycluster.node.config import ConfigError, read_toml
     from keycluster.node.hsm.config import HsmConfig, refuse_own_token
-    from keycluster.node.identity.seal_change import seals_in
-    from keycluster.node.identity.sealing import RESEALED_NAME
     from keycluster.node.seal_config import SealConfig, SealKind, SealSettingError
+    from keycluster.node.seals.change import seals_in
+    from keycluster.node.seals.sealing import RESEALED_NAME
 
     if not environment.disk.size(config.data / RESEALED_NAME):  # An interrupted call may have removed them already.
         _check_names(options.remove, config)
@@ -286,8 +286,8 @@ def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Enviro
 
 
 def _ask_new() -> bytes:
-    from keycluster.node.identity.seal_source import ask_passphrase
-    from keycluster.node.identity.sealing import SealError
+    from keycluster.node.seals.sealing import SealError
+    from keycluster.node.seals.source import ask_passphrase
 
     try:
         return ask_passphrase("New passphrase: ", confirm=True)

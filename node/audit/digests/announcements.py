@@ -17,9 +17,9 @@ import structlog
 import trio
 
 from keycluster.cluster.environment import Disk
-from keycluster.cluster.schema.commands import AnnouncedFile, AnnounceFiles
-from keycluster.cluster.schema.records import region_version
-from keycluster.cluster.state_machine.apply_audit import FILES_PER_COMMAND_MAX
+from keycluster.cluster.schema.audit.digests import AnnouncedFile, AnnounceFiles
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.state_machine.audit.digests import FILES_PER_COMMAND_MAX
 from keycluster.cluster.types import AccountId, ClusterTime, NodeId
 from keycluster.node.audit.digests.content import TrailPlace
 from keycluster.node.audit.packing import PackedFile

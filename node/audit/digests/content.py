@@ -17,7 +17,7 @@ from typing import Any, Final
 
 import msgspec
 
-from keycluster.cluster.schema.records import AuditFileRecord, DigestRecord
+from keycluster.cluster.schema.audit.digests import AuditFileRecord, DigestRecord
 from keycluster.cluster.types import SECOND, AccountId
 from keycluster.node.audit.digests.signing_key import DigestKey
 

@@ -3,7 +3,8 @@
 from collections.abc import Iterable
 from typing import Final
 
-from keycluster.cluster.schema.records import AuditChainRecord, AuditFileRecord, StateReader, Table, decode_record
+from keycluster.cluster.schema.audit.digests import AuditChainRecord, AuditFileRecord
+from keycluster.cluster.schema.records import StateReader, Table, decode_record
 from keycluster.cluster.types import ClusterTime
 
 SCANNED: Final = 1_000

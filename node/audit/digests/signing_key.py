@@ -21,8 +21,7 @@ from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purp
 from keycluster.cluster.crypto.token import NONCE_BYTES, TokenInvalid, open_secret, seal_secret
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.key_specs import KEY_SPECS
-from keycluster.cluster.schema.commands import CreateDigestKey
-from keycluster.cluster.schema.records import DigestKeyRecord
+from keycluster.cluster.schema.audit.digests import CreateDigestKey, DigestKeyRecord
 from keycluster.cluster.wire.errors import KMSInternalException
 
 PUBLIC_KEYS: Final = "keycluster/digest-keys"

@@ -3,7 +3,7 @@
 A digest is due once a new period has begun since its first file was announced. An account without new files gets none.
 Periods follow cluster time, which stands still after the clocks were set back. So digests are also due when a period
 has lasted too long by the monotonic clock.
-`cluster/state_machine/apply_audit.py` describes the steps, and why another leader can resume after any of them.
+`cluster/state_machine/audit/digests.py` describes the steps, and why another leader can resume after any of them.
 
 CloudTrail keeps a digest's signature in the object's metadata, which `aws s3 sync` doesn't copy. So the signature is
 also stored as an object next to the digest, in buckets as well as directories.
@@ -19,21 +19,21 @@ import trio
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk, Entropy, ObjectStore, ObjectStoreFailed, ObjectTaken
-from keycluster.cluster.schema.commands import BeginDigest, CommandBody, CreateDigestKey, EndDigest
-from keycluster.cluster.schema.records import (
+from keycluster.cluster.schema.audit.digests import (
     AuditChainRecord,
     AuditFileRecord,
+    BeginDigest,
+    CreateDigestKey,
     DigestRecord,
-    RegionRecord,
-    Table,
-    account_row,
-    decode_record,
+    EndDigest,
     load_audit_chain,
     load_digest_key,
-    load_region,
     parse_audit_file_row,
 )
-from keycluster.cluster.state_machine.apply_audit import files_of
+from keycluster.cluster.schema.commands import CommandBody
+from keycluster.cluster.schema.records import Table, account_row, decode_record
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
+from keycluster.cluster.state_machine.audit.digests import files_of
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, NodeId
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.audit.digests.content import FOLDERS, TrailPlace, digest_name, make_digest, signature_metadata

@@ -5,27 +5,10 @@ Names are those in `OPERATIONS`, such as `iam:CreateUser`. A record has only the
 
 from typing import Final
 
-from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane
-from keycluster.node.audit.cloudtrail import is_read_only
+from keycluster.cluster.schema.operations import AUDITED_WRITES, COMMANDS, OPERATIONS
 
-REGION_WRITES: Final = frozenset(
-    {
-        "DeleteKey",
-        "RotateKey",
-        "SynchronizeMultiRegionKey",
-        "DeleteExpiredKeyMaterial",
-        "AdmitNode",
-        "RecoverRegion",
-        "RestoreRegion",
-        "RecoverAccessKey",
-        "ActivateDomainKey",
-        "RetireDomainKey",
-        "ActivateAuthorities",
-        "UpdateIssuerKeys",
-        "ActivateRegionLink",
-        "UpdateLinkedRegion",
-    }
-)
+WRITES: Final = frozenset(AUDITED_WRITES)
+REGION_WRITES: Final = WRITES.difference(OPERATIONS)
 """Writes that the region itself initiates."""
 
 OTHER_EVENTS: Final = frozenset(
@@ -42,17 +25,8 @@ OTHER_EVENTS: Final = frozenset(
 )
 """Names of the events that are neither API operations nor writes by the region itself, such as logins."""
 
-UNLOGGED_WRITES: Final = frozenset({"TransferLeadership", "CreateBackup"})
+UNLOGGED_WRITES: Final = WRITES - {command.event for command in COMMANDS.values()}
 """Operator actions that have no command in the Raft log, so their request ids aren't deduplicated."""
-
-
-def _is_write(operation: Operation) -> bool:
-    if operation.plane is Plane.OPERATOR:
-        return not is_read_only(operation)
-    return operation.plane is Plane.WRITE
-
-
-WRITES: Final = REGION_WRITES | {name for name, operation in OPERATIONS.items() if _is_write(operation)}
 EVENT_NAMES: Final = REGION_WRITES | OTHER_EVENTS | OPERATIONS.keys()
 
 

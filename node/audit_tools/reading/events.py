@@ -12,7 +12,8 @@ from typing import Annotated, Final
 import msgspec
 from msgspec import Meta, Raw, Struct
 
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.audit_tools.reading.catalogue import REGION_WRITES, UNLOGGED_WRITES, WRITES, name_of
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
 

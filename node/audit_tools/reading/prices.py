@@ -23,7 +23,8 @@ from typing import Final
 import msgspec
 from msgspec import Struct
 
-from keycluster.cluster.schema.operations import OPERATIONS, Service
+from keycluster.cluster.schema.operation import Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.text import read_text
 from keycluster.node.audit.record import REFUSALS
 from keycluster.node.audit_tools.reading.filters import NeverMatches, operations_named

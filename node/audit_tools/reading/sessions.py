@@ -2,7 +2,7 @@
 
 from collections.abc import Sequence
 
-from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX
+from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX
 from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, read_each
 from keycluster.node.audit_tools.reading.query import Query, matching_records
 

@@ -12,7 +12,7 @@ from dataclasses import dataclass, field
 from datetime import datetime
 from typing import Final, NamedTuple
 
-from keycluster.cluster.schema.services import is_managed
+from keycluster.cluster.schema.iam.services import is_managed
 from keycluster.cluster.wire.errors import DisabledException, KMSInvalidStateException
 from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.record import REFUSALS

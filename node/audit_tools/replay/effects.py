@@ -1,33 +1,20 @@
-"""Classifies every write of the catalogue by its effect on access, and turns its record into steps of a replay.
-
-`RULES` needs a row for each name in `reading.catalogue.WRITES`. A test fails if one is missing.
-"""
+"""Turns the audit record of a write into the steps of a replay."""
 
 from collections.abc import Callable, Iterable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
-from enum import StrEnum
 from typing import Any, Final, NamedTuple
 
-from keycluster.cluster.schema.issuers import discovery_digest, provider_url
-from keycluster.cluster.schema.replay_commands import ADMINISTRATOR_STEPS, BY_ID, NOUNS, Revocation
-from keycluster.cluster.schema.services import linked_role, name_in
+from keycluster.cluster.schema.declaration import Effect, handler_table
+from keycluster.cluster.schema.iam.issuers import discovery_digest
+from keycluster.cluster.schema.iam.providers import provider_url
+from keycluster.cluster.schema.iam.services import linked_role, name_in
+from keycluster.cluster.schema.operations import AUDITED_WRITES
+from keycluster.cluster.schema.replay.revocations import ADMINISTRATOR_STEPS, BY_ID, NOUNS, Revocation
 from keycluster.node.audit_tools.replay.writes import WriteRecord
 
 DELETION_DAYS_DEFAULT: Final = 30
 AWS_DATE: Final = "%b %d, %Y, %I:%M:%S %p"
-
-
-class Effect(StrEnum):
-    """A write's effect on access."""
-
-    REVOKES = "revokes"
-    GRANTS = "grants"
-    BOTH = "both"
-    """The write replaces something that access depends on, so it may both revoke and grant."""
-    NEITHER = "neither"
-    UNKNOWN = "unknown"
-    """The operation is from a later release."""
 
 
 class Incomplete(Exception):
@@ -321,22 +308,20 @@ def _update_role(record: WriteRecord) -> Iterable[Step]:
     return [Step(Revocation.LIMIT_SESSIONS, _holder(record, "role"), account=_account(record), time=seconds)]
 
 
-def _holder_rules(noun: str) -> dict[str, Rule]:
+def _holder_steps(noun: str) -> dict[str, Steps]:
     title = noun.title()
     attachments = {
-        f"iam:Attach{title}Policy": Rule(Effect.BOTH, _on_holder(Revocation.COPY_POLICY_DENIALS, noun, "policyArn")),
-        f"iam:Detach{title}Policy": Rule(Effect.REVOKES, _on_holder(Revocation.DETACH_POLICY, noun, "policyArn")),
+        f"iam:Attach{title}Policy": _on_holder(Revocation.COPY_POLICY_DENIALS, noun, "policyArn"),
+        f"iam:Detach{title}Policy": _on_holder(Revocation.DETACH_POLICY, noun, "policyArn"),
     }
     if noun == "group":
         return attachments
     put = _on_holder(Revocation.SET_BOUNDARY, noun, "permissionsBoundary")
     return attachments | {
-        f"iam:Put{title}PermissionsBoundary": Rule(Effect.BOTH, put),
-        f"iam:Delete{title}PermissionsBoundary": Rule(
-            Effect.GRANTS, _on_holder(Revocation.SET_BOUNDARY, noun, is_undo=True)
-        ),
-        f"iam:Tag{title}": Rule(Effect.BOTH, _tag_iam(noun)),
-        f"iam:Untag{title}": Rule(Effect.BOTH, _untag_iam(noun)),
+        f"iam:Put{title}PermissionsBoundary": put,
+        f"iam:Delete{title}PermissionsBoundary": _on_holder(Revocation.SET_BOUNDARY, noun, is_undo=True),
+        f"iam:Tag{title}": _tag_iam(noun),
+        f"iam:Untag{title}": _untag_iam(noun),
     }
 
 
@@ -423,151 +408,72 @@ def _replayed(record: WriteRecord) -> Iterable[Step]:
     return [Step(kind, target, name, value, account, time if isinstance(time, int) else None)]
 
 
-_REVOKES, _GRANTS, _BOTH, _NEITHER = Effect.REVOKES, Effect.GRANTS, Effect.BOTH, Effect.NEITHER
-_BY_RESTORE: Final = Rule(_REVOKES)
-"""The rule for things that the restore itself revokes: sessions, join tokens, HSM connections, discovered issuer keys
-and the domain key."""
-_ROTATE_AGAIN: Final = Rule(_NEITHER, advice="the new key material is lost, and the old encrypts again: rotate the key")
-_STORE: Final = "the custom key store is disconnected: its owner must repeat this before connecting it"
-_NEW_CA: Final = "if the CAs get new keys, run `keycluster endpoints update` and give clients the new CA file"
 _DOCUMENT: Final = "policyDocument"
 
-RULES: Final[dict[str, Rule]] = {
-    "CreateKey": Rule(_GRANTS, advice="the key is lost, and so is all that was encrypted under it"),
-    "EnableKey": Rule(_GRANTS, _on_key(Revocation.DISABLE_KEY, is_undo=True)),
-    "DisableKey": Rule(_REVOKES, _on_key(Revocation.DISABLE_KEY)),
-    "ScheduleKeyDeletion": Rule(_REVOKES, _schedule_deletion),
-    "CancelKeyDeletion": Rule(_NEITHER, _cancel_deletion),
-    "DeleteKey": Rule(_REVOKES, _delete_key),
-    "UpdateKeyDescription": Rule(_NEITHER),
-    "PutKeyPolicy": Rule(_BOTH, _put_key_policy),
-    "TagResource": Rule(_BOTH, _tag),
-    "UntagResource": Rule(_BOTH, _untag),
-    "CreateAlias": Rule(_BOTH, _set_alias),
-    "UpdateAlias": Rule(_BOTH, _set_alias),
-    "DeleteAlias": Rule(_BOTH, _delete_alias),
-    "EnableKeyRotation": Rule(_NEITHER),
-    "DisableKeyRotation": Rule(_NEITHER),
-    "RotateKeyOnDemand": _ROTATE_AGAIN,
-    "RotateKey": _ROTATE_AGAIN,
-    # A restored region fetches the results of these three from the related keys.
-    "ReplicateKey": Rule(_GRANTS),
-    "UpdatePrimaryRegion": Rule(_NEITHER),
-    "SynchronizeMultiRegionKey": Rule(_NEITHER),
-    "PromoteReplica": Rule(_NEITHER, advice="if `key describe` shows a replica, run `keycluster key promote` again"),
-    "DropReplica": Rule(_BOTH, advice="if the key lists the replica again, run `keycluster key drop-replica`"),
-    "GetParametersForImport": Rule(_NEITHER),
-    "ImportKeyMaterial": Rule(_BOTH, _import_material),
-    "DeleteImportedKeyMaterial": Rule(_REVOKES, _delete_material),
-    "DeleteExpiredKeyMaterial": Rule(_REVOKES, _delete_material),
-    "CreateGrant": Rule(_GRANTS, _create_grant),
-    "RetireGrant": Rule(_REVOKES, _revoke_grant),
-    "RevokeGrant": Rule(_REVOKES, _revoke_grant),
-    # Custom key stores.
-    "CreateCustomKeyStore": Rule(_GRANTS),
-    "ConnectCustomKeyStore": Rule(_GRANTS),
-    "DisconnectCustomKeyStore": _BY_RESTORE,
-    "UpdateCustomKeyStore": Rule(_NEITHER, advice=_STORE),
-    "DeleteCustomKeyStore": Rule(_REVOKES, advice=_STORE),
-    "RegisterHsmCluster": Rule(_BOTH, advice=_STORE),
-    "DeregisterHsmCluster": Rule(_REVOKES, advice=_STORE),
-    # Users, roles and sessions.
-    "iam:CreateUser": Rule(_GRANTS, _create_identity(Revocation.DELETE_USER, "user")),
-    "iam:DeleteUser": Rule(_REVOKES, _on_identity(Revocation.DELETE_USER, "userName")),
-    "iam:CreateRole": Rule(_GRANTS, _create_identity(Revocation.DELETE_ROLE, "role")),
-    "iam:DeleteRole": Rule(_REVOKES, _on_identity(Revocation.DELETE_ROLE, "roleName")),
-    "iam:CreateServiceLinkedRole": Rule(_GRANTS, _let_service_in),
-    "iam:DeleteServiceLinkedRole": Rule(_REVOKES, _on_identity(Revocation.DELETE_ROLE, "roleName")),
-    "iam:UpdateAssumeRolePolicy": Rule(
-        _BOTH, _on_identity(Revocation.NARROW_TRUST_POLICY, "roleName", value=_DOCUMENT)
-    ),
-    "iam:PutUserPolicy": Rule(
-        _BOTH, _on_identity(Revocation.NARROW_USER_POLICY, "userName", name="policyName", value=_DOCUMENT)
-    ),
-    "iam:DeleteUserPolicy": Rule(_REVOKES, _on_identity(Revocation.NARROW_USER_POLICY, "userName", name="policyName")),
-    "iam:PutRolePolicy": Rule(
-        _BOTH, _on_identity(Revocation.NARROW_ROLE_POLICY, "roleName", name="policyName", value=_DOCUMENT)
-    ),
-    "iam:DeleteRolePolicy": Rule(_REVOKES, _on_identity(Revocation.NARROW_ROLE_POLICY, "roleName", name="policyName")),
-    "iam:CreateAccessKey": Rule(_GRANTS),
-    "iam:UpdateAccessKey": Rule(_REVOKES, _update_access_key),
-    "iam:DeleteAccessKey": Rule(_REVOKES, _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId")),
-    "iam:UpdateUser": Rule(_BOTH, _update_user),
-    "iam:UpdateRole": Rule(_BOTH, _update_role),
-    "iam:UpdateRoleDescription": Rule(_NEITHER),
-    **_holder_rules("user"),
-    **_holder_rules("role"),
-    **_holder_rules("group"),
-    "iam:CreatePolicy": Rule(_BOTH, _create_policy),
-    "iam:CreatePolicyVersion": Rule(_BOTH, _create_policy_version),
-    "iam:SetDefaultPolicyVersion": Rule(_BOTH, _set_default_policy_version),
-    "iam:DeletePolicyVersion": Rule(_REVOKES, _on_holder(Revocation.DELETE_POLICY_VERSION, "policy", "versionId")),
-    "iam:DeletePolicy": Rule(_REVOKES, _on_holder(Revocation.DELETE_POLICY, "policy")),
-    "iam:TagPolicy": Rule(_BOTH, _tag_iam("policy")),
-    "iam:UntagPolicy": Rule(_BOTH, _untag_iam("policy")),
-    "iam:CreateGroup": Rule(_NEITHER),
-    "iam:UpdateGroup": Rule(_NEITHER, advice="the group has the name and path of the backup: change them again"),
-    "iam:DeleteGroup": Rule(_NEITHER, advice="the group is back, without its users and permissions: delete it again"),
-    "iam:AddUserToGroup": Rule(_BOTH, _on_holder(Revocation.COPY_GROUP_DENIALS, "user", "groupName")),
-    "iam:RemoveUserFromGroup": Rule(_REVOKES, _on_holder(Revocation.LEAVE_GROUP, "user", "groupName")),
-    "iam:PutGroupPolicy": Rule(
-        _BOTH, _on_identity(Revocation.NARROW_GROUP_POLICY, "groupName", name="policyName", value=_DOCUMENT)
-    ),
-    "iam:DeleteGroupPolicy": Rule(
-        _REVOKES, _on_identity(Revocation.NARROW_GROUP_POLICY, "groupName", name="policyName")
-    ),
-    "sts:AssumeRole": Rule(_GRANTS),
-    "sts:AssumeRoleWithWebIdentity": Rule(_GRANTS),
-    "sts:GetSessionToken": Rule(_GRANTS),
-    "RevokeRoleSessions": _BY_RESTORE,
-    "iam:CreateOpenIDConnectProvider": Rule(_BOTH, _create_provider),
-    "iam:DeleteOpenIDConnectProvider": Rule(_REVOKES, _on_provider(Revocation.NARROW_PROVIDER)),
-    "iam:AddClientIDToOpenIDConnectProvider": Rule(
-        _GRANTS, _on_provider(Revocation.REMOVE_CLIENT_ID, "clientId", is_undo=True)
-    ),
-    "iam:RemoveClientIDFromOpenIDConnectProvider": Rule(
-        _REVOKES, _on_provider(Revocation.REMOVE_CLIENT_ID, "clientId")
-    ),
-    "iam:UpdateOpenIDConnectProviderThumbprint": Rule(_NEITHER),
-    "iam:TagOpenIDConnectProvider": Rule(_BOTH, _tag_provider),
-    "iam:UntagOpenIDConnectProvider": Rule(_BOTH, _untag_provider),
-    # Operators.
-    "CreateAccessKey": Rule(_GRANTS),
-    "CreateScopedAccessKey": Rule(_GRANTS),
-    "RecoverAccessKey": Rule(_GRANTS),
-    "DeactivateAccessKey": Rule(_REVOKES, _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId")),
-    "RegisterIssuer": Rule(_BOTH, _register_issuer, advice="register the issuer again to add its newer keys"),
-    "DeregisterIssuer": Rule(_REVOKES, _named_by(Revocation.DEREGISTER_ISSUER, "url")),
-    "UpdateIssuerKeys": _BY_RESTORE,
-    "RegisterService": Rule(_GRANTS),
-    "AddAccountToOrganisation": Rule(_BOTH, _add_to_organisation),
-    "RemoveAccountFromOrganisation": Rule(_BOTH, _named_by(Revocation.SET_ORGANISATION, "account")),
-    "OfferRegionLink": Rule(_NEITHER),
-    "AcceptRegionLink": Rule(_GRANTS, advice="the link is lost: remove it in both regions, and link them again"),
-    "UpdateRegionLink": Rule(_BOTH, _update_link),
-    "RemoveRegionLink": Rule(_REVOKES, _named_by(Revocation.REMOVE_LINK, "peerRegion")),
-    "ConfirmRegionLink": Rule(_GRANTS),
-    "ActivateRegionLink": Rule(_NEITHER),
-    "UpdateLinkedRegion": Rule(_NEITHER),
-    "SetAccountQuota": Rule(_NEITHER, advice="the quota is that of the backup: set it again"),
-    "SetRecoveryKey": Rule(
-        _BOTH, advice="the old shares open new backups again: run `keycluster recovery-key create --replace`"
-    ),
-    "IssueJoinToken": Rule(_GRANTS),
-    "RevokeJoinToken": _BY_RESTORE,
-    "AdmitNode": Rule(_GRANTS),
-    "RemoveNode": Rule(_REVOKES, _replace_authorities_if("stolen"), advice=_NEW_CA),
-    "RecoverRegion": _BY_RESTORE,
-    "RotateDomainKey": _BY_RESTORE,
-    "ActivateDomainKey": Rule(_NEITHER),
-    "RetireDomainKey": _BY_RESTORE,
-    "RenewAuthorities": Rule(_BOTH, _replace_authorities_if("newKeys"), advice=_NEW_CA),
-    "ActivateAuthorities": Rule(_NEITHER),
-    "TransferLeadership": Rule(_NEITHER),
-    "ConfirmTime": Rule(_NEITHER),
-    "CreateBackup": Rule(_NEITHER),
-    "RecordBackup": Rule(_NEITHER),
-    "RestoreRegion": Rule(_NEITHER),
-    "ReplayRevocation": Rule(_REVOKES, _replayed),
-    "ConfirmRestore": Rule(_GRANTS),
+_STEPS: Final[dict[str, Steps]] = {
+    "EnableKey": _on_key(Revocation.DISABLE_KEY, is_undo=True),
+    "DisableKey": _on_key(Revocation.DISABLE_KEY),
+    "ScheduleKeyDeletion": _schedule_deletion,
+    "CancelKeyDeletion": _cancel_deletion,
+    "DeleteKey": _delete_key,
+    "PutKeyPolicy": _put_key_policy,
+    "TagResource": _tag,
+    "UntagResource": _untag,
+    "CreateAlias": _set_alias,
+    "UpdateAlias": _set_alias,
+    "DeleteAlias": _delete_alias,
+    "ImportKeyMaterial": _import_material,
+    "DeleteImportedKeyMaterial": _delete_material,
+    "DeleteExpiredKeyMaterial": _delete_material,
+    "CreateGrant": _create_grant,
+    "RetireGrant": _revoke_grant,
+    "RevokeGrant": _revoke_grant,
+    "iam:CreateUser": _create_identity(Revocation.DELETE_USER, "user"),
+    "iam:DeleteUser": _on_identity(Revocation.DELETE_USER, "userName"),
+    "iam:CreateRole": _create_identity(Revocation.DELETE_ROLE, "role"),
+    "iam:DeleteRole": _on_identity(Revocation.DELETE_ROLE, "roleName"),
+    "iam:CreateServiceLinkedRole": _let_service_in,
+    "iam:DeleteServiceLinkedRole": _on_identity(Revocation.DELETE_ROLE, "roleName"),
+    "iam:UpdateAssumeRolePolicy": _on_identity(Revocation.NARROW_TRUST_POLICY, "roleName", value=_DOCUMENT),
+    "iam:PutUserPolicy": _on_identity(Revocation.NARROW_USER_POLICY, "userName", name="policyName", value=_DOCUMENT),
+    "iam:DeleteUserPolicy": _on_identity(Revocation.NARROW_USER_POLICY, "userName", name="policyName"),
+    "iam:PutRolePolicy": _on_identity(Revocation.NARROW_ROLE_POLICY, "roleName", name="policyName", value=_DOCUMENT),
+    "iam:DeleteRolePolicy": _on_identity(Revocation.NARROW_ROLE_POLICY, "roleName", name="policyName"),
+    "iam:UpdateAccessKey": _update_access_key,
+    "iam:DeleteAccessKey": _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId"),
+    "iam:UpdateUser": _update_user,
+    "iam:UpdateRole": _update_role,
+    **_holder_steps("user"),
+    **_holder_steps("role"),
+    **_holder_steps("group"),
+    "iam:CreatePolicy": _create_policy,
+    "iam:CreatePolicyVersion": _create_policy_version,
+    "iam:SetDefaultPolicyVersion": _set_default_policy_version,
+    "iam:DeletePolicyVersion": _on_holder(Revocation.DELETE_POLICY_VERSION, "policy", "versionId"),
+    "iam:DeletePolicy": _on_holder(Revocation.DELETE_POLICY, "policy"),
+    "iam:TagPolicy": _tag_iam("policy"),
+    "iam:UntagPolicy": _untag_iam("policy"),
+    "iam:AddUserToGroup": _on_holder(Revocation.COPY_GROUP_DENIALS, "user", "groupName"),
+    "iam:RemoveUserFromGroup": _on_holder(Revocation.LEAVE_GROUP, "user", "groupName"),
+    "iam:PutGroupPolicy": _on_identity(Revocation.NARROW_GROUP_POLICY, "groupName", name="policyName", value=_DOCUMENT),
+    "iam:DeleteGroupPolicy": _on_identity(Revocation.NARROW_GROUP_POLICY, "groupName", name="policyName"),
+    "iam:CreateOpenIDConnectProvider": _create_provider,
+    "iam:DeleteOpenIDConnectProvider": _on_provider(Revocation.NARROW_PROVIDER),
+    "iam:AddClientIDToOpenIDConnectProvider": _on_provider(Revocation.REMOVE_CLIENT_ID, "clientId", is_undo=True),
+    "iam:RemoveClientIDFromOpenIDConnectProvider": _on_provider(Revocation.REMOVE_CLIENT_ID, "clientId"),
+    "iam:TagOpenIDConnectProvider": _tag_provider,
+    "iam:UntagOpenIDConnectProvider": _untag_provider,
+    "DeactivateAccessKey": _named_by(Revocation.DEACTIVATE_ACCESS_KEY, "accessKeyId"),
+    "RegisterIssuer": _register_issuer,
+    "DeregisterIssuer": _named_by(Revocation.DEREGISTER_ISSUER, "url"),
+    "AddAccountToOrganisation": _add_to_organisation,
+    "RemoveAccountFromOrganisation": _named_by(Revocation.SET_ORGANISATION, "account"),
+    "UpdateRegionLink": _update_link,
+    "RemoveRegionLink": _named_by(Revocation.REMOVE_LINK, "peerRegion"),
+    "RemoveNode": _replace_authorities_if("stolen"),
+    "RenewAuthorities": _replace_authorities_if("newKeys"),
+    "ReplayRevocation": _replayed,
 }
+handler_table([name for name, declared in AUDITED_WRITES.items() if declared.has_steps], _STEPS)
+
+RULES: Final = {name: Rule(one.effect, _STEPS.get(name, _no_steps), one.advice) for name, one in AUDITED_WRITES.items()}

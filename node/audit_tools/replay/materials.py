@@ -9,8 +9,8 @@ from collections.abc import Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
-from keycluster.cluster.schema.import_commands import NEW_KEY_MATERIAL
-from keycluster.cluster.schema.replay_commands import ROTATED_TO, Revocation
+from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL
+from keycluster.cluster.schema.replay.revocations import ROTATED_TO, Revocation
 from keycluster.node.audit_tools.replay.effects import Step
 from keycluster.node.audit_tools.replay.renames import Entry
 

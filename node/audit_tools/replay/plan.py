@@ -9,7 +9,8 @@ from datetime import datetime, timedelta
 from enum import StrEnum
 from typing import Final
 
-from keycluster.cluster.schema.replay_commands import (
+from keycluster.cluster.schema.declaration import Effect
+from keycluster.cluster.schema.replay.revocations import (
     ADMINISTRATOR_STEPS,
     BY_ID,
     CHECK_ADMINISTRATOR,
@@ -17,7 +18,7 @@ from keycluster.cluster.schema.replay_commands import (
     Revocation,
 )
 from keycluster.node.audit_tools.reading.events import CALL
-from keycluster.node.audit_tools.replay.effects import RULES, Effect, Incomplete, Rule, Step
+from keycluster.node.audit_tools.replay.effects import RULES, Incomplete, Rule, Step
 from keycluster.node.audit_tools.replay.materials import follow_materials
 from keycluster.node.audit_tools.replay.renames import DELETIONS, WITH_PRINCIPALS, Ambiguous, Entry, follow_renames
 from keycluster.node.audit_tools.replay.writes import Moment, WriteRecord

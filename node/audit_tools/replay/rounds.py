@@ -3,7 +3,7 @@
 from collections.abc import Iterator, Sequence
 from dataclasses import replace
 
-from keycluster.cluster.schema.replay_commands import BY_ID, Revocation
+from keycluster.cluster.schema.replay.revocations import BY_ID, Revocation
 from keycluster.node.audit_tools.replay.plan import Task
 
 

@@ -23,7 +23,7 @@ from cryptography.x509 import InvalidVersion
 from msgspec import Struct
 
 from keycluster.cluster.environment import Entropy, WrapError
-from keycluster.cluster.schema.backups import recovery_key_id
+from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.wire.hsm_custody import NONCE_BYTES, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key

@@ -7,7 +7,7 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.environment import Clock, Entropy, WrapError
-from keycluster.cluster.schema.backups import recovery_key_id
+from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_custody import (

@@ -4,7 +4,7 @@ from contextlib import suppress
 
 from msgspec.structs import asdict
 
-from keycluster.cluster.schema.backups import recovery_key_id
+from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import DeleteKey, HsmRequest
 from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject, SetCryptoUser

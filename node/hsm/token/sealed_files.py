@@ -1,4 +1,4 @@
-"""The software token's files, sealed under its secret as in `identity/sealing.py` and replaced atomically."""
+"""The software token's files, sealed under its secret as in `seals/sealing.py` and replaced atomically."""
 
 from collections.abc import Callable
 from pathlib import Path
@@ -9,7 +9,7 @@ from msgspec import Struct
 
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.node.hsm.token.interface import TokenFailed
-from keycluster.node.identity.sealing import Seal, SealError, SealTag, open_bytes, seal_bytes
+from keycluster.node.seals.sealing import Seal, SealError, SealTag, open_bytes, seal_bytes
 
 T = TypeVar("T")
 

@@ -16,7 +16,7 @@ from keycluster.cluster.authorisation.principal_policies import (
     load_session_policies,
 )
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.schema.identities import (
+from keycluster.cluster.schema.iam.identities import (
     IdentityKind,
     RoleRecord,
     UserRecord,
@@ -25,8 +25,8 @@ from keycluster.cluster.schema.identities import (
     load_role,
     load_user,
 )
+from keycluster.cluster.schema.iam.sessions import SessionTermsRecord, session_terms_row
 from keycluster.cluster.schema.records import StateReader, Table, load
-from keycluster.cluster.schema.sessions import SessionTermsRecord, session_terms_row
 from keycluster.cluster.types import AccountId
 from keycluster.node.operations.caches.row_cache import Row, RowCache
 

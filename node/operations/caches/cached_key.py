@@ -14,7 +14,7 @@ from keycluster.cluster.crypto.token import TokenInvalid, TokenMeta, open_backin
 from keycluster.cluster.key_specs import KEY_SPECS, KeySpec
 from keycluster.cluster.policies import Policy
 from keycluster.cluster.policies.budget import SERVING
-from keycluster.cluster.schema.records import KeyRecord
+from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.wire.errors import KeyUnavailableException, KMSInternalException
 from keycluster.node.consensus.interface import NotSettledYet, ServerConsensus
@@ -29,8 +29,8 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
     """A key's record and ARN, and its backing keys, each unwrapped when it is first needed.
 
     A key in a custom key store has no backing key here, because its material is in HSMs
-    (`node/operations/handlers/store_keys.py`). The garbage collector doesn't track these objects: `row_cache.py`
-    explains why, and the rule that follows from it.
+    (`node/operations/handlers/key_stores/encryption.py`). The garbage collector doesn't track these objects:
+    `row_cache.py` explains why, and the rule that follows from it.
     """
 
     record: KeyRecord

@@ -3,8 +3,8 @@
 from dataclasses import dataclass
 
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.records import AccessKeyRecord
-from keycluster.cluster.schema.sessions import source_row, sources_of
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.iam.sessions import source_row, sources_of
 from keycluster.node.identity.session_token import is_temporary, session_token
 
 

@@ -11,7 +11,7 @@ from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.grants import Grantee, grantee_names, use
 from keycluster.cluster.policies import Principal
-from keycluster.cluster.schema.grants import GranteeRecord, grantee_row
+from keycluster.cluster.schema.keys.grants import GranteeRecord, grantee_row
 from keycluster.cluster.schema.records import StateReader, Table, decode_record
 from keycluster.cluster.types import KeyId
 from keycluster.node.operations.caches.row_cache import RowCache

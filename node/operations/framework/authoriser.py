@@ -35,9 +35,11 @@ from keycluster.cluster.policies import Context, Principal, Reason, root
 from keycluster.cluster.policies.budget import SERVING
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.identities import SESSION_KEY_PREFIX, IdentityKind
-from keycluster.cluster.schema.records import AccessKeyRecord, RegionRecord, Table, load_access_key
-from keycluster.cluster.schema.sessions import is_role_session, session_terms_row
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
+from keycluster.cluster.schema.iam.identities import SESSION_KEY_PREFIX, IdentityKind
+from keycluster.cluster.schema.iam.sessions import is_role_session, session_terms_row
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire.errors import UnrecognizedClientException

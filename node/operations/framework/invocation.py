@@ -12,10 +12,11 @@ from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.resolve import key_arn, resolve
 from keycluster.cluster.authorisation.resources import is_role
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.key_stores import state_in_store
+from keycluster.cluster.schema.key_stores.records import state_in_store
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.keys.states import check_key, check_key_state
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
-from keycluster.cluster.schema.operations import KeyStates, Operation, check_key, check_key_state
-from keycluster.cluster.schema.records import KeyRecord
+from keycluster.cluster.schema.operation import KeyStates, Operation
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException, InvalidArnException
 from keycluster.node.audit.call_result import BOTH, Audience, CallDetails

@@ -23,20 +23,13 @@ from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.invariant import require
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.identities import BY_ID_SINCE
-from keycluster.cluster.schema.key_stores import ConnectionState, KeyStoreRecord, key_store_row
-from keycluster.cluster.schema.records import (
-    ONLY_ROW,
-    AccessKeyRecord,
-    KeyRecord,
-    RegionRecord,
-    Table,
-    access_key_row,
-    decode_record,
-    key_row,
-    load_region,
-)
-from keycluster.cluster.schema.sessions import is_revoked, is_session_token
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, access_key_row
+from keycluster.cluster.schema.iam.identities import BY_ID_SINCE
+from keycluster.cluster.schema.iam.sessions import is_revoked, is_session_token
+from keycluster.cluster.schema.key_stores.records import ConnectionState, KeyStoreRecord, key_store_row
+from keycluster.cluster.schema.keys.records import KeyRecord, key_row
+from keycluster.cluster.schema.records import ONLY_ROW, Table, decode_record
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, NodeId
 from keycluster.cluster.wire.errors import (
@@ -110,7 +103,7 @@ class NodeContext:
         self._resolutions: dict[str, KeyId] = {}
         self._resolutions_max = cache_bytes_max // CACHE_BYTES_A_RESOLUTION
         self._unrevoked: set[str] = set()  # Sessions that were checked since the last revocation.
-        # A decoy that does a real key's work when a blob names no usable key (`node/operations/handlers/data.py`).
+        # A decoy that does a real key's work when a blob names no usable key (`handlers/keys/encryption.py`).
         self.decoy = BlobKey(NO_KEY, bytes(16), entropy.random_bytes(32))
 
     @property

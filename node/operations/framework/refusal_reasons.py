@@ -9,8 +9,8 @@ from typing import Any
 
 from keycluster.cluster.policies import PolicyKind, read_policy
 from keycluster.cluster.policies.budget import SERVING
-from keycluster.cluster.state_machine.apply_identities import identities_behind
-from keycluster.cluster.state_machine.apply_imports import WRONG_MATERIAL
+from keycluster.cluster.state_machine.iam.identities import identities_behind
+from keycluster.cluster.state_machine.keys.imports import WRONG_MATERIAL
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire import iam
 from keycluster.cluster.wire import operations as wire

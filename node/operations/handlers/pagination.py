@@ -7,19 +7,24 @@ list, key or account, gives InvalidMarkerException. It is not encrypted, because
     Base64 (URL alphabet, no padding) of: version 1 byte (1) ‖ generation u32 ‖ tag 16 ‖ position, UTF-8
     tag = the first 16 bytes of HMAC-SHA-256(marker key, for each of operation, account, subject, position:
           u16 length ‖ UTF-8)                                                              (big-endian)
+
+Lists of an account's keys and aliases read one row more than a page, never a whole table. A key's aliases, tags and
+rotations are found through its record. A page begins after the last entry of the previous page. An
+entry that is created or deleted between two pages may or may not appear, but no other entry is skipped or repeated.
 """
 
 import binascii
 import hmac
 import struct
 from base64 import urlsafe_b64decode, urlsafe_b64encode
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Generic, TypeVar
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.wire.errors import InvalidMarkerException
+from keycluster.node.operations.framework.invocation import Invocation
 
 T = TypeVar("T")
 
@@ -73,3 +78,20 @@ def _tag(keyring: Keyring, generation: int, listing: Listing, position: str) -> 
     parts = (listing.operation, listing.caller.account, listing.subject, position)
     content = b"".join(struct.pack(">H", len(part.encode())) + part.encode() for part in parts)
     return hmac.digest(key, content, "sha256")[:TAG_BYTES]
+
+
+def position_of(call: Invocation, listing: Listing, marker: str | None) -> str | None:
+    return None if marker is None else take(call.node.keyring, listing, marker)
+
+
+def page_size(asked: int | None, default: int, most: int) -> int:
+    """The number of entries in a page. A request for more than `most` gets `most`, and a marker for the rest."""
+    return default if asked is None else min(asked, most)
+
+
+def page_of(call: Invocation, listing: Listing, found: list[T], limit: int, *, position: Callable[[T], str]) -> Page[T]:
+    """The first `limit` entries of `found`. If `found` has more, the page gets a marker."""
+    entries = found[:limit]
+    if len(found) <= limit:
+        return Page(entries, None)
+    return Page(entries, give(call.node.keyring, call.node.region_record.generation, listing, position(entries[-1])))

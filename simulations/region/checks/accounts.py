@@ -4,16 +4,11 @@ from collections import Counter
 from collections.abc import Callable
 from typing import Final
 
-from keycluster.cluster.schema.grants import load_key_grants
-from keycluster.cluster.schema.records import (
-    SCAN_ROWS,
-    KeyRecord,
-    StateReader,
-    Table,
-    decode_record,
-    load_account,
-    load_region,
-)
+from keycluster.cluster.schema.keys.grants import load_key_grants
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
+from keycluster.cluster.schema.region.accounts import load_account
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.quotas import SINCE, in_blocks
 from keycluster.cluster.state_machine.row_charges import CHARGED_TABLES, charge_for, is_surveyed
 from keycluster.cluster.types import AccountId, KeyId

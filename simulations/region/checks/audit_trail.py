@@ -14,9 +14,10 @@ import msgspec
 from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Caller, CommandMalformed, Outcome, decode_payload
-from keycluster.cluster.schema.multi_region_commands import ReceiveKeyReport
+from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
+from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateReader, Table
-from keycluster.cluster.state_machine.journal import REGIONS_CHANGES, SINCE, event_at, event_of
+from keycluster.cluster.state_machine.audit.journal import SINCE, event_at, event_of
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id
 from keycluster.node.audit.frames import Damage, parse_segment_name, read_segment
@@ -106,7 +107,7 @@ class AuditWatch:
             except CommandMalformed:
                 continue
             caller = command.caller
-            if caller.is_region and not isinstance(command.body, REGIONS_CHANGES):
+            if caller.is_region and not COMMANDS[type(command.body)].event:
                 continue
             if isinstance(command.body, ReceiveKeyReport) and outcome.ok == msgspec.msgpack.encode(None):
                 continue  # An acknowledgement, which changes nothing that a user can see.

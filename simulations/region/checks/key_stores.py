@@ -7,8 +7,8 @@ from uuid import UUID
 
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import CommandMalformed, Outcome, decode_payload
-from keycluster.cluster.schema.key_store_commands import DisconnectCustomKeyStore
-from keycluster.cluster.schema.key_stores import AZS_MIN, ConnectionState, load_key_store
+from keycluster.cluster.schema.key_stores.records import AZS_MIN, ConnectionState, load_key_store
+from keycluster.cluster.schema.key_stores.stores import DisconnectCustomKeyStore
 from keycluster.cluster.types import LogIndex
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.gate import Leave, Released

@@ -3,8 +3,9 @@
 from collections.abc import Callable
 from typing import Final
 
-from keycluster.cluster.schema.identities import still_stands
-from keycluster.cluster.schema.records import StateReader, load_access_key
+from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.iam.standing import still_stands
+from keycluster.cluster.schema.records import StateReader
 from keycluster.node.request_server import RequestServer
 
 CHECKER: Final = "withdrawals"

@@ -3,15 +3,8 @@
 from collections.abc import Callable, Iterator
 from typing import Final
 
-from keycluster.cluster.schema.records import (
-    DueKind,
-    KeyRecord,
-    KeyState,
-    StateReader,
-    Table,
-    decode_record,
-    parse_due_row,
-)
+from keycluster.cluster.schema.keys.records import DueKind, KeyRecord, KeyState, parse_due_row
+from keycluster.cluster.schema.records import StateReader, Table, decode_record
 from keycluster.cluster.types import ClusterTime, KeyId
 
 CHECKER: Final = "schedule"

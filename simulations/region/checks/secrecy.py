@@ -9,10 +9,11 @@ from collections.abc import Callable, Collection
 
 from keycluster.cluster.crypto.hierarchy import Generations, Keyring
 from keycluster.cluster.crypto.token import generation_of, open_backing_key
-from keycluster.cluster.schema.records import KeyRecord, Table, load_key
+from keycluster.cluster.schema.keys.records import KeyRecord, load_key
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.types import KeyId, NodeId
-from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.seals.sealing import NodeSecrets
 from keycluster.simulations.checkers.secrets import Leak, SecretSearch, scalar_of
 from keycluster.simulations.region.node import SimNode
 

@@ -24,21 +24,17 @@ from keycluster.cluster.environment import StoredObject
 from keycluster.cluster.leases.messages import DIGEST_MAC_BYTES
 from keycluster.cluster.raft.messages import Entry
 from keycluster.cluster.schema.commands import Outcome
-from keycluster.cluster.schema.records import (
-    MemberRole,
-    StateReader,
-    Table,
-    generation_row,
-    load_members,
-    region_version,
-)
-from keycluster.cluster.state_machine.apply_region import WITHOUT_WRAPS
+from keycluster.cluster.schema.records import StateReader, Table
+from keycluster.cluster.schema.region.members import MemberRole, load_members
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.rotation import generation_row
+from keycluster.cluster.state_machine.region.members import WITHOUT_WRAPS
 from keycluster.cluster.types import FIRST_GENERATION, LogIndex, NodeId, Term
 from keycluster.node.consensus.state_applier import Touched
-from keycluster.node.identity.sealing import NodeSecrets
 from keycluster.node.processes.consensus_proxy import ConsensusProxy
 from keycluster.node.processes.shared_memory import SERVE_UNTIL
 from keycluster.node.request_server import RequestServer
+from keycluster.node.seals.sealing import NodeSecrets
 from keycluster.simulations import moments
 from keycluster.simulations.region.checks.accounts import look_at_accounts
 from keycluster.simulations.region.checks.audit_trail import AuditWatch

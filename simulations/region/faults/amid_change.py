@@ -12,7 +12,7 @@ from collections.abc import Collection, Iterator, Set
 from itertools import chain, combinations
 
 from keycluster.cluster.raft.messages import Membership
-from keycluster.cluster.schema.records import MemberRole, MemberState
+from keycluster.cluster.schema.region.members import MemberRole, MemberState
 from keycluster.cluster.types import NodeId
 from keycluster.simulations.region.faults.nemesis import Nemesis
 from keycluster.simulations.region.node import ExpectedExit, SimNode

@@ -15,7 +15,8 @@ from pathlib import Path
 import apsw
 import trio
 
-from keycluster.cluster.schema.records import RequestRecord, Table, decode_record
+from keycluster.cluster.schema.records import Table, decode_record
+from keycluster.cluster.schema.requests import RequestRecord
 from keycluster.cluster.store.state import FILE_NAME, StateView
 from keycluster.node.data_directory import STATE_FOLDER
 from keycluster.simulations.faults import Fault, FaultKind

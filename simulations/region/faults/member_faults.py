@@ -10,7 +10,7 @@ from functools import partial
 
 import trio
 
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.membership.joining import JoinFailed

@@ -22,7 +22,7 @@ from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.secrets import FACTS_FOLDER, LOCK_NAME, open_hsm_secrets
 from keycluster.node.hsm.token.software import SoftwareToken
-from keycluster.node.identity.seal_source import open_seal
+from keycluster.node.seals.source import open_seal
 from keycluster.simulations.disk import CrashDisk
 from keycluster.simulations.region.checks.state_checks import StateChecks
 from keycluster.simulations.region.environment.clock import SimClock

@@ -15,8 +15,8 @@ from keycluster.cli.kubernetes.api_client import ApiError, KubernetesApi
 from keycluster.cli.kubernetes.pod_setup import PodSetup, Settings
 from keycluster.node.config import load_config
 from keycluster.node.identity.pki import to_pem
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import open_secrets
+from keycluster.node.seals.sealing import open_secrets
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from tests.support.ports import free_address
 from tests.support.region.waiting import wait_for

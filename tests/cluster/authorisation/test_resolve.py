@@ -5,8 +5,9 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.authorisation.resolve import resolve
-from keycluster.cluster.schema.commands import CreateAlias
-from keycluster.cluster.schema.records import KeyRecord, Table
+from keycluster.cluster.schema.keys.aliases import CreateAlias
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.key_machine import KeyMachine

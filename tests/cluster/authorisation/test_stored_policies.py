@@ -8,7 +8,7 @@ from keycluster.cluster.authorisation.principals import compile_subject
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet, PolicyCache
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.budget import SERVING
-from keycluster.cluster.schema.identities import PolicyRecord
+from keycluster.cluster.schema.iam.identities import PolicyRecord
 from tests.support.cluster.policies.context import WHO
 from tests.support.expensive_requests import document
 

@@ -31,7 +31,7 @@ from keycluster.cluster.crypto.token import (
     seal_secret,
 )
 from keycluster.cluster.key_specs import KEY_SPECS
-from keycluster.cluster.schema.records import BackingKey, KeyRecord, KeyState, RotationType
+from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, KeyState, RotationType
 from keycluster.cluster.types import LogIndex
 from keycluster.cluster.wire.errors import InvalidCiphertextException
 from keycluster.cluster.wire.operations import (

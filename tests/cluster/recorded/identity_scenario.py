@@ -9,10 +9,25 @@ from typing import Any, Final
 
 import msgspec
 
-from keycluster.cluster.schema import commands, grant_commands, iam_commands, identity_commands, issuer_commands
-from keycluster.cluster.schema.groups import load_group
-from keycluster.cluster.schema.identities import load_user
-from keycluster.cluster.schema.records import WebIdentity, load_access_key
+from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.iam.access_keys import CreateUserAccessKey
+from keycluster.cluster.schema.iam.attachments import AttachRolePolicy, AttachUserPolicy
+from keycluster.cluster.schema.iam.credentials import WebIdentity, load_access_key
+from keycluster.cluster.schema.iam.groups import UpdateGroup, load_group
+from keycluster.cluster.schema.iam.identities import load_user
+from keycluster.cluster.schema.iam.issuers import RegisterIssuer
+from keycluster.cluster.schema.iam.roles import UpdateAssumeRolePolicy
+from keycluster.cluster.schema.iam.sessions import (
+    AssumeRole,
+    AssumeRoleWithWebIdentity,
+    GetSessionToken,
+    RevokeRoleSessions,
+)
+from keycluster.cluster.schema.keys.grants import CreateGrant
+from keycluster.cluster.schema.keys.lifecycle import UpdateKeyDescription
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.operations import COMMANDS
+from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.types import SECOND
 from tests.cluster.recorded.recording import Step
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
@@ -22,17 +37,16 @@ from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy
 from tests.support.token_issuer import AUDIENCE, TokenIssuer
 
-COMMANDS: Final = 2_000
+COMMAND_COUNT: Final = 2_000
 GITHUB: Final = "token.actions.githubusercontent.com"
 URL: Final = f"https://{GITHUB}"
 ASSUME: Final = ["sts:AssumeRole", "sts:AssumeRoleWithWebIdentity", "sts:TagSession"]
 NAMES: Final = ("ann", "bob", "cy")
 PREFIXES: Final = {"CreateUser": "AIDA", "CreateRole": "AROA", "CreateGroup": "AGPA", "CreatePolicy": "ANPA"}
-KINDS: Final = [commands.PutKeyPolicy, commands.UpdateKeyDescription] + [
+KINDS: Final = [PutKeyPolicy, UpdateKeyDescription] + [
     kind
-    for module in (grant_commands, iam_commands, identity_commands, issuer_commands)
-    for name, kind in vars(module).items()
-    if isinstance(kind, type) and commands.Body in kind.__bases__ and "Issuer" not in name
+    for kind, declared in COMMANDS.items()
+    if (":" in declared.event or declared.event.endswith(("Grant", "Sessions"))) and "Service" not in declared.event
 ]
 WEIGHTS: Final = {"AssumeRole": 20, "CreateUserAccessKey": 3, "UpdateUser": 3, "GetSessionToken": 2} | dict.fromkeys(
     ("AssumeRoleWithWebIdentity", "CreateRole", "CreateGrant", "PutKeyPolicy", "UpdateAssumeRolePolicy"), 4
@@ -57,14 +71,14 @@ class IdentityStory(GrantMachine):
         super().__init__()
         self.random = random.Random(1)
         self.callers, self.grants = [self.caller], ["0" * 64]
-        self.ok(identity_commands.RegisterIssuer(URL, (AUDIENCE,), TokenIssuer("EdDSA").record.keys))
+        self.ok(RegisterIssuer(URL, (AUDIENCE,), TokenIssuer("EdDSA").record.keys))
         for digit in "0123456789abcdef":
             self.create_key(key_id=f"mrk-{digit * 32}", lineage=digit.encode() * 16)
         for root, name in product((self.caller, self.other), NAMES[:2]):
             self.ok(self.new_user(name), caller=root)
             self.ok(self.new_role(name, trust_policy=trust_policy({"AWS": "*"}, ASSUME)), caller=root)
-            self.ok(iam_commands.AttachUserPolicy(name, ADMINISTRATOR), caller=root)
-            self.ok(iam_commands.AttachRolePolicy(name, ADMINISTRATOR), caller=root)
+            self.ok(AttachUserPolicy(name, ADMINISTRATOR), caller=root)
+            self.ok(AttachRolePolicy(name, ADMINISTRATOR), caller=root)
 
     def pick(self, *values: Any) -> Any:
         return self.random.choice(values)
@@ -92,19 +106,19 @@ class IdentityStory(GrantMachine):
 
     def command(self, kind: type, account: str) -> commands.CommandBody:
         pick, name, other = self.pick, self.pick(*NAMES), self.pick(*NAMES)
-        if kind is grant_commands.CreateGrant:
+        if kind is CreateGrant:
             more = {"retiring_principal": pick(None, self.some_principal()), "name": pick(None, "named")}
             return self.new_grant(self.some_principal(), "Decrypt", "CreateGrant", key=self.arn(self.key_id), **more)
-        if kind is commands.PutKeyPolicy:
+        if kind is PutKeyPolicy:
             statements = (allow("kms:*") | {"Principal": {"AWS": who}} for who in (ACCOUNT, self.some_principal()))
             return kind(self.key_id, pick(policy(*statements), self.key(self.key_id).policy or ""))
         access_key_id = pick(*self.callers[-8:]).access_key_id
-        if kind is identity_commands.RevokeRoleSessions:
+        if kind is RevokeRoleSessions:
             return pick(kind(name, ""), kind("", access_key_id))
-        holder = (load_group if kind is iam_commands.UpdateGroup else load_user)(self.state, account, name)
+        holder = (load_group if kind is UpdateGroup else load_user)(self.state, account, name)
         managed = pick(ADMINISTRATOR, f"arn:aws:iam::{account}:policy/{other}")
         tags = pick((), ((pick("team", "site"), pick("red", "blue")),))
-        is_trust, is_new = kind is identity_commands.UpdateAssumeRolePolicy, kind.__name__ in PREFIXES
+        is_trust, is_new = kind is UpdateAssumeRolePolicy, kind.__name__ in PREFIXES
         values = dict.fromkeys(("user", "role", "group", "description"), name)
         values |= dict.fromkeys(("policy_name", "new_user_name", "new_group_name", "session", "client_id"), other)
         values |= {
@@ -122,7 +136,7 @@ class IdentityStory(GrantMachine):
             "tags": tags,
             "tag_keys": ("team",),
             "transitive_tag_keys": pick((), tuple(key for key, _ in tags)),
-            "credential": self.credential("AKIA" if kind is identity_commands.CreateUserAccessKey else "ASIA"),
+            "credential": self.credential("AKIA" if kind is CreateUserAccessKey else "ASIA"),
             "access_key_id": access_key_id,
             "active": pick(True, False),
             "role_arn": self.iam_arn(f"role/{name}"),
@@ -152,26 +166,26 @@ class IdentityStory(GrantMachine):
     def step(self, request_id: bytes) -> None:
         (kind,) = self.random.choices(KINDS, [WEIGHTS.get(kind.__name__, 1) for kind in KINDS])
         caller = self.some_caller()
-        if kind not in (identity_commands.AssumeRole, identity_commands.GetSessionToken):
+        if kind not in (AssumeRole, GetSessionToken):
             caller = self.pick(self.caller, self.caller, self.other, caller)
         body = self.command(kind, caller.account)
-        if kind is identity_commands.AssumeRoleWithWebIdentity:
+        if kind is AssumeRoleWithWebIdentity:
             caller = self.web_caller(body.web_identity, body.role_arn.split(":")[4])
         outcome = self.apply(body, caller=caller, request_id=request_id)
         if outcome.ok and hasattr(body, "credential"):
             self.callers.append(self.caller_with(load_access_key(self.state, body.credential.access_key_id)))
-        if outcome.ok and kind is grant_commands.CreateGrant:
+        if outcome.ok and kind is CreateGrant:
             self.grants.append(msgspec.msgpack.decode(outcome.ok)["GrantId"])
         if self.random.random() < 0.15:
             same = [other for other in self.callers if other.principal == caller.principal]
             self.apply(body, caller=self.pick(caller, *same[-3:]), request_id=request_id)
         if self.random.random() < 0.02:
             self.pass_time(120)
-            self.ok(commands.Tick(), caller=self.region_speaks)
+            self.ok(Tick(), caller=self.region_speaks)
 
 
 def write_identity_log() -> list[Step]:
     story = IdentityStory()
-    for number in range(1, COMMANDS + 1):
+    for number in range(1, COMMAND_COUNT + 1):
         story.step(number.to_bytes(16))
     return [Step(entry) for entry in story.entries]

@@ -30,7 +30,8 @@ import msgspec
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.raft.messages import Entry, Membership
 from keycluster.cluster.schema.commands import Outcome, encode_command, encode_outcome, hash_parameters
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.state import StateStore

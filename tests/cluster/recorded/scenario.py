@@ -16,20 +16,51 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, encode_version
 from keycluster.cluster.schema import commands
-from keycluster.cluster.schema import key_store_commands as stores
-from keycluster.cluster.schema.commands import Caller, CommandBody, NewMember, encode_command, stamp
-from keycluster.cluster.schema.key_stores import ConnectionErrorCode, hsm_key_name
-from keycluster.cluster.schema.records import (
-    DueKind,
+from keycluster.cluster.schema.command_parts import NewBackingKey
+from keycluster.cluster.schema.commands import Caller, CommandBody, encode_command, stamp
+from keycluster.cluster.schema.key_stores.hsm_clusters import DeregisterHsmCluster
+from keycluster.cluster.schema.key_stores.records import ConnectionErrorCode, hsm_key_name
+from keycluster.cluster.schema.key_stores.stores import (
+    ConnectCustomKeyStore,
+    DeleteCustomKeyStore,
+    DisconnectCustomKeyStore,
+    ForgetHsmKeys,
+    UpdateCustomKeyStore,
+)
+from keycluster.cluster.schema.keys.aliases import CreateAlias, DeleteAlias, UpdateAlias
+from keycluster.cluster.schema.keys.lifecycle import (
+    CancelKeyDeletion,
+    CompleteKeyDeletion,
+    CreateKey,
+    DisableKey,
+    EnableKey,
+    ScheduleKeyDeletion,
+    UpdateKeyDescription,
+)
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.keys.records import DueKind, due_prefix, parse_due_row
+from keycluster.cluster.schema.keys.rotation import (
+    DisableKeyRotation,
+    EnableKeyRotation,
+    RotateKeyAutomatically,
+    RotateKeyOnDemand,
+)
+from keycluster.cluster.schema.keys.tags import TagResource, UntagResource
+from keycluster.cluster.schema.records import Record, Table, encode_record
+from keycluster.cluster.schema.region.access_keys import CreateAccessKey, DeactivateAccessKey
+from keycluster.cluster.schema.region.clock import ConfirmTime, Tick
+from keycluster.cluster.schema.region.members import (
+    AdmitMember,
+    BeginRemoveMember,
+    IssueJoinToken,
     MemberRole,
+    NewMember,
+    UpdateMemberAddresses,
+)
+from keycluster.cluster.schema.requests import (
     PrincipalRecord,
-    Record,
     RequestOrderRecord,
     RequestRecord,
-    Table,
-    due_prefix,
-    encode_record,
-    parse_due_row,
     principal_row,
     request_order_row,
     request_row,
@@ -94,24 +125,24 @@ class Story(StoreSpeech):
 
     def run_on(self, seconds: float, *, running: bool = True) -> None:
         self.pass_time(seconds, running=running)
-        self.regions(commands.Tick())
+        self.regions(Tick())
 
     def new_account(self, number: int, *, principal: str | None = None) -> Caller:
         """The caller with a new access key of an account of its own."""
         caller = caller_of(AccountId(f"{number:012}"), f"AKIANUMBER{number:010}")
         caller = replace(caller, principal=principal or caller.principal)
         new = new_access_key(caller.access_key_id, caller.account)
-        self.ok(commands.CreateAccessKey(replace(new, principal=caller.principal)))
+        self.ok(CreateAccessKey(replace(new, principal=caller.principal)))
         return caller
 
     def issue(self, az: str, role: MemberRole = MemberRole.VOTER) -> bytes:
         token_id = bytes_of("token id", len(self.entries), count=16)
-        self.ok(commands.IssueJoinToken(token_id, b"sealed", role, az))
+        self.ok(IssueJoinToken(token_id, b"sealed", role, az))
         return token_id
 
     def admit(self, *members: NewMember) -> None:
         for new in members:
-            self.regions(commands.AdmitMember(self.issue(new.az, new.wanted), new))
+            self.regions(AdmitMember(self.issue(new.az, new.wanted), new))
 
 
 def write_log() -> list[Step]:
@@ -143,19 +174,19 @@ def write_log() -> list[Step]:
 def on_a_key(story: Story, key: str) -> tuple[CommandBody, ...]:
     """Each command that a caller may give on an existing key."""
     return (
-        commands.EnableKey(key),
-        commands.DisableKey(key),
-        commands.ScheduleKeyDeletion(key, 7),
-        commands.CancelKeyDeletion(key),
-        commands.UpdateKeyDescription(key, UNICODE),
-        commands.CreateAlias(f"alias/new/{len(story.entries)}", key),
-        commands.UpdateAlias("alias/moves", key),
-        commands.TagResource(key, (("b", "2"), ("a", ""), ("ключ", "🔑"))),
-        commands.UntagResource(key, ("a", "unknown")),
-        commands.PutKeyPolicy(key, default_policy(ACCOUNT, "aws")),
-        commands.EnableKeyRotation(key, 90),
-        commands.DisableKeyRotation(key),
-        commands.RotateKeyOnDemand(key, story.next_backing_key()),
+        EnableKey(key),
+        DisableKey(key),
+        ScheduleKeyDeletion(key, 7),
+        CancelKeyDeletion(key),
+        UpdateKeyDescription(key, UNICODE),
+        CreateAlias(f"alias/new/{len(story.entries)}", key),
+        UpdateAlias("alias/moves", key),
+        TagResource(key, (("b", "2"), ("a", ""), ("ключ", "🔑"))),
+        UntagResource(key, ("a", "unknown")),
+        PutKeyPolicy(key, default_policy(ACCOUNT, "aws")),
+        EnableKeyRotation(key, 90),
+        DisableKeyRotation(key),
+        RotateKeyOnDemand(key, story.next_backing_key()),
     )
 
 
@@ -163,7 +194,7 @@ def found(story: Story) -> None:
     """Sends malformed founding commands, then a valid one."""
     authority, access_key = FOUNDING.authorities[0], FOUNDING.access_key
     story.regions_refused(
-        commands.Tick(),
+        Tick(),
         replace(FOUNDING, region="No Such"),
         replace(FOUNDING, generation=0),
         replace(FOUNDING, authorities=(replace(authority, name="no such"),)),
@@ -172,10 +203,10 @@ def found(story: Story) -> None:
         replace(FOUNDING, access_key=replace(access_key, account=AccountId("123"))),
         *(replace(FOUNDING, member=member) for member in malformed_members("az-1")),
     )
-    story.refused(FOUNDING, commands.ConfirmTime(), story.new_create_key())
+    story.refused(FOUNDING, ConfirmTime(), story.new_create_key())
     story.regions(FOUNDING)
     story.regions_refused(FOUNDING)
-    story.ok(commands.CreateAccessKey(new_access_key(OTHER_KEY, OTHER_ACCOUNT)))
+    story.ok(CreateAccessKey(new_access_key(OTHER_KEY, OTHER_ACCOUNT)))
 
 
 def malformed_members(az: str) -> list[NewMember]:
@@ -196,18 +227,18 @@ def malformed_members(az: str) -> list[NewMember]:
 def refuse_who_may_not(story: Story) -> None:
     """Sends every command as each unauthorised caller, because the errors contain the command names."""
     operators = (
-        commands.IssueJoinToken(bytes(16), b"s", MemberRole.VOTER, "az-1"),
-        commands.BeginRemoveMember(A),
-        commands.CreateAccessKey(new_access_key("AKIANEW0000000000000", ACCOUNT)),
-        commands.DeactivateAccessKey(OTHER_KEY),
-        commands.ConfirmTime(),
+        IssueJoinToken(bytes(16), b"s", MemberRole.VOTER, "az-1"),
+        BeginRemoveMember(A),
+        CreateAccessKey(new_access_key("AKIANEW0000000000000", ACCOUNT)),
+        DeactivateAccessKey(OTHER_KEY),
+        ConfirmTime(),
     )
     regions = (
-        commands.Tick(),
-        commands.CompleteKeyDeletion(NOBODY, ClusterTime(0)),
-        commands.RotateKeyAutomatically(NOBODY, bytes(16), backing_key(1)),
-        commands.AdmitMember(bytes(16), new_member("node-b", "az-2")),
-        commands.UpdateMemberAddresses(A, "p", "n", "a"),
+        Tick(),
+        CompleteKeyDeletion(NOBODY, ClusterTime(0)),
+        RotateKeyAutomatically(NOBODY, bytes(16), backing_key(1)),
+        AdmitMember(bytes(16), new_member("node-b", "az-2")),
+        UpdateMemberAddresses(A, "p", "n", "a"),
     )
     named = story.new_account(1, principal="arn:aws:iam::000000000001:user/Žofie 🔑")
     for caller in (story.other, named):
@@ -221,31 +252,31 @@ def refuse_who_may_not(story: Story) -> None:
         replace(good, account=OTHER_ACCOUNT),
         replace(good, principal=named.principal),
     ):
-        story.refused(commands.ConfirmTime(), caller=caller)
+        story.refused(ConfirmTime(), caller=caller)
 
 
 def do_everything_in_every_state(story: Story) -> None:
     """A new key for each command and state, since commands change it."""
-    story.ok(commands.CreateAlias("alias/moves", story.create_key().key_id))
-    for prepare in ((), (commands.DisableKey,), (lambda key: commands.ScheduleKeyDeletion(key, 30),)):
+    story.ok(CreateAlias("alias/moves", story.create_key().key_id))
+    for prepare in ((), (DisableKey,), (lambda key: ScheduleKeyDeletion(key, 30),)):
         for number in range(len(on_a_key(story, NOBODY))):
             tags = (("z", "last"), ("a", "first"))
             key = story.create_key(tags=tags, description="" if number % 2 else UNICODE).key_id
-            story.ok(commands.EnableKeyRotation(key, 2560))
+            story.ok(EnableKeyRotation(key, 2560))
             for body in prepare:
                 story.ok(body(key))
             story.apply(on_a_key(story, story.arn(key) if number % 3 else key)[number])
-    story.ok(commands.DeleteAlias("alias/moves"))
+    story.ok(DeleteAlias("alias/moves"))
 
 
 def refuse_references(story: Story) -> None:
     """Keys that don't exist, aren't the caller's, or aren't named as a key is."""
     theirs = story.create_key(caller=story.other).key_id
-    story.ok(commands.CreateAlias("alias/theirs", theirs), caller=story.other)
+    story.ok(CreateAlias("alias/theirs", theirs), caller=story.other)
     for key in (story.arn(theirs, OTHER_ACCOUNT), story.arn(NOBODY, OTHER_ACCOUNT), theirs, NOBODY):
-        story.ok(commands.CreateAlias("alias/moves", story.create_key().key_id))
+        story.ok(CreateAlias("alias/moves", story.create_key().key_id))
         story.refused(*on_a_key(story, key))
-        story.ok(commands.DeleteAlias("alias/moves"))
+        story.ok(DeleteAlias("alias/moves"))
     arn = story.arn(NOBODY)
     for key in (
         "",
@@ -263,22 +294,22 @@ def refuse_references(story: Story) -> None:
         arn.replace(f":key/{NOBODY}", ":alias/theirs"),
         arn + "0",
     ):
-        story.refused(commands.EnableKey(key), commands.CreateAlias("alias/new", key))
-    story.refused(commands.UpdateAlias("alias/theirs", theirs), commands.DeleteAlias("alias/theirs"))
+        story.refused(EnableKey(key), CreateAlias("alias/new", key))
+    story.refused(UpdateAlias("alias/theirs", theirs), DeleteAlias("alias/theirs"))
 
 
 def refuse_values(story: Story) -> None:
     """Sends values that the servers reject too, since a command may come from a node of another version."""
     key = story.create_key(tags=tuple((f"tag {number}", "") for number in range(50))).key_id
     for days in (-1, 6, 31):
-        story.refused(commands.ScheduleKeyDeletion(key, days))
+        story.refused(ScheduleKeyDeletion(key, days))
     for days in (89, 2561):
-        story.refused(commands.EnableKeyRotation(key, days))
-    story.ok(commands.UpdateKeyDescription(key, "ü" * 8192))
-    story.refused(commands.UpdateKeyDescription(key, "ü" * 8193), story.new_create_key(description="x" * 8193))
+        story.refused(EnableKeyRotation(key, days))
+    story.ok(UpdateKeyDescription(key, "ü" * 8192))
+    story.refused(UpdateKeyDescription(key, "ü" * 8193), story.new_create_key(description="x" * 8193))
     for alias in ("", "fake", "alias/", "alias/ü", "alias/a:b", "alias/" + "x" * 251):
-        story.refused(commands.CreateAlias(alias, key), commands.UpdateAlias(alias, key), commands.DeleteAlias(alias))
-    story.refused(commands.CreateAlias("alias/aws/s3", key), commands.UpdateAlias("alias/aws/s3", key))
+        story.refused(CreateAlias(alias, key), UpdateAlias(alias, key), DeleteAlias(alias))
+    story.refused(CreateAlias("alias/aws/s3", key), UpdateAlias("alias/aws/s3", key))
     for tags in (
         (("", "v"),),
         (("k" * 129, "v"),),
@@ -289,10 +320,10 @@ def refuse_values(story: Story) -> None:
         tuple((f"new {number}", "") for number in range(51)),
         (("one more", ""),),
     ):
-        story.refused(commands.TagResource(key, tags))
+        story.refused(TagResource(key, tags))
     story.refused(story.new_create_key(tags=(("k", "1"), ("k", "2"))))
-    story.ok(commands.TagResource(key, (("tag 7", "changed"),)))
-    story.refused(commands.UntagResource(key, ("k",) * 51), commands.UntagResource(key, ("aws:k",)))
+    story.ok(TagResource(key, (("tag 7", "changed"),)))
+    story.refused(UntagResource(key, ("k",) * 51), UntagResource(key, ("aws:k",)))
     backing = story.next_backing_key()
     for wrong in (
         replace(backing, id=b"short"),
@@ -300,7 +331,7 @@ def refuse_values(story: Story) -> None:
         replace(backing, token=b"\x02" + backing.token[1:]),
         backing_key(1, generation=2),
     ):
-        story.refused(story.new_create_key(backing=wrong), commands.RotateKeyOnDemand(key, wrong))
+        story.refused(story.new_create_key(backing=wrong), RotateKeyOnDemand(key, wrong))
     story.refused(story.new_create_key(key_id="fake"), story.new_create_key(key_id=key))
 
 
@@ -316,9 +347,9 @@ def judge_policies(story: Story) -> None:
         {**default, "Statement": [{**statement, "Principal": {"AWS": [ACCOUNT]}, "Action": ["KMS:*"]}]},
     ):
         text = msgspec.json.encode(document).decode()
-        story.ok(commands.PutKeyPolicy(key, text))
+        story.ok(PutKeyPolicy(key, text))
         story.ok(story.new_create_key(policy=text))
-    story.ok(commands.PutKeyPolicy(key, default_policy(ACCOUNT, "aws")))
+    story.ok(PutKeyPolicy(key, default_policy(ACCOUNT, "aws")))
     texts = [
         msgspec.json.encode(document).decode()
         for document in (
@@ -339,55 +370,55 @@ def judge_policies(story: Story) -> None:
     texts += ["", "{", "[]", "1", '{"Statement": NaN}', '{"Statement": 1, "Statement": 1}']
     texts += ["[" * 17 + "]" * 17, '{"Statement": "[[[[[[[[[[[[[[[[[[\\""}', " " * 32_769, "ü" * 16_385]
     for text in texts:
-        story.refused(commands.PutKeyPolicy(key, text), story.new_create_key(policy=text))
+        story.refused(PutKeyPolicy(key, text), story.new_create_key(policy=text))
 
 
 def reach_limits_of_a_key(story: Story) -> None:
     """25 rotations on demand, 50 aliases."""
     full, free = story.create_key().key_id, story.create_key().key_id
     for _ in range(25):
-        story.ok(commands.RotateKeyOnDemand(full, story.next_backing_key()))
-    story.refused(commands.RotateKeyOnDemand(full, story.next_backing_key()))
+        story.ok(RotateKeyOnDemand(full, story.next_backing_key()))
+    story.refused(RotateKeyOnDemand(full, story.next_backing_key()))
     for number in range(50):
-        story.ok(commands.CreateAlias(f"alias/{number}", full))
-    story.ok(commands.CreateAlias("alias/free", free))
+        story.ok(CreateAlias(f"alias/{number}", full))
+    story.ok(CreateAlias("alias/free", free))
     story.refused(
-        commands.CreateAlias("alias/50", full),
-        commands.UpdateAlias("alias/free", full),
-        commands.CreateAlias("alias/7", free),
+        CreateAlias("alias/50", full),
+        UpdateAlias("alias/free", full),
+        CreateAlias("alias/7", free),
     )
-    story.ok(commands.UpdateAlias("alias/7", free))
-    story.ok(commands.UpdateAlias("alias/7", free))
-    story.ok(commands.DeleteAlias("alias/8"))
-    story.refused(commands.DeleteAlias("alias/8"))
+    story.ok(UpdateAlias("alias/7", free))
+    story.ok(UpdateAlias("alias/7", free))
+    story.ok(DeleteAlias("alias/8"))
+    story.refused(DeleteAlias("alias/8"))
     taken = story.key(free).current
-    story.refused(commands.RotateKeyOnDemand(free, commands.NewBackingKey(taken.id, taken.token)))
+    story.refused(RotateKeyOnDemand(free, NewBackingKey(taken.id, taken.token)))
 
 
 def repeat_requests(story: Story) -> None:
     """Covers which requests are remembered, and for how long."""
     copy: dict[str, Any] = {"request_id": b"i" * 16, "params_hash": HASH}
     asked, key = story.running_time, story.create_key().key_id
-    for body in (commands.DisableKey(key), commands.DisableKey(key), commands.EnableKey(key)):
+    for body in (DisableKey(key), DisableKey(key), EnableKey(key)):
         story.ok(body, **copy)
-    story.refused(commands.DisableKey(key), request_id=b"i" * 16, params_hash=b"x" * 32)
-    story.refused(commands.DisableKey(key), caller=story.other, **copy)  # Its own requests, and not its key.
+    story.refused(DisableKey(key), request_id=b"i" * 16, params_hash=b"x" * 32)
+    story.refused(DisableKey(key), caller=story.other, **copy)  # Its own requests, and not its key.
     refused: dict[str, Any] = {"request_id": b"r" * 16, "params_hash": HASH}
-    story.refused(commands.CancelKeyDeletion(key), commands.EnableKey(key), **refused)
-    story.ok(commands.EnableKey(key), request_id=commands.NO_REQUEST_ID)
+    story.refused(CancelKeyDeletion(key), EnableKey(key), **refused)
+    story.ok(EnableKey(key), request_id=commands.NO_REQUEST_ID)
     again: dict[str, Any] = {"request_id": b"a" * 16, "params_hash": HASH}
-    story.refused(commands.RotateKeyOnDemand(key, None), **again)
-    story.ok(commands.RotateKeyOnDemand(key, story.next_backing_key()), **again)
+    story.refused(RotateKeyOnDemand(key, None), **again)
+    story.ok(RotateKeyOnDemand(key, story.next_backing_key()), **again)
     story.run_on(599)
-    story.ok(commands.EnableKey(key), asked=asked, **copy)
+    story.ok(EnableKey(key), asked=asked, **copy)
     story.run_on(2)
-    story.refused(commands.EnableKey(key), asked=asked, **copy)
-    story.ok(commands.EnableKey(key), **copy)
+    story.refused(EnableKey(key), asked=asked, **copy)
+    story.ok(EnableKey(key), **copy)
     for age in (-1, 30 * SECOND + 1):
         at = RunningTime(story.running_ns - age)
-        story.refused(commands.EnableKey(key), asked=at)
-        story.refused(commands.EnableKey(key), asked=at, request_id=commands.NO_REQUEST_ID)
-    story.ok(commands.EnableKey(key), asked=RunningTime(story.running_ns - 30 * SECOND))
+        story.refused(EnableKey(key), asked=at)
+        story.refused(EnableKey(key), asked=at, request_id=commands.NO_REQUEST_ID)
+    story.ok(EnableKey(key), asked=RunningTime(story.running_ns - 30 * SECOND))
     for number in range(100, 120):  # More principals than one Tick looks at.
         caller = story.new_account(number)
         story.create_key(caller=caller)
@@ -396,7 +427,7 @@ def repeat_requests(story: Story) -> None:
     story.lead(B)
     story.time, late = ClusterTime(story.time - 900 * SECOND), story.running_ns
     story.running_ns -= 50 * SECOND
-    story.regions(commands.Tick())  # A leader whose clocks are behind sets neither back.
+    story.regions(Tick())  # A leader whose clocks are behind sets neither back.
     story.create_key()
     story.time, story.running_ns = ClusterTime(story.time + 900 * SECOND), late
 
@@ -404,14 +435,14 @@ def repeat_requests(story: Story) -> None:
 def rotate_by_schedule(story: Story) -> None:
     keys = [story.create_key() for _ in range(3)]
     for key in keys:
-        story.ok(commands.EnableKeyRotation(key.key_id, 90))
+        story.ok(EnableKeyRotation(key.key_id, 90))
     one, disabled, off = keys
     new = story.next_backing_key()
-    rotate = commands.RotateKeyAutomatically(one.key_id, one.current.id, new)
+    rotate = RotateKeyAutomatically(one.key_id, one.current.id, new)
     story.regions_refused(rotate)
     story.run_on(90 * DAY_S)
-    story.ok(commands.DisableKey(disabled.key_id))
-    story.ok(commands.DisableKeyRotation(off.key_id))
+    story.ok(DisableKey(disabled.key_id))
+    story.ok(DisableKeyRotation(off.key_id))
     story.regions_refused(
         replace(rotate, key_id=NOBODY),
         replace(rotate, replaces=new.id),
@@ -423,7 +454,7 @@ def rotate_by_schedule(story: Story) -> None:
     )
     story.regions(rotate)
     story.regions_refused(rotate)
-    story.ok(commands.EnableKey(disabled.key_id))
+    story.ok(EnableKey(disabled.key_id))
     story.regions(replace(rotate, key_id=disabled.key_id, replaces=disabled.current.id))
 
 
@@ -431,42 +462,42 @@ def destroy_by_schedule(story: Story) -> None:
     """Held while time is in doubt: until an operator confirms it, or the region has run for a day."""
     for confirm in (True, False):
         key = story.create_key().key_id
-        story.ok(commands.CreateAlias("alias/doomed", key))
-        story.ok(commands.ScheduleKeyDeletion(key, 7))
+        story.ok(CreateAlias("alias/doomed", key))
+        story.ok(ScheduleKeyDeletion(key, 7))
         due = story.key(key).deletion_at
         assert due is not None
-        complete = commands.CompleteKeyDeletion(key, due)
+        complete = CompleteKeyDeletion(key, due)
         story.regions_refused(complete, replace(complete, key_id=NOBODY))
         story.run_on(7 * DAY_S - 3000)
         story.run_on(1800, running=False)  # Half an hour is nothing yet.
         story.run_on(3600, running=False)
         story.regions_refused(replace(complete, deletion_at=ClusterTime(due - 1)), complete)
         if confirm:
-            story.ok(commands.ConfirmTime())
+            story.ok(ConfirmTime())
         else:
             story.run_on(DAY_S - 1)
             story.regions_refused(complete)
             story.run_on(1)
         story.regions(complete)
         story.regions_refused(complete)
-        story.refused(commands.DeleteAlias("alias/doomed"), commands.CancelKeyDeletion(key))
+        story.refused(DeleteAlias("alias/doomed"), CancelKeyDeletion(key))
     kept = story.create_key().key_id
-    story.ok(commands.ScheduleKeyDeletion(kept, 7))
-    story.ok(commands.CancelKeyDeletion(kept))
+    story.ok(ScheduleKeyDeletion(kept, 7))
+    story.ok(CancelKeyDeletion(kept))
     story.run_on(8 * DAY_S)
-    story.regions_refused(commands.CompleteKeyDeletion(kept, story.time))
+    story.regions_refused(CompleteKeyDeletion(kept, story.time))
 
 
 def change_members(story: Story) -> None:
     """Join tokens, admissions, raft's memberships, removals, moves."""
-    story.refused(commands.BeginRemoveMember(A), commands.BeginRemoveMember(F))
-    token = commands.IssueJoinToken(b"t" * 16, b"sealed", MemberRole.VOTER, "az-2")
+    story.refused(BeginRemoveMember(A), BeginRemoveMember(F))
+    token = IssueJoinToken(b"t" * 16, b"sealed", MemberRole.VOTER, "az-2")
     story.refused(
         replace(token, token_id=b"short"), replace(token, secret_sealed=bytes(16_385)), replace(token, az="no such")
     )
     story.ok(token)
     story.refused(token)
-    admit = commands.AdmitMember(token.token_id, new_member("node-b", "az-2"))
+    admit = AdmitMember(token.token_id, new_member("node-b", "az-2"))
     story.regions_refused(
         *(replace(admit, member=member) for member in malformed_members("az-2")),
         replace(admit, token_id=b"u" * 16),
@@ -480,61 +511,59 @@ def change_members(story: Story) -> None:
     )
     late = story.issue("az-3")
     story.run_on(3600)
-    story.regions_refused(commands.AdmitMember(late, new_member("node-c", "az-3")))
+    story.regions_refused(AdmitMember(late, new_member("node-c", "az-3")))
     story.admit(
         new_member("node-c", "az-3"), new_member("node-d", "az-1"), new_member("node-e", "az-1", MemberRole.LEARNER)
     )
-    story.regions_refused(commands.AdmitMember(story.issue("az-1"), new_member("node-f", "az-1")))
+    story.regions_refused(AdmitMember(story.issue("az-1"), new_member("node-f", "az-1")))
     story.membership(Membership(voters=(A,), learners=(B, C, D, E)))
     story.membership(Membership(voters=(A, B, C), outgoing=(A,), learners=(D, E)))
     story.membership(Membership(voters=(A, B, C), learners=(D, E)))
     story.lead(B)
-    story.regions(commands.UpdateMemberAddresses(C, "p:1", "n:2", "a:3"))
-    story.regions_refused(
-        commands.UpdateMemberAddresses(F, "p:1", "n:2", "a:3"), commands.UpdateMemberAddresses(C, "x" * 321, "", "")
-    )
+    story.regions(UpdateMemberAddresses(C, "p:1", "n:2", "a:3"))
+    story.regions_refused(UpdateMemberAddresses(F, "p:1", "n:2", "a:3"), UpdateMemberAddresses(C, "x" * 321, "", ""))
     for node in (D, D, E):
-        story.ok(commands.BeginRemoveMember(node))
+        story.ok(BeginRemoveMember(node))
     story.membership(Membership(voters=(A, C), outgoing=(A, B, C), learners_next=(B,)))
     story.membership(Membership(voters=(A, C), learners=(B,)))
-    story.refused(commands.BeginRemoveMember(D))
+    story.refused(BeginRemoveMember(D))
     story.regions_refused(
-        commands.UpdateMemberAddresses(D, "p:1", "n:2", "a:3"),
-        commands.AdmitMember(story.issue("az-1"), new_member("node-d", "az-1")),
+        UpdateMemberAddresses(D, "p:1", "n:2", "a:3"),
+        AdmitMember(story.issue("az-1"), new_member("node-d", "az-1")),
     )
     story.admit(new_member("node-f", "az-2"))
-    story.ok(commands.BeginRemoveMember(F))  # Before raft had it.
+    story.ok(BeginRemoveMember(F))  # Before raft had it.
     story.membership(Membership(voters=(A, B, C, D)))
 
 
 def withdraw_access_keys(story: Story) -> None:
     new = new_access_key("AKIASECOND0000000000", ACCOUNT, operator=True)
     story.refused(
-        commands.CreateAccessKey(replace(new, access_key_id="short")),
-        commands.CreateAccessKey(replace(new, account=AccountId("123"))),
-        commands.CreateAccessKey(replace(new, principal="")),
-        commands.CreateAccessKey(replace(new, secret_sealed=bytes(16_385))),
-        commands.DeactivateAccessKey("AKIANOBODY0000000000"),
-        commands.DeactivateAccessKey(OPERATOR_KEY),
+        CreateAccessKey(replace(new, access_key_id="short")),
+        CreateAccessKey(replace(new, account=AccountId("123"))),
+        CreateAccessKey(replace(new, principal="")),
+        CreateAccessKey(replace(new, secret_sealed=bytes(16_385))),
+        DeactivateAccessKey("AKIANOBODY0000000000"),
+        DeactivateAccessKey(OPERATOR_KEY),
     )
-    story.ok(commands.CreateAccessKey(new))
-    story.refused(commands.CreateAccessKey(new))
+    story.ok(CreateAccessKey(new))
+    story.refused(CreateAccessKey(new))
     gone, copy = story.new_account(2), {"request_id": b"i" * 16, "params_hash": HASH}
     key = story.create_key(caller=gone).key_id
-    story.ok(commands.DisableKey(key), caller=gone, **copy)
-    story.ok(commands.DeactivateAccessKey(gone.access_key_id))
-    story.ok(commands.DeactivateAccessKey(gone.access_key_id))
+    story.ok(DisableKey(key), caller=gone, **copy)
+    story.ok(DeactivateAccessKey(gone.access_key_id))
+    story.ok(DeactivateAccessKey(gone.access_key_id))
     for version in (1, 2):
-        story.refused(commands.DisableKey(key), caller=replace(gone, credential_version=version), **copy)
+        story.refused(DisableKey(key), caller=replace(gone, credential_version=version), **copy)
     first, story.caller = story.caller, replace(story.caller, access_key_id=new.access_key_id)
-    story.ok(commands.DeactivateAccessKey(first.access_key_id))
-    story.refused(commands.DeactivateAccessKey(new.access_key_id))
-    story.refused(commands.ConfirmTime(), caller=first)
+    story.ok(DeactivateAccessKey(first.access_key_id))
+    story.refused(DeactivateAccessKey(new.access_key_id))
+    story.refused(ConfirmTime(), caller=first)
 
 
 def refuse_malformed_entries(story: Story) -> None:
     """Sends entries that no leader produces, and entries that another version might produce."""
-    command = encode_command(commands.EnableKey(NOBODY), story.caller, request_id=b"i" * 16, params_hash=HASH)
+    command = encode_command(EnableKey(NOBODY), story.caller, request_id=b"i" * 16, params_hash=HASH)
     at, ran = story.time, story.running_ns
 
     def changed(place: int, value: Any) -> bytes:
@@ -588,10 +617,10 @@ def live_at_random(story: Story) -> None:
             body = chance.choice(
                 (
                     *on_a_key(story, key),
-                    commands.EnableKey(key),
-                    commands.CancelKeyDeletion(key),
-                    commands.CreateAlias("alias/moves", key),
-                    commands.DeleteAlias("alias/moves"),
+                    EnableKey(key),
+                    CancelKeyDeletion(key),
+                    CreateAlias("alias/moves", key),
+                    DeleteAlias("alias/moves"),
                     story.new_create_key(tags=(("a", "1"),)),
                 )
             )
@@ -599,13 +628,13 @@ def live_at_random(story: Story) -> None:
             how = {"caller": caller, "request_id": request_id, "asked": story.running_time}
             story.apply(body, **how)
             sent.append((body, how))
-            if isinstance(body, commands.CreateKey):
+            if isinstance(body, CreateKey):
                 keys[place] = body.key_id, caller
 
 
 def maintain(story: Story) -> None:
     """Runs the leader's maintenance of keys that are due."""
-    story.regions(commands.Tick())
+    story.regions(Tick())
     for kind in DueKind:
         for row, _ in story.state.scan(Table.DUE, prefix=due_prefix(kind), limit=5):
             at, key_id = parse_due_row(row)
@@ -616,13 +645,13 @@ def maintain(story: Story) -> None:
 
 def _due(story: Story, kind: DueKind, at: ClusterTime, key_id: KeyId) -> CommandBody:
     if kind is DueKind.DELETION:
-        return commands.CompleteKeyDeletion(key_id, at)
-    return commands.RotateKeyAutomatically(key_id, story.key(key_id).current.id, story.next_backing_key())
+        return CompleteKeyDeletion(key_id, at)
+    return RotateKeyAutomatically(key_id, story.key(key_id).current.id, story.next_backing_key())
 
 
 def keep_keys_in_hsms(story: Story) -> None:
     """The life of a custom key store, which the second version brought."""
-    story.regions_refused(stores.ForgetHsmKeys("cks-1", ()))
+    story.regions_refused(ForgetHsmKeys("cks-1", ()))
     story.apply_payload(encode_version(2), EntryKind.VERSION)
     store = story.connected_store()
     key = story.create_store_key(store).key_id
@@ -631,28 +660,28 @@ def keep_keys_in_hsms(story: Story) -> None:
     story.refused(
         new_store(2),
         new_store(1, name="another"),
-        stores.DeleteCustomKeyStore(store),
-        stores.DeregisterHsmCluster(CLUSTER),
-        stores.UpdateCustomKeyStore(store, None, None, b"sealed"),
+        DeleteCustomKeyStore(store),
+        DeregisterHsmCluster(CLUSTER),
+        UpdateCustomKeyStore(store, None, None, b"sealed"),
     )
-    story.ok(stores.UpdateCustomKeyStore(store, UNICODE, None, None))
+    story.ok(UpdateCustomKeyStore(store, UNICODE, None, None))
     for code in ConnectionErrorCode:
-        story.ok(stores.DisconnectCustomKeyStore(store))
-        story.ok(stores.ConnectCustomKeyStore(store))
+        story.ok(DisconnectCustomKeyStore(store))
+        story.ok(ConnectCustomKeyStore(store))
         story.end_connecting(store, code)
     for body in on_a_key(story, key):
         story.apply(body)
-    story.refused(stores.ConnectCustomKeyStore(store), story.new_store_key(store))
-    story.ok(stores.DisconnectCustomKeyStore(store))
-    story.apply(commands.ScheduleKeyDeletion(key, 7))
+    story.refused(ConnectCustomKeyStore(store), story.new_store_key(store))
+    story.ok(DisconnectCustomKeyStore(store))
+    story.apply(ScheduleKeyDeletion(key, 7))
     for _ in range(7):
         story.run_on(DAY_S)
     deletion_at = story.key(key).deletion_at
     assert deletion_at is not None
-    story.regions(commands.CompleteKeyDeletion(key, deletion_at))
-    story.ok(stores.DeleteCustomKeyStore(store))
-    story.regions(stores.ForgetHsmKeys(store, (hsm_key_name(key),)))
-    story.ok(stores.DeregisterHsmCluster(CLUSTER))
+    story.regions(CompleteKeyDeletion(key, deletion_at))
+    story.ok(DeleteCustomKeyStore(store))
+    story.regions(ForgetHsmKeys(store, (hsm_key_name(key),)))
+    story.ok(DeregisterHsmCluster(CLUSTER))
 
 
 def remember_too_much(story: Story) -> None:
@@ -670,4 +699,4 @@ def remember_too_much(story: Story) -> None:
             story.plant(Table.REQUESTS, request_row(hashed, request_id), RequestRecord(HASH, b"", expires, sequence))
         for _ in range(3):
             story.apply(story.new_create_key(), caller=caller)
-        story.regions(commands.Tick())
+        story.regions(Tick())

@@ -8,12 +8,11 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.command_parts import NewBackingKey
 from keycluster.cluster.schema.commands import (
     TIME_MAX,
     Caller,
     CommandMalformed,
-    EnableKey,
-    NewBackingKey,
     Outcome,
     decode_command,
     decode_outcome,
@@ -23,7 +22,9 @@ from keycluster.cluster.schema.commands import (
     hash_parameters,
     stamp,
 )
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.keys.lifecycle import CreateKey, EnableKey
+from keycluster.cluster.schema.region.access_keys import CreateAccessKey, NewAccessKey
+from keycluster.cluster.schema.region.members import IssueJoinToken, MemberRole
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, RunningTime
 from keycluster.cluster.wire.errors import DisabledException
 from keycluster.cluster.wire.operations import CreateKeyRequest, EnableKeyRequest, Tag
@@ -191,8 +192,8 @@ def test_repr_of_secrets_holds_none_of_them() -> None:
     """Tokens and sealed secrets stay out of logs and tracebacks."""
     token = b"\xaa" * 65
     backing = NewBackingKey(bytes(16), token)
-    created = commands.CreateKey(key_id=KeyId("k"), backing=backing, description="", policy=None, tags=())
-    access_key = commands.NewAccessKey("AKIA", AccountId("123456789012"), "arn", token, operator=False)
-    join = commands.IssueJoinToken(bytes(16), token, MemberRole.VOTER, "az-1")
-    for value in (backing, created, access_key, commands.CreateAccessKey(access_key), join):
+    created = CreateKey(key_id=KeyId("k"), backing=backing, description="", policy=None, tags=())
+    access_key = NewAccessKey("AKIA", AccountId("123456789012"), "arn", token, operator=False)
+    join = IssueJoinToken(bytes(16), token, MemberRole.VOTER, "az-1")
+    for value in (backing, created, access_key, CreateAccessKey(access_key), join):
         assert "\\xaa" not in repr(value)

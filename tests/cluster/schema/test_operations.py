@@ -7,7 +7,8 @@ import botocore.session
 import pytest
 from botocore import xform_name
 
-from keycluster.cluster.schema.operations import OPERATIONS, Operation, Plane, Service
+from keycluster.cluster.schema.operation import Operation, Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
 
 SESSION: Any = botocore.session.get_session()
 MODELS: dict[Service, Any] = {

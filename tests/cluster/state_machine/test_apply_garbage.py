@@ -7,8 +7,10 @@ from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.raft.messages import EntryKind
-from keycluster.cluster.schema.commands import Caller, CommandBody, CreateAlias, FoundRegion, encode_command, stamp
+from keycluster.cluster.schema.commands import Caller, CommandBody, encode_command, stamp
+from keycluster.cluster.schema.keys.aliases import CreateAlias
 from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.founding import FoundRegion
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.versions import FIRST, version_of

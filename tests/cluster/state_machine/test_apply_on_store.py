@@ -7,16 +7,12 @@ import pytest
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.raft.messages import Entry, Membership
-from keycluster.cluster.schema.commands import (
-    CreateAlias,
-    DisableKey,
-    EnableKey,
-    EnableKeyRotation,
-    RotateKeyOnDemand,
-    ScheduleKeyDeletion,
-    TagResource,
-)
-from keycluster.cluster.schema.records import KeyState, Table, key_row, load_key
+from keycluster.cluster.schema.keys.aliases import CreateAlias
+from keycluster.cluster.schema.keys.lifecycle import DisableKey, EnableKey, ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.records import KeyState, key_row, load_key
+from keycluster.cluster.schema.keys.rotation import EnableKeyRotation, RotateKeyOnDemand
+from keycluster.cluster.schema.keys.tags import TagResource
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.store.transaction import StateTx

@@ -5,8 +5,10 @@ from typing import Any, Final
 
 import pytest
 
-from keycluster.cluster.schema.commands import CommandBody, PutKeyPolicy
-from keycluster.cluster.schema.identity_commands import PutRolePolicy, PutUserPolicy, UpdateAssumeRolePolicy
+from keycluster.cluster.schema.commands import CommandBody
+from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy, PutUserPolicy
+from keycluster.cluster.schema.iam.roles import UpdateAssumeRolePolicy
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
 from keycluster.cluster.schema.records import Table
 from tests.support.context_on_memory import ACCOUNT, MemoryState
 from tests.support.identity_machine import IdentityMachine, trust_policy

@@ -9,15 +9,22 @@ from keycluster.cluster.authorisation.stored_policies import compiled
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.budget import IN_THREAD, STORED_READ_STEPS_MAX
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema import iam_commands as iam
-from keycluster.cluster.schema.commands import CountKeys, DeleteAlias, DisableKey, PutKeyPolicy
-from keycluster.cluster.schema.identity_commands import DeleteUser, PutRolePolicy, PutUserPolicy, UpdateAssumeRolePolicy
-from keycluster.cluster.schema.replay_commands import Revocation
+from keycluster.cluster.schema.iam.attachments import AttachGroupPolicy, AttachUserPolicy
+from keycluster.cluster.schema.iam.groups import AddUserToGroup, RemoveUserFromGroup
+from keycluster.cluster.schema.iam.inline_policies import PutGroupPolicy, PutRolePolicy, PutUserPolicy
+from keycluster.cluster.schema.iam.managed_policies import CreatePolicyVersion
+from keycluster.cluster.schema.iam.roles import UpdateAssumeRolePolicy
+from keycluster.cluster.schema.iam.users import DeleteUser
+from keycluster.cluster.schema.keys.aliases import DeleteAlias
+from keycluster.cluster.schema.keys.lifecycle import DisableKey
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.region.accounts import CountKeys
+from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.cluster.state_machine.policy_review import needs_recheck, policy_findings
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.maintenance import Maintenance
-from keycluster.node.operations.handlers.policy_warnings import policy_warnings
+from keycluster.node.operations.handlers.region.policy_warnings import policy_warnings
 from keycluster.node.policy_precheck import PAUSE_SECONDS, PolicyPrecheck
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.applying_context import ApplyingContext
@@ -64,14 +71,14 @@ def test_costly_identity_policies_deny_and_are_named_until_they_are_replaced_one
     machine = IamMachine(version=3)
     machine.create_user("ann"), machine.create_role("app"), machine.create_group("staff")
     managed, ann = machine.create_policy("p"), machine.caller_with(machine.create_access_key("ann"))
-    machine.ok(iam.AddUserToGroup("staff", "ann"))
-    machine.ok(iam.AttachUserPolicy("ann", managed))
+    machine.ok(AddUserToGroup("staff", "ann"))
+    machine.ok(AttachUserPolicy("ann", managed))
 
     def writes(text):
-        yield iam.CreatePolicyVersion(managed, min(text, trail_patterns(1_000), key=len), True)  # At most 6 kB.
+        yield CreatePolicyVersion(managed, min(text, trail_patterns(1_000), key=len), True)  # At most 6 kB.
         yield PutRolePolicy("app", "one", text)
         yield from (PutUserPolicy("ann", name, text) for name in ("one", "two"))
-        yield iam.PutGroupPolicy("staff", "one", text)
+        yield PutGroupPolicy("staff", "one", text)
 
     for write in writes(trail_patterns()):
         machine.ok(write)
@@ -93,12 +100,12 @@ def test_a_user_whose_policies_are_too_costly_only_together_is_named():
     machine.create_user("ann")
     arns = [machine.create_policy(f"p{number}") for number in range(6)]
     for arn in arns:
-        machine.ok(iam.CreatePolicyVersion(arn, trail_patterns(250), True))
-        machine.ok(iam.AttachUserPolicy("ann", arn))
+        machine.ok(CreatePolicyVersion(arn, trail_patterns(250), True))
+        machine.ok(AttachUserPolicy("ann", arn))
     upgrade(machine)
     assert listed(machine) == {"user/ann"}
     for arn in arns:
-        machine.ok(iam.CreatePolicyVersion(arn, CHEAP, True))
+        machine.ok(CreatePolicyVersion(arn, CHEAP, True))
     assert not listed(machine)
 
 
@@ -171,12 +178,12 @@ def sharing_policies(machine, *names):
     machine.create_group("staff")
     arns = [machine.create_policy(f"p{number}") for number in range(6)]
     for arn in arns:
-        machine.ok(iam.AttachGroupPolicy("staff", arn))
+        machine.ok(AttachGroupPolicy("staff", arn))
     for name in names:
         machine.create_user(name)
-        machine.ok(iam.AddUserToGroup("staff", name))
+        machine.ok(AddUserToGroup("staff", name))
     assert not listed(machine)
-    return [iam.CreatePolicyVersion(arn, trail_patterns(250), True) for arn in arns]
+    return [CreatePolicyVersion(arn, trail_patterns(250), True) for arn in arns]
 
 
 async def test_the_leader_names_users_that_later_versions_of_managed_policies_take_over_the_budget():
@@ -187,7 +194,7 @@ async def test_the_leader_names_users_that_later_versions_of_managed_policies_ta
     assert is_denied(machine, machine.caller_with(machine.create_access_key("ann")))
     await Maintenance(node=node.node, consensus=region.consensus, keyring=node.keyring, entropy=node.entropy).look()
     assert len(policy_warnings(machine.state)) == 2
-    machine.ok(iam.RemoveUserFromGroup("staff", "bob"))
+    machine.ok(RemoveUserFromGroup("staff", "bob"))
     machine.ok(DeleteUser("bob"))
     assert listed(machine) == {"user/ann"}
 
@@ -198,7 +205,7 @@ def test_a_write_during_a_recheck_reaches_the_users_that_it_has_passed():
         machine.ok(write)
     machine.ok(CountKeys(), caller=machine.region_speaks)
     assert len(policy_warnings(machine.state)) == 1
-    machine.ok(iam.RemoveUserFromGroup("staff", "ann"))
+    machine.ok(RemoveUserFromGroup("staff", "ann"))
     assert listed(machine) == {"user/bob"}
 
 
@@ -207,10 +214,10 @@ def test_a_user_that_its_groups_new_policies_take_over_the_budget_is_named():
     machine.create_user("ann")
     for group in ("a", "b"):
         machine.create_group(group)
-        machine.ok(iam.AddUserToGroup(group, "ann"))
+        machine.ok(AddUserToGroup(group, "ann"))
     assert not listed(machine)
     for group in ("a", "b"):
-        machine.ok(iam.PutGroupPolicy(group, "one", document(largest("question marks"))))
+        machine.ok(PutGroupPolicy(group, "one", document(largest("question marks"))))
     assert listed(machine) == {"user/ann"}
 
 
@@ -226,7 +233,7 @@ async def test_an_upgraded_node_names_in_version_3_what_the_region_names_in_vers
     assert "still being checked" in precheck.warnings()[-1]
     await trio.sleep(PAUSE_SECONDS)
     assert (len(precheck.warnings()), listed(machine)) == (4, set())
-    machine.ok(iam.RemoveUserFromGroup("staff", "bob"))
+    machine.ok(RemoveUserFromGroup("staff", "bob"))
     await trio.sleep(PAUSE_SECONDS)
     upgrade(machine)
     early = set(precheck.warnings())

@@ -7,19 +7,13 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import (
-    CompleteKeyDeletion,
-    CountKeys,
-    CreateAlias,
-    DeleteAlias,
-    EnableKeyRotation,
-    RotateKeyAutomatically,
-    ScheduleKeyDeletion,
-    SetAccountQuota,
-    TagResource,
-    UpdateKeyDescription,
-)
-from keycluster.cluster.schema.records import AccountRecord, KeyRecord, Table, decode_record, load_account
+from keycluster.cluster.schema.keys.aliases import CreateAlias, DeleteAlias
+from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, ScheduleKeyDeletion, UpdateKeyDescription
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.keys.rotation import EnableKeyRotation, RotateKeyAutomatically
+from keycluster.cluster.schema.keys.tags import TagResource
+from keycluster.cluster.schema.records import Table, decode_record
+from keycluster.cluster.schema.region.accounts import AccountRecord, CountKeys, SetAccountQuota, load_account
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED, BLOCK_BYTES, COUNTED_AT_ONCE, in_blocks
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.versions import FIRST, KNOWN

@@ -9,8 +9,11 @@ from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, precondition, rule
 
 from keycluster.cluster.cluster_time import AHEAD_NS_MAX
-from keycluster.cluster.schema.commands import DisableKey, EnableKey, Outcome, Tick
-from keycluster.cluster.schema.records import KeyState, Table
+from keycluster.cluster.schema.commands import Outcome
+from keycluster.cluster.schema.keys.lifecycle import DisableKey, EnableKey
+from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.state_machine import requests
 from keycluster.cluster.state_machine.requests import AGE_NS_MAX, AGED_TEXT, REMEMBERED_LEAST_NS, REMEMBERED_NS
 from keycluster.cluster.types import SECOND, RunningTime

@@ -5,17 +5,12 @@ from itertools import pairwise
 import pytest
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import (
-    Caller,
-    CreateAccessKey,
-    CreateAlias,
-    DeactivateAccessKey,
-    DisableKey,
-    EnableKey,
-    ScheduleKeyDeletion,
-    Tick,
-)
+from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.keys.aliases import CreateAlias
+from keycluster.cluster.schema.keys.lifecycle import DisableKey, EnableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.access_keys import CreateAccessKey, DeactivateAccessKey
+from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.state_machine import requests
 from keycluster.cluster.wire.operations import CreateKeyResponse
 from tests.support.context_on_memory import OTHER_ACCOUNT

@@ -3,8 +3,9 @@
 from pathlib import Path
 
 from keycluster.cluster.raft.messages import Membership
-from keycluster.cluster.schema.commands import CompleteKeyDeletion, ScheduleKeyDeletion, Tick
-from keycluster.cluster.schema.records import KeyRecord
+from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.authentication import StateKeys
 from keycluster.cluster.store.state import StateStore

@@ -3,25 +3,14 @@
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.schema.commands import (
-    CommandBody,
-    CountKeys,
-    CreateAlias,
-    DeleteAlias,
-    PutKeyPolicy,
-    SetAccountQuota,
-)
-from keycluster.cluster.schema.identity_commands import (
-    CreateUserAccessKey,
-    DeleteRole,
-    DeleteUser,
-    DeleteUserAccessKey,
-    DeleteUserPolicy,
-    PutRolePolicy,
-    PutUserPolicy,
-    UpdateUserAccessKey,
-)
-from keycluster.cluster.schema.records import load_account
+from keycluster.cluster.schema.commands import CommandBody
+from keycluster.cluster.schema.iam.access_keys import CreateUserAccessKey, DeleteUserAccessKey, UpdateUserAccessKey
+from keycluster.cluster.schema.iam.inline_policies import DeleteUserPolicy, PutRolePolicy, PutUserPolicy
+from keycluster.cluster.schema.iam.roles import DeleteRole
+from keycluster.cluster.schema.iam.users import DeleteUser
+from keycluster.cluster.schema.keys.aliases import CreateAlias, DeleteAlias
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.region.accounts import CountKeys, SetAccountQuota, load_account
 from keycluster.cluster.state_machine.row_charges import SURVEYED_ROWS_MAX
 from keycluster.simulations.region.checks.accounts import look_at_accounts
 from tests.support.cluster.upgrading_machine import Upgrading

@@ -4,15 +4,14 @@ from typing import Any
 
 import pytest
 
-from keycluster.cluster.schema.commands import DeleteAlias, DisableKey, PutKeyPolicy, TagResource
-from keycluster.cluster.schema.identity_commands import (
-    DeleteUserPolicy,
-    PutRolePolicy,
-    PutUserPolicy,
-    UpdateAssumeRolePolicy,
-)
+from keycluster.cluster.schema.iam.inline_policies import DeleteUserPolicy, PutRolePolicy, PutUserPolicy
+from keycluster.cluster.schema.iam.roles import UpdateAssumeRolePolicy
+from keycluster.cluster.schema.keys.aliases import DeleteAlias
+from keycluster.cluster.schema.keys.lifecycle import DisableKey
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.keys.tags import TagResource
 from keycluster.cluster.state_machine.policy_review import policy_findings
-from keycluster.node.operations.handlers import policy_warnings
+from keycluster.node.operations.handlers.region import policy_warnings
 from tests.support.cluster.upgrading_machine import Upgrading
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.expensive_requests import NAME, SHAPES, SPELLINGS, deny, document, largest

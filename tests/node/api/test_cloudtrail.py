@@ -7,14 +7,8 @@ import pytest
 import trio
 from botocore.exceptions import ClientError
 
-from keycluster.cluster.schema.records import (
-    ONLY_ROW,
-    AuditChainRecord,
-    DigestKeyRecord,
-    DigestRecord,
-    Table,
-    account_row,
-)
+from keycluster.cluster.schema.audit.digests import AuditChainRecord, DigestKeyRecord, DigestRecord
+from keycluster.cluster.schema.records import ONLY_ROW, Table, account_row
 from keycluster.cluster.types import SECOND, LogIndex
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, render
 from tests.support.context_on_memory import ACCOUNT, NOW, OTHER_ACCOUNT, REGION

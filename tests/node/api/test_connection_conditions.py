@@ -6,7 +6,8 @@ from typing import Any
 
 import pytest
 
-from keycluster.cluster.schema.records import ONLY_ROW, RegionRecord, Table
+from keycluster.cluster.schema.records import ONLY_ROW, Table
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.frames import decode_failure
 from tests.support.context_on_memory import ACCOUNT, NOW, REGION

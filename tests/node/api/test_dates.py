@@ -8,7 +8,8 @@ import trio
 from trio.testing import MockClock
 
 from keycluster.cluster.schema.commands import decode_command
-from keycluster.cluster.schema.records import ONLY_ROW, ClockRecord, Table
+from keycluster.cluster.schema.records import ONLY_ROW, Table
+from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.state_machine.requests import AGE_NS_MAX, REMEMBERED_LEAST_NS
 from keycluster.cluster.types import SECOND, RunningTime
 from keycluster.cluster.wire.frames import encode_requests

@@ -15,7 +15,8 @@ from keycluster.cluster.crypto.blob import parse_blob
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Outcome, decode_command, hash_parameters
-from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
+from keycluster.cluster.schema.operation import Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import KeyId, LogIndex
 from keycluster.cluster.wire.access import SimulateAccessRequest
@@ -48,7 +49,6 @@ from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import AuthorisationSkipped, Invocation, carry_out
-from keycluster.node.operations.registry import IDENTITY_HANDLERS
 from tests.support.context_on_memory import OTHER_ACCOUNT
 from tests.support.node.api.region import ACCESS_KEY, KeptByHand, Region, pass_out
 
@@ -59,17 +59,13 @@ def region() -> Region:
 
 
 def test_both_apis_offer_every_operation_of_the_catalogue(region: Region) -> None:
-    """The AWS API has only AWS's operations; operators' operations are native only (test_native.py).
-
-    Both offer the IAM and STS operations that have a handler.
-    """
+    """The AWS API has only AWS's operations; operators' operations are native only (test_native.py)."""
     for_all = {name: operation for name, operation in OPERATIONS.items() if operation.plane is not Plane.OPERATOR}
     of = {service: {name for name, one in for_all.items() if one.service is service} for service in Service}
     queried = region.dispatch.query_routes
     assert region.dispatch.aws_routes.keys() == of[Service.KMS]
-    assert queried[Service.IAM].keys() | queried[Service.STS].keys() == IDENTITY_HANDLERS.keys()
-    assert IDENTITY_HANDLERS.keys() <= of[Service.IAM] | of[Service.STS]
-    assert region.dispatch.native_routes.keys() == {*of[Service.KMS], *of[Service.KEYCLUSTER], *IDENTITY_HANDLERS}
+    assert queried[Service.IAM].keys() | queried[Service.STS].keys() == of[Service.IAM] | of[Service.STS]
+    assert region.dispatch.native_routes.keys() == for_all.keys()
 
 
 def test_node_without_a_lease_reads_no_state(region: Region) -> None:

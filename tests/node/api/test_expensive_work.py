@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.asymmetric import rsa
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding
 
-from keycluster.cluster.schema.identity_commands import PutUserPolicy
+from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
 from keycluster.cluster.wire import iam
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import SerializationException, ValidationException
@@ -25,7 +25,7 @@ from keycluster.node.api.cpu_debts import BURST_SECONDS, SHARE
 from keycluster.node.api.fair_scheduler import FairScheduler
 from keycluster.node.api.limits import BATCH_SECONDS
 from keycluster.node.identity.pki import is_issued_by
-from keycluster.node.operations.handlers.iam_pages import PAGE_CHARACTERS_MAX
+from keycluster.node.operations.handlers.iam.pages import PAGE_CHARACTERS_MAX
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.expensive_requests import MANY_NAMES, document
 from tests.support.identity_machine import trust_policy

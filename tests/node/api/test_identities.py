@@ -16,7 +16,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.credentials import Credentials
 from trio.testing import wait_all_tasks_blocked
 
-from keycluster.cluster.schema.commands import Command, DisableKey, Outcome, decode_command
+from keycluster.cluster.schema.commands import Command, Outcome, decode_command
+from keycluster.cluster.schema.keys.lifecycle import DisableKey
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import sts

@@ -6,11 +6,13 @@ from typing import Any
 import msgspec
 import pytest
 
-from keycluster.cluster.schema.identities import load_issuer
-from keycluster.cluster.schema.records import ONLY_ROW, RegionRecord, Table
+from keycluster.cluster.schema.iam.issuers import load_issuer
+from keycluster.cluster.schema.records import ONLY_ROW, Table
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.wire import admin
-from keycluster.node.identity.web_identity import verify_token
-from keycluster.node.operations.handlers.admin import AdminHandlers, OperatorCall
+from keycluster.node.issuers.web_identity import verify_token
+from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext
+from keycluster.node.operations.registry import OPERATOR_HANDLERS
 from tests.support.context_on_memory import NOW, REGION
 from tests.support.node.api.region import Region
 from tests.support.token_issuer import AUDIENCE, URL, TokenIssuer, key_set
@@ -23,7 +25,7 @@ def region_in(version: int) -> Region:
 
     def handler(name: str) -> Any:
         async def answer(call: OperatorCall) -> msgspec.Struct:
-            return await AdminHandlers(region.context, "a", region.context.consensus).by_name()[name](call)
+            return await OPERATOR_HANDLERS[name](OperatorContext(region.context, "a", region.context.consensus), call)
 
         return answer
 

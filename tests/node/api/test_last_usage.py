@@ -12,7 +12,8 @@ import pytest
 import trio
 from botocore.exceptions import ClientError
 
-from keycluster.cluster.schema.records import MemberRole, region_version
+from keycluster.cluster.schema.region.members import MemberRole
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.audit.cloudtrail import CloudTrailWriter, event_id

@@ -9,7 +9,8 @@ import trio
 from trio.testing import MockClock, memory_stream_pair, wait_all_tasks_blocked
 
 from keycluster.cluster.schema.commands import decode_command
-from keycluster.cluster.schema.records import KeyState, Table
+from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import KeyId, LogIndex
 from keycluster.cluster.wire.admin import ConfirmTimeResponse
 from keycluster.cluster.wire.errors import ValidationException
@@ -44,7 +45,7 @@ from keycluster.cluster.wire.operations import (
 )
 from keycluster.node.api.dispatch import NOT_SERVING_TEXT
 from keycluster.node.api.limits import ServerLimits
-from keycluster.node.operations.handlers.admin import OperatorCall
+from keycluster.node.operations.framework.operator_context import OperatorCall
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.node.api.region import ACCESS_KEY, Client, MemoryStream, Region
 

@@ -9,7 +9,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.schema.operations import Operation
+from keycluster.cluster.schema.operation import Operation
 from keycluster.cluster.wire.errors import (
     KmsError,
     SerializationException,

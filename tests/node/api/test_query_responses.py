@@ -12,7 +12,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.schema.operations import Service
+from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.wire.errors import (
     ERRORS,
     AccessDeniedException,

@@ -8,7 +8,8 @@ import msgspec
 import pytest
 import trio
 
-from keycluster.cluster.schema.records import Table, access_key_row
+from keycluster.cluster.schema.iam.credentials import access_key_row
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.wire.frames import Refused, Welcome
 from keycluster.node.api.limits import DEFAULT_LIMITS
 from keycluster.node.api.revoked_connections import RevokedConnectionCloser

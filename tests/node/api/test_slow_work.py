@@ -5,7 +5,8 @@ import pytest
 import trio
 import trio.testing
 
-from keycluster.cluster.schema.records import ONLY_ROW, KeyState, Table
+from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.cluster.schema.records import ONLY_ROW, Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.slow_work import LINE_MAX, REST_SECONDS_MAX, THREADS_MAX, SlowWorkPool

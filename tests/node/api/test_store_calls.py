@@ -9,8 +9,9 @@ import trio
 from trio.testing import MockClock
 
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.key_stores import AWS_CLOUDHSM, ConnectionState, KeyStoreRecord, key_store_row
-from keycluster.cluster.schema.records import BackingKey, KeyRecord, RotationType, Table
+from keycluster.cluster.schema.key_stores.records import AWS_CLOUDHSM, ConnectionState, KeyStoreRecord, key_store_row
+from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, RotationType
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import AccountId, LogIndex, NodeId
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmMessage, HsmRefusal, HsmRequest
 from keycluster.cluster.wire.operations import EncryptRequest, ReEncryptRequest

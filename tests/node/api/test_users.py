@@ -10,7 +10,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.identities import IdentityRecord, RoleRecord, UserRecord, role_row, user_row
+from keycluster.cluster.schema.iam.identities import IdentityRecord, RoleRecord, UserRecord, role_row, user_row
 from keycluster.cluster.schema.records import ONLY_ROW, Table
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire import iam, sts

@@ -6,9 +6,11 @@ from pathlib import Path
 import pytest
 import trio
 
-from keycluster.cluster.schema.audit_spools import load_spool, oldest_incident
+from keycluster.cluster.schema.audit.spools import load_spool, oldest_incident
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.records import MemberState, Table, load_member, region_version
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.members import MemberState, load_member
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.call_result import CallResult

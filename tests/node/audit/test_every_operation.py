@@ -8,9 +8,9 @@ from uuid import uuid4
 import pytest
 
 from keycluster.cluster.policies import BETWEEN_ACCOUNTS
-from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
+from keycluster.cluster.schema.operation import Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.api.unsigned import anonymous_caller
-from keycluster.node.audit.writes import OPERATOR_RESPONSES
 from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, Call, arns, audited_node
 from tests.support.node.audit.calls import CALLS, Prepared, Scene, web_identity_request
 
@@ -76,7 +76,7 @@ def test_allowed_in_its_own_account(node, name: str) -> None:
         if operation.service is Service.IAM and name not in ("iam:CreateUser", "iam:CreateRole", "iam:CreateGroup"):
             check_unique_ids(prepared, call)
     if not call.code and operation.plane is Plane.OPERATOR and not record["readOnly"] and call.response:
-        assert record["responseElements"], f"add {name} to OPERATOR_RESPONSES: {sorted(OPERATOR_RESPONSES)}"
+        assert record["responseElements"], f"the declaration of {name} has nothing in `shown`"
 
 
 @pytest.mark.slow

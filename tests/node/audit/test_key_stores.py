@@ -3,8 +3,9 @@
 import json
 from typing import Any
 
+from keycluster.cluster.schema.audit.journal import load_change
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.records import Table, load_change
+from keycluster.cluster.schema.records import Table
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.cloudtrail import FIRST_LINK, CloudTrailWriter, render
 from keycluster.node.audit.record import RequestOrigin

@@ -9,7 +9,8 @@ from msgspec.structs import fields as struct_fields
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resources import is_resource
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.audit import copies
 from keycluster.node.audit.record import LOG_IN, RequestOrigin

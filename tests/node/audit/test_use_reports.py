@@ -6,8 +6,8 @@ import pytest
 import trio
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import Caller, NoteKeyUses, Outcome
-from keycluster.cluster.schema.records import KeyUseRecord, load_key_use
+from keycluster.cluster.schema.commands import Caller, Outcome
+from keycluster.cluster.schema.keys.last_use import KeyUseRecord, NoteKeyUses, load_key_use
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import operations as wire

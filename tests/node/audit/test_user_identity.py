@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from keycluster.cluster.schema.commands import Caller, web_identity_caller
-from keycluster.cluster.schema.records import WebIdentity
+from keycluster.cluster.schema.iam.credentials import WebIdentity
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.cluster.wire.operations import EncryptResponse
 from keycluster.node.audit.call_result import CallResult

@@ -7,9 +7,10 @@ import pytest
 import trio
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import ForgetChanges, Outcome
+from keycluster.cluster.schema.audit.journal import ForgetChanges
+from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.state_machine.journal import FORGOTTEN_MAX
+from keycluster.cluster.state_machine.audit.journal import FORGOTTEN_MAX
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import ThrottlingException
@@ -171,7 +172,8 @@ async def test_record_of_a_change_shows_no_secret(autojump_clock: Any) -> None:
     region = Region()
     event = region.change()
     row = region.machine.state.get(Table.CHANGES, event)
-    from keycluster.cluster.schema.records import ChangeRecord, decode_record
+    from keycluster.cluster.schema.audit.journal import ChangeRecord
+    from keycluster.cluster.schema.records import decode_record
 
     region.changes._trail.note_change(event, decode_record(row, ChangeRecord))
     [record] = region.spool.records

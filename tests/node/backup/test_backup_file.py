@@ -6,11 +6,12 @@ from pathlib import Path
 import pytest
 
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
+from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, Term
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.backup.file import BackupFile
 from keycluster.node.backup.format import PART_BYTES, BackupRefused, begin_backup
-from keycluster.node.identity.recovery_key import RecoveryKey, derive_recovery_key, recovery_key_id
+from keycluster.node.identity.recovery_key import RecoveryKey, derive_recovery_key
 from keycluster.node.system.environment import RealDisk, RealEntropy
 from tests.support.format_vectors import format_vectors
 

@@ -10,7 +10,9 @@ import trio.testing
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
-from keycluster.cluster.schema.records import ONLY_ROW, RecoveryKeyRecord, RegionRecord, Table, encode_record
+from keycluster.cluster.schema.records import ONLY_ROW, Table, encode_record
+from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import ClusterTime, NodeId, Term
 from keycluster.cluster.wire.errors import (
     ConflictException,

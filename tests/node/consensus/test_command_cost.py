@@ -2,21 +2,18 @@
 
 import pytest
 
-from keycluster.cluster.schema import iam_commands
-from keycluster.cluster.schema.commands import (
-    Caller,
-    CommandBody,
-    CreateKey,
-    DeleteAlias,
-    DisableKey,
-    NewBackingKey,
-    PutKeyPolicy,
-    Tick,
-    encode_command,
-    region_caller,
-)
-from keycluster.cluster.schema.identity_commands import DeleteUserPolicy, PutUserPolicy
-from keycluster.cluster.schema.records import AliasRecord, KeyRecord, KeyState, Table, alias_row, encode_record, key_row
+from keycluster.cluster.schema.command_parts import NewBackingKey
+from keycluster.cluster.schema.commands import Caller, CommandBody, encode_command, region_caller
+from keycluster.cluster.schema.iam.attachments import AttachGroupPolicy
+from keycluster.cluster.schema.iam.groups import AddUserToGroup
+from keycluster.cluster.schema.iam.inline_policies import DeleteUserPolicy, PutUserPolicy
+from keycluster.cluster.schema.iam.tags import TagPolicy, UntagPolicy
+from keycluster.cluster.schema.keys.aliases import AliasRecord, DeleteAlias, alias_row
+from keycluster.cluster.schema.keys.lifecycle import CreateKey, DisableKey
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.keys.records import KeyRecord, KeyState, key_row
+from keycluster.cluster.schema.records import Table, encode_record
+from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId
 from keycluster.node.consensus.command_cost import SMALLEST, UNIT_BYTES, CommandCost, cost_of
 from tests.support.context_on_memory import MemoryState
@@ -107,14 +104,14 @@ def test_managed_policies_and_groups_count() -> None:
     machine = IamMachine()
     member, arn = machine.delegate("ann", allow("iam:*")), machine.create_policy("long", ENCRYPTS + " " * 20_000)
     machine.create_user("bob"), machine.create_group("staff")
-    join, untag = iam_commands.AddUserToGroup("staff", "bob"), iam_commands.UntagPolicy(arn, ("a",))
+    join, untag = AddUserToGroup("staff", "bob"), UntagPolicy(arn, ("a",))
 
     def costs() -> list[int]:
         commands = ((DisableKey(KEY), member), (join, machine.caller), (untag, machine.caller))
         return [cost_of(encode_command(*command), machine.state).units for command in commands]
 
     assert costs() == [1, 1, 1]
-    machine.ok(iam_commands.AttachGroupPolicy("staff", arn))
-    machine.ok(iam_commands.AddUserToGroup("staff", "ann"))
-    machine.ok(iam_commands.TagPolicy(arn, tuple((f"k{number}", "v" * 256) for number in range(16))))
+    machine.ok(AttachGroupPolicy("staff", arn))
+    machine.ok(AddUserToGroup("staff", "ann"))
+    machine.ok(TagPolicy(arn, tuple((f"k{number}", "v" * 256) for number in range(16))))
     assert costs() == [5, 5, 5]

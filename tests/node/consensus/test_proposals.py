@@ -15,16 +15,11 @@ from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.raft.errors import HandingOver, NotLeader, ProposalsFull
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.replica import Replica
-from keycluster.cluster.schema.commands import (
-    Caller,
-    CommandBody,
-    DeactivateAccessKey,
-    Outcome,
-    ScheduleKeyDeletion,
-    UpdateKeyDescription,
-    encode_command,
-)
-from keycluster.cluster.schema.records import KeyRecord, KeyState, Table, encode_record
+from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, encode_command
+from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion, UpdateKeyDescription
+from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
+from keycluster.cluster.schema.records import Table, encode_record
+from keycluster.cluster.schema.region.access_keys import DeactivateAccessKey
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, Instant, KeyId, LogIndex, NodeId, Term, WallTime
 from keycluster.cluster.wire.errors import LimitExceededException, ThrottlingException
 from keycluster.node.consensus import proposals as module

@@ -6,7 +6,7 @@ from keycluster.cluster.types import SECOND, WallTime
 from keycluster.node.config import node_hosts
 from keycluster.node.identity.certificates import certified_for
 from keycluster.node.identity.pki import check_issued, public_key_of
-from keycluster.node.identity.sealing import NodeSecrets
+from keycluster.node.seals.sealing import NodeSecrets
 from tests.support.node.region_on_disk import RegionOnDisk
 
 YEAR = 365 * 24 * 3600 * SECOND

@@ -5,7 +5,7 @@ import time
 
 import pytest
 
-from keycluster.cluster.schema.issuers import DiscoveryRecord
+from keycluster.cluster.schema.iam.issuers import DiscoveryRecord
 from keycluster.node.issuers import discovery
 from keycluster.node.issuers.discovery import default_document_url, discover_keys
 from keycluster.node.issuers.https import BODY_BYTES_MAX, REDIRECTS_MAX, FetchFailed

@@ -7,17 +7,16 @@ import pytest
 import trio
 from trio.testing import MockClock
 
-from keycluster.cluster.schema.commands import ConfirmRestore, decode_command
-from keycluster.cluster.schema.identities import load_issuer
-from keycluster.cluster.schema.identity_commands import RegisterIssuer
-from keycluster.cluster.schema.issuers import DiscoveryRecord
+from keycluster.cluster.schema.commands import decode_command
+from keycluster.cluster.schema.iam.issuers import DiscoveryRecord, RegisterIssuer, load_issuer
 from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.errors import ThrottlingException
-from keycluster.node.identity.issuer_keys import KeySet
 from keycluster.node.issuers import fetcher
 from keycluster.node.issuers.fetcher import FETCHES_MAX, PAUSE_S, REFRESH_EVERY_S, RETRY_EVERY_S, IssuerKeyFetcher
 from keycluster.node.issuers.https import FetchFailed
+from keycluster.node.issuers.issuer_keys import KeySet
 from keycluster.node.issuers.refresh import WAITING_MAX, IssuerKeyRefresh
 from keycluster.node.issuers.status import issuer_warnings
 from tests.support.cluster.recovery_commands import NEW_KEY, restore

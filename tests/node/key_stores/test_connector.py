@@ -11,7 +11,7 @@ import trio.testing
 from msgspec.structs import replace
 
 from keycluster.cluster.environment import ByteStream, DialError, Network
-from keycluster.cluster.schema.key_stores import key_store_row
+from keycluster.cluster.schema.key_stores.records import key_store_row
 from keycluster.cluster.schema.records import Table, encode_record
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.hsm import KMS_USER, HsmCode, HsmRefusal, Spread

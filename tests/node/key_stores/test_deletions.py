@@ -5,9 +5,9 @@ from pathlib import Path
 import pytest
 import trio
 
-from keycluster.cluster.schema.commands import CompleteKeyDeletion, ScheduleKeyDeletion
-from keycluster.cluster.schema.key_store_commands import DeleteCustomKeyStore, DisconnectCustomKeyStore
-from keycluster.cluster.schema.key_stores import hsm_key_name
+from keycluster.cluster.schema.key_stores.records import hsm_key_name
+from keycluster.cluster.schema.key_stores.stores import DeleteCustomKeyStore, DisconnectCustomKeyStore
+from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import SECOND, KeyId
@@ -16,7 +16,7 @@ from keycluster.node.key_stores import deletions
 from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
-from keycluster.node.operations.handlers.store_writes import create_key_in_store
+from keycluster.node.operations.handlers.key_stores.stores import create_key_in_store
 from keycluster.node.system.environment import real_environment
 from tests.support.applying_context import NODE, ApplyingContext
 from tests.support.node.key_stores.tenant_region import TenantRegion, tenant_region

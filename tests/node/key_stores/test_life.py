@@ -14,7 +14,7 @@ from botocore.config import Config
 from botocore.exceptions import ClientError
 
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.state_machine import describe
+from keycluster.cluster.state_machine.keys import descriptions
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import Keys, ListKeys
 from keycluster.node import maintenance
@@ -128,7 +128,7 @@ async def test_boto3_takes_a_store_through_its_life(tmp_path: Path, monkeypatch:
         assert (
             await one.code("delete_custom_key_store", CustomKeyStoreId=store) == "CustomKeyStoreInvalidStateException"
         )
-        monkeypatch.setattr(describe, "DAY", SECOND // 100)
+        monkeypatch.setattr(descriptions, "DAY", SECOND // 100)
         await one.ask("schedule_key_deletion", KeyId=key["KeyId"], PendingWindowInDays=7)
         await region.until(lambda: region.stored("n0", key["KeyId"]) is None)
         view = region.node("n0").request_server.context.view

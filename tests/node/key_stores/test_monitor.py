@@ -8,7 +8,7 @@ import pytest
 import trio
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.key_stores import load_hsm_cluster
+from keycluster.cluster.schema.key_stores.records import load_hsm_cluster
 from keycluster.cluster.wire.hsm import GenerateRandom, Spread
 from keycluster.cluster.wire.hsm_facts import OFFICER, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import SetPassword

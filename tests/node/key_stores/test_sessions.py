@@ -4,7 +4,7 @@ from pathlib import Path
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.key_stores import hsm_cluster_row, load_hsm_cluster
+from keycluster.cluster.schema.key_stores.records import hsm_cluster_row, load_hsm_cluster
 from keycluster.cluster.schema.records import Table
 from keycluster.node.key_stores.member_link import LinkState
 from tests.support.context_on_memory import ACCOUNT

@@ -8,7 +8,7 @@ import trio
 from msgspec.structs import replace
 
 from keycluster import errors
-from keycluster.cluster.schema.links import ACCOUNTS_MAX, ADDRESSES_MAX, LinkState, check_link, load_link
+from keycluster.cluster.schema.multi_region.links import ACCOUNTS_MAX, ADDRESSES_MAX, LinkState, check_link, load_link
 from keycluster.cluster.wire.frames import (
     FRAME_BYTES_MAX,
     Join,

@@ -10,8 +10,8 @@ from cryptography.hazmat.primitives.asymmetric.x25519 import X25519PrivateKey
 
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, seal_secret
-from keycluster.cluster.schema.links import LinkKeys, LinkPeer, LinkRecord, LinkState, link_row
-from keycluster.cluster.schema.records import RegionRecord
+from keycluster.cluster.schema.multi_region.links import LinkKeys, LinkPeer, LinkRecord, LinkState, link_row
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.wire.frames import Side, decode_client_greeting, decode_server_greeting, encode_greeting
 from keycluster.node.links import protocol
 from keycluster.node.links.keys import OpenLink

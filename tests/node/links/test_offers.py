@@ -4,7 +4,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.schema.records import RegionRecord
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.wire.errors import ValidationException
 from keycluster.node.links.offers import PREFIX, read_offer
 from tests.support.link_offers import made_up_offer

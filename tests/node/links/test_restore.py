@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from keycluster import errors
-from keycluster.cluster.schema.links import LinkState
+from keycluster.cluster.schema.multi_region.links import LinkState
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.system.environment import real_environment
 from tests.support.node.linked_regions import (

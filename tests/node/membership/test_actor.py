@@ -7,7 +7,7 @@ import pytest
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.peer_messages import Introduced, Introduction
-from keycluster.cluster.schema.records import MemberState
+from keycluster.cluster.schema.region.members import MemberState
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId
 from keycluster.node.consensus.peers import Peer

@@ -12,22 +12,17 @@ from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import open_secret
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.raft.messages import EntryKind, decode_membership_entry
-from keycluster.cluster.schema.records import (
-    MemberRole,
-    MemberState,
-    load_access_key,
-    load_authority,
-    load_member,
-    load_region,
-    load_wrap,
-)
+from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.region.members import MemberRole, MemberState, load_member
+from keycluster.cluster.schema.region.records import load_region
+from keycluster.cluster.schema.region.rotation import load_authority, load_wrap
 from keycluster.cluster.types import AccountId, NodeId
 from keycluster.node.config import ConfigError
 from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, is_unfinished, lock_data
 from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey
 from keycluster.node.identity.pki import public_key_of, public_key_of_private
-from keycluster.node.identity.sealing import SEALED_NAME
 from keycluster.node.membership.bootstrap import found_region
+from keycluster.node.seals.sealing import SEALED_NAME
 from keycluster.node.system.environment import RealDisk, real_environment
 from tests.support.node.region_on_disk import ACCOUNT, RegionOnDisk, node_config, secrets_on_disk
 

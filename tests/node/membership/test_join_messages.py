@@ -10,10 +10,9 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.node.consensus.peer_link import LeaseTiming
-from keycluster.node.identity.sealing import Contact
 from keycluster.node.membership.join_messages import (
     PAYLOAD_BYTES_MAX,
     VERSION,
@@ -26,6 +25,7 @@ from keycluster.node.membership.join_messages import (
     read_answer,
     read_question,
 )
+from keycluster.node.seals.sealing import Contact
 
 SECRET, CERTIFICATE = b"s" * 32, b"the server's certificate"
 REQUEST = JoinRequest(

@@ -6,7 +6,7 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.schema.records import MemberRecord, MemberRole, MemberState
+from keycluster.cluster.schema.region.members import MemberRecord, MemberRole, MemberState
 from keycluster.cluster.types import ClusterTime, NodeId
 from keycluster.node.membership.join_token import (
     PREFIX,

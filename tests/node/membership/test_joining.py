@@ -13,8 +13,7 @@ import trio
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import TokenInvalid, open_secret
 from keycluster.cluster.environment import ByteStream, DialError, WrapKeyPair
-from keycluster.cluster.schema.commands import IssueJoinToken
-from keycluster.cluster.schema.records import MemberRole, MemberState
+from keycluster.cluster.schema.region.members import IssueJoinToken, MemberRole, MemberState
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import NodeId
@@ -29,7 +28,6 @@ from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.peer_link import LeaseTiming
 from keycluster.node.data_directory import LOG_FOLDER, MARK_NAME, STATE_FOLDER, DirectoryTaken, is_unfinished
 from keycluster.node.identity.pki import CertificateRefused, public_key_of, public_key_of_private
-from keycluster.node.identity.sealing import PENDING_NAME, SEALED_NAME, SealError, wrap_info
 from keycluster.node.membership.admission import TOKEN_REFUSED, Admitter, prepare_admission
 from keycluster.node.membership.join_messages import Admission, ask, read_answer
 from keycluster.node.membership.join_token import JoinToken
@@ -42,6 +40,7 @@ from keycluster.node.membership.joining import (
     new_request,
 )
 from keycluster.node.membership.token_issue import new_join_token
+from keycluster.node.seals.sealing import PENDING_NAME, SEALED_NAME, SealError, wrap_info
 from keycluster.node.system.environment import RealDisk
 from tests.support.node.region_on_disk import HOUR, TIMING, RegionOnDisk, node_config, read_frame, secrets_on_disk
 from tests.support.node.system.tls_parties import new_parties

@@ -9,8 +9,8 @@ import pytest
 import trio
 
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership
-from keycluster.cluster.schema.commands import UpdateMemberAddresses, encode_command, region_caller, stamp
-from keycluster.cluster.schema.records import MemberRole, MemberState, load_member
+from keycluster.cluster.schema.commands import encode_command, region_caller, stamp
+from keycluster.cluster.schema.region.members import MemberRole, MemberState, UpdateMemberAddresses, load_member
 from keycluster.cluster.types import LogIndex, NodeId
 from keycluster.node.consensus.raft_driver import newest_stamp
 from keycluster.node.membership import recovery

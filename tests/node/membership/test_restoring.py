@@ -9,7 +9,9 @@ from msgspec.structs import replace as changed
 
 from keycluster.cluster.environment import FolderInUse
 from keycluster.cluster.raft.messages import SnapshotMeta
-from keycluster.cluster.schema.records import MemberRole, load_members, load_recovery_key, region_version
+from keycluster.cluster.schema.region.backups import load_recovery_key
+from keycluster.cluster.schema.region.members import MemberRole, load_members
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.errors import SnapshotRefused
 from keycluster.cluster.types import LogIndex

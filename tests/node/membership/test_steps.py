@@ -12,7 +12,7 @@ from hypothesis import strategies as st
 from keycluster.cluster.membership import is_spread
 from keycluster.cluster.raft.membership import first_step
 from keycluster.cluster.raft.messages import Membership
-from keycluster.cluster.schema.records import MemberRecord, MemberRole, MemberState
+from keycluster.cluster.schema.region.members import MemberRecord, MemberRole, MemberState
 from keycluster.cluster.types import ClusterTime, NodeId
 from keycluster.node.membership.steps import next_membership
 

@@ -2,7 +2,7 @@
 
 import pytest
 
-from keycluster.cluster.schema.records import load_key
+from keycluster.cluster.schema.keys.records import load_key
 from keycluster.node.multi_region import messages
 from keycluster.node.multi_region.messages import Exchange, KeyList, KeyMessage, ListKeys
 from tests.support.node.linked_regions import EAST, WEST, link, operator_of, running_region

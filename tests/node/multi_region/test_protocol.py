@@ -7,12 +7,16 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from keycluster.cluster.schema import commands
-from keycluster.cluster.schema.identity_commands import PutRolePolicy
-from keycluster.cluster.schema.links import LinkState, link_row
-from keycluster.cluster.schema.multi_region import material_ids
-from keycluster.cluster.schema.multi_region_commands import DropReplica, PromoteReplica
-from keycluster.cluster.schema.records import DueKind, KeyState, Table, due_prefix
+from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
+from keycluster.cluster.schema.keys.lifecycle import DisableKey, EnableKey, ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.keys.records import DueKind, KeyState, due_prefix
+from keycluster.cluster.schema.keys.rotation import EnableKeyRotation, RotateKeyAutomatically
+from keycluster.cluster.schema.multi_region.links import LinkState, link_row
+from keycluster.cluster.schema.multi_region.records import material_ids
+from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.accounts import SetAccountQuota
 from keycluster.cluster.wire.operations import ScheduleKeyDeletionResponse
 from tests.support.cluster.related_regions import KEY, REGIONS, A, B, C, RelatedRegions, hand_over, replicate
 from tests.support.context_on_memory import ACCOUNT
@@ -48,11 +52,11 @@ def random_step(regions, rng, in_flight, *, is_forced):
     elif choice < 0.78:
         regions.settle(without=other)
     elif choice < 0.8 and name not in regions.primaries() and not is_forced:
-        regions[name].apply(commands.ScheduleKeyDeletion(KEY, 7))
+        regions[name].apply(ScheduleKeyDeletion(KEY, 7))
         regions.delete(name)
     else:
         bodies = [replicate(other), hand_over(other), regions.rotation()] * 3
-        bodies += [commands.DisableKey(KEY), commands.EnableKey(KEY), commands.EnableKey(KEY)]
+        bodies += [DisableKey(KEY), EnableKey(KEY), EnableKey(KEY)]
         regions[name].apply(rng.choice(bodies + [PromoteReplica(KEY)] * (3 if is_forced else 0)))
     for machine in regions.values():
         machine.pass_time(rng.choice([0, 1, 30]))
@@ -102,12 +106,12 @@ def test_rotation_waits_for_every_replica_until_it_is_dropped():
 
 def test_only_the_primary_rotates_automatically():
     regions = with_replicas(B)
-    regions.run(A, commands.EnableKeyRotation(KEY, 90))
+    regions.run(A, EnableKeyRotation(KEY, 90))
     assert regions.key(B).rotation_next == regions.key(A).rotation_next
     regions.run(A, hand_over(B))
     due = [bool(regions[name].state.scan(Table.DUE, prefix=due_prefix(DueKind.ROTATION), limit=1)) for name in (A, B)]
     assert due == [False, True]
-    body = commands.RotateKeyAutomatically(KEY, regions.key(A).current.id, backing_key(1_000))
+    body = RotateKeyAutomatically(KEY, regions.key(A).current.id, backing_key(1_000))
     for name, code in ((A, "KMSInvalidStateException"), (B, None)):
         regions[name].pass_time(90 * DAY_S)
         assert regions[name].apply(body, caller=regions[name].region_speaks).error_code == code
@@ -134,7 +138,7 @@ def test_late_messages_do_not_bring_back_a_deleted_replica():
     offer = regions.request(A, B)
     regions.exchange(A, B)
     materials = regions.deliver(regions.request(B, A))
-    regions[B].ok(commands.ScheduleKeyDeletion(KEY, 7))
+    regions[B].ok(ScheduleKeyDeletion(KEY, 7))
     assert regions.delete(B)
     regions.settle()
     assert regions.config(A).members == (A,)
@@ -147,9 +151,9 @@ def test_late_messages_do_not_bring_back_a_deleted_replica():
 
 def test_a_primary_waits_for_its_replicas_deletion():
     regions = with_replicas(B)
-    response = regions[A].ok(commands.ScheduleKeyDeletion(KEY, 9), ScheduleKeyDeletionResponse)
+    response = regions[A].ok(ScheduleKeyDeletion(KEY, 9), ScheduleKeyDeletionResponse)
     assert (response.key_state, response.deletion_date) == ("PendingReplicaDeletion", None)
-    regions.run(B, commands.ScheduleKeyDeletion(KEY, 7))
+    regions.run(B, ScheduleKeyDeletion(KEY, 7))
     assert not regions.delete(A)
     assert regions.delete(B)
     regions.settle()
@@ -162,9 +166,9 @@ def test_a_primary_waits_for_its_replicas_deletion():
 def test_updating_ends_while_the_new_primary_is_unreachable():
     regions = with_replicas(B)
     regions[A].ok(hand_over(B))
-    assert regions[A].refusal(commands.DisableKey(KEY))[1].endswith("is updating.")
+    assert regions[A].refusal(DisableKey(KEY))[1].endswith("is updating.")
     regions[A].pass_time(60)
-    regions[A].ok(commands.DisableKey(KEY))
+    regions[A].ok(DisableKey(KEY))
     assert regions.primaries() == []
     regions.settle()
     assert regions.primaries() == [B]
@@ -172,10 +176,10 @@ def test_updating_ends_while_the_new_primary_is_unreachable():
 
 def test_an_old_primary_is_not_deleted_while_it_may_get_the_role_back():
     regions = with_replicas(B)
-    regions[B].ok(commands.DisableKey(KEY))
+    regions[B].ok(DisableKey(KEY))
     regions[A].ok(hand_over(B))
     regions[A].pass_time(60)
-    regions[A].ok(commands.ScheduleKeyDeletion(KEY, 7))
+    regions[A].ok(ScheduleKeyDeletion(KEY, 7))
     assert not regions.delete(A)
     regions.settle()
     assert (regions.primaries(), regions.state(A)) == ([A], KeyState.PENDING_REPLICA_DELETION)
@@ -204,7 +208,7 @@ REFUSED_REPLICAS = {
         "AccessDeniedException",
     ),
     "quota": (
-        lambda regions: regions[B].ok(commands.SetAccountQuota(ACCOUNT, 0, None, None)),
+        lambda regions: regions[B].ok(SetAccountQuota(ACCOUNT, 0, None, None)),
         {},
         "LimitExceededException",
     ),
@@ -255,7 +259,7 @@ def test_a_key_policy_limits_the_regions(condition, body):
     allow = {"Effect": "Allow", "Principal": ROOT, "Action": "kms:*"}
     for denied, code in ((REGIONS[1:], "AccessDeniedException"), (["elsewhere"], None)):
         deny = allow | {"Effect": "Deny", "Condition": {"StringEquals": {condition: denied}}}
-        regions[A].ok(commands.PutKeyPolicy(KEY, policy(allow, deny)))
+        regions[A].ok(PutKeyPolicy(KEY, policy(allow, deny)))
         assert regions[A].apply(body).error_code == code
 
 
@@ -263,7 +267,7 @@ def test_a_key_policy_limits_the_regions(condition, body):
 def test_an_unfit_replica_hands_the_role_back(reason):
     regions = with_replicas(B, C)
     if reason == "Disabled":
-        regions[B].ok(commands.DisableKey(KEY))
+        regions[B].ok(DisableKey(KEY))
     else:
         regions[B].state.delete(Table.LINKS, link_row(C))
     regions.run(A, hand_over(B))
@@ -279,7 +283,7 @@ def test_a_restored_primary_fetches_a_forgotten_replica_and_its_own_demotion():
     regions.run(B, regions.rotation())
     regions[A].state = backup
     regions.change_link(A, B, state=LinkState.SYNCING, is_restoring=True)
-    for body in (regions.rotation(), replicate(C), commands.EnableKeyRotation(KEY, 90)):
+    for body in (regions.rotation(), replicate(C), EnableKeyRotation(KEY, 90)):
         assert "may be out of date" in regions[A].refusal(body)[1]
     regions.exchange(A, B)
     assert (regions.primaries(), regions.key(A).current.id) == ([B], regions.key(B).current.id)

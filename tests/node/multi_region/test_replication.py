@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from keycluster import errors
-from keycluster.cluster.schema.links import LinkState
+from keycluster.cluster.schema.multi_region.links import LinkState
 from keycluster.cluster.wire.operations import Tag
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.multi_region import messages

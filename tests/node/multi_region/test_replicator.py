@@ -4,8 +4,8 @@ from types import SimpleNamespace
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.links import load_link
-from keycluster.cluster.schema.multi_region import queue_update
+from keycluster.cluster.schema.multi_region.links import load_link
+from keycluster.cluster.schema.multi_region.records import queue_update
 from keycluster.node.multi_region.messages import KEYS_MAX
 from keycluster.node.multi_region.replicator import KeyReplicator
 from tests.support.cluster.related_regions import A, B, RelatedRegions

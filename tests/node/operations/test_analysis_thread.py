@@ -4,11 +4,11 @@ import pytest
 
 from keycluster.cluster.authorisation.analysis import pages
 from keycluster.cluster.authorisation.principals import Subject
-from keycluster.cluster.schema.commands import PutKeyPolicy
-from keycluster.cluster.schema.identity_commands import PutUserPolicy
+from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.operations import CreateGrantRequest, Tag
-from keycluster.node.operations.handlers import key_search
+from keycluster.node.operations.handlers.keys import search
 from keycluster.simulations.region.environment.helpers import SimHelpers
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.expensive_requests import document, largest
@@ -108,7 +108,7 @@ def test_a_report_is_complete_however_few_principals_a_page_loads(scene, monkeyp
 def test_a_search_is_complete_however_costly_its_policies_are(scene, monkeypatch, limit, count):
     region, ann, _ = scene
     (whole,) = all_pages(region, ann, access.SearchKeysRequest)
-    monkeypatch.setattr(key_search, limit, 1)
+    monkeypatch.setattr(search, limit, 1)
     parts = all_pages(region, ann, access.SearchKeysRequest)
     assert (len(parts), tuple(key for part in parts for key in part.keys)) == (count, whole.keys)
 

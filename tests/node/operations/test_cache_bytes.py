@@ -11,7 +11,7 @@ from keycluster.cluster.authorisation import stored_policies
 from keycluster.cluster.authorisation.stored_policies import PolicyCache
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.policies.budget import SERVING
-from keycluster.cluster.schema.commands import DeleteAlias
+from keycluster.cluster.schema.keys.aliases import DeleteAlias
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.operations.caches import grant_cache
 from keycluster.node.operations.framework import authoriser

@@ -10,7 +10,8 @@ import pytest
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership
 from keycluster.cluster.schema.commands import Caller, CommandBody, Outcome, encode_command, region_caller, stamp
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.state import StateStore, StateView
 from keycluster.cluster.types import ClusterTime, KeyId, LogIndex, NodeId, RunningTime, Term

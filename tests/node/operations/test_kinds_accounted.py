@@ -9,11 +9,12 @@ from typing import Any
 import msgspec
 import pytest
 
-from keycluster.cluster.schema import grants
+from keycluster.cluster.schema.audit.journal import ChangeRecord
 from keycluster.cluster.schema.commands import decode_command
-from keycluster.cluster.schema.import_commands import DeleteExpiredKeyMaterial
+from keycluster.cluster.schema.keys import grants
+from keycluster.cluster.schema.keys.imports import DeleteExpiredKeyMaterial
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.cluster.schema.records import ChangeRecord, Table, decode_record
+from keycluster.cluster.schema.records import Table, decode_record
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, ValidationException
 from keycluster.node.audit.call_result import CallDetails, CallResult

@@ -9,10 +9,10 @@ import pytest
 from msgspec.structs import replace
 
 from keycluster.cluster.policies import Principal, root
-from keycluster.cluster.schema.grant_commands import CreateGrant, RevokeGrant
+from keycluster.cluster.schema.keys.grants import CreateGrant, RevokeGrant
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.cluster.schema.records import ClockRecord
-from keycluster.cluster.state_machine.apply_grants import create_grant, revoke_grant
+from keycluster.cluster.schema.region.clock import ClockRecord
+from keycluster.cluster.state_machine.keys.grants import create_grant, revoke_grant
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import KeyId, LogIndex, RunningTime
 from keycluster.cluster.versions import KNOWN

@@ -2,7 +2,7 @@
 
 import pytest
 
-from keycluster.cluster.schema.sessions import TERMS_BYTES_MAX
+from keycluster.cluster.schema.iam.sessions import TERMS_BYTES_MAX
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.types import SECOND
 from keycluster.node.api.unsigned import anonymous_caller

@@ -10,8 +10,10 @@ import msgspec
 import pytest
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import Caller, Tick
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.errors import EntityAlreadyExistsException, MalformedPolicyDocumentException
 from keycluster.node.operations.registry import request_type

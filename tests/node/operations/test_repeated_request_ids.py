@@ -7,7 +7,8 @@ from typing import Any
 import pytest
 
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.api.unsigned import anonymous_caller
 from keycluster.node.audit.cloudtrail import is_read_only
 from tests.support.identity_machine import trust_policy

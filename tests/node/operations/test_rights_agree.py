@@ -5,8 +5,9 @@ from typing import Any
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cluster.schema.commands import Caller, EnableKey
-from keycluster.cluster.schema.identity_commands import PutRolePolicy, PutUserPolicy
+from keycluster.cluster.schema.commands import Caller
+from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy, PutUserPolicy
+from keycluster.cluster.schema.keys.lifecycle import EnableKey
 from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.operations import Tag
 from tests.support.context_on_memory import OTHER_ACCOUNT

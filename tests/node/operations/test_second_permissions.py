@@ -5,8 +5,8 @@ import re
 import botocore.session
 import pytest
 
-from keycluster.cluster.schema.commands import DeleteAlias, UpdateAlias
-from keycluster.cluster.schema.identity_commands import PutUserPolicy
+from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
+from keycluster.cluster.schema.keys.aliases import DeleteAlias, UpdateAlias
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire import operations as wire
 from tests.support.cluster.upgrading_machine import Upgrading

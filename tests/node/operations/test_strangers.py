@@ -12,7 +12,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.api.unsigned import anonymous_caller
 from tests.support.identity_machine import trust_policy
 from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, THIRD, AuditedNode, Call, arns, audited_node

@@ -9,18 +9,21 @@ import trio
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown
 from keycluster.cluster.crypto.token import generation_of, open_backing_key
 from keycluster.cluster.environment import DialError
-from keycluster.cluster.schema.commands import BeginRemoveMember, CreateKey, decode_command
-from keycluster.cluster.schema.records import Table, region_version
-from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RotateDomainKey
+from keycluster.cluster.schema.commands import decode_command
+from keycluster.cluster.schema.keys.lifecycle import CreateKey
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.members import BeginRemoveMember
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.rotation import RenewAuthorities, RotateDomainKey
 from keycluster.cluster.state_machine.sealed_rows import token_meta
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.actors import describe
 from keycluster.node.audit import write_auditor
 from keycluster.node.consensus.raft_driver import RaftDriver
 from keycluster.node.identity import certificates
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.rotation import steps
+from keycluster.node.seals.sealing import open_secrets
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from tests.support.node.region_in_process import region_in_process
 

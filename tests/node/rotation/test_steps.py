@@ -7,10 +7,22 @@ from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.crypto.token import TokenInvalid, generation_of, open_backing_key
 from keycluster.cluster.peer_messages import DomainKeysAsk
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema import commands
-from keycluster.cluster.schema.records import MemberRole, Record, Table, load_authority, load_recovery_key, load_wrap
-from keycluster.cluster.schema.rotation import FORMER_AUTHORITIES_MAX, GENERATIONS_MAX, load_generations, load_rotation
-from keycluster.cluster.schema.rotation_commands import RenewAuthorities, RetireDomainKey, RotateDomainKey
+from keycluster.cluster.schema.audit.digests import CreateDigestKey
+from keycluster.cluster.schema.records import Record, Table
+from keycluster.cluster.schema.region.access_keys import CreateAccessKey
+from keycluster.cluster.schema.region.backups import load_recovery_key
+from keycluster.cluster.schema.region.members import AdmitMember, BeginRemoveMember, MemberRole, RegisterHybridKey
+from keycluster.cluster.schema.region.rotation import (
+    FORMER_AUTHORITIES_MAX,
+    GENERATIONS_MAX,
+    RenewAuthorities,
+    RetireDomainKey,
+    RotateDomainKey,
+    load_authority,
+    load_generations,
+    load_rotation,
+    load_wrap,
+)
 from keycluster.cluster.state_machine.sealed_rows import SEALED_FIELDS, STEP_ROWS, token_meta
 from keycluster.cluster.types import SECOND
 from keycluster.node.backing_keys import new_backing_key
@@ -22,10 +34,10 @@ from keycluster.node.identity.recovery_key import (
     open_generations,
     seal_recovery_key,
 )
-from keycluster.node.identity.sealing import wrap_info
 from keycluster.node.membership.token_issue import new_join_token
 from keycluster.node.rotation.exchange import DomainKeyExchange
 from keycluster.node.rotation.steps import next_command
+from keycluster.node.seals.sealing import wrap_info
 from keycluster.node.system.environment import RealEntropy
 from tests.support.context_on_memory import ACCOUNT, REGION
 from tests.support.key_machine import FOUNDING, KeyMachine, key_id_of, new_access_key, new_member
@@ -77,8 +89,8 @@ class Leader(KeyMachine):
 
     def admit(self, node) -> None:
         self.ok(token := self.token())
-        self.own(commands.AdmitMember(token.token_id, new_member(node, "b", MemberRole.LEARNER), 2))
-        self.own(commands.RegisterHybridKey(node, PAIR.public, self.region.generation))
+        self.own(AdmitMember(token.token_id, new_member(node, "b", MemberRole.LEARNER), 2))
+        self.own(RegisterHybridKey(node, PAIR.public, self.region.generation))
 
     def set_recovery_key(self) -> None:
         self.ok(
@@ -95,7 +107,7 @@ class Leader(KeyMachine):
 @pytest.fixture
 def leader() -> Leader:
     made = Leader()
-    made.own(commands.RegisterHybridKey("node-a", PAIR.public))
+    made.own(RegisterHybridKey("node-a", PAIR.public))
     return made
 
 
@@ -141,11 +153,11 @@ def test_private_keys_and_import_tokens_outlive_their_generation(leader) -> None
 def test_nothing_new_is_taken_under_the_old_generation(leader) -> None:
     old = leader.token().secret_sealed
     access_key = replace(new_access_key("AKIALATE000000000000", ACCOUNT), secret_sealed=old)
-    late = [leader.new_key(1), leader.token(), commands.CreateAccessKey(access_key)]
+    late = [leader.new_key(1), leader.token(), CreateAccessKey(access_key)]
     leader.ok(RotateDomainKey())
     leader.work()
     assert {leader.code(body) for body in late} == {"KMSInternalException"}
-    for body in (commands.CreateDigestKey(b"public", old), commands.RegisterHybridKey("node-a", PAIR.public, 1)):
+    for body in (CreateDigestKey(b"public", old), RegisterHybridKey("node-a", PAIR.public, 1)):
         assert leader.code(body, caller=leader.region_speaks) == "KMSInternalException"
 
 
@@ -172,7 +184,7 @@ def test_secret_that_does_not_open_is_not_skipped(leader) -> None:
 @pytest.mark.parametrize(
     "meanwhile",
     [
-        lambda one: one.ok(commands.BeginRemoveMember("b")),
+        lambda one: one.ok(BeginRemoveMember("b")),
         lambda one: one.admit("c"),
         Leader.set_recovery_key,
         Leader.work,
@@ -209,8 +221,8 @@ def test_authorities_after_a_theft_are_under_a_generation_that_the_thief_lacks(l
     leader.ok(RenewAuthorities(new_keys=True))
     too_early = leader.next()
     if removed_before:
-        leader.ok(commands.BeginRemoveMember("b"))
-    leader.ok(commands.BeginRemoveMember("b", stolen=True))
+        leader.ok(BeginRemoveMember("b"))
+    leader.ok(BeginRemoveMember("b", stolen=True))
     assert Table.JOIN_TOKENS not in leader.rows()
     assert leader.code(too_early, caller=leader.region_speaks) == "ConflictException"
     leader.own(leader.next())
@@ -237,7 +249,7 @@ def test_only_members_are_given_domain_keys_and_none_beyond_the_own_state(leader
     )
     leader.admit("member")
     leader.admit("removed")
-    leader.ok(commands.BeginRemoveMember("removed"))
+    leader.ok(BeginRemoveMember("removed"))
     leader.keyring.add(2, bytes(32))
     for node in ("member", "removed", "unknown"):
         exchange.answer(node, DomainKeysAsk((), PAIR.public))

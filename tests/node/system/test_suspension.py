@@ -6,7 +6,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.schema.commands import decode_command
-from keycluster.cluster.schema.records import KeyState
+from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.types import MILLISECOND, SECOND, WallTime
 from keycluster.cluster.wire.frames import encode_requests
 from keycluster.cluster.wire.operations import EnableKeyRequest, EncryptRequest, EncryptResponse

@@ -8,7 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.client.errors import KmsError
-from keycluster.cluster.schema.operations import OPERATIONS, Plane
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.operations import Shape, Tag
 from keycluster.simulations.checkers import refusals

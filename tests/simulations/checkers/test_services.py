@@ -2,7 +2,7 @@
 
 import pytest
 
-from keycluster.cluster.schema.services import linked_role, linked_role_arn, managed_alias, principal_of
+from keycluster.cluster.schema.iam.services import linked_role, linked_role_arn, managed_alias, principal_of
 from keycluster.cluster.types import AccountId
 from keycluster.simulations.checkers.history import NOT_MADE, Call, Outcome, ok, refused, unknown
 from keycluster.simulations.checkers.services import check_services

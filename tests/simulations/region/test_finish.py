@@ -5,7 +5,7 @@ from functools import partial
 import pytest
 import trio
 
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.node.consensus import proposals
 from keycluster.simulations.region import finish

@@ -2,7 +2,7 @@
 
 import trio
 
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.simulations.region.region import SimRegion
 from tests.support.simulations.region.quiet_region import in_region

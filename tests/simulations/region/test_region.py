@@ -6,7 +6,7 @@ import pytest
 import trio
 
 from keycluster.cluster.raft.messages import Membership
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.membership.join_token import parse_join_token

@@ -7,7 +7,7 @@ import pytest
 import trio
 
 from keycluster.cluster.schema.limits import DAY
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.node.membership import actor as membership
 from keycluster.node.membership.steps import next_membership

@@ -15,8 +15,10 @@ import trio
 from keycluster.cli.audit import usage_command
 from keycluster.cli.main import main
 from keycluster.client.endpoints import Credentials
+from keycluster.cluster.schema.keys.records import KeyState, load_key
 from keycluster.cluster.schema.limits import DAY
-from keycluster.cluster.schema.records import KeyState, Table, load_clock, load_key
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import KmsError

@@ -1,13 +1,6 @@
 """Issues join tokens and admits members, for tests of the state machine."""
 
-from keycluster.cluster.schema.commands import (
-    AdmitMember,
-    IssueJoinToken,
-    NewMember,
-)
-from keycluster.cluster.schema.records import (
-    MemberRole,
-)
+from keycluster.cluster.schema.region.members import AdmitMember, IssueJoinToken, MemberRole, NewMember
 from keycluster.cluster.types import NodeId
 from tests.support.key_machine import (
     KeyMachine,

@@ -4,9 +4,7 @@ from typing import Any
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.commands import (
-    RestoreRegion,
-)
+from keycluster.cluster.schema.region.restore import RestoreRegion
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.key_machine import KeyMachine, new_access_key, new_member
 

@@ -8,11 +8,14 @@ from itertools import count, permutations
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.commands import CompleteKeyDeletion, RotateKeyOnDemand
-from keycluster.cluster.schema.links import LinkKeys, LinkPeer, LinkRecord, LinkState, link_row, load_link
-from keycluster.cluster.schema.multi_region import is_restoring, load_update
-from keycluster.cluster.schema.multi_region_commands import ReplicateKey, UpdatePrimaryRegion
-from keycluster.cluster.schema.records import ONLY_ROW, Refusal, Table, load_key, load_region, store
+from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion
+from keycluster.cluster.schema.keys.records import Refusal, load_key
+from keycluster.cluster.schema.keys.rotation import RotateKeyOnDemand
+from keycluster.cluster.schema.multi_region.links import LinkKeys, LinkPeer, LinkRecord, LinkState, link_row, load_link
+from keycluster.cluster.schema.multi_region.records import is_restoring, load_update
+from keycluster.cluster.schema.multi_region.replicas import ReplicateKey, UpdatePrimaryRegion
+from keycluster.cluster.schema.records import ONLY_ROW, Table, store
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import KeyId, LogIndex
 from keycluster.node.multi_region import messages
 from tests.support.context_on_memory import ACCOUNT

@@ -13,7 +13,7 @@ from pathlib import Path
 
 import trio
 
-from keycluster.cluster.schema.links import LinkState, load_link
+from keycluster.cluster.schema.multi_region.links import LinkState, load_link
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.admin import RegionLink
 from keycluster.node.backup.file import BackupFile

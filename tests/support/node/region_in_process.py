@@ -20,17 +20,12 @@ import trio
 from keycluster import Credentials, Endpoints, KeyClient, NodeAddress
 from keycluster.client.endpoints import split_address
 from keycluster.cluster.environment import Environment
-from keycluster.cluster.schema.commands import BeginRemoveMember, CommandBody, Outcome, encode_command
+from keycluster.cluster.schema.commands import CommandBody, Outcome, encode_command
+from keycluster.cluster.schema.keys.records import KeyRecord, key_row, load_key
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.cluster.schema.records import (
-    JoinTokenRecord,
-    KeyRecord,
-    MemberRole,
-    decode_record,
-    key_row,
-    load_authority,
-    load_key,
-)
+from keycluster.cluster.schema.records import decode_record
+from keycluster.cluster.schema.region.members import BeginRemoveMember, JoinTokenRecord, MemberRole
+from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.types import MILLISECOND, AccountId, KeyId, NodeId
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.operations import CreateKeyRequest
@@ -38,17 +33,17 @@ from keycluster.node.config import AuditConfig, ListenerConfig, NodeConfig, Seal
 from keycluster.node.data_directory import lock_data, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.pki import AuthorityName, to_pem
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import open_secrets
 from keycluster.node.member import Member
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import join_region
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
 from keycluster.node.operations.framework.invocation import Invocation
-from keycluster.node.operations.handlers.writes import create_key
+from keycluster.node.operations.handlers.keys.lifecycle import create_key
 from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.run import Node
+from keycluster.node.seals.sealing import open_secrets
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from keycluster.node.system.hardening import Hardening
 from tests.support.ports import free_address, free_port

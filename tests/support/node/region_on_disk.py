@@ -17,24 +17,16 @@ from msgspec.structs import replace
 
 from keycluster.cluster.environment import ByteStream, Environment
 from keycluster.cluster.raft.messages import Entry, EntryKind
-from keycluster.cluster.schema.commands import (
-    UNDATED,
-    CommandBody,
+from keycluster.cluster.schema.commands import UNDATED, CommandBody, Outcome, encode_command, region_caller, stamp
+from keycluster.cluster.schema.records import Table, store
+from keycluster.cluster.schema.region.members import (
     IssueJoinToken,
-    Outcome,
-    encode_command,
-    region_caller,
-    stamp,
-)
-from keycluster.cluster.schema.records import (
     JoinTokenRecord,
     MemberRecord,
     MemberRole,
-    Table,
     load_join_token,
     load_member,
     member_row,
-    store,
 )
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.store.log import LogStore
@@ -54,12 +46,12 @@ from keycluster.cluster.wire.frames import (
 from keycluster.node.config import NodeConfig, TimingConfig, parse_config
 from keycluster.node.consensus.peer_link import LeaseTiming
 from keycluster.node.data_directory import LOG_FOLDER, STATE_FOLDER
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import NodeSecrets, open_secrets
 from keycluster.node.membership.admission import Admitter
 from keycluster.node.membership.bootstrap import FoundedRegion, found_region
 from keycluster.node.membership.join_token import JoinToken, parse_join_token
 from keycluster.node.membership.token_issue import join_token_text, new_join_token
+from keycluster.node.seals.sealing import NodeSecrets, open_secrets
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 
 ACCOUNT = AccountId("123456789012")

@@ -19,7 +19,7 @@ from unittest.mock import patch
 
 from keycluster.cli.dev.settings import settle
 from keycluster.cli.main import build_parser
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import NodeId
 from keycluster.node.config import ListenerConfig, NodeConfig, SealConfig, SealKind, write_config
 from keycluster.node.hsm.token.pkcs11 import softhsm

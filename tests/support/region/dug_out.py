@@ -12,23 +12,24 @@ import msgspec
 
 from keycluster.cluster.crypto.hierarchy import Keyring, Purpose
 from keycluster.cluster.crypto.token import open_backing_key, open_secret
-from keycluster.cluster.schema.key_stores import HsmClusterRecord, KeyStoreRecord, hsm_cluster_row, key_store_row
-from keycluster.cluster.schema.records import (
-    AccessKeyRecord,
-    AuthorityRecord,
-    JoinTokenRecord,
-    KeyRecord,
-    Record,
-    Table,
-    decode_record,
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.key_stores.records import (
+    HsmClusterRecord,
+    KeyStoreRecord,
+    hsm_cluster_row,
+    key_store_row,
 )
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.records import Record, Table, decode_record
+from keycluster.cluster.schema.region.members import JoinTokenRecord
+from keycluster.cluster.schema.region.rotation import AuthorityRecord
 from keycluster.cluster.state_machine.sealed_rows import import_meta, token_meta
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.wire.frames import session_key
 from keycluster.node.hsm.config import load_hsm_config
 from keycluster.node.hsm.secrets import TOKEN_FOLDER, open_hsm_secrets
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import Seal, SealTag, open_bytes
+from keycluster.node.seals.sealing import Seal, SealTag, open_bytes
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from keycluster.simulations.checkers.secrets import HALF_BYTES, forms, scalar_of
 from tests.support.region.node_disk import NodeDisk

@@ -15,8 +15,8 @@ from botocore.exceptions import ClientError
 from botocore.session import get_session
 
 from keycluster.cluster.schema import limits
-from keycluster.cluster.schema.key_store_commands import UpdateCustomKeyStore
-from keycluster.cluster.schema.key_stores import KEY_STORES_MAX
+from keycluster.cluster.schema.key_stores.records import KEY_STORES_MAX
+from keycluster.cluster.schema.key_stores.stores import UpdateCustomKeyStore
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.errors import KmsError

@@ -8,10 +8,11 @@ from dataclasses import replace
 from pathlib import Path
 
 from keycluster import Credentials, KeyClient, errors, read_endpoints
+from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm_clusters import Hsm
 from keycluster.node.identity import pki
-from keycluster.node.identity.recovery_key import derive_recovery_key, recovery_key_id
+from keycluster.node.identity.recovery_key import derive_recovery_key
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.system.environment import RealEntropy
 from tests.support.key_material import RSA_AES, prepared_import, wrap

@@ -10,8 +10,9 @@ from typing import Any
 import botocore.session
 
 from keycluster.cluster.schema import limits
-from keycluster.cluster.schema.grants import FORMS_MAX
-from keycluster.cluster.schema.operations import OPERATIONS, KeyStates
+from keycluster.cluster.schema.keys.grants import FORMS_MAX
+from keycluster.cluster.schema.operation import KeyStates
+from keycluster.cluster.schema.operations import OPERATIONS
 from tests.support.key_material import material_of
 from tests.support.policy_region import allow, policy
 from tests.support.region.done_work import connect, store_request, the_store

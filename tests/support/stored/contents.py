@@ -4,7 +4,7 @@ A region may be opened years after it was stored. The effects of that time:
 
 - A key with automatic rotation has rotated again.
 - Nothing was destroyed. A key whose deletion date has passed still exists: the region's clock has jumped, and a jump
-  delays destruction for a day of running time (cluster/state_machine/timekeeping.py).
+  delays destruction for a day of running time (cluster/state_machine/region/clock.py).
 - Request ids are still remembered, because their retention is also measured in running time.
 """
 

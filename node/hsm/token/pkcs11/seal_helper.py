@@ -1,4 +1,4 @@
-"""The helper process of a `pkcs11` seal (node/identity/seal_programs.py): encrypts or decrypts one secret in a token.
+"""The helper process of a `pkcs11` seal (node/seals/programs.py): encrypts or decrypts one secret in a token.
 
 The ciphertext is nonce 12 ‖ AES-GCM ciphertext ‖ tag 16. Only this process reads the PIN.
 """
@@ -27,8 +27,8 @@ from keycluster.node.hsm.token.pkcs11.objects import labelled_slots
 from keycluster.node.hsm.token.pkcs11.structures import Template
 from keycluster.node.hsm.token.pkcs11.templates import KEY_BYTES, TENANT_KEY
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
-from keycluster.node.identity.seal_programs import HelperRequest, HelperResponse, PinRejected, serve_helper
-from keycluster.node.identity.sealing import SealError, SealUnavailable
+from keycluster.node.seals.programs import HelperRequest, HelperResponse, PinRejected, serve_helper
+from keycluster.node.seals.sealing import SealError, SealUnavailable
 from keycluster.node.system.hardening import harden
 
 AAD: Final = b"keycluster/seal/pkcs11/1"

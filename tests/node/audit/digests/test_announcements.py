@@ -8,7 +8,7 @@ import trio
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.state_machine.apply_audit import FILES_PER_COMMAND_MAX
+from keycluster.cluster.state_machine.audit.digests import FILES_PER_COMMAND_MAX
 from keycluster.cluster.versions import FIRST, KNOWN
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.audit.digests.announcements import TRY_AGAIN_S, FileAnnouncer

@@ -8,7 +8,7 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.cluster.schema.records import AuditFileRecord, DigestRecord
+from keycluster.cluster.schema.audit.digests import AuditFileRecord, DigestRecord
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime, LogIndex
 from keycluster.node.audit.digests.content import Digest, make_digest, pack_stored
 from keycluster.node.audit.digests.signing_key import SPEC, DigestKey

@@ -1,6 +1,7 @@
 """The time up to which the trail is signed, as shown by `keycluster status`."""
 
-from keycluster.cluster.schema.records import AuditChainRecord, DigestRecord, Table, account_row, store
+from keycluster.cluster.schema.audit.digests import AuditChainRecord, DigestRecord
+from keycluster.cluster.schema.records import Table, account_row, store
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 from keycluster.node.audit.digests.newest import NewestDigest
 from tests.support.context_on_memory import OTHER_ACCOUNT, MemoryState

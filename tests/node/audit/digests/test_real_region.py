@@ -7,8 +7,9 @@ from pathlib import Path
 import pytest
 import trio
 
+from keycluster.cluster.schema.audit.digests import load_audit_chain
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.records import load_audit_chain, region_version
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.call_result import CallResult
 from keycluster.node.audit.record import RequestOrigin

@@ -154,9 +154,9 @@ async def test_chain_goes_on_in_another_bucket() -> None:
 
 async def test_many_files_get_several_digests_at_once(monkeypatch: pytest.MonkeyPatch) -> None:
     """Each names as many as one command may delete."""
-    from keycluster.cluster.state_machine import apply_audit
+    from keycluster.cluster.state_machine.audit import digests
 
-    monkeypatch.setattr(apply_audit, "FILES_PER_DIGEST_MAX", 3)
+    monkeypatch.setattr(digests, "FILES_PER_DIGEST_MAX", 3)
     region = SignedRegion()
     region.announce(*range(8))
     region.machine.pass_time(HOUR_S)

@@ -14,7 +14,8 @@ from keycluster.cli.audit import verify
 from keycluster.cli.main import main
 from keycluster.cluster.types import RunningTime
 from keycluster.cluster.wire import admin
-from keycluster.node.operations.handlers.admin import AdminHandlers, OperatorCall
+from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext
+from keycluster.node.operations.registry import OPERATOR_HANDLERS
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT, REGION
 from tests.support.node.audit.digests.signed_region import HOUR_S, SignedRegion
 from tests.support.node.audit_tools.checking.small_trail import SmallTrail
@@ -23,7 +24,9 @@ from tests.support.node.audit_tools.checking.small_trail import SmallTrail
 async def heads(region: SignedRegion, **members: Any) -> admin.ListAuditHeadsResponse:
     request = admin.ListAuditHeadsRequest(**members)
     call = OperatorCall(request, region.machine.caller, bytes(16), bytes(32), RunningTime(0))
-    answer = await AdminHandlers(region.context, "a", region.context.consensus).list_audit_heads(call)
+    answer = await OPERATOR_HANDLERS["ListAuditHeads"](
+        OperatorContext(region.context, "a", region.context.consensus), call
+    )
     assert isinstance(answer, admin.ListAuditHeadsResponse)
     return answer
 

@@ -8,7 +8,7 @@ from typing import Any
 import msgspec
 import pytest
 
-from keycluster.cluster.schema.commands import AnnouncedFile, AnnounceFiles
+from keycluster.cluster.schema.audit.digests import AnnouncedFile, AnnounceFiles
 from keycluster.cluster.schema.records import Table, account_row, delete_rows
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.digests.content import FORK, iso_time

@@ -1,17 +1,13 @@
-"""Every write is classified, and a revocation is replayed unless a signed write certainly superseded it."""
+"""A revocation is replayed unless a signed write certainly superseded it."""
 
 import gzip
 from hashlib import sha256
 
 import pytest
 
-from keycluster.cluster.state_machine.journal import REGIONS_CHANGES
-from keycluster.node.audit.writes import event_name
 from keycluster.node.audit_tools.checking.coverage import Coverage
-from keycluster.node.audit_tools.reading.catalogue import REGION_WRITES, WRITES
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from keycluster.node.audit_tools.replay.effects import RULES
 from keycluster.node.audit_tools.replay.plan import MARGIN, Status, plan_replay
 from keycluster.node.audit_tools.replay.writes import read_writes
 from tests.support.node.audit_tools.reading.delivered import OTHER, Heard, arn, moment
@@ -20,12 +16,6 @@ from tests.support.node.audit_tools.reading.plain_records import event, write_fi
 BACKUP, RESTORE = moment("2025-12-01T10:00:00.5"), moment("2025-12-01T12:00")
 KEY = {"keyId": arn("k")}
 UNSIGNED = {"unsigned": True}
-
-
-def test_every_write_is_classified():
-    """A new operation that writes needs a row in `RULES`, and a call in tests/support/region/every_write.py."""
-    assert RULES.keys() == WRITES
-    assert {event_name(body(*[None] * len(body.__struct_fields__))) for body in REGIONS_CHANGES} == REGION_WRITES
 
 
 def write(seconds, operation, parameters=KEY, node="a", **fields):

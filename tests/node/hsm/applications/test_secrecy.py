@@ -20,8 +20,8 @@ from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.secrets import TOKEN_FOLDER, open_hsm_secrets
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.identity.seal_source import open_seal
-from keycluster.node.identity.sealing import Seal, SealTag, open_bytes
+from keycluster.node.seals.sealing import Seal, SealTag, open_bytes
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.applications import (
     PASSWORD,

@@ -36,7 +36,7 @@ from keycluster.node.hsm.kmip.clients import client_of
 from keycluster.node.hsm.run import open_facts
 from keycluster.node.hsm.secrets import open_hsm_secrets
 from keycluster.node.identity.pki import public_key_of
-from keycluster.node.identity.seal_source import open_seal
+from keycluster.node.seals.source import open_seal
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import approvals_by, officer_with, quorum_of, require_two_of_three, send
 from tests.support.ports import free_address

@@ -16,7 +16,8 @@ from keycluster.cluster.authorisation.request_context import (
     FACTS_OF_TIME,
     values_of_request,
 )
-from keycluster.cluster.schema.operations import OPERATIONS, Plane, Service
+from keycluster.cluster.schema.operation import Plane, Service
+from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import SECOND, ClusterTime, KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException
 from keycluster.cluster.wire.operations import CreateGrantRequest, EncryptRequest, GrantConstraints, ReEncryptRequest

@@ -8,11 +8,11 @@ import pytest
 from keycluster.cluster.authorisation.authorise import authorise_on_key
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.identity_commands import DeleteUserPolicy, PutRolePolicy, PutUserPolicy
+from keycluster.cluster.schema.iam.inline_policies import DeleteUserPolicy, PutRolePolicy, PutUserPolicy
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import AccessDeniedException
-from keycluster.node.operations.handlers.data import NO_USABLE_KEY
+from keycluster.node.operations.handlers.keys.encryption import NO_USABLE_KEY
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, code_of, deny, from_address, policy
 
@@ -374,7 +374,8 @@ def test_kept_verdict_is_for_requests_that_give_conditions_the_same_answers(monk
 
 def test_user_made_again_has_none_of_the_old_one_s_rights() -> None:
     """Neither the key's policy nor the old access key applies to the new user."""
-    from keycluster.cluster.schema.identity_commands import DeleteUser, DeleteUserAccessKey
+    from keycluster.cluster.schema.iam.access_keys import DeleteUserAccessKey
+    from keycluster.cluster.schema.iam.users import DeleteUser
 
     region = PolicyRegion()
     old = region.user("alice")

@@ -11,16 +11,10 @@ from hypothesis import strategies as st
 from keycluster.cluster.crypto.blob import parse_blob
 from keycluster.cluster.crypto.encryption_context import EMPTY_CONTEXT
 from keycluster.cluster.crypto.hierarchy import Keyring
-from keycluster.cluster.schema.records import (
-    AliasRecord,
-    KeyState,
-    Table,
-    access_key_row,
-    account_key_row,
-    alias_row,
-    encode_record,
-    key_row,
-)
+from keycluster.cluster.schema.iam.credentials import access_key_row
+from keycluster.cluster.schema.keys.aliases import AliasRecord, alias_row
+from keycluster.cluster.schema.keys.records import KeyState, account_key_row, key_row
+from keycluster.cluster.schema.records import Table, encode_record
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,

@@ -3,8 +3,8 @@
 from msgspec.structs import replace
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import CountKeys
-from keycluster.cluster.schema.records import Table, account_row, load_account, store
+from keycluster.cluster.schema.records import Table, account_row, store
+from keycluster.cluster.schema.region.accounts import CountKeys, load_account
 from keycluster.cluster.versions import KNOWN
 from keycluster.simulations.region.checks.accounts import look_at_accounts
 from tests.support.context_on_memory import ACCOUNT

@@ -3,7 +3,8 @@
 import pytest
 import trio
 
-from keycluster.cluster.schema.commands import EnableKeyRotation, ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.records import Table
 from keycluster.node.audit.digests.announcements import FileAnnouncer
 from keycluster.node.audit.write_auditor import STAND_IN_AFTER_S

@@ -4,7 +4,8 @@ import msgspec
 import pytest
 
 from keycluster.cluster.raft.messages import COMMAND, Entry
-from keycluster.cluster.schema.commands import Caller, EnableKey, Outcome, encode_command, stamp
+from keycluster.cluster.schema.commands import Caller, Outcome, encode_command, stamp
+from keycluster.cluster.schema.keys.lifecycle import EnableKey
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, Term
 from keycluster.cluster.wire.operations import Tag, TagResourceRequest
 from keycluster.node.api.aws import request_id_of

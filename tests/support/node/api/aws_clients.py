@@ -14,7 +14,8 @@ from botocore.awsrequest import AWSRequest
 from botocore.config import Config
 from botocore.credentials import Credentials
 
-from keycluster.cluster.schema.records import ONLY_ROW, Table, load_region
+from keycluster.cluster.schema.records import ONLY_ROW, Table
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.system.network import RealNetwork

@@ -7,7 +7,8 @@ import botocore.session
 from botocore.parsers import create_parser
 from botocore.serialize import create_serializer
 
-from keycluster.cluster.schema.operations import OPERATIONS, Operation, Service
+from keycluster.cluster.schema.operation import Operation, Service
+from keycluster.cluster.schema.operations import OPERATIONS
 
 OPERATIONS_OF_IDENTITIES = {
     name: operation for name, operation in OPERATIONS.items() if operation.service in (Service.IAM, Service.STS)

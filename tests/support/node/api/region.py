@@ -20,7 +20,8 @@ from trio.testing import memory_stream_pair
 from keycluster.cluster.environment import Receiver, SendRest
 from keycluster.cluster.raft.messages import Entry, EntryKind
 from keycluster.cluster.schema.commands import Outcome, stamp
-from keycluster.cluster.schema.records import Table, access_key_row
+from keycluster.cluster.schema.iam.credentials import access_key_row
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term, WallTime
 from keycluster.cluster.wire.frames import (

@@ -19,8 +19,9 @@ from typing import Any
 import msgspec
 import trio
 
+from keycluster.cluster.schema.audit.journal import load_change
 from keycluster.cluster.schema.commands import Caller
-from keycluster.cluster.schema.records import load_change, region_version
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.api.dispatch import Serving
 from keycluster.node.api.route import PendingRequest, RequestOptions

@@ -10,7 +10,7 @@ import msgspec
 
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.operations import OPERATIONS
-from keycluster.cluster.schema.records import MemberRole
+from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.identity.recovery_key import derive_recovery_key
 from tests.support.iam_requests import IAM_REQUESTS, IamScene

@@ -30,8 +30,8 @@ from keycluster.node.hsm.secrets import open_hsm_secrets
 from keycluster.node.hsm.tenant import Tenant, new_client, new_tenant
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm_link import HsmLink, HsmMember, connected
-from keycluster.node.identity.seal_source import open_seal
 from keycluster.node.monitoring.hsm_listener import add_monitoring
+from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.token.tokens import settings
 from tests.support.ports import free_address

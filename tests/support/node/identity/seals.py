@@ -5,13 +5,8 @@ from pathlib import Path
 
 from keycluster.cluster.types import NodeId
 from keycluster.node.config import NodeConfig, load_config
-from keycluster.node.identity.seal_source import new_seal, open_seal
-from keycluster.node.identity.sealing import (
-    Contact,
-    NodeSecrets,
-    open_secrets,
-    write_secrets,
-)
+from keycluster.node.seals.sealing import Contact, NodeSecrets, open_secrets, write_secrets
+from keycluster.node.seals.source import new_seal, open_seal
 from keycluster.node.system.environment import RealDisk, RealEntropy
 
 REGION, NODE = "us-east-1", NodeId("node-1")

@@ -18,7 +18,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.crypto.hierarchy import Purpose
 from keycluster.cluster.crypto.token import seal_secret
-from keycluster.cluster.schema.key_stores import (
+from keycluster.cluster.schema.key_stores.records import (
     AWS_CLOUDHSM,
     SINCE,
     ConnectionState,
@@ -30,7 +30,8 @@ from keycluster.cluster.schema.key_stores import (
     hsm_key_name,
     key_store_row,
 )
-from keycluster.cluster.schema.records import ONLY_ROW, BackingKey, KeyRecord, KeyState, Record, RotationType, Table
+from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, KeyState, RotationType
+from keycluster.cluster.schema.records import ONLY_ROW, Record, Table
 from keycluster.cluster.types import AccountId, KeyId, LogIndex
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
 from keycluster.node.hsm import passwords

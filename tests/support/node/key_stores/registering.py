@@ -7,7 +7,7 @@ from typing import Any
 
 import trio
 
-from keycluster.cluster.schema.records import load_authority
+from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.node.hsm.tenant import KnownCluster, write_known, write_tenant
 from keycluster.node.identity.pki import AuthorityName, to_pem
 from tests.support.node.hsm.cluster_in_process import HsmCluster

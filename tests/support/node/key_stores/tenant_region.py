@@ -18,7 +18,7 @@ from msgspec.structs import replace
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.commands import Outcome, decode_command
-from keycluster.cluster.schema.key_stores import KeyStoreRecord, load_key_store
+from keycluster.cluster.schema.key_stores.records import KeyStoreRecord, load_key_store
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire import hsm_clusters
 from keycluster.cluster.wire import operations as wire

@@ -6,7 +6,7 @@ from pathlib import Path
 
 from keycluster import KeyClient
 from keycluster.cli.common.bootstrap import init_region
-from keycluster.cluster.schema.records import load_key
+from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.types import AccountId, KeyId
 from keycluster.node.config import load_config
 from keycluster.node.data_directory import Stores

@@ -14,7 +14,8 @@ from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress, spl
 from keycluster.client.environment import REAL, ClientEnvironment
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.environment import DialError
-from keycluster.cluster.schema.records import AuthorityRecord, Table, authority_row, load
+from keycluster.cluster.schema.records import Table, load
+from keycluster.cluster.schema.region.rotation import AuthorityRecord, authority_row
 from keycluster.node.identity.pki import AuthorityName
 from keycluster.simulations.workload.api_client import ApiClient, NativeApiClient, request_ids
 from keycluster.simulations.workload.aws_api_client import AwsApiClient

@@ -8,7 +8,8 @@ from typing import Any
 
 from keycluster.cluster.environment import NO_METADATA, ObjectStore, ObjectTaken
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.commands import AnnouncedFile, AnnounceFiles, Outcome
+from keycluster.cluster.schema.audit.digests import AnnouncedFile, AnnounceFiles
+from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.audit.digests.content import FOLDERS

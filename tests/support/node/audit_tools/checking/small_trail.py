@@ -13,8 +13,13 @@ from typing import Any
 
 import msgspec
 
-from keycluster.cluster.schema.commands import AnnouncedFile, AnnounceFiles
-from keycluster.cluster.schema.records import DigestRecord, load_audit_chain, load_digest_key
+from keycluster.cluster.schema.audit.digests import (
+    AnnouncedFile,
+    AnnounceFiles,
+    DigestRecord,
+    load_audit_chain,
+    load_digest_key,
+)
 from keycluster.cluster.types import SECOND, AccountId, ClusterTime
 from keycluster.node.audit.digests.content import digest_name, pack_stored, string_to_sign
 from keycluster.node.audit.digests.signing_key import DigestKey, open_digest_key, to_pem

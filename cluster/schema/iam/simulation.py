@@ -1,0 +1,19 @@
+"""The operation for policy simulation."""
+
+from typing import Final
+
+from keycluster.cluster.schema.declaration import read
+from keycluster.cluster.schema.operation import native_operation
+
+DECLARATIONS: Final = (
+    read(
+        native_operation(
+            "SimulateAccess",
+            "Reports whether a user, role or account may perform an action, and which statement or grant decides.",
+            action="iam:SimulatePrincipalPolicy",
+            hides_its_time=True,
+        ),
+        recorded=("principal", "action_name", "resource", "encryption_context"),
+        resources=(),
+    ),
+)

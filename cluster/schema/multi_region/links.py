@@ -1,0 +1,314 @@
+"""Links to other regions, from version 3 on (docs/decisions/region-links.md).
+
+    OFFERED ── accept ──▶ SYNCING ── caught up ──▶ ACTIVE
+                           ▲   └──── restore, recover ──┴──▶ HELD
+                           └────────────── confirm ───────────┘
+
+A link's row is keyed by the other region's name, because that is all that an ARN says about a region.
+"""
+
+from enum import StrEnum
+from typing import Any, ClassVar, Final
+
+from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.schema.declaration import (
+    AfterRestore,
+    Effect,
+    SentBy,
+    audited_internal,
+    no_details,
+    read,
+    size_only,
+    write,
+)
+from keycluster.cluster.schema.operation import Scope, operator_operation
+from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, load
+from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
+from keycluster.cluster.wire.errors import ValidationException
+
+SINCE: Final = 3
+LINKS_MAX: Final = 64
+ACCOUNTS_MAX: Final = 1_000
+ADDRESSES_MAX: Final = 32
+ADDRESS_CHARACTERS_MAX: Final = 261  # The longest host name in brackets, and a port.
+SIGNING_KEY_BYTES: Final = 32
+WRAP_KEY_BYTES: Final = 1_216
+
+
+class LinkState(StrEnum):
+    OFFERED = "offered"  # The other region's offer hasn't been accepted yet.
+    SYNCING = "syncing"  # The leader must reach the other region, and fetch the writes that this one has missed.
+    ACTIVE = "active"
+    HELD = "held"  # This region was restored or recovered. The link carries nothing until an operator confirms it.
+
+
+class LinkKeys(Record, frozen=True):
+    """The public keys of one side of a link."""
+
+    signing: bytes  # Ed25519.
+    wrap: bytes  # The hybrid of X25519 and ML-KEM-768, for HPKE.
+
+
+class LinkPeer(Record, frozen=True):
+    """The other side of a link. Its id and keys are from its offer, and it reports the rest over the link."""
+
+    region_id: str
+    keys: LinkKeys
+    accounts: tuple[AccountId, ...]
+    addresses: tuple[str, ...]  # Its nodes' native ports.
+    incarnation: int = 0  # Its `LinkRecord.incarnation`; 0 until the first contact.
+    index: LogIndex = LogIndex(0)  # The index in its log at which it reported these fields.
+
+
+class LinkRecord(Record, frozen=True):
+    """This region's side of a link."""
+
+    region: str  # The other region's name.
+    state: LinkState
+    accounts: tuple[AccountId, ...]  # Sorted.
+    keys: LinkKeys
+    private_keys_sealed: bytes  # Purpose LINK, owner = `region`.
+    created: ClusterTime
+    addresses: tuple[str, ...] = ()  # Set by an operator. If there are any, they are used instead of the peer's own.
+    incarnation: int = 0
+    """Rises whenever an operator accepts or confirms the link. It tells a restored region from its original."""
+    peer: LinkPeer | None = None  # None if and only if the state is OFFERED.
+    is_restoring: bool = False
+    """Whether this region may lack writes that it had acknowledged: from a hold or confirmation until it is active."""
+
+    @property
+    def is_open(self) -> bool:
+        """Whether the link may carry messages."""
+        return self.state in (LinkState.SYNCING, LinkState.ACTIVE)
+
+    @property
+    def peer_addresses(self) -> tuple[str, ...]:
+        """The addresses at which this region connects to the other."""
+        return self.addresses or (() if self.peer is None else self.peer.addresses)
+
+    def allows(self, account: str) -> bool:
+        """Whether this region's operators have listed the account."""
+        return account in self.accounts
+
+    def __repr__(self) -> str:
+        return f"LinkRecord({self.region}, state={self.state})"
+
+
+def link_row(region: str) -> bytes:
+    return region.encode()
+
+
+def load_link(state: StateReader, region: str) -> LinkRecord | None:
+    return load(state, Table.LINKS, link_row(region), LinkRecord)
+
+
+def load_links(state: StateReader) -> list[LinkRecord]:
+    """Returns all links, in order of region name."""
+    return [decode_record(row, LinkRecord) for _, row in state.scan(Table.LINKS, limit=LINKS_MAX)]
+
+
+def check_link(state: StateReader, region: str, account: str) -> LinkRecord:
+    """Returns the link to `region`. Raises ValidationException unless it is active, and both sides list the account.
+
+    The errors go to tenants, so a link for other accounts is reported like a missing one.
+    """
+    link = load_link(state, region)
+    if link is None or link.peer is None or not link.allows(account):
+        raise ValidationException(
+            f"Region {region} isn't linked to this region for account {account}. An operator can link it."
+        )
+    if account not in link.peer.accounts:
+        raise ValidationException(f"The operators of region {region} haven't listed account {account} for the link.")
+    if link.state is not LinkState.ACTIVE:
+        raise ValidationException(
+            f"The link to region {region} isn't active: it is {link.state}. An operator can see why with "
+            "`keycluster region link list`."
+        )
+    return link
+
+
+class OfferRegionLink(Body, frozen=True, tag=220):
+    """Creates this region's side of a link, with new keys. If it exists already, it keeps its keys."""
+
+    since: ClassVar[int] = SINCE
+
+    peer_region: str
+    accounts: tuple[AccountId, ...]
+    keys: LinkKeys
+    private_keys_sealed: bytes
+
+    def __repr__(self) -> str:
+        return f"OfferRegionLink({self.peer_region})"
+
+
+class AcceptRegionLink(Body, frozen=True, tag=221):
+    """Pins the other region's keys. The proposer has verified its offer against `fingerprint`."""
+
+    since: ClassVar[int] = SINCE
+
+    peer_region: str
+    fingerprint: str
+    peer: LinkPeer
+    addresses: tuple[str, ...]
+
+
+class UpdateRegionLink(Body, frozen=True, tag=222):
+    since: ClassVar[int] = SINCE
+
+    peer_region: str
+    add_accounts: tuple[AccountId, ...]
+    remove_accounts: tuple[AccountId, ...]
+    addresses: tuple[str, ...] | None  # None leaves them unchanged.
+
+
+class RemoveRegionLink(Body, frozen=True, tag=223):
+    since: ClassVar[int] = SINCE
+
+    peer_region: str
+
+
+class ConfirmRegionLink(Body, frozen=True, tag=224):
+    """Starts a new incarnation of this side, which supersedes any other copy of this region."""
+
+    since: ClassVar[int] = SINCE
+
+    peer_region: str
+
+
+class ActivateRegionLink(Body, frozen=True, tag=225):
+    """Internal: this incarnation has caught up with the other region."""
+
+    since: ClassVar[int] = SINCE
+
+    peer_region: str
+    incarnation: int
+
+
+class UpdateLinkedRegion(Body, frozen=True, tag=226):
+    """Internal: the other region has reported another incarnation, or other accounts or addresses."""
+
+    since: ClassVar[int] = SINCE
+
+    peer_region: str
+    peer: LinkPeer
+
+
+def _linked_region_details(body: UpdateLinkedRegion) -> dict[str, Any]:
+    peer = body.peer
+    reported = {"Accounts": peer.accounts, "Addresses": peer.addresses, "Incarnation": str(peer.incarnation)}
+    return {"PeerRegion": body.peer_region, "PeerRegionId": peer.region_id} | reported
+
+
+DECLARATIONS: Final = (
+    write(
+        OfferRegionLink,
+        operator_operation(
+            "OfferRegionLink",
+            "Creates this region's side of a link, and returns the offer for the other region.",
+            scopes=(),
+            shown=("Fingerprint",),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=True,
+        cost=size_only,
+        recorded={"peer_region": lambda body: body.peer_region, "accounts": lambda body: body.accounts},
+        resources=(),
+        details=no_details,
+        restore=AfterRestore(Effect.NEITHER, has_steps=False),
+    ),
+    write(
+        AcceptRegionLink,
+        operator_operation(
+            "AcceptRegionLink",
+            "Accepts another region's offer of a link, if it has the given fingerprint.",
+            scopes=(),
+            shown=(),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=True,
+        cost=size_only,
+        recorded={
+            "peer_region": lambda body: body.peer_region,
+            "fingerprint": lambda body: body.fingerprint,
+            "addresses": lambda body: body.addresses,
+        },
+        resources=(),
+        details=no_details,
+        restore=AfterRestore(
+            Effect.GRANTS, has_steps=False, advice="the link is lost: remove it in both regions, and link them again"
+        ),
+    ),
+    write(
+        UpdateRegionLink,
+        operator_operation(
+            "UpdateRegionLink", "Changes a link's accounts, or the addresses of the other region.", scopes=(), shown=()
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={
+            "peer_region": lambda body: body.peer_region,
+            "add_accounts": lambda body: body.add_accounts,
+            "remove_accounts": lambda body: body.remove_accounts,
+            "addresses": lambda body: body.addresses,
+        },
+        resources=(),
+        details=no_details,
+        restore=AfterRestore(Effect.BOTH, has_steps=True),
+    ),
+    write(
+        RemoveRegionLink,
+        operator_operation(
+            "RemoveRegionLink",
+            "Removes a link and destroys its keys. The other region keeps its replicas.",
+            scopes=(),
+            shown=(),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={"peer_region": lambda body: body.peer_region},
+        resources=(),
+        details=no_details,
+        restore=AfterRestore(Effect.REVOKES, has_steps=True),
+    ),
+    write(
+        ConfirmRegionLink,
+        operator_operation(
+            "ConfirmRegionLink", "Resumes a link that is held after a restore or recovery.", scopes=(), shown=()
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={"peer_region": lambda body: body.peer_region},
+        resources=(),
+        details=no_details,
+        restore=AfterRestore(Effect.GRANTS, has_steps=False),
+    ),
+    read(
+        operator_operation(
+            "ListRegionLinks",
+            "Lists the links to other regions, with their state and lag.",
+            scopes=(Scope.READ,),
+            shown=(),
+        ),
+        recorded=(),
+        resources=(),
+    ),
+    audited_internal(
+        ActivateRegionLink,
+        grows=False,
+        cost=size_only,
+        event="ActivateRegionLink",
+        details=lambda body: {"PeerRegion": body.peer_region},
+        restore=AfterRestore(Effect.NEITHER, has_steps=False),
+    ),
+    audited_internal(
+        UpdateLinkedRegion,
+        grows=False,
+        cost=size_only,
+        event="UpdateLinkedRegion",
+        details=_linked_region_details,
+        restore=AfterRestore(Effect.NEITHER, has_steps=False),
+    ),
+)

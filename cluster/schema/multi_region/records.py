@@ -1,0 +1,143 @@
+"""The rows and rules of multi-Region keys, from version 3 on (docs/decisions/multi-region-keys.md).
+
+A key's replication state is in its own row (`MultiRegion`). The tables here queue the keys whose state another region
+hasn't acknowledged: one queue for each region and account, oldest first, with each key at most once.
+"""
+
+from collections.abc import Iterator
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.multi_region.links import load_links
+from keycluster.cluster.schema.records import EMPTY_ROW, Record, StateReader, StateWriter, Table, load, store
+from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
+from keycluster.cluster.wire.errors import KMSInvalidStateException
+
+SINCE: Final = 3
+LINEAGE_BYTES: Final = 16
+MEMBERS_MAX: Final = 65
+"""The most regions that share a key: one region and all of its links."""
+MATERIALS_MAX: Final = 8_192
+"""The most materials that a key accepts from other regions: 2,000 years of the shortest rotation period."""
+PRIMARY: Final = "PRIMARY"
+REPLICA: Final = "REPLICA"
+
+_ACCOUNT_BYTES: Final = 12
+_TIME_BYTES: Final = 8
+
+
+class KeyUpdateRecord(Record, frozen=True):
+    """A key whose state another region hasn't acknowledged. The row outlives the key, to report its deletion."""
+
+    account: AccountId
+    since: ClusterTime
+    index: LogIndex  # The latest write that queued it. A response to an earlier state doesn't remove the row.
+
+
+def key_type(key: KeyRecord) -> str:
+    """Returns AWS's `MultiRegionKeyType`, or "" for a single-Region key."""
+    if key.multi_region is None:
+        return ""
+    return PRIMARY if key.multi_region.is_primary else REPLICA
+
+
+def is_primary(key: KeyRecord) -> bool:
+    return key_type(key) == PRIMARY
+
+
+def is_replica(key: KeyRecord) -> bool:
+    return key_type(key) == REPLICA
+
+
+def rotates_itself(key: KeyRecord) -> bool:
+    """Whether this region may start a rotation: the key is no replica, and no rotation is in progress."""
+    return key.multi_region is None or (key.multi_region.is_primary and not key.multi_region.config.pending)
+
+
+def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
+    """Whether all related keys, except those in lost regions, have reported that they have this pending material."""
+    shared = key.multi_region
+    if shared is None:
+        return True
+    awaited = (region for region in shared.others if region not in shared.config.lost)
+    return all(shared.related_in(region).ready == backing_key_id for region in awaited)
+
+
+def ready_material(key: KeyRecord) -> bytes:
+    """Returns the id of the pending material if this key has it, and otherwise empty bytes."""
+    pending = None if key.multi_region is None else key.backing_key(key.multi_region.config.pending)
+    return pending.id if pending is not None and pending.token else b""
+
+
+def material_ids(key: KeyRecord) -> tuple[bytes, ...]:
+    """Returns the ids of the materials that all related keys must have."""
+    return tuple(one.id for one in key.backing_keys if one.is_bound)
+
+
+def is_restoring(state: StateReader, account: AccountId) -> bool:
+    """Whether this region may have lost writes to the account's multi-Region keys, and hasn't fetched them yet."""
+    return any(link.is_restoring and link.allows(account) for link in load_links(state))
+
+
+def check_not_restoring(state: StateReader, key: KeyRecord) -> None:
+    """Raises KMSInvalidStateException if the key is multi-Region, and its shared state may be out of date."""
+    if key.multi_region is not None and is_restoring(state, key.account):
+        raise KMSInvalidStateException(
+            f"Key {key.key_id} may be out of date, because a link to another region isn't active yet. After a restore, "
+            "an operator must confirm or remove each link."
+        )
+
+
+def region_key_row(region: str, key_id: str) -> bytes:
+    return f"{region}\0{key_id}".encode()
+
+
+def related_keys(state: StateReader, region: str, *, after: str = "", limit: int) -> list[KeyId]:
+    """Returns a page of the keys that have a related key in `region`, in order of key id."""
+    prefix = region_key_row(region, "")
+    rows = state.scan(Table.RELATED_KEYS, prefix=prefix, after=region_key_row(region, after), limit=limit)
+    return [KeyId(row[len(prefix) :].decode()) for row, _ in rows]
+
+
+def load_update(state: StateReader, region: str, key_id: KeyId) -> KeyUpdateRecord | None:
+    return load(state, Table.KEY_UPDATES, region_key_row(region, key_id), KeyUpdateRecord)
+
+
+def queue_update(state: StateWriter, region: str, key: KeyRecord, now: ClusterTime, index: LogIndex) -> None:
+    """Queues the key for `region`. If it is queued already, it keeps its place."""
+    queued = load_update(state, region, key.key_id)
+    if queued is not None and queued.account != key.account:  # The id belonged to a key that was deleted.
+        remove_update(state, region, key.key_id, queued)
+        queued = None
+    if queued is None:
+        queued = KeyUpdateRecord(key.account, now, index)
+        state.put(Table.UPDATE_QUEUES, _queue_row(region, key.key_id, queued), EMPTY_ROW)
+    store(state, Table.KEY_UPDATES, region_key_row(region, key.key_id), replace(queued, index=index))
+
+
+def remove_update(state: StateWriter, region: str, key_id: KeyId, queued: KeyUpdateRecord) -> None:
+    state.delete(Table.KEY_UPDATES, region_key_row(region, key_id))
+    state.delete(Table.UPDATE_QUEUES, _queue_row(region, key_id, queued))
+
+
+def queued_accounts(state: StateReader, region: str) -> Iterator[tuple[AccountId, ClusterTime]]:
+    """Yields each account that has keys queued for `region`, with the time of the oldest. Reads one row for each."""
+    prefix = after = region_key_row(region, "")
+    while rows := state.scan(Table.UPDATE_QUEUES, prefix=prefix, after=after, limit=1):
+        row = rows[0][0][len(prefix) :]
+        account = row[:_ACCOUNT_BYTES]
+        yield AccountId(account.decode()), ClusterTime(int.from_bytes(row[_ACCOUNT_BYTES:][:_TIME_BYTES], "big"))
+        after = prefix + account + b"\xff"
+
+
+def queued_keys(state: StateReader, region: str, account: AccountId, *, limit: int) -> list[KeyId]:
+    """Returns the account's keys that have been queued for `region` the longest."""
+    prefix = region_key_row(region, account)
+    rows = state.scan(Table.UPDATE_QUEUES, prefix=prefix, limit=limit)
+    return [KeyId(row[len(prefix) + _TIME_BYTES :].decode()) for row, _ in rows]
+
+
+def _queue_row(region: str, key_id: KeyId, queued: KeyUpdateRecord) -> bytes:
+    return region_key_row(region, queued.account) + queued.since.to_bytes(_TIME_BYTES, "big") + key_id.encode()

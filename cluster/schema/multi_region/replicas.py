@@ -1,0 +1,149 @@
+"""The commands and operations for multi-Region keys."""
+
+from typing import ClassVar, Final
+
+from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.schema.declaration import (
+    AfterRestore,
+    Effect,
+    Footprint,
+    SentBy,
+    no_details,
+    read,
+    recorded_tags,
+    size_only,
+    write,
+)
+from keycluster.cluster.schema.multi_region.records import SINCE
+from keycluster.cluster.schema.operation import KeyStates, Scope, kms_operation, operator_operation
+from keycluster.cluster.types import KeyId
+from keycluster.cluster.wire.errors import KMSInternalException
+
+
+class ReplicateKey(Body, frozen=True, tag=233):
+    since: ClassVar[int] = SINCE
+
+    key: str
+    replica_region: str
+    description: str
+    policy: str | None
+    tags: tuple[tuple[str, str], ...]
+    bypasses_lockout_check: bool
+    request_id: bytes  # For the audit record in the other region.
+
+
+class UpdatePrimaryRegion(Body, frozen=True, tag=234):
+    since: ClassVar[int] = SINCE
+
+    key: str
+    primary_region: str
+    request_id: bytes
+
+
+class PromoteReplica(Body, frozen=True, tag=235):
+    """An operator makes a replica the primary, without the agreement of the current one."""
+
+    since: ClassVar[int] = SINCE
+
+    key_id: KeyId
+
+
+class DropReplica(Body, frozen=True, tag=236):
+    """An operator removes a region from a primary's configuration, without that region's agreement."""
+
+    since: ClassVar[int] = SINCE
+
+    key_id: KeyId
+    replica_region: str
+
+
+DECLARATIONS: Final = (
+    # A restored region fetches the results of these two from the related keys.
+    write(
+        ReplicateKey,
+        kms_operation(
+            "ReplicateKey",
+            "Creates a replica of a multi-Region key in a linked region.",
+            KeyStates.ENABLED,
+            KMSInternalException,
+        ),
+        sent_by=SentBy.ACCOUNT,
+        grows=True,
+        cost=lambda body: Footprint(keys=(body.key,), new_policy=body.policy),
+        recorded={
+            "key_id": lambda body: body.key,
+            "replica_region": lambda body: body.replica_region,
+            "policy": lambda body: body.policy,
+            "bypass_policy_lockout_safety_check": lambda body: body.bypasses_lockout_check,
+            "description": lambda body: body.description,
+            "tags": lambda body: recorded_tags(body.tags, "Tag"),
+        },
+        resources=("key_id",),
+        details=no_details,
+        restore=AfterRestore(Effect.GRANTS, has_steps=False),
+    ),
+    write(
+        UpdatePrimaryRegion,
+        kms_operation(
+            "UpdatePrimaryRegion",
+            "Makes a replica the primary of a multi-Region key.",
+            KeyStates.ENABLED,
+            KMSInternalException,
+        ),
+        sent_by=SentBy.ACCOUNT,
+        grows=False,
+        cost=lambda body: Footprint(keys=(body.key,)),
+        recorded={"key_id": lambda body: body.key, "primary_region": lambda body: body.primary_region},
+        resources=("key_id",),
+        details=no_details,
+        restore=AfterRestore(Effect.NEITHER, has_steps=False),
+    ),
+    write(
+        PromoteReplica,
+        operator_operation(
+            "PromoteReplica",
+            "Makes a replica the primary of a multi-Region key whose primary's region is lost.",
+            scopes=(),
+            shown=("KeyId", "LostRegions", "UnlinkedRegions"),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={"key_id": lambda body: body.key_id},
+        resources=("key_id",),
+        details=no_details,
+        restore=AfterRestore(
+            Effect.NEITHER,
+            has_steps=False,
+            advice="if `key describe` shows a replica, run `keycluster key promote` again",
+        ),
+    ),
+    write(
+        DropReplica,
+        operator_operation(
+            "DropReplica",
+            "Removes a lost region from a multi-Region key, without that region's agreement.",
+            scopes=(),
+            shown=("KeyId",),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={"key_id": lambda body: body.key_id, "replica_region": lambda body: body.replica_region},
+        resources=("key_id",),
+        details=no_details,
+        restore=AfterRestore(
+            Effect.BOTH, has_steps=False, advice="if the key lists the replica again, run `keycluster key drop-replica`"
+        ),
+    ),
+    read(
+        operator_operation(
+            "ListRelatedKeys",
+            "Lists the multi-Region keys that have a related key in a region (paginated).",
+            scopes=(Scope.READ,),
+            shown=(),
+        ),
+        recorded=("related_region", "limit", "marker"),
+        resources=(),
+    ),
+)

@@ -1,0 +1,73 @@
+"""The command for the reports that related keys exchange."""
+
+from typing import ClassVar, Final
+
+from keycluster.cluster.schema.command_parts import Body, Part
+from keycluster.cluster.schema.declaration import AfterRestore, Effect, audited_internal, no_details, size_only
+from keycluster.cluster.schema.keys.records import ForeignCall, KeyConfig, Refusal, ReplicaOffer, RotationType
+from keycluster.cluster.schema.multi_region.records import SINCE
+from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
+
+
+class KeyReport(Part, frozen=True):
+    """The state of a multi-Region key, as its region reports it to another."""
+
+    lineage: bytes
+    spec: str
+    usage: str
+    origin: str
+    public_key: bytes
+    config: KeyConfig
+    clock: int
+    is_complete: bool
+    ready: bytes
+    offer: ReplicaOffer | None
+
+
+class SharedMaterial(Part, frozen=True):
+    """A backing key from a related key."""
+
+    id: bytes
+    secret: bytes  # Wrapped to the receiver on a link, and a key token in a command. Empty for imported material.
+    created: ClusterTime
+    rotation: RotationType
+
+    def __repr__(self) -> str:
+        return f"SharedMaterial(id={self.id.hex()})"
+
+
+class ReceiveKeyReport(Body, frozen=True, tag=237):
+    """Internal: merges a request or a response from a linked region into a key."""
+
+    since: ClassVar[int] = SINCE
+
+    region: str
+    account: AccountId
+    key_id: KeyId
+    report: KeyReport | None  # None if the region has no related key, or has refused the request.
+    materials: tuple[SharedMaterial, ...]
+    lacks_more: bool  # Whether the region has materials that are neither in the key nor in this command.
+    refusal: Refusal | None
+    acknowledges: LogIndex  # For a response, `KeyUpdateRecord.index` when the request was built. Otherwise 0.
+
+
+class KeyEvent(Part, frozen=True):
+    """The response to a `ReceiveKeyReport` whose effect is audited."""
+
+    name: str
+    primary: str  # The region of the primary, afterwards.
+    call: ForeignCall | None = None
+    refusal: Refusal | None = None
+
+
+DECLARATIONS: Final = (
+    # Most reports only acknowledge, and get no audit record. A response may name another event.
+    audited_internal(
+        ReceiveKeyReport,
+        grows=False,
+        cost=size_only,
+        event="SynchronizeMultiRegionKey",
+        details=no_details,
+        restore=AfterRestore(Effect.NEITHER, has_steps=False),
+    ),
+)

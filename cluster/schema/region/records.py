@@ -1,0 +1,40 @@
+"""The region's own row: its name, version and restore state."""
+
+from typing import Annotated
+
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
+from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.versions import FIRST, Since
+
+
+class RegionRecord(Record, frozen=True):
+    region: str  # The region's name in ARNs, such as us-east-1.
+    founded: ClusterTime
+    generation: int  # The active domain key generation. `apply` accepts new backing keys only under this one.
+    partition: str = "aws"
+    operators: int = 0  # Active operator access keys. The last one can't be deactivated: nobody could create another.
+    version: Annotated[int, Since(2)] = FIRST  # The region's version (`cluster/versions.py`). Never decreases.
+    counted: Annotated[str, Since(2)] = ""  # Keys with ids up to this count towards their account's quota (quotas.py).
+    uses_since: Annotated[ClusterTime, Since(2)] = ClusterTime(0)  # The time at which tracking of key usage began.
+    held_before: Annotated[ClusterTime, Since(2)] = ClusterTime(0)
+    """The time of a restore, until an operator confirms it. Access keys created before this time are rejected."""
+    backup_time: Annotated[ClusterTime, Since(3)] = ClusterTime(0)
+    """The time of the last write in the backup that the region was last restored from. 0 if it was never restored, or
+    was restored in version 2."""
+    region_id: Annotated[str, Since(3)] = ""  # 32 hexadecimal digits that tell regions of the same name apart.
+
+
+def load_region(state: StateReader) -> RegionRecord | None:
+    return load(state, Table.REGION, ONLY_ROW, RegionRecord)
+
+
+def region_version(state: StateReader) -> int:
+    """Returns the region's version, which determines the formats that `apply` writes."""
+    region = load_region(state)
+    return FIRST if region is None else region.version
+
+
+def is_confirmed(region: RegionRecord, access_key: AccessKeyRecord) -> bool:
+    """Whether the access key is usable. Until a restore is confirmed, older keys aren't: they may have been revoked."""
+    return access_key.created >= region.held_before

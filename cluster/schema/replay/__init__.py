@@ -1,0 +1,1 @@
+"""The rows, commands and operations for the replay of revocations after a restore."""

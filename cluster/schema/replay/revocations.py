@@ -1,0 +1,132 @@
+"""The command that repeats a revocation after a restore, with tag 210."""
+
+from enum import StrEnum
+from typing import Annotated, ClassVar, Final
+
+from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.schema.declaration import (
+    AfterRestore,
+    Effect,
+    SentBy,
+    no_details,
+    request_only,
+    size_only,
+    write,
+)
+from keycluster.cluster.schema.operation import operator_operation
+from keycluster.cluster.versions import Since
+
+SINCE: Final = 3
+
+
+ROTATED_TO: Final = "rotated-to"
+"""Marks material that its key may have been rotated to after the backup. Deleting it made the whole key unusable."""
+CHECK_ADMINISTRATOR: Final = "check-administrator"
+"""With this name, NarrowKeyPolicy changes nothing, but fails if the key may have lost its last administrator."""
+ROOT_MANAGES: Final = "root-manages"
+"""With this name, NarrowKeyPolicy instead lets the account's root replace the key policy."""
+ADMINISTRATOR_STEPS: Final = (CHECK_ADMINISTRATOR, ROOT_MANAGES)
+WITH_ID: Final = " id:"
+"""May follow a principal's ARN in a replayed policy, with the unique id that the ARN stood for. No ARN has a space."""
+BY_ID: Final = "id:"
+"""This prefix and a unique id can stand in place of the name of a user, role or group. No name has a colon."""
+
+
+class Revocation(StrEnum):
+    """The kinds of revocation. Each comment gives the command's `target`, `name` and `value`."""
+
+    DISABLE_KEY = "DisableKey"  # key id
+    SCHEDULE_KEY_DELETION = "ScheduleKeyDeletion"  # key id; `time` is the deletion date
+    CANCEL_KEY_DELETION = "CancelKeyDeletion"  # key id
+    DELETE_KEY_MATERIAL = "DeleteKeyMaterial"  # key id, material id or - for the first, `ROTATED_TO` or None
+    EXPIRE_KEY_MATERIAL = "ExpireKeyMaterial"  # key id, material id or - for the first; `time` is the expiry
+    REVOKE_GRANT = "RevokeGrant"  # key id, grant id
+    SET_TAG = "SetTag"  # key id, tag key, tag value or None
+    SET_ALIAS = "SetAlias"  # alias, -, key id or None
+    SET_ORGANISATION = "SetOrganisation"  # account, path, organisation's id or None
+    NARROW_KEY_POLICY = "NarrowKeyPolicy"  # key id, -, policy
+    NARROW_USER_POLICY = "NarrowUserPolicy"  # user, policy name, policy or None
+    NARROW_ROLE_POLICY = "NarrowRolePolicy"  # role, policy name, policy or None
+    NARROW_TRUST_POLICY = "NarrowTrustPolicy"  # role, -, policy
+    DELETE_USER = "DeleteUser"  # user, -, the unique id of a later user with that name, which is kept
+    DELETE_ROLE = "DeleteRole"  # role, -, the unique id of a later role with that name, which is kept
+    SUSPEND_ACCESS_KEY = "SuspendAccessKey"  # a user's access key id
+    DEACTIVATE_ACCESS_KEY = "DeactivateAccessKey"  # any access key id
+    NARROW_ISSUER = "NarrowIssuer"  # URL, its keys' SHA-256 or `discovery_digest`, its audiences; newline-separated
+    DEREGISTER_ISSUER = "DeregisterIssuer"  # URL
+    NARROW_PROVIDER = "NarrowProvider"  # issuer's URL, -, the newline-separated client ids to keep, or None to delete
+    SET_PROVIDER_TAG = "SetProviderTag"  # issuer's URL, tag key, tag value or None
+    REMOVE_CLIENT_ID = "RemoveClientId"  # issuer's URL, client id
+    REPLACE_AUTHORITIES = "ReplaceAuthorities"
+    REMOVE_LINK = "RemoveLink"  # region
+    REMOVE_LINK_ACCOUNT = "RemoveLinkAccount"  # region, account
+    NARROW_GROUP_POLICY = "NarrowGroupPolicy"  # group, policy name, policy or None
+    NARROW_MANAGED_POLICY = "NarrowManagedPolicy"  # policy ARN, -, the last default version's document
+    DELETE_POLICY = "DeletePolicy"  # policy ARN
+    DELETE_POLICY_VERSION = "DeletePolicyVersion"  # policy ARN, version id
+    # A holder is `user/NAME`, `role/NAME` or `group/NAME`.
+    DETACH_POLICY = "DetachPolicy"  # holder, policy ARN
+    COPY_POLICY_DENIALS = "CopyPolicyDenials"  # holder, policy ARN, its document or None for the stored one
+    LEAVE_GROUP = "LeaveGroup"  # holder, group
+    COPY_GROUP_DENIALS = "CopyGroupDenials"  # holder, group
+    SET_BOUNDARY = "SetBoundary"  # holder, policy ARN, its document in case the backup lacks the policy
+    SET_IAM_TAG = "SetIamTag"  # holder or policy ARN, tag key, tag value or None
+    RENAME_USER = "RenameUser"  # holder, new name or -, new path or None
+    LIMIT_SESSIONS = "LimitSessions"  # holder; `time` is the longest session, in seconds
+
+
+NOUNS: Final = {
+    Revocation.NARROW_USER_POLICY: "user",
+    Revocation.DELETE_USER: "user",
+    Revocation.NARROW_ROLE_POLICY: "role",
+    Revocation.NARROW_TRUST_POLICY: "role",
+    Revocation.DELETE_ROLE: "role",
+    Revocation.NARROW_GROUP_POLICY: "group",
+}
+"""The kinds of revocation whose target is a bare name, and the kind of resource that has the name."""
+
+
+class ReplayRevocation(Body, frozen=True, tag=210):
+    """An operator repeats a revocation in any account, while the region's restore isn't confirmed."""
+
+    since: ClassVar[int] = SINCE
+
+    kind: Revocation
+    account: str  # The account of the alias, user or role.
+    target: str
+    name: str
+    value: str | None
+    time: int  # Unix seconds.
+    event_id: str  # The event id of the audit record that is replayed.
+    narrowed: str = ""  # The policy to store, as the proposer computed it from `value`. Empty deletes it.
+    replaces: bytes = b""  # SHA-256 of the policy that the proposer narrowed.
+    rebinds: Annotated[bool, Since(4)] = False  # Even an unchanged text is stored, if its ARNs mean others now.
+
+
+DECLARATIONS: Final = (
+    write(
+        ReplayRevocation,
+        operator_operation(
+            "ReplayRevocation",
+            "Repeats a revocation in any account, until a restore is confirmed.",
+            scopes=(),
+            shown=("Changed", "Resource"),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={
+            "kind": lambda body: body.kind,
+            "account": lambda body: body.account,
+            "target": lambda body: body.target,
+            "name": lambda body: body.name,
+            "value": lambda body: body.value,
+            "time": lambda body: body.time,
+            "event_id": lambda body: body.event_id,
+            "dry_run": request_only,
+        },
+        resources=(),
+        details=no_details,
+        restore=AfterRestore(Effect.REVOKES, has_steps=True),
+    ),
+)

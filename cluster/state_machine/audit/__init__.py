@@ -1,0 +1,1 @@
+"""Applies the commands for the audit trail."""

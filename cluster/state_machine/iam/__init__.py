@@ -1,0 +1,1 @@
+"""Applies the commands for users, roles, groups, their policies and their sessions."""

@@ -1,0 +1,1 @@
+"""Applies the commands for custom key stores and their HSM clusters."""

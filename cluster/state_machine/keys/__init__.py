@@ -1,0 +1,1 @@
+"""Applies the commands for KMS keys, with their aliases, tags, policies and grants."""

@@ -1,0 +1,42 @@
+"""Stores each key's last use, for GetKeyLastUsage. Nodes report uses periodically (`node/audit/use_reports.py`).
+
+From version 3 on, the same rows hold the last use of each user's access key, for GetAccessKeyLastUsed. Such a row has
+the access key id in place of a key id.
+
+These rows don't count towards any quota, because merely using a key must not consume the account's quota.
+"""
+
+from typing import Final
+
+from keycluster.cluster.schema.commands import TIME_MAX
+from keycluster.cluster.schema.iam.identities import USER_KEY_PREFIX
+from keycluster.cluster.schema.keys.last_use import NoteKeyUses, load_key_use
+from keycluster.cluster.schema.keys.records import key_row
+from keycluster.cluster.schema.records import Table, store
+from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
+
+USES_PER_COMMAND_MAX: Final = 64
+"""Limits one command to a few milliseconds, because callers' writes wait behind it in the log."""
+OPERATION_CHARS_MAX: Final = 64
+ID_BYTES: Final = 16
+ACCESS_KEYS_SINCE: Final = 3
+
+
+def note_key_uses(transition: Transition, body: NoteKeyUses) -> None:
+    """Stores the newest use of each key. Uses of deleted keys are ignored."""
+    check_field(1 <= len(body.uses) <= USES_PER_COMMAND_MAX, "number of uses")
+    state = transition.state
+    for key_id, use in body.uses:
+        check_field(0 < use.time <= TIME_MAX, "time")
+        check_field(1 <= len(use.operation) <= OPERATION_CHARS_MAX, "operation")
+        check_field(len(use.event) == ID_BYTES and len(use.request) in (0, ID_BYTES), "ids")
+        known = load_key_use(state, key_id)
+        # A key's row may be large, so it is read only for the key's first use.
+        is_access_key = transition.version >= ACCESS_KEYS_SINCE and key_id.startswith(USER_KEY_PREFIX)
+        table = Table.ACCESS_KEYS if is_access_key else Table.KEYS
+        is_news = state.get(table, key_row(key_id)) is not None if known is None else known.time < use.time
+        if is_news:
+            store(state, Table.KEY_USES, key_row(key_id), use)
+
+
+HANDLERS: Final[Handlers] = {NoteKeyUses: note_key_uses}

@@ -1,0 +1,201 @@
+"""Applies the commands on links to other regions."""
+
+import re
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
+from keycluster.cluster.schema.multi_region.links import (
+    ACCOUNTS_MAX,
+    ADDRESS_CHARACTERS_MAX,
+    ADDRESSES_MAX,
+    LINKS_MAX,
+    SIGNING_KEY_BYTES,
+    WRAP_KEY_BYTES,
+    AcceptRegionLink,
+    ActivateRegionLink,
+    ConfirmRegionLink,
+    LinkKeys,
+    LinkPeer,
+    LinkRecord,
+    LinkState,
+    OfferRegionLink,
+    RemoveRegionLink,
+    UpdateLinkedRegion,
+    UpdateRegionLink,
+    link_row,
+    load_link,
+    load_links,
+)
+from keycluster.cluster.schema.records import StateWriter, Table, store
+from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.state_machine.transition import Handlers, Transition
+from keycluster.cluster.types import AccountId
+from keycluster.cluster.wire.errors import (
+    ConflictException,
+    LimitExceededException,
+    NotFoundException,
+    ValidationException,
+)
+
+_REGION_NAME: Final = re.compile(r"[a-z0-9-]{1,32}", re.ASCII)
+_REGION_ID: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
+
+
+def offer_link(transition: Transition, body: OfferRegionLink) -> None:
+    region, accounts = body.peer_region, _checked_accounts(body.accounts)
+    if _REGION_NAME.fullmatch(region) is None:
+        raise ValidationException("A region's name has at most 32 of a-z, 0-9 and -")
+    check_other_region(transition.region, region)
+    present = load_link(transition.state, region)
+    if present is not None:
+        if accounts and accounts != present.accounts:
+            raise ConflictException(
+                f"The link to {region} exists with other accounts: change them with `keycluster region link update`"
+            )
+        return
+    if not accounts:
+        raise ValidationException("A new link needs at least one account")
+    if len(load_links(transition.state)) >= LINKS_MAX:
+        raise LimitExceededException(f"A region has at most {LINKS_MAX} links")
+    _check_keys(body.keys)
+    transition.check_sealed(body.private_keys_sealed, "private key")
+    link = LinkRecord(region, LinkState.OFFERED, accounts, body.keys, body.private_keys_sealed, transition.now)
+    put_link(transition.state, link)
+
+
+def accept_link(transition: Transition, body: AcceptRegionLink) -> None:
+    region, peer = body.peer_region, body.peer
+    _check_peer(peer)
+    _check_addresses(body.addresses)
+    check_other_region(transition.region, region, peer.region_id)
+    link = load_link(transition.state, region)
+    if link is None:
+        raise NotFoundException(f"This region has no offer for {region} yet: run `keycluster region link offer` first")
+    if link.peer is not None:
+        if (link.peer.region_id, link.peer.keys) != (peer.region_id, peer.keys):
+            raise ConflictException(f"The link to {region} has other keys: remove it, and link the regions again")
+        put_link(transition.state, replace(link, addresses=body.addresses or link.addresses))
+        return
+    if not any(map(link.allows, peer.accounts)):
+        raise ValidationException(f"The offer of {region} lists none of the accounts of this region's offer")
+    _start_incarnation(transition, replace(link, peer=peer, addresses=body.addresses or link.addresses))
+
+
+def update_link(transition: Transition, body: UpdateRegionLink) -> None:
+    link = _existing(transition, body.peer_region)
+    added, removed = _checked_accounts(body.add_accounts), _checked_accounts(body.remove_accounts)
+    for account in removed:
+        if account in added:
+            raise ValidationException(f"Account {account} can't be both added and removed")
+        if not link.allows(account):  # A mistyped revocation must not look like a success.
+            raise NotFoundException(f"The link to {link.region} doesn't list account {account}")
+    accounts = _checked_accounts(tuple({*link.accounts, *added} - {*removed}))
+    addresses = link.addresses if body.addresses is None else body.addresses
+    _check_addresses(addresses)
+    put_link(transition.state, replace(link, accounts=accounts, addresses=addresses))
+
+
+def remove_link(transition: Transition, body: RemoveRegionLink) -> None:
+    transition.state.delete(Table.LINKS, link_row(_existing(transition, body.peer_region).region))
+
+
+def confirm_link(transition: Transition, body: ConfirmRegionLink) -> None:
+    link = _existing(transition, body.peer_region)
+    if link.peer is None:
+        raise ConflictException(f"The offer of {link.region} hasn't been accepted, so there is no link to confirm")
+    if transition.region.held_before:  # The link or some of its accounts may have been removed since the backup.
+        raise ConflictException("Confirm the restore first, with `keycluster confirm-restore`")
+    _start_incarnation(transition, replace(link, is_restoring=True))
+
+
+def activate_link(transition: Transition, body: ActivateRegionLink) -> None:
+    link = _existing(transition, body.peer_region)
+    if link.state is not LinkState.SYNCING or link.incarnation != body.incarnation:
+        raise ConflictException(f"The link to {link.region} has changed meanwhile")
+    put_link(transition.state, replace(link, state=LinkState.ACTIVE, is_restoring=False))
+
+
+def update_linked_region(transition: Transition, body: UpdateLinkedRegion) -> None:
+    """Stores the other region's report, unless a later one is stored already."""
+    link, new = _existing(transition, body.peer_region), body.peer
+    _check_peer(new)
+    old = link.peer
+    if old is None or not link.is_open or (old.region_id, old.keys) != (new.region_id, new.keys):
+        raise ConflictException(f"The link to {link.region} has changed meanwhile")
+    if (new.incarnation, new.index) <= (old.incarnation, old.index):
+        raise ConflictException(f"A later report of {link.region} is stored already")
+    put_link(transition.state, replace(link, peer=new))
+
+
+def hold_links(state: StateWriter) -> None:
+    """Holds all accepted links, after a restore or a recovery that may have lost writes."""
+    for link in load_links(state):
+        if link.is_open:
+            put_link(state, replace(link, state=LinkState.HELD, is_restoring=True))
+
+
+def put_link(state: StateWriter, link: LinkRecord) -> None:
+    store(state, Table.LINKS, link_row(link.region), link)
+
+
+def check_other_region(own: RegionRecord, name: str, region_id: str | None = None) -> None:
+    """Raises ValidationException if the other region is this one, a restored copy of it, or has the same name."""
+    if region_id == own.region_id:
+        raise ValidationException("The offer is from this region itself, or from a restored copy of it")
+    if name == own.region:
+        raise ValidationException(
+            f"This region is {name}. It can't be linked with itself, a restored copy or another region of that name"
+        )
+
+
+def _start_incarnation(transition: Transition, link: LinkRecord) -> None:
+    # A counter alone would repeat if one backup were restored twice.
+    incarnation = max(transition.now, link.incarnation + 1)
+    put_link(transition.state, replace(link, state=LinkState.SYNCING, incarnation=incarnation))
+
+
+def _existing(transition: Transition, region: str) -> LinkRecord:
+    link = load_link(transition.state, region)
+    if link is None:
+        raise NotFoundException(f"There is no link to region {region[:32]}")
+    return link
+
+
+def _checked_accounts(accounts: tuple[AccountId, ...]) -> tuple[AccountId, ...]:
+    """Validates accounts, and returns them sorted and without duplicates."""
+    if any(ACCOUNT_PATTERN.fullmatch(account) is None for account in accounts):
+        raise ValidationException("An account has 12 digits")
+    if len(accounts) > ACCOUNTS_MAX:
+        raise LimitExceededException(f"A link has at most {ACCOUNTS_MAX:,} accounts")
+    return tuple(sorted({*accounts}))
+
+
+def _check_addresses(addresses: tuple[str, ...]) -> None:
+    if len(addresses) > ADDRESSES_MAX or not all(0 < len(one) <= ADDRESS_CHARACTERS_MAX for one in addresses):
+        raise ValidationException("The command's addresses are malformed")
+
+
+def _check_keys(keys: LinkKeys) -> None:
+    if (len(keys.signing), len(keys.wrap)) != (SIGNING_KEY_BYTES, WRAP_KEY_BYTES):
+        raise ValidationException("The command's public keys are malformed")
+
+
+def _check_peer(peer: LinkPeer) -> None:
+    if _REGION_ID.fullmatch(peer.region_id) is None:
+        raise ValidationException("The command's region id is malformed")
+    _check_keys(peer.keys)
+    _checked_accounts(peer.accounts)
+    _check_addresses(peer.addresses)
+
+
+HANDLERS: Final[Handlers] = {
+    OfferRegionLink: offer_link,
+    AcceptRegionLink: accept_link,
+    UpdateRegionLink: update_link,
+    RemoveRegionLink: remove_link,
+    ConfirmRegionLink: confirm_link,
+    ActivateRegionLink: activate_link,
+    UpdateLinkedRegion: update_linked_region,
+}

@@ -1,0 +1,203 @@
+"""Applies ReplicateKey and UpdatePrimaryRegion, and the operator's commands for a region that is lost."""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.authorisation.authorise import authorise_on
+from keycluster.cluster.authorisation.policy import default_policy
+from keycluster.cluster.authorisation.request_context import Values, values_of_new_replica
+from keycluster.cluster.authorisation.stored_policies import read_new_policy
+from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.schema.keys.records import (
+    ForeignCall,
+    Imported,
+    KeyRecord,
+    KeyState,
+    MultiRegion,
+    RelatedKey,
+    ReplicaOffer,
+    load_key,
+)
+from keycluster.cluster.schema.limits import check_description, check_tags, merge_tags
+from keycluster.cluster.schema.multi_region.links import check_link, load_link
+from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, check_not_restoring, is_primary
+from keycluster.cluster.schema.multi_region.replicas import (
+    DropReplica,
+    PromoteReplica,
+    ReplicateKey,
+    UpdatePrimaryRegion,
+)
+from keycluster.cluster.state_machine.keys.descriptions import new_key_metadata
+from keycluster.cluster.state_machine.multi_region.settle import (
+    shared_of,
+    with_config,
+    with_own_materials,
+    with_related,
+    with_shared,
+    without_member,
+)
+from keycluster.cluster.state_machine.transition import Handlers, Transition
+from keycluster.cluster.types import SECOND, ClusterTime, KeyId
+from keycluster.cluster.wire import admin, operations
+from keycluster.cluster.wire.errors import (
+    AlreadyExistsException,
+    KMSInvalidStateException,
+    LimitExceededException,
+    NotFoundException,
+    UnsupportedOperationException,
+    ValidationException,
+)
+
+UPDATING_NS: Final = 60 * SECOND
+"""The longest time in the state Updating, which refuses DisableKey. The handover itself may take any time."""
+
+
+def check_primary(transition: Transition, key: KeyRecord) -> None:
+    """Raises KmsError unless this region may change the state that the key shares with its related keys."""
+    if not is_primary(key):
+        raise UnsupportedOperationException(f"{transition.arn(key)} is not a multi-region primary key.")
+    check_not_restoring(transition.state, key)
+
+
+def replicate_key(transition: Transition, body: ReplicateKey) -> operations.ReplicateKeyResponse:
+    check_description(body.description)
+    check_tags(body.tags)
+    key, region = transition.key(body.key), body.replica_region
+    check_primary(transition, key)
+    shared = shared_of(key)
+    if region == shared.region:
+        raise ValidationException(f"ReplicaRegion must differ from the region of the primary key, {region}.")
+    if region in shared.config.members:
+        raise AlreadyExistsException(f"{transition.arn(key)} already has a replica in {region}.")
+    if len(shared.config.members) >= MEMBERS_MAX:
+        raise LimitExceededException(f"A multi-Region key has at most {MEMBERS_MAX - 1} replicas.")
+    call = ForeignCall(shared.region, transition.caller.principal, body.request_id)
+    offer = ReplicaOffer(call, body.description, body.policy, merge_tags((), body.tags), body.bypasses_lockout_check)
+    primary = with_config(key, transition.now, members=tuple(sorted((*shared.config.members, region))), refusal=None)
+    replica = replace(
+        key,
+        created=transition.now,
+        description=offer.description,
+        tags=offer.tags,
+        imported=None if key.imported is None else Imported(),
+        multi_region=MultiRegion(region, shared.lineage, shared_of(primary).config, is_complete=False),
+    )
+    _authorise_creation(transition, replica, offer)
+    check_link(transition.state, region, key.account)
+    if body.policy is not None:
+        read_new_policy(body.policy, PolicyKind.KEY, transition.version)
+    offered = RelatedKey(region, offer=offer, offered_at=shared_of(primary).config.revision)
+    transition.put_key(with_related(primary, offered), replacing=key)
+    metadata = new_key_metadata(replica, replace(transition.region, region=region), transition.state)
+    return operations.ReplicateKeyResponse(
+        replica_key_metadata=replace(metadata, expiration_model=None, valid_to=None),
+        replica_policy=body.policy or default_policy(key.account, transition.region.partition),
+        replica_tags=tuple(operations.Tag(tag_key=name, tag_value=value) for name, value in offer.tags),
+    )
+
+
+def creation_actions(offer: ReplicaOffer) -> tuple[str, ...]:
+    """Returns the actions that identity policies must allow for a new replica."""
+    return ("kms:CreateKey", "kms:TagResource") if offer.tags else ("kms:CreateKey",)
+
+
+def _authorise_creation(transition: Transition, replica: KeyRecord, offer: ReplicaOffer) -> None:
+    """AWS evaluates the caller's policies in the replica's region. Here only the caller's own region has them."""
+    values: Values = {
+        **values_of_new_replica(replica, bypasses_lockout_check=offer.bypasses_lockout_check),
+        ("aws:RequestedRegion", ""): (shared_of(replica).region,),
+    }
+    for action in creation_actions(offer):
+        authorise_on(transition.subject, action, "*", transition.context(values))
+
+
+def update_primary_region(transition: Transition, body: UpdatePrimaryRegion) -> operations.UpdatePrimaryRegionResponse:
+    """Steps down in favour of a replica, which then accepts the role or hands it back (`receive.py`)."""
+    key, region = transition.key(body.key), body.primary_region
+    check_primary(transition, key)
+    shared, arn = shared_of(key), transition.arn(key)
+    if region == shared.region:
+        return operations.UpdatePrimaryRegionResponse()
+    if region not in shared.others:
+        raise NotFoundException(f"{arn} has no replica in {region}.")
+    check_link(transition.state, region, key.account)
+    if waiting := _blocks_handover(shared, region):
+        raise KMSInvalidStateException(f"{arn} is waiting for region {waiting} to acknowledge an earlier update.")
+    call = ForeignCall(shared.region, transition.caller.principal, body.request_id)
+    handovers = shared.config.handovers + 1
+    demoted = with_config(key, transition.now, primary=region, handovers=handovers, handover=call, refusal=None)
+    transition.put_key(with_shared(demoted, updating_until=ClusterTime(transition.now + UPDATING_NS)), replacing=key)
+    return operations.UpdatePrimaryRegionResponse()
+
+
+def _blocks_handover(shared: MultiRegion, successor: str) -> str:
+    """Returns a region that must acknowledge an earlier update first, or "".
+
+    Every member must know the successor, or it would ignore its reports. And a predecessor that didn't know of this
+    primary could take the role back, if this key were deleted after the next handover.
+    """
+    for region in shared.others:
+        if region in shared.config.lost:
+            if region == successor:
+                return region
+        elif region == shared.predecessor or successor not in shared.related_in(region).members:
+            return region
+    return ""
+
+
+def unlinked_members(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
+    """Returns the related regions, except lost ones, with which this region can't exchange the key."""
+    shared = shared_of(key)
+
+    def is_linked(region: str) -> bool:
+        link = load_link(transition.state, region)
+        return link is not None and link.allows(key.account) and key.account in getattr(link.peer, "accounts", ())
+
+    return tuple(region for region in shared.others if region not in shared.config.lost and not is_linked(region))
+
+
+def promote_replica(transition: Transition, body: PromoteReplica) -> admin.PromoteReplicaResponse:
+    """Makes a replica the primary. Idempotent."""
+    key = promoted = _multi_region_key(transition, body.key_id)
+    shared, arn = shared_of(key), transition.arn(key)
+    config = shared.config
+    if not shared.is_complete:
+        raise KMSInvalidStateException(f"{arn} is {KeyState.CREATING.lower()}: it lacks some of the key material.")
+    if not shared.is_primary:
+        is_member = shared.region in config.members  # A dropped replica continues alone.
+        members = config.members if is_member else (shared.region,)
+        lost = tuple(one for one in members if one != shared.region and one in (config.primary, *config.lost))
+        fields = {"primary": shared.region, "promotions": config.promotions + 1, "handover": None, "refusal": None}
+        promoted = with_config(key, transition.now, members=members, lost=lost, **fields)
+        promoted = with_own_materials(promoted, transition.now)
+    transition.put_key(promoted, replacing=key)
+    return admin.PromoteReplicaResponse(
+        key_id=arn,
+        lost_regions=shared_of(promoted).config.lost,
+        unlinked_regions=unlinked_members(transition, promoted),
+    )
+
+
+def drop_replica(transition: Transition, body: DropReplica) -> admin.DropReplicaResponse:
+    key = _multi_region_key(transition, body.key_id)
+    check_primary(transition, key)
+    if body.replica_region not in shared_of(key).others:
+        raise NotFoundException(f"{transition.arn(key)} has no replica in {body.replica_region}.")
+    transition.put_key(without_member(key, body.replica_region, transition.now), replacing=key)
+    return admin.DropReplicaResponse(key_id=transition.arn(key))
+
+
+def _multi_region_key(transition: Transition, key_id: KeyId) -> KeyRecord:
+    key = load_key(transition.state, key_id)
+    if key is None or key.multi_region is None:
+        raise NotFoundException(f"This region has no multi-Region key {key_id}.")
+    return key
+
+
+HANDLERS: Final[Handlers] = {
+    ReplicateKey: replicate_key,
+    UpdatePrimaryRegion: update_primary_region,
+    PromoteReplica: promote_replica,
+    DropReplica: drop_replica,
+}

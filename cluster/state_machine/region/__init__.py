@@ -1,0 +1,1 @@
+"""Applies the commands for the region itself: nodes, accounts, time, backups and its own keys."""

@@ -1,0 +1,110 @@
+"""Applies the commands for the access keys of operators and of accounts' roots."""
+
+import re
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, access_key_row, load_access_key
+from keycluster.cluster.schema.operation import Scope
+from keycluster.cluster.schema.records import ONLY_ROW, StateWriter, Table, store
+from keycluster.cluster.schema.region.access_keys import (
+    CreateAccessKey,
+    CreateScopedAccessKey,
+    DeactivateAccessKey,
+    NewAccessKey,
+    RecoverAccessKey,
+)
+from keycluster.cluster.state_machine.iam import session_rows
+from keycluster.cluster.state_machine.iam.access_keys import drop_access_key
+from keycluster.cluster.state_machine.region.members import SEALED_BYTES_MAX
+from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
+from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import AlreadyExistsException, ConflictException, NotFoundException
+
+PRINCIPAL_CHARACTERS_MAX = 2048
+ACCESS_KEY_ID_PATTERN: Final = re.compile(r"[A-Za-z0-9_]{16,128}", re.ASCII)
+
+
+def create_access_key(transition: Transition, body: CreateAccessKey | RecoverAccessKey) -> AccessKeyRecord:
+    check_access_key(body.access_key)
+    transition.check_generation(body.access_key.secret_sealed)
+    if load_access_key(transition.state, body.access_key.access_key_id) is not None:
+        raise AlreadyExistsException("The command's access key id is taken")
+    if body.access_key.operator:
+        _count_operators(transition, 1)
+    return store_access_key(transition.state, transition.now, body.access_key)
+
+
+def create_scoped_access_key(transition: Transition, body: CreateScopedAccessKey) -> AccessKeyRecord:
+    check_field(body.scope in (Scope.READ, Scope.BACKUP) and not body.access_key.operator, "scope")
+    scoped = replace(create_access_key(transition, CreateAccessKey(body.access_key)), scope=body.scope)
+    store(transition.state, Table.ACCESS_KEYS, access_key_row(scoped.access_key_id), scoped)
+    return scoped
+
+
+def recover_access_key(transition: Transition, body: RecoverAccessKey) -> None:
+    create_access_key(transition, body)
+
+
+def deactivate_access_key(transition: Transition, body: DeactivateAccessKey) -> admin.DeactivateAccessKeyResponse:
+    """Deactivates an access key permanently. Its version is incremented, so that commands in flight are rejected.
+
+    The access key of a user or session is deleted instead, because IAM could reactivate it.
+
+    The last active operator's key can't be deactivated. Only `apply` can check that: two operators may deactivate each
+    other's key concurrently, and each would see the other's as still active.
+    """
+    access_key = load_access_key(transition.state, body.access_key_id)
+    if access_key is None:
+        raise NotFoundException(f"There is no access key {body.access_key_id}")
+    if access_key.expires:
+        session_rows.revoke_session(transition, access_key)
+    elif access_key.identity:
+        drop_access_key(transition, access_key)
+    elif access_key.active:
+        if access_key.operator:
+            if transition.region.operators <= 1:
+                raise ConflictException("The last active access key of an operator can't be deactivated")
+            _count_operators(transition, -1)
+        inactive = replace(access_key, active=False, version=access_key.version + 1)
+        store(transition.state, Table.ACCESS_KEYS, access_key_row(body.access_key_id), inactive)
+        session_rows.revoke_source(transition, body.access_key_id)
+    return admin.DeactivateAccessKeyResponse()
+
+
+def _count_operators(transition: Transition, change: int) -> None:
+    region = transition.region
+    store(transition.state, Table.REGION, ONLY_ROW, replace(region, operators=region.operators + change))
+
+
+def store_access_key(state: StateWriter, now: ClusterTime, new: NewAccessKey) -> AccessKeyRecord:
+    access_key = AccessKeyRecord(
+        access_key_id=new.access_key_id,
+        account=new.account,
+        principal=new.principal,
+        secret_sealed=new.secret_sealed,
+        version=1,
+        operator=new.operator,
+        active=True,
+        created=now,
+    )
+    store(state, Table.ACCESS_KEYS, access_key_row(new.access_key_id), access_key)
+    return access_key
+
+
+def check_access_key(new: NewAccessKey) -> None:
+    check_field(ACCESS_KEY_ID_PATTERN.fullmatch(new.access_key_id) is not None, "access key id")
+    check_field(ACCOUNT_PATTERN.fullmatch(new.account) is not None, "account")
+    check_field(1 <= len(new.principal) <= PRINCIPAL_CHARACTERS_MAX, "principal")
+    check_field(len(new.secret_sealed) <= SEALED_BYTES_MAX, "access key's secret")
+
+
+HANDLERS: Final[Handlers] = {
+    CreateAccessKey: create_access_key,
+    CreateScopedAccessKey: create_scoped_access_key,
+    DeactivateAccessKey: deactivate_access_key,
+    RecoverAccessKey: recover_access_key,
+}

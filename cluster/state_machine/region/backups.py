@@ -1,0 +1,55 @@
+"""Applies the commands for backups and the recovery key."""
+
+from typing import Final
+
+from keycluster.cluster.schema.records import ONLY_ROW, Table, store
+from keycluster.cluster.schema.region.backups import (
+    LastBackupRecord,
+    RecordBackup,
+    RecoveryKeyRecord,
+    SetRecoveryKey,
+    load_last_backup,
+    load_recovery_key,
+    recovery_key_id,
+)
+from keycluster.cluster.schema.region.rotation import WRAPPED_BYTES, load_generations
+from keycluster.cluster.state_machine.region.members import HYBRID_KEY_BYTES
+from keycluster.cluster.state_machine.transition import Handlers, Transition
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import ConflictException, KMSInternalException, ValidationException
+
+
+def set_recovery_key(transition: Transition, body: SetRecoveryKey) -> admin.SetRecoveryKeyResponse:
+    """Sets the recovery key, unless the current one differs from the one that the proposer saw.
+
+    It must not be replaced by accident, because older backups can only be opened with its shares.
+    """
+    if len(body.public_key) != HYBRID_KEY_BYTES:
+        raise ValidationException("The command's recovery key is malformed")
+    if [number for number, _ in body.wraps] != [generation.number for generation in load_generations(transition.state)]:
+        raise KMSInternalException("The domain keys have changed since the request was made: try again")
+    if any(len(wrapped) != WRAPPED_BYTES for _, wrapped in body.wraps):
+        raise ValidationException("The command's wrapped domain keys are malformed")
+    transition.check_sealed(body.authentication_sealed, "authentication key")
+    present = load_recovery_key(transition.state)
+    if (b"" if present is None else present.public_key) != body.replaces:
+        raise ConflictException("The region has a recovery key already")
+    record = RecoveryKeyRecord(body.public_key, body.authentication_sealed, transition.now, body.wraps)
+    store(transition.state, Table.RECOVERY_KEY, ONLY_ROW, record)
+    return admin.SetRecoveryKeyResponse()
+
+
+def record_backup(transition: Transition, body: RecordBackup) -> admin.RecordBackupResponse:
+    """Records a verified backup, if it is the newest one for the current recovery key."""
+    key = load_recovery_key(transition.state)
+    if key is None or recovery_key_id(key.public_key) != body.recovery_key:
+        raise ConflictException("The backup isn't encrypted to the region's current recovery key")
+    if body.taken > transition.now:  # A future time would silence the alert for stale backups.
+        raise ValidationException("The backup's time is later than the region's")
+    last = load_last_backup(transition.state)
+    if last is None or last.recovery_key != body.recovery_key or last.taken < body.taken:
+        store(transition.state, Table.LAST_BACKUP, ONLY_ROW, LastBackupRecord(body.taken, body.recovery_key))
+    return admin.RecordBackupResponse()
+
+
+HANDLERS: Final[Handlers] = {RecordBackup: record_backup, SetRecoveryKey: set_recovery_key}

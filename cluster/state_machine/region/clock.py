@@ -1,0 +1,96 @@
+"""Tracks cluster time in `apply`, and guards against clock jumps (security.md, 6).
+
+Each command is stamped with cluster time and the region's running time. Running time is advanced by the leaders'
+monotonic clocks, and stands still while there is no leader (cluster_time.py). Neither goes backwards here, whatever a
+stamp says.
+
+The *excess* is the amount by which cluster time has run ahead of running time. An election adds a second or two, a
+shutdown or suspension of the region adds its whole duration, and wrong clocks add their whole error. After wrong clocks
+are corrected, cluster time stands still until the median has caught up, which removes their error again. The remainder
+decays by one hour per 24 hours of running time.
+
+When the excess passes an hour, destruction is put on hold: nothing is destroyed until the region has run for 24 more
+hours, or an operator has confirmed that the time is right. Rotation continues, because it destroys nothing.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.records import ONLY_ROW, StateWriter, Table, store
+from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, Tick, load_clock
+from keycluster.cluster.state_machine.iam import session_rows
+from keycluster.cluster.state_machine.keys import grants
+from keycluster.cluster.state_machine.requests import forget_some
+from keycluster.cluster.state_machine.transition import Handlers, Transition
+from keycluster.cluster.types import SECOND, ClusterTime, RunningTime
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import ConflictException
+
+EXCESS_MAX_NS = 3600 * SECOND
+HOLD_NS = 24 * 3600 * SECOND
+FOR_EVER_NS = 2**62
+FORGIVEN_PER_RUNNING = 24  # The excess decays by one hour per 24 hours of running time.
+
+
+def tick(transition: Transition, body: Tick) -> None:
+    after = forget_some(transition.state, transition.clock.forgot_until, transition.clock.running_ns)
+    store(transition.state, Table.CLOCK, ONLY_ROW, replace(transition.clock, forgot_until=after))
+    session_rows.clean_up(transition)
+    grants.drop_left_grants(transition)
+
+
+def confirm_time(transition: Transition, body: ConfirmTime) -> admin.ConfirmTimeResponse:
+    if transition.region.held_before:  # This could destroy keys whose deletion was cancelled after the backup.
+        raise ConflictException("The region was restored: first confirm that (keycluster confirm-restore)")
+    store(transition.state, Table.CLOCK, ONLY_ROW, confirmed(transition.clock))
+    return admin.ConfirmTimeResponse()
+
+
+def advance(clock: ClockRecord | None, *, time: ClusterTime, running_ns: int) -> ClockRecord:
+    """The clock after an entry stamped with `time` and `running_ns`."""
+    if clock is None:
+        return ClockRecord(time=time, running_ns=RunningTime(running_ns))
+    now, running = max(time, clock.time), max(running_ns, clock.running_ns)
+    ran = running - clock.running_ns
+    gained = now - clock.time - ran  # Negative while cluster time stands still: that reduces the excess.
+    excess = max(0, clock.excess_ns - ran // FORGIVEN_PER_RUNNING + min(0, gained)) + max(0, gained)
+    held_until = clock.held_until_running_ns
+    if excess > EXCESS_MAX_NS:
+        excess, held_until = 0, max(held_until, running + HOLD_NS)
+    return replace(
+        clock,
+        time=ClusterTime(now),
+        running_ns=RunningTime(running),
+        excess_ns=excess,
+        held_until_running_ns=held_until,
+    )
+
+
+def destruction_held(clock: ClockRecord) -> bool:
+    """Whether destruction is on hold, after a jump in cluster time or a restore."""
+    return clock.running_ns < clock.held_until_running_ns
+
+
+def held_until_confirmed(clock: ClockRecord) -> ClockRecord:
+    """Returns the clock of a restored region: nothing is destroyed until an operator has confirmed the restore."""
+    return replace(clock, excess_ns=0, held_until_running_ns=FOR_EVER_NS)
+
+
+def held_for_a_day(clock: ClockRecord) -> ClockRecord:
+    """Returns the clock after a restore is confirmed: destruction waits 24 running hours, so mistakes can be fixed."""
+    return replace(clock, held_until_running_ns=clock.running_ns + HOLD_NS)
+
+
+def confirmed(clock: ClockRecord) -> ClockRecord:
+    """Returns the clock after an operator has confirmed the time: the hold on destruction is lifted."""
+    return replace(clock, excess_ns=0, held_until_running_ns=0)
+
+
+def advance_clock(state: StateWriter, *, time: ClusterTime, running_ns: int) -> ClockRecord:
+    clock = advance(load_clock(state), time=time, running_ns=running_ns)
+    store(state, Table.CLOCK, ONLY_ROW, clock)
+    return clock
+
+
+HANDLERS: Final[Handlers] = {ConfirmTime: confirm_time, Tick: tick}

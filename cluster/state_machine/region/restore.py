@@ -1,0 +1,92 @@
+"""Applies the commands for a restore from a backup.
+
+The restored region has the old one's keys, accounts and policies. It drops the state that only made sense between the
+old nodes and their clients: members, join tokens, sessions and stored request outcomes.
+
+Anything that was revoked after the backup is valid again in the restored state. Older access keys are therefore
+rejected, and no key is destroyed, until an operator confirms that those revocations have been repeated.
+"""
+
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.schema.iam.identities import parse_session_end_row
+from keycluster.cluster.schema.key_stores.records import ConnectionState, KeyStoreRecord
+from keycluster.cluster.schema.records import ONLY_ROW, SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
+from keycluster.cluster.schema.region.restore import ConfirmRestore, RestoreRegion
+from keycluster.cluster.schema.region.rotation import change_rotation
+from keycluster.cluster.state_machine.audit.spools import note_confirmed_restore
+from keycluster.cluster.state_machine.iam.issuers import drop_discovered_keys
+from keycluster.cluster.state_machine.iam.session_rows import drop_session
+from keycluster.cluster.state_machine.multi_region.links import hold_links
+from keycluster.cluster.state_machine.region.clock import held_for_a_day, held_until_confirmed
+from keycluster.cluster.state_machine.region.founding import check_first, store_first
+from keycluster.cluster.state_machine.transition import Handlers, Transition
+from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import ValidationException
+
+OLD_REGIONS: Final = (
+    Table.MEMBERS,
+    Table.WRAPS,
+    Table.JOIN_TOKENS,
+    Table.REQUESTS,
+    Table.REQUEST_ORDER,
+    Table.PRINCIPALS,
+    Table.FORGOTTEN,
+    Table.AUDIT_SPOOLS,
+    Table.LAST_BACKUP,
+)
+"""The tables that a restore empties."""
+
+
+def restore_region(transition: Transition, body: RestoreRegion) -> None:
+    if body.after + 1 != transition.index:
+        raise ValidationException("A region is only restored by the first command after a backup's state")
+    check_first(body.member, body.access_key)
+    state = transition.state
+    _end_all_sessions(transition)
+    for table in OLD_REGIONS:
+        delete_rows(state, table)
+    _disconnect_key_stores(state)
+    drop_discovered_keys(transition)
+    hold_links(state)
+    store_first(state, transition.now, body.member, body.access_key)
+    region = replace(transition.region, operators=transition.region.operators + 1, held_before=transition.now)
+    store(state, Table.REGION, ONLY_ROW, replace(region, backup_time=body.backup_time))
+    store(state, Table.CLOCK, ONLY_ROW, held_until_confirmed(transition.clock))
+    change_rotation(state, generation_due=True)  # The old machines still have the domain key, and may be anywhere.
+
+
+def confirm_restore(transition: Transition, body: ConfirmRestore) -> admin.ConfirmRestoreResponse:
+    """Lifts the hold on older access keys after a restore. Idempotent."""
+    if transition.region.held_before:
+        note_confirmed_restore(transition.state, transition.region.held_before)
+        store(transition.state, Table.REGION, ONLY_ROW, replace(transition.region, held_before=ClusterTime(0)))
+        store(transition.state, Table.CLOCK, ONLY_ROW, held_for_a_day(transition.clock))
+    return admin.ConfirmRestoreResponse()
+
+
+def _end_all_sessions(transition: Transition) -> None:
+    while ends := transition.state.scan(Table.SESSION_ENDS, limit=SCAN_ROWS):
+        for row, _ in ends:
+            session = load_access_key(transition.state, parse_session_end_row(row)[1])
+            if session is None:
+                transition.state.delete(Table.SESSION_ENDS, row)
+            else:
+                drop_session(transition, session)
+
+
+def _disconnect_key_stores(state: StateWriter) -> None:
+    after: bytes | None = None
+    while rows := state.scan(Table.KEY_STORES, after=after, limit=SCAN_ROWS):
+        for row, stored in rows:
+            key_store = decode_record(stored, KeyStoreRecord)
+            if key_store.state is not ConnectionState.DISCONNECTED:
+                store(state, Table.KEY_STORES, row, replace(key_store, state=ConnectionState.DISCONNECTED, error=None))
+        after = rows[-1][0]
+
+
+HANDLERS: Final[Handlers] = {ConfirmRestore: confirm_restore, RestoreRegion: restore_region}

@@ -1,0 +1,75 @@
+"""Collects the handlers of all commands."""
+
+from typing import Final
+
+from keycluster.cluster.schema.declaration import handler_table
+from keycluster.cluster.schema.operations import COMMANDS
+from keycluster.cluster.schema.region.founding import FoundRegion
+from keycluster.cluster.state_machine.audit import digests, journal, spools
+from keycluster.cluster.state_machine.iam import access_keys as iam_access_keys
+from keycluster.cluster.state_machine.iam import (
+    attachments,
+    boundaries,
+    groups,
+    inline_policies,
+    issuers,
+    managed_policies,
+    organisations,
+    providers,
+    roles,
+    services,
+    sessions,
+    users,
+)
+from keycluster.cluster.state_machine.iam import tags as iam_tags
+from keycluster.cluster.state_machine.key_stores import hsm_clusters, stores
+from keycluster.cluster.state_machine.keys import aliases, grants, imports, last_use, lifecycle, policies
+from keycluster.cluster.state_machine.keys import rotation as key_rotation
+from keycluster.cluster.state_machine.keys import tags as key_tags
+from keycluster.cluster.state_machine.multi_region import links, receive, replicas
+from keycluster.cluster.state_machine.region import access_keys as region_access_keys
+from keycluster.cluster.state_machine.region import accounts, backups, clock, members, restore
+from keycluster.cluster.state_machine.region import rotation as region_rotation
+from keycluster.cluster.state_machine.replay import revocations
+
+HANDLERS: Final = handler_table(
+    COMMANDS.keys() - {FoundRegion},  # It has no `Transition`, because no region exists yet.
+    lifecycle.HANDLERS,
+    aliases.HANDLERS,
+    key_tags.HANDLERS,
+    policies.HANDLERS,
+    grants.HANDLERS,
+    key_rotation.HANDLERS,
+    imports.HANDLERS,
+    last_use.HANDLERS,
+    stores.HANDLERS,
+    hsm_clusters.HANDLERS,
+    replicas.HANDLERS,
+    receive.HANDLERS,
+    links.HANDLERS,
+    users.HANDLERS,
+    iam_access_keys.HANDLERS,
+    roles.HANDLERS,
+    groups.HANDLERS,
+    inline_policies.HANDLERS,
+    managed_policies.HANDLERS,
+    attachments.HANDLERS,
+    boundaries.HANDLERS,
+    iam_tags.HANDLERS,
+    sessions.HANDLERS,
+    providers.HANDLERS,
+    issuers.HANDLERS,
+    services.HANDLERS,
+    organisations.HANDLERS,
+    digests.HANDLERS,
+    spools.HANDLERS,
+    journal.HANDLERS,
+    members.HANDLERS,
+    region_access_keys.HANDLERS,
+    accounts.HANDLERS,
+    clock.HANDLERS,
+    backups.HANDLERS,
+    restore.HANDLERS,
+    region_rotation.HANDLERS,
+    revocations.HANDLERS,
+)

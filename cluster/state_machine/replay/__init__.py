@@ -1,0 +1,1 @@
+"""Applies the commands for the replay of revocations after a restore."""

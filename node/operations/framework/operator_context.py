@@ -1,0 +1,99 @@
+"""The context of the handlers of operator requests, which need an operator's access key and the native API.
+
+Unlike other handlers these are asynchronous: they propose their commands and wait for the outcomes themselves.
+"""
+
+from collections.abc import Awaitable, Callable
+from dataclasses import dataclass, field
+from typing import Any, TypeVar
+
+import msgspec
+
+from keycluster.cluster.environment import DialHttps, no_https
+from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.commands import Caller, Receipt
+from keycluster.cluster.state_machine.audit.journal import receipt_of
+from keycluster.cluster.store.state import StateView
+from keycluster.cluster.types import ClusterTime, RunningTime
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import KMSInternalException
+from keycluster.node.backup.producer import BackupProducer
+from keycluster.node.consensus.interface import Consensus
+from keycluster.node.operations.framework.node_context import NodeContext
+
+T = TypeVar("T")
+
+
+@dataclass(frozen=True, slots=True)
+class OperatorCall:
+    """One operator request. `request_id`, `params_hash` and `asked` go into the command that the handler proposes."""
+
+    request: Any
+    caller: Caller
+    request_id: bytes
+    params_hash: bytes
+    asked: RunningTime
+    server: int = 1
+    """The number of the request server that received the request."""
+    receipts: list[Receipt] = field(default_factory=list)
+    """Filled by the handler: the receipt of its command, for the audit record."""
+
+
+@dataclass(frozen=True, slots=True)
+class AuditStatus:
+    """The delivery status of this node's audit records, for operators."""
+
+    bytes: int = 0
+    """The size of the records that haven't been delivered yet."""
+    oldest: ClusterTime | None = None
+    signed: ClusterTime | None = None
+    """The end time of the region's newest digest."""
+    warnings: tuple[str, ...] = ()
+
+
+@dataclass(frozen=True, slots=True)
+class OperatorContext:
+    """The parts of a node that the handlers of operator requests use."""
+
+    context: NodeContext
+    az: str
+    consensus: Consensus
+    audit: Callable[[], AuditStatus] = AuditStatus
+    backups: BackupProducer | None = None
+    """None if this node doesn't create backups."""
+    servers: Callable[[], tuple[admin.RequestServerStatus, ...]] = tuple
+    deliver: Callable[[], Awaitable[admin.DeliverAuditRecordsResponse]] | None = None
+    dial_https: DialHttps = no_https
+    links: Callable[[], tuple[admin.RegionLink, ...]] = tuple
+    precheck_warnings: Callable[[], tuple[str, ...]] = tuple
+
+    async def read(self, look: Callable[[StateView], T]) -> T:
+        """Calls `look` with the applied state, and returns its result once every serving node has applied that state
+        (rule L10)."""
+        consensus = self.context.consensus
+        if not consensus.may_serve():
+            raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")
+        seen, found = consensus.view.applied_index, look(consensus.view)
+        await consensus.settled(seen)
+        return found
+
+    async def propose(self, call: OperatorCall, body: commands.CommandBody) -> bytes:
+        """Proposes the command and returns the encoded response in its outcome. Raises KmsError."""
+        version = self.context.region_record.version
+        commands.check_version(body, version)
+        command = commands.encode_command(
+            body,
+            call.caller.known_in(version),
+            request_id=call.request_id,
+            params_hash=call.params_hash,
+            asked=call.asked,
+        )
+        outcome = await self.context.consensus.propose(command)
+        refusal = outcome.error()
+        if refusal is not None:
+            raise refusal
+        call.receipts.append(receipt_of(outcome, call.caller, call.request_id))
+        return outcome.ok or b""
+
+
+OperatorFunction = Callable[[OperatorContext, OperatorCall], Awaitable[msgspec.Struct]]

@@ -1,0 +1,1 @@
+"""Request handlers for the audit trail."""

@@ -1,0 +1,1 @@
+"""Request handlers for users, roles, groups, their policies and their sessions."""

@@ -1,0 +1,1 @@
+"""Request handlers for custom key stores and their HSM clusters."""

@@ -1,0 +1,66 @@
+"""Builds the HSM requests of data-plane operations on keys in custom key stores.
+
+Each function returns a `KeyStoreRequest`, and passes the HSM's result to `then`: a blob, a plaintext or random bytes.
+The calling handler has checked permissions, and the states of the key and the store.
+"""
+
+from collections.abc import Callable, Sequence
+from typing import Any, cast
+
+from keycluster.cluster.crypto.blob import Blob, StoreBlob, store_blob
+from keycluster.cluster.schema.key_stores.records import ConnectionState, load_own_key_store
+from keycluster.cluster.wire.errors import (
+    CustomKeyStoreInvalidStateException,
+    CustomKeyStoreNotFoundException,
+    InvalidCiphertextException,
+)
+from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, GenerateRandom, HsmMessage
+from keycluster.node.operations.caches.cached_key import CachedKey
+from keycluster.node.operations.framework.invocation import Invocation
+from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
+
+
+def encrypt_in_store(key: CachedKey, plaintext: bytes, context: bytes, then: Callable[[bytes], Any]) -> KeyStoreRequest:
+    """Encrypts with the key in its HSMs. `context` is the canonical encryption context."""
+    header = key.store_header
+
+    def with_blob(responses: Sequence[HsmMessage]) -> Any:
+        return then(store_blob(header, _content(responses)))
+
+    return KeyStoreRequest(key.store, (Encrypt(key.record.current.id, plaintext, header + context),), with_blob)
+
+
+def decrypt_in_store(
+    key: CachedKey, blob: Blob | StoreBlob, context: bytes, then: Callable[[bytes], Any]
+) -> KeyStoreRequest:
+    """Decrypts a blob that names the key. Raises InvalidCiphertextException if the key can't have produced it."""
+    if isinstance(blob, Blob) or key.record.backing_key(blob.backing_key_id) is None:
+        raise InvalidCiphertextException
+
+    def with_plaintext(responses: Sequence[HsmMessage]) -> Any:
+        return then(_content(responses))
+
+    return KeyStoreRequest(
+        key.store, (Decrypt(blob.backing_key_id, blob.sealed, blob.header + context),), with_plaintext
+    )
+
+
+def random_from_store(call: Invocation, store_id: str, count: int, then: Callable[[bytes], Any]) -> KeyStoreRequest:
+    """Requests random bytes from a store's HSMs. Another account's store is treated like a missing one."""
+    store = load_own_key_store(call.node.view, call.caller.account, store_id)
+    if store is None:
+        raise CustomKeyStoreNotFoundException(f"Custom key store {store_id} does not exist.")
+    if store.state is not ConnectionState.CONNECTED:
+        raise CustomKeyStoreInvalidStateException(
+            f"Custom key store {store_id} is {store.state}. It must be CONNECTED to generate random bytes."
+        )
+
+    def with_bytes(responses: Sequence[HsmMessage]) -> Any:
+        return then(_content(responses))
+
+    return KeyStoreRequest(store_id, (GenerateRandom(count),), with_bytes)
+
+
+def _content(responses: Sequence[HsmMessage]) -> bytes:
+    """Returns the content of the only HSM response, whose type the HSM link has already checked."""
+    return cast(Content, responses[0]).content

@@ -1,0 +1,1 @@
+"""Request handlers for KMS keys, with their aliases, tags, policies and grants."""

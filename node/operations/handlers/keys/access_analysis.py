@@ -1,0 +1,308 @@
+"""The handlers of `GetKeyAccess` and `PreviewKeyPolicy`: who can use a key now, and who could under another policy.
+
+Both show the account's users and roles and parts of their policies. So only an identity policy can allow them, and a
+key policy can't: otherwise everybody who may create a key could list the account's identities. They also show the key's
+policy and grants, so the caller needs `kms:GetKeyPolicy` and `kms:ListGrants` on the key too.
+
+The event loop authorises the operation and loads a page's rows, and a thread analyses them (`analysis/pages.py`).
+"""
+
+from collections.abc import Callable
+from functools import partial
+from hashlib import sha256
+from typing import Final, TypeVar
+
+from msgspec.structs import replace
+
+from keycluster.cluster.authorisation.analysis.bounds import KeyAnalysis, KnownRequest, PrincipalAnalysis, actions_on
+from keycluster.cluster.authorisation.analysis.candidates import Candidates, named_in
+from keycluster.cluster.authorisation.analysis.pages import Cell, Cursor, LoadedPage, PageAnalysis, PageLoader, Row
+from keycluster.cluster.authorisation.denials import denial
+from keycluster.cluster.authorisation.policy import (
+    POLICIES_SINCE,
+    check_policy,
+    default_policy,
+    policy_for_handler,
+    policy_of,
+)
+from keycluster.cluster.authorisation.policy_problems import located, unsupported_character, warnings_of
+from keycluster.cluster.authorisation.request_context import (
+    CONTEXT_NAMES,
+    CONTEXT_PAIR,
+    FACTS_OF_TIME,
+    ContextLoader,
+    Sender,
+    Values,
+    named_values,
+    values_of_command,
+    values_of_key,
+)
+from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.authorisation.sharing import accounts_allowed
+from keycluster.cluster.authorisation.simulated_conditions import Conditions
+from keycluster.cluster.crypto.encryption_context import ContextInvalid, canonical_context
+from keycluster.cluster.policies import Document, Policy, PolicyKind, compile_policy, read_policy
+from keycluster.cluster.policies.budget import IN_THREAD, SERVING
+from keycluster.cluster.policies.document import check_ordinary_cost
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.operation import Service
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.state_machine.iam.identities import identities_behind
+from keycluster.cluster.wire import access
+from keycluster.cluster.wire.errors import (
+    AccessDeniedException,
+    InvalidMarkerException,
+    KmsError,
+    KMSInternalException,
+    ValidationException,
+)
+from keycluster.node.operations.framework.invocation import Handler, Invocation
+from keycluster.node.operations.framework.slow import Cost, authorised_once, in_thread, load_then_analyse
+from keycluster.node.operations.handlers.pagination import Listing, give, take
+
+_NEEDED_ON_KEY: Final = ("kms:GetKeyPolicy", "kms:ListGrants")
+"""No grant can allow these."""
+_KMS_ACTIONS: Final = {
+    action
+    for one in OPERATIONS.values()
+    if one.service is Service.KMS
+    for action in (one.action, one.destination_action)
+}
+
+_Report = TypeVar("_Report", access.GetKeyAccessResponse, access.PreviewKeyPolicyResponse)
+_Job = Callable[[], tuple[_Report, str | None]]
+"""Returns a response, and the content of its marker."""
+
+
+def get_key_access(call: Invocation, request: access.GetKeyAccessRequest) -> access.GetKeyAccessResponse:
+    key = _authorised_key(call, request.key_id)
+    return _with_marker(call, key, *load_then_analyse(call, partial(_load_access, call, request, key)))
+
+
+def _load_access(
+    call: Invocation, request: access.GetKeyAccessRequest, key: KeyRecord
+) -> _Job[access.GetKeyAccessResponse]:
+    actions = actions_on(key)
+    for name in request.action_names or ():
+        if name not in actions:
+            raise ValidationException(f"{name} doesn't apply to this key. Its actions are {', '.join(actions)}")
+    actions = tuple(dict.fromkeys(request.action_names or actions))
+    region = call.node.region_record
+    policy = policy_for_handler(key, region.partition, key.account)
+    page, digest = _load_page(call, request, actions, [(key, policy.document)])
+
+    def cell(of_principal: PrincipalAnalysis, action: str) -> Cell | None:
+        decision = of_principal.decision(action)
+        return (decision, None) if request.include_denied or decision.access != access.DENIED else None
+
+    def analyse() -> tuple[access.GetKeyAccessResponse, str | None]:
+        analysis = PageAnalysis()
+        of_key = KeyAnalysis(region, key, policy, analysis.work)
+        principals, cursor = analysis.page(page, of_key, lambda of_principal: partial(cell, of_principal))
+        response = access.GetKeyAccessResponse(key_arn=of_key.arn, actions=actions, principals=principals)
+        return response, _position(digest, cursor)
+
+    return analyse
+
+
+def preview_key_policy(call: Invocation, request: access.PreviewKeyPolicyRequest) -> access.PreviewKeyPolicyResponse:
+    key, region = _authorised_key(call, request.key_id), call.node.region_record
+    read = in_thread(call, "policy", Cost.ANALYSIS, partial(_read_proposal, request.policy, key, region))
+    if isinstance(read, access.PolicyProblem):
+        return access.PreviewKeyPolicyResponse(key_arn=key_arn(region, key.account, key.key_id), error=read)
+    return _with_marker(call, key, *load_then_analyse(call, partial(_load_preview, call, request, key, *read)))
+
+
+def _load_preview(
+    call: Invocation,
+    request: access.PreviewKeyPolicyRequest,
+    key: KeyRecord,
+    document: Document,
+    warnings: tuple[access.PolicyProblem, ...],
+) -> _Job[access.PreviewKeyPolicyResponse]:
+    region, text = call.node.region_record, request.policy
+    empty = access.PreviewKeyPolicyResponse(key_arn=key_arn(region, key.account, key.key_id))
+    try:
+        names = identities_behind(call.node.view, document)
+    except KmsError as error:
+        locate = partial(located, text, error)
+        return lambda: (replace(empty, error=locate()), None)
+    proposed = replace(key, policy=text, policy_names=names, shared_with=accounts_allowed(document, key.account))
+    policy, locks_out = policy_for_handler(key, region.partition, key.account), _load_lockout_check(call, key)
+    versions = [(key, policy.document), (proposed, document)]
+    if request.calls is None:
+        page, digest = _load_page(call, request, actions_on(key), versions)
+    else:
+        values = values_of_key(key)
+        calls = _loader(call, versions).calls((one, _known(one, values)) for one in request.calls)
+
+    def analyse() -> tuple[access.PreviewKeyPolicyResponse, str | None]:
+        analysis = PageAnalysis()
+        old = KeyAnalysis(region, key, policy, analysis.work)
+        new = KeyAnalysis(region, proposed, compile_policy(document, dict(names)), analysis.work)
+        response = replace(empty, locks_out_caller=locks_out(new.policy))
+        if request.calls is not None:
+            return replace(response, calls=analysis.calls(calls, old=old, new=new)), None
+        changes, cursor = analysis.page(page, old, partial(_changes, old=old, new=new))
+        response = replace(response, warnings=warnings if request.marker is None else (), changes=changes)
+        return response, _position(digest, cursor)
+
+    return analyse
+
+
+def _changes(before: PrincipalAnalysis, *, old: KeyAnalysis, new: KeyAnalysis) -> Row:
+    after = before.under(new)
+
+    def cell(action: str) -> Cell | None:
+        was, will = before.decision(action), after.decision(action)
+        if was.access == will.access:
+            is_same = was.access != access.CONDITIONAL or _conditions(was) == _conditions(will)
+            is_partial = any(map(_is_abridged, (was, will)))
+            if is_same and (not is_partial or old.statements_about(action) == new.statements_about(action)):
+                return None
+        return will, was
+
+    return cell
+
+
+def _read_proposal(
+    text: str, key: KeyRecord, region: RegionRecord
+) -> tuple[Document, tuple[access.PolicyProblem, ...]] | access.PolicyProblem:
+    """Returns a proposed key policy with its warnings, or its error."""
+    if problem := unsupported_character(text):
+        return problem
+    try:
+        if region.version < POLICIES_SINCE:
+            check_policy(text, key.account, region.partition)
+        document = read_policy(text, PolicyKind.KEY, SERVING.for_new_policy(), version=region.version)
+        check_ordinary_cost(document)
+    except KmsError as error:
+        return located(text, error)
+    return document, warnings_of(text, document)
+
+
+def _conditions(decision: access.AccessDecision) -> set[tuple[str, str]]:
+    return {(condition.effect, condition.text) for condition in decision.conditions}
+
+
+def _is_abridged(decision: access.AccessDecision) -> bool:
+    return decision.has_more_conditions or any(condition.text.endswith("…") for condition in decision.conditions)
+
+
+def _authorised_key(call: Invocation, reference: str) -> KeyRecord:
+    try:
+        key = call.own_record(reference)
+    except AccessDeniedException:  # It is another account's key, whose owner gets a copy of the audit record.
+        call.details.denied_reference = reference
+        raise
+    arn = key_arn(call.node.region_record, key.account, key.key_id)
+    check = authorised_once(call, key, partial(_load_key_check, call, key, arn))
+    checked, (_, refusal) = in_thread(call, "permissions", Cost.ANALYSIS, lambda: (check, check()))
+    if checked is not check:  # A policy has changed since. Another job could be outdated again.
+        for action in _NEEDED_ON_KEY:
+            call.node.resolve(arn, call.caller, action=action)
+    elif refusal is not None:
+        raise refusal
+    return key
+
+
+def _load_key_check(call: Invocation, key: KeyRecord, arn: str) -> Callable[[], tuple[Policy, KmsError | None]]:
+    """Authorises the operation, and returns a job that decides `_NEEDED_ON_KEY`.
+
+    The job also returns the key's compiled policy, which keeps it in the cache for the rest of the request.
+    """
+    authoriser, partition, values = call.node.authoriser, call.node.region_record.partition, values_of_key(key)
+    call.authorise_on(arn, values)
+    subject = authoriser.subject(call.caller)
+    context = ContextLoader(authoriser.sender(call.caller)).load([key.account], of_key=values)
+
+    def check() -> tuple[Policy, KmsError | None]:
+        policy = policy_of(key, partition, IN_THREAD)
+        for action in _NEEDED_ON_KEY:
+            request = subject.request(action, arn, key.account, context)
+            if not (decision := subject.decide(request, policy)).allowed:
+                return policy, denial(request, decision)
+        return policy, None
+
+    return check
+
+
+def _load_lockout_check(call: Invocation, key: KeyRecord) -> Callable[[Policy], bool]:
+    """Returns PutKeyPolicy's lockout safety check (`cluster/state_machine/keys/policies.py`), which reads no state."""
+    subject = call.node.authoriser.subject(call.caller)
+    context = ContextLoader(call.node.authoriser.sender(call.caller)).load(
+        [key.account], of_request=values_of_command(PutKeyPolicy("", "")), of_key=values_of_key(key)
+    )
+    arn = key_arn(call.node.region_record, key.account, key.key_id)
+    request = subject.request("kms:PutKeyPolicy", arn, key.account, context)
+    return lambda policy: not subject.decide(request, policy).allowed
+
+
+def _loader(call: Invocation, versions: list[tuple[KeyRecord, Document]]) -> PageLoader:
+    """`versions` has the key with its stored policy and, for a preview, with the proposed one."""
+    node, region = call.node, call.node.region_record
+    now = node.consensus.cluster_time()
+    if now is None:
+        raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
+    stored, named = versions[0][0], dict[str, str]()
+    for key, document in versions:
+        text = key.policy or default_policy(key.account, region.partition)
+        named |= named_in(text, document, key.policy_names, region.partition)
+    sender = Sender(region.region, now, call.caller, None, node.view)
+    return PageLoader(sender, stored, Candidates(node.view, region.partition, stored, named))
+
+
+def _load_page(
+    call: Invocation,
+    request: access.GetKeyAccessRequest | access.PreviewKeyPolicyRequest,
+    actions: tuple[str, ...],
+    versions: list[tuple[KeyRecord, Document]],
+) -> tuple[LoadedPage, str]:
+    """Returns the page at the request's marker, and a digest of the inputs that all pages must share."""
+    partition = call.node.region_record.partition
+    policies = [(key.policy or default_policy(key.account, partition), key.policy_names) for key, _ in versions]
+    digest, start = sha256(repr((policies, actions, request.principal_filter)).encode()).hexdigest()[:16], Cursor()
+    if request.marker:
+        given, done, after, begun = take(call.node.keyring, _listing(call, versions[0][0]), request.marker).split(" ")
+        if given != digest:
+            raise InvalidMarkerException("The key policy or the request has changed since the first page: start again")
+        start = Cursor(int(done), after, begun)
+    return _loader(call, versions).page(actions, start, request.principal_filter or ""), digest
+
+
+def _listing(call: Invocation, key: KeyRecord) -> Listing:
+    return Listing(call.operation.name, call.caller, key.key_id)
+
+
+def _position(digest: str, cursor: Cursor | None) -> str | None:
+    return None if cursor is None else f"{digest} {cursor.done} {cursor.after} {cursor.begun}"
+
+
+def _with_marker(call: Invocation, key: KeyRecord, response: _Report, position: str | None) -> _Report:
+    if position is None:
+        return response
+    marker = give(call.node.keyring, call.node.region_record.generation, _listing(call, key), position)
+    return replace(response, next_marker=marker)
+
+
+def _known(recorded: access.RecordedCall, of_key: Values) -> KnownRequest:
+    """Validates a recorded call, and returns its condition values. Raises ValidationException."""
+    if recorded.action_name not in _KMS_ACTIONS:
+        raise ValidationException(f"{recorded.action_name} is not an action of KMS")
+    conditions = Conditions.read((one.name, one.values) for one in recorded.conditions or ())
+    values = dict(conditions.values_for(recorded.action_name, of_key))
+    values |= {at: given for at, given in conditions.given.items() if at[0] in FACTS_OF_TIME}
+    names, context = {name for name, part in values if not part}, recorded.encryption_context
+    if context is not None:
+        try:
+            canonical_context(context)
+        except ContextInvalid as error:
+            raise ValidationException(str(error)) from None
+        values |= {**named_values(CONTEXT_PAIR, context.items()), (CONTEXT_NAMES, ""): tuple(context)}
+        names |= {CONTEXT_PAIR, CONTEXT_NAMES}
+    return KnownRequest(values, frozenset(names), context)
+
+
+HANDLERS: Final[dict[str, Handler]] = {"GetKeyAccess": get_key_access, "PreviewKeyPolicy": preview_key_policy}

@@ -1,0 +1,71 @@
+"""Request handlers for key policies."""
+
+from typing import Final
+
+from keycluster.cluster.authorisation.policy import POLICIES_SINCE, POLICY_NAME, check_policy, default_policy
+from keycluster.cluster.authorisation.principal_names import shown_policy
+from keycluster.cluster.authorisation.stored_policies import is_cheap_to_read, read_new_policy
+from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.policies.budget import SERVING
+from keycluster.cluster.schema.keys.policies import PutKeyPolicy
+from keycluster.cluster.wire import operations as wire
+from keycluster.cluster.wire.errors import ValidationException
+from keycluster.node.operations.framework.invocation import Handler, Invocation
+from keycluster.node.operations.framework.slow import Cost, in_thread
+from keycluster.node.operations.handlers.pagination import Listing, position_of
+
+
+def check_new_policy(call: Invocation, policy: str) -> None:
+    """Raises the errors that `apply` would raise for a policy, as far as they don't depend on the state."""
+    region = call.node.region_record
+    if region.version < POLICIES_SINCE:
+        check_policy(policy, call.caller.account, region.partition)
+    elif not call.computed:  # Otherwise an earlier run of the handler has checked it.
+
+        def read() -> None:
+            read_new_policy(policy, PolicyKind.KEY, SERVING.version)
+
+        if is_cheap_to_read(policy):
+            read()
+        else:
+            in_thread(call, "policy", Cost.POLICIES, read)
+
+
+def bypasses_lockout_check(call: Invocation, asked: bool | None) -> bool:
+    """Returns the command's BypassPolicyLockoutSafetyCheck flag. Always False in region version 1, whose policies can't
+    lock anybody out."""
+    return bool(asked) and call.node.region_record.version >= POLICIES_SINCE
+
+
+def put_key_policy(call: Invocation, request: wire.PutKeyPolicyRequest) -> PutKeyPolicy:
+    if request.policy_name not in (None, POLICY_NAME):
+        raise ValidationException("Invalid policy name", reason=f"The only name is {POLICY_NAME}.")
+    check_new_policy(call, request.policy)
+    bypasses = bypasses_lockout_check(call, request.bypass_policy_lockout_safety_check)
+    return PutKeyPolicy(request.key_id, request.policy, bypasses)
+
+
+def get_key_policy(call: Invocation, request: wire.GetKeyPolicyRequest) -> wire.GetKeyPolicyResponse:
+    key = call.record(request.key_id)
+    if request.policy_name not in (None, POLICY_NAME):
+        raise ValidationException("Invalid policy name", reason=f"The only name is {POLICY_NAME}.")
+    policy = key.policy
+    if policy is None:
+        policy = default_policy(key.account, call.node.region_record.partition)
+    return wire.GetKeyPolicyResponse(
+        policy=shown_policy(call.node.view, policy, key.policy_names), policy_name=POLICY_NAME
+    )
+
+
+def list_key_policies(call: Invocation, request: wire.ListKeyPoliciesRequest) -> wire.ListKeyPoliciesResponse:
+    """Lists a key's only policy name. There is just one page, so no response has a marker."""
+    key = call.record(request.key_id)
+    after = position_of(call, Listing("ListKeyPolicies", call.caller, key.key_id), request.marker)
+    return wire.ListKeyPoliciesResponse(policy_names=() if after == POLICY_NAME else (POLICY_NAME,), truncated=False)
+
+
+HANDLERS: Final[dict[str, Handler]] = {
+    "PutKeyPolicy": put_key_policy,
+    "GetKeyPolicy": get_key_policy,
+    "ListKeyPolicies": list_key_policies,
+}

@@ -1,0 +1,1 @@
+"""Request handlers for multi-Region keys and the links between regions."""

@@ -1,0 +1,123 @@
+"""Request handlers for multi-Region keys."""
+
+from typing import Final
+
+import msgspec
+import trio
+
+from keycluster.cluster.schema import limits
+from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.multi_region.records import load_update, related_keys
+from keycluster.cluster.schema.multi_region.replicas import (
+    DropReplica,
+    PromoteReplica,
+    ReplicateKey,
+    UpdatePrimaryRegion,
+)
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.types import KeyId
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire import operations as wire
+from keycluster.cluster.wire.errors import error_of
+from keycluster.node.consensus.interface import ServerConsensus
+from keycluster.node.operations.framework.invocation import Handler, Invocation
+from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+from keycluster.node.operations.handlers.keys.policies import check_new_policy
+from keycluster.node.operations.handlers.keys.tags import checked_tags
+
+WAIT_S_MAX: Final = 3.0
+FIRST_POLL_S: Final = 0.01
+POLL_S_MAX: Final = 0.2
+RELATED_KEYS_PAGE_DEFAULT: Final = 100
+
+
+def replicate_key(call: Invocation, request: wire.ReplicateKeyRequest) -> ReplicateKey:
+    limits.check_description(request.description or "")
+    tags = checked_tags(request.tags or ())
+    if request.policy is not None:
+        check_new_policy(call, request.policy)
+    bypasses = bool(request.bypass_policy_lockout_safety_check)
+    return ReplicateKey(
+        request.key_id,
+        request.replica_region,
+        request.description or "",
+        request.policy,
+        tags,
+        bypasses,
+        call.request_id,
+    )
+
+
+def update_primary_region(call: Invocation, request: wire.UpdatePrimaryRegionRequest) -> UpdatePrimaryRegion:
+    return UpdatePrimaryRegion(request.key_id, request.primary_region, call.request_id)
+
+
+async def promote_replica(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    response = await node.propose(call, PromoteReplica(call.request.key_id))
+    return msgspec.msgpack.decode(response, type=admin.PromoteReplicaResponse)
+
+
+async def drop_replica(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    response = await node.propose(call, DropReplica(call.request.key_id, call.request.replica_region))
+    return msgspec.msgpack.decode(response, type=admin.DropReplicaResponse)
+
+
+async def list_related_keys(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    return await node.read(lambda view: related_keys_page(view, call.request))
+
+
+async def wait_for_other_region(consensus: ServerConsensus, body: Body | None, deadline: float) -> None:
+    """Waits until a committed call has taken effect in the other region, and raises that region's refusal.
+
+    If the region is slow or unreachable, the call succeeds and takes effect later. Other commands don't wait.
+    """
+    if not isinstance(body, ReplicateKey | UpdatePrimaryRegion):
+        return
+    now, pause = trio.current_time(), FIRST_POLL_S
+    with trio.move_on_after(min(WAIT_S_MAX, (deadline - now) / 2)):
+        while not _is_finished(consensus.view, body):
+            await trio.sleep(pause)
+            pause = min(pause * 1.25, POLL_S_MAX)
+
+
+def _is_finished(state: StateReader, body: ReplicateKey | UpdatePrimaryRegion) -> bool:
+    key = load_key(state, KeyId(body.key.rpartition("/")[2]))
+    if key is None or (shared := key.multi_region) is None:
+        return True
+    config = shared.config
+    if isinstance(body, ReplicateKey):
+        region = body.replica_region
+        has_failed, has_succeeded = region not in config.members, shared.related_in(region).is_complete
+    else:
+        region = body.primary_region
+        has_failed = config.primary != region
+        has_succeeded = config.handover is None and load_update(state, region, key.key_id) is None
+    if has_failed and config.refusal is not None and config.refusal.region == region:
+        raise error_of(config.refusal.code, f"Region {region} refused: {config.refusal.message}")
+    return has_failed or has_succeeded
+
+
+def related_keys_page(state: StateReader, request: admin.ListRelatedKeysRequest) -> admin.ListRelatedKeysResponse:
+    limit = request.limit or RELATED_KEYS_PAGE_DEFAULT
+    key_ids = related_keys(state, request.related_region, after=request.marker or "", limit=limit + 1)
+    entries = tuple(
+        admin.RelatedKeyEntry(
+            key_id=key.key_id,
+            account=key.account,
+            primary_region=key.multi_region.config.primary,
+            is_rotating=any(held.is_bound for held in key.held),
+        )
+        for key_id in key_ids[:limit]
+        if (key := load_key(state, key_id)) is not None and key.multi_region is not None
+    )
+    return admin.ListRelatedKeysResponse(keys=entries, next_marker=key_ids[limit - 1] if key_ids[limit:] else None)
+
+
+HANDLERS: Final[dict[str, Handler]] = {"ReplicateKey": replicate_key, "UpdatePrimaryRegion": update_primary_region}
+
+OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
+    "PromoteReplica": promote_replica,
+    "DropReplica": drop_replica,
+    "ListRelatedKeys": list_related_keys,
+}

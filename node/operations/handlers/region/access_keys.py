@@ -1,0 +1,98 @@
+"""Request handlers for the access keys of operators and of accounts' roots."""
+
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.crypto.hierarchy import Purpose
+from keycluster.cluster.crypto.token import open_secret
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, access_key_row
+from keycluster.cluster.schema.operation import Scope
+from keycluster.cluster.schema.records import Table, decode_record
+from keycluster.cluster.schema.region.access_keys import (
+    CreateAccessKey,
+    CreateScopedAccessKey,
+    DeactivateAccessKey,
+    NewAccessKey,
+)
+from keycluster.cluster.types import SECOND, AccountId
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import ConflictException
+from keycluster.node.identity.access_keys import generate_access_key, seal_access_key
+from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+
+ACCESS_KEYS_PAGE_DEFAULT = 100
+
+
+async def create_access_key(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    sealed = _new_access_key(node, call.request.account, operator=bool(call.request.operator))
+    record = decode_record(await node.propose(call, CreateAccessKey(sealed)), AccessKeyRecord)
+    return admin.CreateAccessKeyResponse(
+        access_key_id=record.access_key_id, secret_access_key=_secret_of(node, record), account=record.account
+    )
+
+
+async def create_scoped_access_key(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    sealed = _new_access_key(node, call.request.account, operator=False)
+    body = CreateScopedAccessKey(sealed, call.request.scope)
+    record = decode_record(await node.propose(call, body), AccessKeyRecord)
+    return admin.CreateScopedAccessKeyResponse(
+        access_key_id=record.access_key_id,
+        secret_access_key=_secret_of(node, record),
+        account=record.account,
+        scope=record.scope,
+    )
+
+
+def _new_access_key(node: OperatorContext, account: str, *, operator: bool) -> NewAccessKey:
+    keyring, entropy = node.context.keyring, node.context.entropy
+    return seal_access_key(
+        generate_access_key(entropy),
+        account=AccountId(account),
+        operator=operator,
+        keyring=keyring,
+        entropy=entropy,
+    )
+
+
+def _secret_of(node: OperatorContext, record: AccessKeyRecord) -> str:
+    owner = record.access_key_id.encode()
+    return open_secret(node.context.keyring, Purpose.ACCESS_KEY, record.secret_sealed, owner=owner).decode()
+
+
+async def deactivate_access_key(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    if call.request.access_key_id == call.caller.access_key_id:
+        raise ConflictException("An access key can't deactivate itself: use another operator's access key.")
+    await node.propose(call, DeactivateAccessKey(call.request.access_key_id))
+    return admin.DeactivateAccessKeyResponse()
+
+
+async def list_access_keys(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    """Lists access keys in order of id. Sessions are left out: they are numerous, and expire by themselves."""
+    request, limit = call.request, call.request.limit or ACCESS_KEYS_PAGE_DEFAULT
+    after = None if request.marker is None else access_key_row(request.marker)
+    rows = await node.read(lambda view: view.scan(Table.ACCESS_KEYS, after=after, limit=limit + 1))
+    found = [decode_record(row, AccessKeyRecord) for _, row in rows[:limit]]
+    marker = found[-1].access_key_id if len(rows) > limit else None
+    listed = tuple(_access_key_entry(access_key) for access_key in found if not access_key.expires)
+    return admin.ListAccessKeysResponse(access_keys=listed, next_marker=marker)
+
+
+def _access_key_entry(key: AccessKeyRecord) -> admin.AccessKeyEntry:
+    return admin.AccessKeyEntry(
+        access_key_id=key.access_key_id,
+        account=key.account,
+        principal=key.principal,
+        operator=key.operator or bool(key.scope),
+        scope=Scope.ALL.value if key.operator else key.scope or None,
+        active=key.active,
+        created=key.created / SECOND,
+    )
+
+
+OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
+    "CreateAccessKey": create_access_key,
+    "CreateScopedAccessKey": create_scoped_access_key,
+    "DeactivateAccessKey": deactivate_access_key,
+    "ListAccessKeys": list_access_keys,
+}

@@ -1,0 +1,61 @@
+"""Request handlers for backups and the recovery key."""
+
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.schema.region.backups import RecordBackup, load_recovery_key
+from keycluster.cluster.schema.region.rotation import load_generations
+from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import KMSInternalException
+from keycluster.node.backup.producer import BackupProducer
+from keycluster.node.identity.recovery_key import RecoveryKey
+from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+
+
+async def create_backup(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    backup = await _producer(node).begin(with_region_id=bool(call.request.with_region_id))
+    return admin.CreateBackupResponse(
+        backup_id=backup.id, node_id=node.context.node, head=backup.head, parts=backup.parts
+    )
+
+
+async def read_backup(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    return admin.ReadBackupResponse(part=await _producer(node).read(call.request.backup_id, call.request.number))
+
+
+async def record_backup(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    await node.propose(call, RecordBackup(ClusterTime(call.request.taken), call.request.recovery_key))
+    return admin.RecordBackupResponse()
+
+
+def _producer(node: OperatorContext) -> BackupProducer:
+    if node.backups is None:
+        raise KMSInternalException("", detail="this node doesn't create backups")
+    return node.backups
+
+
+async def set_recovery_key(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    asked = call.request
+    present = load_recovery_key(node.context.view) if asked.replace else None
+    key = RecoveryKey(asked.public_key, asked.authentication_key)
+    replaces = b"" if present is None else present.public_key
+    while True:
+        generations = load_generations(node.context.view)
+        try:
+            await node.propose(call, _producer(node).seal(key, replaces=replaces))
+        except KMSInternalException:
+            # The command wraps every domain key, so a concurrent rotation invalidates it.
+            if load_generations(node.context.view) == generations:
+                raise
+        else:
+            return admin.SetRecoveryKeyResponse()
+
+
+OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
+    "CreateBackup": create_backup,
+    "ReadBackup": read_backup,
+    "RecordBackup": record_backup,
+    "SetRecoveryKey": set_recovery_key,
+}

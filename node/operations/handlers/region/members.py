@@ -1,0 +1,79 @@
+"""Request handlers for the region's nodes and join tokens."""
+
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.schema.records import decode_record
+from keycluster.cluster.schema.region.members import (
+    BeginRemoveMember,
+    JoinTokenRecord,
+    MemberRole,
+    MemberState,
+    RevokeJoinToken,
+    load_members,
+)
+from keycluster.cluster.schema.region.rotation import load_authority
+from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire import admin, nodes
+from keycluster.node.identity.pki import AuthorityName
+from keycluster.node.membership.token_issue import join_token_text, new_join_token
+from keycluster.node.operations.framework.invocation import Handler, Invocation
+from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+
+_SERVING: Final = (MemberState.ACTIVE, MemberState.REMOVING)
+
+
+def list_nodes(call: Invocation, request: nodes.ListNodesRequest) -> nodes.ListNodesResponse:
+    """Lists the serving members, including those being removed, which serve until they have left."""
+    authority = load_authority(call.node.view, AuthorityName.CLIENT)
+    return nodes.ListNodesResponse(
+        authority=None if authority is None else authority.certificate,
+        sealed_by=call.node.sealed_by or None,
+        nodes=tuple(
+            nodes.RegionNode(
+                node_id=member.node,
+                az=member.az,
+                role=(member.role or member.wanted).value,
+                native_address=member.native_address,
+                aws_address=member.aws_address,
+            )
+            for member in load_members(call.node.view)
+            if member.state in _SERVING
+        ),
+    )
+
+
+async def issue_join_token(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    context, request = node.context, call.request
+    role = MemberRole(request.role)
+    body = new_join_token(role=role, az=request.az, keyring=context.keyring, entropy=context.entropy)
+    # The token comes from the outcome, not from `body`, so that a retry gets the first attempt's token.
+    record = decode_record(await node.propose(call, body), JoinTokenRecord)
+    token = join_token_text(record, view=context.view, keyring=context.keyring)
+    return admin.IssueJoinTokenResponse(token=token, expires=record.expires / SECOND)
+
+
+async def revoke_join_token(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    await node.propose(call, RevokeJoinToken(bytes.fromhex(call.request.token_id)))
+    return admin.RevokeJoinTokenResponse()
+
+
+async def remove_node(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    await node.propose(call, BeginRemoveMember(NodeId(call.request.node_id), bool(call.request.stolen)))
+    return admin.RemoveNodeResponse()
+
+
+async def transfer_leadership(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    node.consensus.transfer_leadership(NodeId(call.request.node_id) if call.request.node_id else None)
+    return admin.TransferLeadershipResponse()
+
+
+HANDLERS: Final[dict[str, Handler]] = {"ListNodes": list_nodes}
+
+OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
+    "IssueJoinToken": issue_join_token,
+    "RevokeJoinToken": revoke_join_token,
+    "RemoveNode": remove_node,
+    "TransferLeadership": transfer_leadership,
+}

@@ -1,0 +1,32 @@
+"""Request handlers for a restore from a backup."""
+
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.schema.audit.digests import load_digest_key
+from keycluster.cluster.schema.region.restore import ConfirmRestore
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire import admin
+from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+
+
+async def describe_restore(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    region, key = await node.read(lambda view: (node.context.region_record, load_digest_key(view)))
+    return admin.DescribeRestoreResponse(
+        region=region.region,
+        restore_time=region.held_before / SECOND or None,
+        backup_time=(region.held_before and region.backup_time) / SECOND or None,
+        public_key=None if key is None else key.public_key,
+    )
+
+
+async def confirm_restore(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    await node.propose(call, ConfirmRestore())
+    return admin.ConfirmRestoreResponse()
+
+
+OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
+    "DescribeRestore": describe_restore,
+    "ConfirmRestore": confirm_restore,
+}

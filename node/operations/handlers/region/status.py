@@ -1,0 +1,73 @@
+"""Request handlers for a node's status."""
+
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.schema.audit.spools import drained_nodes
+from keycluster.cluster.schema.region.members import MemberRecord, MemberState, load_members
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.versions import Versions
+from keycluster.cluster.wire import admin
+from keycluster.node.backup.status import backup_status
+from keycluster.node.issuers.status import issuer_warnings
+from keycluster.node.links.supervisor import link_warnings
+from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+from keycluster.node.operations.handlers.region.policy_warnings import policy_warnings
+
+
+async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    """Returns this node's own view of the region. Works even without a lease."""
+    context, status = node.context, node.consensus.status()
+    members = list(load_members(context.view))
+    own = next((member for member in members if member.node == context.node), None)
+    audit, links = node.audit(), node.links()
+    reports_region = status.leader in (None, context.node)
+    of_region: tuple[str, ...] = ()
+    if reports_region:
+        of_region = (*policy_warnings(context.view), *issuer_warnings(context.view), *link_warnings(links))
+    return admin.NodeStatusResponse(
+        region=context.region,
+        node_id=context.node,
+        az=node.az,
+        role=own.role.value if own is not None and own.role is not None else None,
+        leader=status.leader,
+        term=status.term,
+        applied_index=context.view.applied_index,
+        settled_index=status.settled_index,
+        serving=status.serving,
+        cluster_time=None if status.cluster_time is None else status.cluster_time / SECOND,
+        members=tuple(
+            _member_status(member, status.versions.get(member.node))
+            for member in members
+            if member.state is not MemberState.REMOVED
+        ),
+        lease_holders=status.lease_holders,
+        warnings=tuple(dict.fromkeys((*status.warnings, *audit.warnings, *of_region, *node.precheck_warnings()))),
+        version=region_version(context.view),
+        audit_bytes=audit.bytes,
+        audit_oldest=None if audit.oldest is None else audit.oldest / SECOND,
+        audit_signed=None if audit.signed is None else audit.signed / SECOND,
+        request_servers=node.servers(),
+        answered_by=call.server,
+        audit_drained=tuple(drained_nodes(context.view)),
+        region_id=context.region_record.region_id or None,
+        backups=backup_status(context.view),
+        links=links,
+    )
+
+
+def _member_status(member: MemberRecord, known: Versions | None) -> admin.MemberStatus:
+    return admin.MemberStatus(
+        node_id=member.node,
+        az=member.az,
+        role=None if member.role is None else member.role.value,
+        state=member.state.value,
+        native_address=member.native_address,
+        aws_address=member.aws_address,
+        version=None if known is None else known.newest,
+    )
+
+
+OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {"NodeStatus": node_status}

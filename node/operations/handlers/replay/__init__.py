@@ -1,0 +1,1 @@
+"""Request handlers for the replay of revocations after a restore."""

@@ -1,0 +1,130 @@
+"""Encrypts and decrypts a slot's secret with the key of a `pkcs11` or `kms` seal. All functions block."""
+
+import os
+from collections.abc import Mapping, Sequence
+from dataclasses import dataclass
+from pathlib import Path
+from typing import Final
+
+import msgspec
+
+from keycluster.cluster.environment import Disk
+from keycluster.node.seal_config import SealConfig, SealKind, is_in_keycluster, key_region, sealing_regions
+from keycluster.node.seals.programs import HelperRequest, HelperResponse, PinRejected, call_helper
+from keycluster.node.seals.sealing import SealError
+
+CONTEXT_REGION: Final = "keycluster:seal:region"
+CONTEXT_NODE: Final = "keycluster:seal:node"
+"""The keys of the encryption context. A policy can tie them to a principal, and the key's audit trail shows them."""
+
+_NETWORK_VARIABLES: Final = ("HTTPS_PROXY", "https_proxy", "NO_PROXY", "no_proxy")
+
+
+@dataclass(frozen=True, slots=True)
+class SealOwner:
+    """The node that a seal protects."""
+
+    region: str
+    """Empty for an HSM node."""
+    node: str
+    data: Path
+    disk: Disk
+
+
+def encrypt_secret(seal: SealConfig, owner: SealOwner, secret: bytes) -> HelperResponse:
+    """Encrypts the secret. A token's key is generated if it is missing. Raises `SealError`."""
+    return _call(seal, owner, secret, encrypts=True)
+
+
+def decrypt_secret(seal: SealConfig, owner: SealOwner, ciphertext: bytes) -> bytes:
+    """Raises `SealError`."""
+    return _call(seal, owner, ciphertext, encrypts=False).content
+
+
+def refuse_own_region(seal: SealConfig, region: str) -> None:
+    """Raises `SealError` if the seal is a key in the node's own region."""
+    if is_in_keycluster(seal) and key_region(seal) == region:
+        raise SealError(
+            f"region {region} can't be sealed by its own key, because it couldn't start once all its nodes had "
+            "stopped: use a key in a region with another name"
+        )
+
+
+def refuse_cycle(seals: SealConfig, region: str, responses: Sequence[HelperResponse | None]) -> None:
+    """Raises `SealError` if every seal is a key in a region with a node that needs `region` to start.
+
+    `responses` has an entry for each seal: its encryption's response, or None if it has no helper.
+    """
+    if all(response is not None and (region,) in response.sealed_by for response in responses):
+        raise SealError(
+            f"regions {' and '.join((region, *sealing_regions(seals)))} would seal each other, so neither could start "
+            "once both had stopped: give this node a second seal of another kind"
+        )
+
+
+def rejected_pin_file(seal: SealConfig, data: Path) -> Path:
+    """Returns the path of the file that identifies the PIN file that the token has rejected, if any."""
+    return data / f"pin-rejected.{seal.name}"
+
+
+def is_pin_rejected(seal: SealConfig, data: Path, disk: Disk) -> bool:
+    """Whether the token has rejected the PIN, and the PIN file hasn't been written since. Raises `SealError`."""
+    return disk.read(rejected_pin_file(seal, data)) == _pin_version(seal)
+
+
+def _call(seal: SealConfig, owner: SealOwner, content: bytes, *, encrypts: bool) -> HelperResponse:
+    request = HelperRequest(encrypts=encrypts, content=content, key=seal.key, seconds=seal.timeout_seconds)
+    if seal.kind is SealKind.PKCS11:
+        settings = {"module": str(seal.module), "token": seal.token, "pin_file": str(seal.pin_file)}
+        return _call_token(seal, owner, msgspec.structs.replace(request, **settings))
+    return call_helper(
+        seal,
+        msgspec.structs.replace(
+            request,
+            endpoints=str(seal.endpoints or ""),
+            region=key_region(seal),
+            url=seal.url,
+            context={CONTEXT_NODE: owner.node} | ({CONTEXT_REGION: owner.region} if owner.region else {}),
+            variables={} if seal.endpoints else aws_variables(seal, os.environ),
+        ),
+    )
+
+
+def aws_variables(seal: SealConfig, environment: Mapping[str, str]) -> dict[str, str]:
+    """Returns the node's variables that boto3 needs. The seal's own `variables` replace the node's `AWS_*` ones.
+
+    An endpoint URL is never inherited: it would be that of the audit bucket.
+    """
+    inherited = {name: environment[name] for name in ("HOME", *_NETWORK_VARIABLES) if name in environment}
+    if not seal.variables:
+        names = (name for name in environment if name.startswith("AWS_") and not name.startswith("AWS_ENDPOINT_URL"))
+        inherited |= {name: environment[name] for name in names}
+    return inherited | dict(seal.variables)
+
+
+def _call_token(seal: SealConfig, owner: SealOwner, request: HelperRequest) -> HelperResponse:
+    """Tries a PIN file at most once if its PIN is wrong, because tokens lock after a few failed logins.
+
+    The rejection is recorded on disk, so that restarts and `seal test` don't try it again either.
+    """
+    version, record = _pin_version(seal), rejected_pin_file(seal, owner.data)
+    message = f"token {seal.token!r} rejected the PIN, which isn't tried again until {seal.pin_file} is rewritten"
+    if owner.disk.read(record) == version:
+        raise PinRejected(message)
+    try:
+        return call_helper(seal, request)
+    except PinRejected:
+        try:
+            owner.disk.replace(record, version)
+        except OSError:
+            raise SealError(f"token {seal.token!r} rejected the PIN in {seal.pin_file}") from None
+        raise PinRejected(message) from None
+
+
+def _pin_version(seal: SealConfig) -> bytes:
+    """Identifies the PIN file's content without revealing anything about it. A hash could be brute-forced."""
+    try:
+        found = os.stat(str(seal.pin_file))
+    except OSError as error:
+        raise SealError(f"{seal.pin_file}: the PIN file can't be read: {error.strerror}") from None
+    return f"{seal.token} {found.st_ino} {found.st_mtime_ns}\n".encode()

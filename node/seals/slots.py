@@ -1,0 +1,266 @@
+"""Lets any one of several seals open a node's sealed file.
+
+The file is encrypted under a random secret. Its header has a slot for each seal, with that secret as a small sealed
+file of its own (sealing.py), under the slot's key:
+
+    key-file, passphrase   as for a single seal
+    command                SHA-256 of the program's output
+    pkcs11, kms            32 random bytes, which the slot holds encrypted by the token's or the service's key
+
+The slots are part of the file's AAD. Every change of seals draws a new secret, so a removed seal opens no later file,
+even together with an earlier one. All functions block.
+"""
+
+import codecs
+import hashlib
+import json
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
+from typing import Annotated, Final
+
+import msgspec
+from msgspec import Meta, Struct
+
+from keycluster.cluster.environment import Entropy
+from keycluster.cluster.text import read_text
+from keycluster.node.seal_config import SEALS_MAX, SealConfig, SealKind
+from keycluster.node.seals.devices import SealOwner, decrypt_secret, encrypt_secret, refuse_cycle, refuse_own_region
+from keycluster.node.seals.programs import HelperResponse, command_secret
+from keycluster.node.seals.sealing import (
+    RESEALED_NAME,
+    SEAL_BYTES,
+    SEALED_NAME,
+    Seal,
+    SealError,
+    SealTag,
+    SealUnavailable,
+    create_key_file,
+    header_of,
+    new_passphrase_seal,
+    open_bytes,
+    open_key_file,
+    passphrase_seal_for,
+    read_sealed,
+    seal_bytes,
+)
+
+PassphraseSource = Callable[[SealConfig], bytes]
+
+
+class Slot(Struct, frozen=True, array_like=True):
+    name: Annotated[str, Meta(pattern=r"^[a-z0-9-]{1,32}\Z")]
+    kind: SealKind
+    encrypted_key: bytes
+    """The slot's key, encrypted by the token or the service. Empty for the other kinds."""
+    sealed_secret: bytes
+    fingerprint: bytes = b""
+    """A hash of the settings that select the seal's key, to notice when they are edited. Empty for a simple seal."""
+
+    def is_current(self, seal: SealConfig) -> bool:
+        """Whether the slot was created with these settings."""
+        return not self.fingerprint or (self.name, self.fingerprint) == (seal.name, _fingerprint(seal))
+
+
+_SLOTS: Final = msgspec.msgpack.Decoder(Annotated[tuple[Slot, ...], Meta(min_length=1, max_length=SEALS_MAX)])
+_KINDS: Final = {SealTag.KEY_FILE: SealKind.KEY_FILE, SealTag.PASSPHRASE: SealKind.PASSPHRASE}
+_WRONG: Final = {
+    SealKind.KEY_FILE: "wrong key file",
+    SealKind.PASSPHRASE: "wrong passphrase",
+    SealKind.COMMAND: "the program printed the wrong secret",
+}
+
+
+def slots_of(sealed: bytes) -> tuple[Slot, ...]:
+    """Returns a file's slots, unauthenticated. A file with a simple seal is its own only slot. Raises `SealError`."""
+    try:
+        tag, encoded = header_of(sealed)
+        if tag is not SealTag.SLOTS:
+            return (Slot(_KINDS[tag].value, _KINDS[tag], b"", sealed),)
+        slots: tuple[Slot, ...] = _SLOTS.decode(encoded)
+    except (SealError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        raise SealError(f"no seal opens {SEALED_NAME}: the file was altered, or is from a later release") from None
+    return slots
+
+
+def pair_slots(seals: SealConfig, slots: Sequence[Slot]) -> dict[str, Slot]:
+    """Maps the names of the enrolled seals to their slots. A renamed seal gets the first unclaimed slot of its kind."""
+    paired = {
+        seal.name: slot for seal in seals.each for slot in slots if (slot.name, slot.kind) == (seal.name, seal.kind)
+    }
+    for seal in seals.each:
+        free = (slot for slot in slots if slot.kind is seal.kind and slot not in paired.values())
+        if seal.name not in paired and (slot := next(free, None)):
+            paired[seal.name] = slot
+    return paired
+
+
+def enrolment_problems(seals: SealConfig, slots: Sequence[Slot]) -> Iterator[str]:
+    """Yields the differences between the configured seals and a file's slots."""
+    paired = pair_slots(seals, slots)
+    remedy = "run `keycluster seal change --sync`"
+    for seal in seals.each:
+        if seal.name not in paired:
+            yield f"seal {seal.name} is configured, but can't open this node yet: {remedy}"
+        elif not paired[seal.name].is_current(seal):
+            yield f"seal {seal.name} was edited after it was enrolled, and may not open this node: {remedy}"
+    for slot in slots:
+        if slot not in paired.values():
+            yield f"seal {slot.name} isn't configured, but still opens this node: {remedy}"
+
+
+def enrol(seals: SealConfig, owner: SealOwner, *, passphrase: PassphraseSource, entropy: Entropy) -> Seal:
+    """Generates a secret with a slot for each seal, and verifies that each seal opens its slot. Raises `SealError`."""
+    secret, slots, responses = entropy.random_bytes(SEAL_BYTES), [], []
+    for seal in seals.each:
+        with _named(seal):
+            key, response = _new_slot_key(seal, owner, passphrase, entropy)
+        encrypted_key = b"" if response is None else response.content
+        sealed_secret = seal_bytes(secret, key, entropy=entropy)
+        slots.append(Slot(seal.name, seal.kind, encrypted_key, sealed_secret, _fingerprint(seal)))
+        responses.append(response)
+    refuse_cycle(seals, owner.region, responses)
+    return Seal(SealTag.SLOTS, secret, slots=msgspec.msgpack.encode(slots))
+
+
+def _new_slot_key(
+    seal: SealConfig, owner: SealOwner, passphrase: PassphraseSource, entropy: Entropy
+) -> tuple[Seal, HelperResponse | None]:
+    if seal.kind is SealKind.PASSPHRASE:
+        return new_passphrase_seal(passphrase(seal), entropy=entropy), None
+    if seal.kind is SealKind.KEY_FILE:
+        assert seal.path is not None
+        create_key_file(seal.path, data=owner.data, disk=owner.disk, entropy=entropy)
+        return open_key_file(seal.path, data=owner.data, disk=owner.disk), None
+    if seal.kind is SealKind.COMMAND:
+        key = _command_key(seal)
+        if _command_key(seal) != key:
+            raise SealError(f"{seal.command[0]} printed two different secrets: it must print the same one every time")
+        return key, None
+    refuse_own_region(seal, owner.region)
+    secret = entropy.random_bytes(SEAL_BYTES)
+    response = encrypt_secret(seal, owner, secret)
+    if decrypt_secret(seal, owner, response.content) != secret:  # A policy may allow only the encryption.
+        raise SealError("the key doesn't decrypt its own ciphertext")
+    return Seal(SealTag.KEY_FILE, secret), response
+
+
+def _fingerprint(seal: SealConfig) -> bytes:
+    key_file = str(seal.path) if seal.kind is SealKind.KEY_FILE else ""
+    return hashlib.sha256(json.dumps([key_file, seal.command, seal.token, seal.key, seal.region]).encode()).digest()
+
+
+def _command_key(seal: SealConfig) -> Seal:
+    return Seal(SealTag.KEY_FILE, hashlib.sha256(command_secret(seal)).digest())
+
+
+@contextmanager
+def _named(seal: SealConfig) -> Iterator[None]:
+    try:
+        yield
+    except SealError as error:
+        raise type(error)(f"seal {seal.name}: {error}") from None
+
+
+class Unsealer:
+    """Opens a node's sealed file with the configured seals, and remembers why each of them failed."""
+
+    def __init__(self, seals: SealConfig, owner: SealOwner, *, passphrase: PassphraseSource) -> None:
+        self.failures: dict[str, SealError] = {}
+        """The error of each seal whose last attempt failed, by name."""
+        self.has_finished_change = False
+        """Whether opening the node has completed an interrupted change of seals."""
+        self._seals = seals
+        self._owner = owner
+        self._passphrase = passphrase
+
+    def open(self, name: str = SEALED_NAME) -> Seal:
+        """Tries each seal once, in order, but the passphrase last. Raises `SealError` with all reasons."""
+        for seal in sorted(self._seals.each, key=lambda seal: seal.kind is SealKind.PASSPHRASE):
+            if opened := self.attempt(seal, name):
+                return opened
+        raise self.error()
+
+    def attempt(self, seal: SealConfig, name: str = SEALED_NAME) -> Seal | None:
+        """Tries one seal, and returns None if it fails. The caller must have locked the data directory."""
+        self.failures.pop(seal.name, None)
+        try:
+            return self._open_and_settle(seal) if name == SEALED_NAME else self.test(seal, name)
+        except SealError as error:
+            self.failures[seal.name] = error
+            return None
+
+    def error(self) -> SealError:
+        """Returns all failures as one error, which is `SealUnavailable` if a later attempt may succeed."""
+        may_recover = any(isinstance(error, SealUnavailable) for error in self.failures.values())
+        reasons = (str(self.failures[seal.name]) for seal in self._seals.each if seal.name in self.failures)
+        return (SealUnavailable if may_recover else SealError)("; ".join(reasons))
+
+    def test(self, seal: SealConfig, *names: str) -> Seal:
+        """Opens the first of these files that the seal can open, without modifying any. Raises `SealError`."""
+        return self._open_first(seal, names)[1]
+
+    def _open_and_settle(self, seal: SealConfig) -> Seal:
+        """After an interrupted change, keeps the file that the seal opens, and prefers the new one.
+
+        The other file must be removed: it would retain domain keys that the node erases later.
+        """
+        disk, resealed = self._owner.disk, self._owner.data / RESEALED_NAME
+        if not disk.size(resealed):
+            return self.test(seal, SEALED_NAME)
+        name, opened = self._open_first(seal, (RESEALED_NAME, SEALED_NAME))
+        if name == RESEALED_NAME:
+            disk.rename(resealed, self._owner.data / SEALED_NAME)
+            self.has_finished_change = True
+        else:
+            disk.remove(resealed)
+        return opened
+
+    def _open_first(self, seal: SealConfig, names: Sequence[str]) -> tuple[str, Seal]:
+        with _named(seal):
+            passphrase = self._passphrase(seal) if seal.kind is SealKind.PASSPHRASE else b""
+            errors = []
+            for name in names:
+                try:
+                    return name, self._open_file(seal, name, passphrase)
+                except SealError as error:
+                    errors.append(error)
+            raise next((error for error in errors if isinstance(error, SealUnavailable)), errors[-1])
+
+    def _open_file(self, seal: SealConfig, name: str, passphrase: bytes) -> Seal:
+        sealed = read_sealed(self._owner.data, self._owner.disk, name)
+        slots = slots_of(sealed)
+        slot = pair_slots(self._seals, slots).get(seal.name)
+        if slot is None:
+            raise SealError(f"not enrolled; {name} is sealed by {', '.join(slot.name for slot in slots)}")
+        tag, encoded = header_of(sealed)
+        for key in self._slot_keys(seal, slot, passphrase):
+            with suppress(SealError):
+                secret = open_bytes(slot.sealed_secret, key)
+                opened = Seal(tag, secret, slots=encoded) if tag is SealTag.SLOTS else key
+                open_bytes(sealed, opened)
+                return opened
+        raise SealError(f"it does not open {name}: {_WRONG.get(seal.kind, 'wrong key')}, or the file was altered")
+
+    def _slot_keys(self, seal: SealConfig, slot: Slot, passphrase: bytes) -> Iterator[Seal]:
+        if seal.kind is SealKind.PASSPHRASE:
+            for form in dict.fromkeys((passphrase, decoded_passphrase(passphrase))):
+                yield passphrase_seal_for(slot.sealed_secret, form)
+        elif seal.kind is SealKind.KEY_FILE:
+            assert seal.path is not None
+            yield open_key_file(seal.path, data=self._owner.data, disk=self._owner.disk)
+        elif seal.kind is SealKind.COMMAND:
+            yield _command_key(seal)
+        else:
+            yield Seal(SealTag.KEY_FILE, decrypt_secret(seal, self._owner, slot.encrypted_key))
+
+
+def decoded_passphrase(line: bytes) -> bytes:
+    """Returns the line in UTF-8 without a BOM, or unchanged if it has no BOM or can't be decoded."""
+    if not line.startswith((codecs.BOM_UTF8, codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE)):
+        return line
+    # The line was cut at the byte 0x0A, which in big-endian UTF-16 leaves the first half of the line feed.
+    whole = line[:-1] if line.startswith(codecs.BOM_UTF16_BE) and len(line) % 2 else line
+    try:
+        return read_text(whole).removesuffix("\n").encode()
+    except ValueError:
+        return line

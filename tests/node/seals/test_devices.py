@@ -1,0 +1,110 @@
+"""`pkcs11` seals with SoftHSM2, and `kms` seals with boto3 and moto's KMS on loopback."""
+
+import json
+import os
+import socket
+from dataclasses import replace
+
+import boto3
+import pytest
+import trio
+
+from keycluster.node.config import SealConfig, SealKind, load_config
+from keycluster.node.hsm.token.interface import TokenKind
+from keycluster.node.hsm.token.pkcs11.token import TokenSecrets
+from keycluster.node.seals import devices, programs
+from keycluster.node.seals.devices import aws_variables, refuse_cycle
+from keycluster.node.seals.programs import HelperResponse
+from keycluster.node.seals.sealing import SealError, SealUnavailable
+from tests.support.node.hsm.token import tokens
+from tests.support.node.identity.seals import REGION, SECRETS, sealed_node, secrets_in
+from tests.support.node.system.s3_server import moto_server, without_proxies
+
+
+@pytest.mark.slow
+def test_a_token_opens_the_node_and_gets_each_wrong_pin_once(tmp_path, monkeypatch):
+    folder, pin_file = tmp_path / "token", tmp_path / "pin"
+    module = tokens.settings(folder)
+
+    async def initialise():
+        async with tokens.opened(await tokens.new_token(TokenKind.PKCS11, folder)):
+            pass
+
+    trio.run(initialise)
+    pin = TokenSecrets.derive(tokens.SECRET).user_pin
+    pin_file.write_bytes(pin + b"\n")
+    config = sealed_node(
+        tmp_path,
+        f'[seal]\nkind = "pkcs11"\nmodule = "{module.path}"\ntoken = "{module.label}"\nkey = "seal"\n'
+        f'pin_file = "pin"\nvariables.SOFTHSM2_CONF = "{module.variables["SOFTHSM2_CONF"]}"\n',
+    )
+    with pytest.raises(SealUnavailable, match="has no AES key labelled 'other'"):
+        secrets_in(replace(config, seal=replace(config.seal, key="other")))
+
+    logins, call_helper = [], programs.call_helper
+    monkeypatch.setattr(devices, "call_helper", lambda *call: (logins.append(call), call_helper(*call))[1])
+    pin_file.write_text("wrong-pin\n")
+    for _ in range(3):
+        with pytest.raises(SealUnavailable, match="rejected the PIN") as raised:
+            secrets_in(load_config(tmp_path / "node.toml"))
+        assert "wrong-pin" not in str(raised.value)
+    assert len(logins) == 1
+    pin_file.write_bytes(pin)
+    assert secrets_in(config) == SECRETS
+
+    usage, access = tokens.shown_keys(module, pin)["seal"]
+    assert usage == "encrypt, decrypt"
+    assert "never extractable" in access
+
+
+@pytest.fixture
+def aws_seal(tmp_path, monkeypatch):
+    """Returns a function that writes a seal's table for a key at a loopback URL."""
+    without_proxies(monkeypatch)
+    for name in [name for name in os.environ if name.startswith("AWS_")]:
+        monkeypatch.delenv(name)
+    monkeypatch.setenv("HOME", str(tmp_path))
+    monkeypatch.setenv("AWS_EC2_METADATA_DISABLED", "true")
+    monkeypatch.setenv("AWS_ACCESS_KEY_ID", "AKIAEXAMPLE")
+    monkeypatch.setenv("AWS_SECRET_ACCESS_KEY", "hush")
+    return lambda key, url: f'[seal]\nkind = "kms"\nkey = {json.dumps(key)}\nurl = "{url}"\n'
+
+
+@pytest.mark.slow
+def test_a_key_in_aws_opens_only_its_own_node(tmp_path, aws_seal):
+    with moto_server() as url:
+        kms = boto3.Session().client("kms", endpoint_url=url, region_name="eu-west-1")
+        config = sealed_node(tmp_path, aws_seal(kms.create_key()["KeyMetadata"]["Arn"], url))
+        assert secrets_in(config) == SECRETS
+        with pytest.raises(SealError, match="InvalidCiphertextException") as raised:
+            secrets_in(replace(config, node="other"))
+        assert raised.type is SealError
+
+
+@pytest.mark.slow
+def test_a_key_service_that_hangs_is_unavailable(tmp_path, aws_seal):
+    with socket.create_server(("127.0.0.1", 0)) as silent:
+        table = aws_seal("arn:aws:kms:eu-west-1:111122223333:key/k", f"http://127.0.0.1:{silent.getsockname()[1]}")
+        with pytest.raises(SealUnavailable, match=r"Read timeout|didn't finish within 2 s"):
+            sealed_node(tmp_path, table + "timeout_seconds = 2\n")
+
+
+def test_a_region_is_not_sealed_by_its_own_key(tmp_path):
+    with pytest.raises(SealError, match="can't be sealed by its own key"):
+        sealed_node(tmp_path, f'[seal]\nkind = "kms"\nkey = "alias/k"\nregion = "{REGION}"\nendpoints = "e.json"\n')
+
+
+def test_regions_seal_each_other_only_with_a_spare(tmp_path):
+    seal = SealConfig(SealKind.KMS, key="alias/k", region="b", endpoints=tmp_path)
+    dependent = HelperResponse(sealed_by=((), ("a",)))
+    with pytest.raises(SealError, match="regions a and b would seal each other"):
+        refuse_cycle(seal, "a", [dependent])
+    refuse_cycle(seal, "a", [dependent, None])
+    refuse_cycle(seal, "a", [HelperResponse(sealed_by=(("a", "c"), ("c",)))])
+
+
+def test_boto3_gets_neither_the_endpoint_of_the_bucket_nor_unrelated_variables():
+    environment = {"AWS_ROLE_ARN": "role", "AWS_ENDPOINT_URL": "bucket", "TOKEN": "hush", "HOME": "/home"}
+    assert aws_variables(SealConfig(SealKind.KMS), environment) == {"AWS_ROLE_ARN": "role", "HOME": "/home"}
+    own = SealConfig(SealKind.KMS, variables=(("AWS_PROFILE", "seal"),))
+    assert aws_variables(own, environment) == {"AWS_PROFILE": "seal", "HOME": "/home"}

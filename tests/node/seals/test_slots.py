@@ -1,0 +1,156 @@
+"""Any one of a node's seals opens it, and a change of seals survives a power cut at any step."""
+
+from contextlib import closing, suppress
+from itertools import count, product
+from pathlib import Path
+
+import pytest
+
+from keycluster.node.config import load_config, parse_config
+from keycluster.node.seals.change import change_seal
+from keycluster.node.seals.sealing import (
+    PENDING_NAME,
+    SEALED_NAME,
+    SealedFile,
+    SealError,
+    SealUnavailable,
+    open_bytes,
+    open_secrets,
+    seal_bytes,
+    write_secrets,
+)
+from keycluster.node.seals.slots import Unsealer
+from keycluster.node.seals.source import new_seal, open_seal, owner_of, unenrolled
+from keycluster.simulations.disk import CrashDisk, DiskGone
+from tests.support.node.identity.seals import (
+    DISK,
+    ENTROPY,
+    NODE,
+    REGION,
+    SECRETS,
+    TEXT,
+    command_seal,
+    key_file_seal,
+    sealed_node,
+    secrets_in,
+)
+
+A, B, C = map(key_file_seal, "abc")
+FILE = Path("/machine/node.toml")
+
+
+def parsed(tables, folder=FILE.parent):
+    return parse_config((TEXT % tables).encode(), folder=folder)
+
+
+def change(config, tables, *, file=FILE, disk):
+    wanted = parsed(tables, file.parent).seal
+    return change_seal(config, wanted, config_file=file, ask_old=bytes, ask_new=bytes, disk=disk, entropy=ENTROPY)
+
+
+def test_each_seal_opens_the_node_after_a_write_under_another(tmp_path):
+    config = sealed_node(tmp_path, A + B)
+    (tmp_path / "b.key").rename(tmp_path / "away")
+    SealedFile(SECRETS, open_seal(config, disk=DISK), data=config.data, disk=DISK, entropy=ENTROPY).rise_to(2)
+    (tmp_path / "a.key").unlink()
+    with pytest.raises(SealError, match=r"seal a: .*a.key.* is missing.*; seal b: .*b.key.* is missing"):
+        secrets_in(config)
+    (tmp_path / "away").rename(tmp_path / "b.key")
+    assert secrets_in(config).version == 2
+
+
+def test_no_altered_or_truncated_file_opens():
+    with closing(CrashDisk(0)) as disk:
+        config = parsed(A + B)
+        sealed = seal_bytes(b"secrets", new_seal(config, disk=disk, entropy=ENTROPY), entropy=ENTROPY)
+        for place in range(len(sealed)):
+            for altered in (sealed[:place], sealed[:place] + bytes([sealed[place] ^ 1]) + sealed[place + 1 :]):
+                disk.put(config.data / SEALED_NAME, altered)
+                with pytest.raises(SealError):
+                    Unsealer(config.seal, owner_of(config, disk), passphrase=bytes).open()
+
+
+def test_a_removed_seal_opens_no_later_file_even_with_an_earlier_one(tmp_path):
+    config = sealed_node(tmp_path, A + B + C)
+    earlier = open_seal(config, disk=DISK)
+    assert change(config, B + C, file=tmp_path / "node.toml", disk=DISK)
+    with pytest.raises(SealError, match=r"does not open"):
+        secrets_in(parsed(A, tmp_path))
+    with pytest.raises(SealError):
+        open_bytes((config.data / SEALED_NAME).read_bytes(), earlier)
+    assert secrets_in(load_config(tmp_path / "node.toml")) == SECRETS
+
+
+def test_a_single_key_file_has_the_format_of_earlier_releases(tmp_path):
+    config = sealed_node(tmp_path, A + B)
+    assert (config.data / SEALED_NAME).read_bytes()[8] == 3
+    change(config, B, file=tmp_path / "node.toml", disk=DISK)
+    assert (config.data / SEALED_NAME).read_bytes()[8] == 1
+    assert "[[seal]]" not in (tmp_path / "node.toml").read_text()
+
+
+def test_an_interrupted_join_resumes_with_the_same_secret(tmp_path):
+    config = sealed_node(tmp_path, A + B)
+    seal = open_seal(config, disk=DISK)
+    (config.data / SEALED_NAME).rename(config.data / PENDING_NAME)
+    assert new_seal(config, disk=DISK, entropy=ENTROPY) == seal
+
+
+@pytest.mark.slow
+def test_only_a_wrong_secret_is_permanent(tmp_path):
+    secret = tmp_path / "secret"
+    secret.write_text("s" * 32)
+    config = sealed_node(tmp_path, command_seal("tang", "cat secret"))
+    assert secrets_in(config) == SECRETS
+    secret.write_text("t" * 32)
+    with pytest.raises(SealError, match=r"seal tang: .* printed the wrong secret") as raised:
+        secrets_in(config)
+    assert raised.type is SealError
+    secret.unlink()
+    with pytest.raises(SealUnavailable, match="No such file"):
+        secrets_in(config)
+
+
+def test_a_command_whose_output_varies_is_not_enrolled(tmp_path):
+    with pytest.raises(SealError, match="two different secrets"):
+        sealed_node(tmp_path, command_seal("random", "head -c 32 /dev/urandom"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize(
+    ("before", "after"),
+    [(A, A + B), (A + B, B), (A + B, C), (A + B, B + C), (A + B, A + B.replace("b.key", "new.key"))],
+    ids=["add", "remove", "replace all", "replace one", "same name"],
+)
+def test_power_may_fail_at_any_step(before, after):
+    """The node still starts. Repeating the call completes the change."""
+
+    def configured():
+        return parse_config(disk.read(FILE), folder=FILE.parent)
+
+    def opened(config):
+        return open_secrets(open_seal(config, disk=disk), region=REGION, node=NODE, data=config.data, disk=disk)
+
+    for seed, is_started in product(range(3), (False, True)):
+        for steps in count():
+            with closing(CrashDisk(seed)) as disk:
+                disk.put(FILE, (TEXT % before).encode())
+                config = configured()
+                seal = new_seal(config, disk=disk, entropy=ENTROPY)
+                write_secrets(SECRETS, seal, data=config.data, disk=disk, entropy=ENTROPY)
+                disk.crash_after(steps)
+                with suppress(DiskGone, SealError):
+                    assert change(config, after, disk=disk)
+                was_cut = disk.is_gone
+                disk.crash()
+                if is_started:
+                    assert opened(configured()) == SECRETS
+                change(configured(), after, disk=disk)
+                config = configured()
+                assert (config.seal, unenrolled(config, disk)) == (parsed(after).seal, [])
+                assert disk.list(config.data) == [SEALED_NAME]
+                for one in config.seal.each:
+                    Unsealer(config.seal, owner_of(config, disk), passphrase=bytes).test(one, SEALED_NAME)
+            if not was_cut:
+                assert steps >= 3
+                break
