@@ -137,7 +137,7 @@ class KeyClient(RegionOperations):
         data_key_cache: DataKeyCacheLimits | None = None,
         discover_nodes: bool = True,
     ) -> Self:
-        """Creates a client from an endpoints file, as written by `keycluster dev` and `keycluster init`.
+        """Creates a client from an endpoints file, as written by `keycluster dev` and `keycluster region init`.
 
         `path` is the file, or a directory that contains `endpoints.json`. `region` defaults to the first one in the
         file. Raises OSError if the file can't be read, and ValueError if it is malformed or doesn't contain the region.

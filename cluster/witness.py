@@ -95,5 +95,5 @@ class OwnRecord:
                 f"node {self._node} had acknowledged term {told[0]} index {told[1]}, "
                 f"but its disk holds only term {had[0]} index {had[1]}: "
                 "it was rolled back and may neither vote nor serve; remove it and let it join as a new learner, or use "
-                "`keycluster recover` if no majority of the voters is left"
+                "`keycluster region recover` if no majority of the voters is left"
             )

@@ -13,7 +13,7 @@ services:
       - --nodes=1
       - --listen=0.0.0.0
       - --port-base=7801
-      - --seed=/seed.toml
+      - --seed-file=/seed.toml
       - --access-key-id=AKIATESTROOTTESTROOT
       - --secret-access-key=not-a-secret-only-for-tests
     volumes:

@@ -56,7 +56,7 @@ class LocalRegion:
         try:
             import boto3  # noqa: PLC0415
         except ImportError:
-            raise ImportError("this needs boto3: pip install 'keycluster[aws]'") from None
+            raise ImportError("this needs boto3: in Keycluster's source directory, run pip install '.[aws]'") from None
         credentials = credentials or self.endpoints.credentials
         settings = {
             "endpoint_url": self.url,
@@ -90,7 +90,7 @@ def local_region(
         directory, output = Path(temporary, "region"), Path(temporary, "output")
         command = [sys.executable, "-P", "-m", "keycluster", "dev", f"--dir={directory}", f"--parent={getpid()}"]
         command += [f"--nodes={nodes}", f"--regions={region}"]
-        command += [] if seed is None else [f"--seed={fspath(seed)}"]
+        command += [] if seed is None else [f"--seed-file={fspath(seed)}"]
         command += [] if account is None else [f"--account={account}"]
         with output.open("wb") as file:
             process = subprocess.Popen(command, stdin=subprocess.DEVNULL, stdout=file, stderr=file)  # noqa: S603

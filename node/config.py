@@ -1,4 +1,4 @@
-"""A node's configuration: one strictly validated TOML file (`keycluster node --config FILE`).
+"""A node's configuration: one strictly validated TOML file (`keycluster node run --config FILE`).
 
 Unknown names, wrong types and unusable values are rejected with a one-line error that names the file and the setting.
 The file never contains a secret: for the seal it gives the path of a key file, or where to read a passphrase from.

@@ -35,10 +35,10 @@ def deletions_held_warning(view: StateView) -> str | None:
     if region is not None and region.held_before:
         return (
             "the region was restored: older access keys don't work and no key is deleted until an operator repeats "
-            "the revocations made since the backup and confirms it (keycluster confirm-restore)"
+            "the revocations made since the backup and confirms it (keycluster region confirm-restore)"
         )
     hours = (clock.held_until_running_ns - clock.running_ns) / (3600 * SECOND)
     return (
         "the region was restored, or its clocks jumped forward by over an hour: no key is deleted until it has run "
-        f"for {hours:.1f} more hours, or an operator has checked the clocks (keycluster confirm-time)"
+        f"for {hours:.1f} more hours, or an operator has checked the clocks (keycluster region confirm-time)"
     )

@@ -187,7 +187,7 @@ class SeedReport:
     """The number of disk writes with each `DiskEffect`. Several faults may have caused one together."""
 
     def to_json(self) -> dict[str, Any]:
-        """The report as `keycluster simulate --json` prints it."""
+        """The report as `keycluster test simulate --json` prints it."""
         return {
             "simulator": self.spec.simulator.value,
             "seed": self.spec.seed,

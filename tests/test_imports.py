@@ -9,7 +9,7 @@ from itertools import permutations
 import grimp
 import pytest
 
-from keycluster.cli.main import GROUPS
+from keycluster.cli.tree import MODULES
 from tests.support.paths import TESTS
 
 
@@ -25,7 +25,7 @@ def test_no_import_cycles(graph):
 
 
 def test_no_command_imports_another_command(graph):
-    commands = [module.__name__ for _, modules in GROUPS for module in modules]
+    commands = [module.__name__ for module in MODULES]
     assert len(commands) > 10
     assert [pair for pair in permutations(commands, 2) if graph.chain_exists(*pair)] == []
 

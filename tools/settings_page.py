@@ -81,8 +81,8 @@ _TYPES: Final = {str: "string", int: "integer", bool: "boolean", dict: "table of
 _PAGE: Final = """\
 # Configuration
 
-A node reads one TOML file when it starts: `keycluster node --config FILE`, or `keycluster hsm node --config FILE` for
-an [HSM node](hsm.md). Relative paths are resolved from the file's directory. The file never contains a secret.
+A node reads one TOML file when it starts: `keycluster node run --config FILE`, or `keycluster hsm run --config FILE`
+for an [HSM node](hsm.md). Relative paths are resolved from the file's directory. The file never contains a secret.
 
 `keycluster config check FILE` validates a file, and the addresses, files and directories that it names. Run it as the
 node's user. It exits with status 1 if the node wouldn't start or work.

@@ -4,11 +4,13 @@ import argparse
 from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.parser import find_command
 from keycluster.client import system
 
 SERVER_COMMANDS: Final = (
-    "dev", "node", "init", "join", "recover", "restore", "config", "seal", "access-key recover",
-    "hsm", "bench", "simulate", "torture", "kubernetes-kms", "kubernetes-init",
+    "dev", "node run", "region init", "node join", "region recover", "region restore", "config", "seal",
+    "access-key recover", "hsm", "test bench", "test simulate", "test torture", "kubernetes run-plugin",
+    "kubernetes init-pod",
 )  # fmt: skip
 """Commands that run a node, open its data directory, or use its network stack. Subcommands are included."""
 
@@ -18,11 +20,7 @@ _SYSTEM_NAMES: Final = {"darwin": "macOS", "win32": "Windows"}
 def mark_server_commands(root: argparse.ArgumentParser) -> None:
     """Marks the server commands of the complete parser for `check_system`."""
     for command in SERVER_COMMANDS:
-        parser = root
-        for word in command.split():
-            [commands] = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
-            parser = commands.choices[word]
-        parser.set_defaults(needs_linux=command)
+        find_command(root, command).set_defaults(needs_linux=command)
 
 
 def check_system(options: argparse.Namespace) -> None:

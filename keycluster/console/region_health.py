@@ -90,7 +90,7 @@ class RegionHealth:
         elif responding < quorum:
             advice = (
                 f"{responding} of {len(voters)} voters respond, and a quorum needs {quorum}. Start the others. "
-                "If they are lost permanently, follow the runbook for `keycluster recover`."
+                "If they are lost permanently, follow the runbook for `keycluster region recover`."
             )
             yield Problem("bad", "The region has no quorum", advice, cli("status"))
         elif self.leader is None:
@@ -103,7 +103,9 @@ class RegionHealth:
         if node.status is None:
             title, advice = f"{node.id} doesn't respond", "Check its machine and its log, and restart it."
             if self.leader is not None and self.serving:
-                yield Problem("bad", title, f"{advice} If it is lost permanently, remove it:", cli("remove", node.id))
+                yield Problem(
+                    "bad", title, f"{advice} If it is lost permanently, remove it:", cli("node", "remove", node.id)
+                )
             elif self.newest is not None:
                 yield Problem("bad", title, advice)
             return
@@ -129,7 +131,7 @@ class RegionHealth:
     def _backup_problems(self, status: NodeStatusResponse) -> Iterator[Problem]:
         if (backups := status.backups) is None:
             return
-        backup = cli("backup", "FILE")
+        backup = cli("backup", "create", "FILE")
         if backups.recovery_key is None:
             advice = "Create a recovery key, then take a backup."
             yield Problem("warn", "The region can't be backed up", advice, cli("recovery-key", "create"))

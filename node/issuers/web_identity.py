@@ -160,7 +160,7 @@ def _verify(issuer: IssuerRecord, algorithm: str, key_id: str, signature: bytes,
     reason = (
         f"The token's key id is {key_id[:255]!a} and its algorithm {algorithm}. The issuer's registered keys are: "
         f"{registered}. If it has new keys, an operator can run `keycluster iam issuer register` again, which without "
-        "--keys follows later rotations too."
+        "--jwks follows later rotations too."
     )
     raise UnknownSigningKey(NOT_GENUINE_TEXT if candidates else NO_KEY_TEXT, issuer=issuer.url, reason=reason)
 

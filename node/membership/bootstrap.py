@@ -1,4 +1,4 @@
-"""Founds a region by creating its first node in an empty directory, for `keycluster init` (security.md, 1 and 8).
+"""Founds a region by creating its first node in an empty directory, for `region init` (security.md, 1 and 8).
 
 This creates the node's keys, domain key generation 1, both CAs, an operator's access key, an empty state, and a log
 with two entries: the command that founds the region, and a membership with one voter. The node applies them on its

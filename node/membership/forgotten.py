@@ -1,4 +1,4 @@
-"""Tells the members dropped by `keycluster recover` (`recovery.py`) to stop. They may still be running.
+"""Tells the members dropped by `keycluster region recover` (`recovery.py`) to stop. They may still be running.
 
 A dropped member that restarts dials the region, gets a `Rejection` (`peer_directory.py`), and stops. But if it was also
 recovered as a lone survivor, each side has dropped the other and neither dials. So the leader periodically calls
@@ -22,7 +22,7 @@ from keycluster.node.seals.sealing import NodeSecrets
 
 CALL_EVERY_S: Final = 10.0
 CALLED_FOR_NS: Final = 30 * 24 * 3600 * SECOND
-"""The leader stops contacting a member this long after `keycluster recover` dropped it, because its address may have
+"""The leader stops contacting a member this long after `region recover` dropped it, because its address may have
 been reassigned."""
 
 
@@ -37,7 +37,7 @@ def farewell(node: NodeId, forgotten: Sequence[ForgottenRecord]) -> str:
 
 
 class ForgottenMembers:
-    """Contacts the members that `keycluster recover` dropped, to detect a split brain. Runs on every node, but acts
+    """Contacts the members that `region recover` dropped, to detect a split brain. Runs on every node, but acts
     only on the leader."""
 
     def __init__(

@@ -1,4 +1,4 @@
-"""The new node's side of a join, for `keycluster join` (security.md, 8). `admission.py` is the region's side.
+"""The new node's side of a join, for `keycluster node join` (security.md, 8). `admission.py` is the region's side.
 
 The joiner generates its keys, seals them in its data directory, and tries the token's addresses until one admits it. It
 accepts a response only if all of these hold:

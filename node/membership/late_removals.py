@@ -43,7 +43,8 @@ class LateRemovals:
             answers = f"for {', '.join(sorted(unready))} to respond and catch up, or " if unready else ""
             warning = (
                 f"removal is delayed for {', '.join(late)}: waiting {answers}for replacement voters "
-                "(keycluster token, keycluster join). With too few responsive voters the region would stop"
+                "(keycluster node create-token, keycluster node join). "
+                "With too few responsive voters the region would stop"
             )
         if warning is not None and warning != self.warning:
             log.warning("removals delayed", nodes=late, unready=sorted(unready))

@@ -69,9 +69,9 @@ class PeerDirectory:
             self.forget()
 
     def farewell_to(self, certificate: bytes) -> str | None:
-        """Returns the message for a node that was removed or dropped by `keycluster recover`, or None for any other.
+        """Returns the message for a node that was removed or dropped by `region recover`, or None for any other.
 
-        The node on which `keycluster recover` ran (the survivor) may never have heard of a member that joined just
+        The node on which `region recover` ran (the survivor) may never have heard of a member that joined just
         before. While the survivor serves, it knows every current member: an admission completes only once every serving
         node has the new row (L5). So it can treat an unknown node as dropped.
         """

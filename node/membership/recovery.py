@@ -1,4 +1,4 @@
-"""Lets one node continue as its region alone after the permanent loss of most voters, for `keycluster recover`.
+"""Lets one node continue as its region alone after the permanent loss of most voters, for `keycluster region recover`.
 
 The survivor appends a new term to its log, in which it drops ("forgets") all other members and becomes the only voter.
 From then on every earlier entry in its log counts as committed. Some may never have been, but the survivor can't tell

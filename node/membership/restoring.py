@@ -1,4 +1,4 @@
-"""Restores a region from a backup by creating its first node in an empty directory, for `keycluster restore`.
+"""Restores a region from a backup by creating its first node in an empty directory, for `keycluster region restore`.
 
 The node starts with the backup's state and domain keys. Two log entries follow: the command that turns this state into
 a new region (`state_machine/region/restore.py`), and a membership with this node as the only voter. Both are applied

@@ -423,7 +423,7 @@ def read_sealed(data: Path, disk: Disk, name: str = SEALED_NAME) -> bytes:
     except OSError as error:
         raise SealError(f"{path}: {error.strerror}") from None
     if sealed is None:
-        raise SealError(f"{data} holds no node: create a region with `keycluster init` or join one")
+        raise SealError(f"{data} holds no node: create a region with `keycluster region init` or join one")
     return sealed
 
 

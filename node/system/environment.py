@@ -349,7 +349,7 @@ class RealDisk:
             return []
 
     def lock(self, path: Path) -> Callable[[], None]:
-        import fcntl  # noqa: PLC0415  # Windows has none, and `keycluster backup` imports this module there.
+        import fcntl  # noqa: PLC0415  # Windows has none, and `keycluster backup create` imports this module there.
 
         descriptor = os.open(path, os.O_RDWR | os.O_CREAT | os.O_CLOEXEC, FILE_MODE)
         try:
@@ -406,7 +406,9 @@ def read_bucket(bucket: Bucket) -> ObjectReader:
 
 
 def _package_missing(bucket: Bucket) -> ObjectStoreUnfit:
-    return ObjectStoreUnfit(f"{bucket} needs the package obstore: pip install 'keycluster[s3]'")
+    return ObjectStoreUnfit(
+        f"{bucket} needs the package obstore: in Keycluster's source directory, run pip install '.[s3]'"
+    )
 
 
 def _write_all(descriptor: int, content: bytes) -> None:

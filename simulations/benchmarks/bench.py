@@ -1,4 +1,4 @@
-"""`keycluster bench`: measures a node's performance on this machine, as ratios to baselines from the same run.
+"""`keycluster test bench`: measures a node's performance on this machine, as ratios to baselines from the same run.
 
 A *bare server* has the same streams, frames and cryptography as a node, but no login, lease, lookup, limits or audit
 gate. It and a real node run in separate processes and alternate under the same lightweight client, so that noise

@@ -1,4 +1,4 @@
-"""`keycluster bench --emulators`: compares Encrypt on the AWS API with the installed KMS emulators.
+"""`keycluster test bench --emulators`: compares Encrypt on the AWS API with the installed KMS emulators.
 
 The servers take turns getting the same signed request from the same lightweight client. Only Keycluster checks the
 signature and syncs an audit record before it responds. It is measured with one process per core, up to four, and with a

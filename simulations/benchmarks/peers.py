@@ -1,4 +1,4 @@
-"""`keycluster bench --peers`: compares one Keycluster node with one Vault node under six loads.
+"""`keycluster test bench --peers`: compares one Keycluster node with one Vault node under six loads.
 
 Both have TLS, authorisation, Raft storage and an audit log. They take turns in each round, so that noise affects both.
 """

@@ -1,4 +1,4 @@
-"""`keycluster bench --ramp MS`: searches for the highest rate at which a region's p99 latency stays within a limit."""
+"""`test bench --ramp MS`: searches for the highest rate at which a region's p99 latency stays within a limit."""
 
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass

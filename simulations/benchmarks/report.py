@@ -1,4 +1,4 @@
-"""`keycluster bench --report FILE`: a self-contained HTML page with the console's stylesheets and SVG plots."""
+"""`keycluster test bench --report FILE`: a self-contained HTML page with the console's stylesheets and SVG plots."""
 
 import math
 from collections.abc import Iterable, Mapping, Sequence

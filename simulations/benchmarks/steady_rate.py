@@ -1,4 +1,4 @@
-"""`keycluster bench --rate N`: sends a steady load to an existing region and reports its latency.
+"""`keycluster test bench --rate N`: sends a steady load to an existing region and reports its latency.
 
 The load is open-loop: each call starts at its scheduled time, whether or not earlier ones have returned, and its
 latency counts from that time. This avoids coordinated omission. A one-second stall shows in all calls that were due

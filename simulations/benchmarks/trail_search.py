@@ -1,4 +1,4 @@
-"""Measures `keycluster audit query` and `keycluster usage` against merely unpacking and decoding the same files.
+"""Measures `keycluster audit query` and `keycluster audit usage` against merely unpacking and decoding the same files.
 
     python -m keycluster.simulations.benchmarks.trail_search --records 1000000
 
@@ -118,7 +118,7 @@ def search(files: Sequence[TrailFile], question: Query) -> int:
 
 
 def count(files: Sequence[TrailFile]) -> int:
-    """Does the work of `keycluster usage`."""
+    """Does the work of `keycluster audit usage`."""
     month = Month(BEGIN)
     usage = count_usage(files, account=ACCOUNT, month=month, now=month.end, reporter=SilentReporter())
     return sum(one.calls for one in usage.calls)

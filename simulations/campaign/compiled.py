@@ -144,7 +144,7 @@ def _compiler() -> list[str]:
 
 def _require_tools() -> None:
     if find_spec("mypyc") is None or find_spec("setuptools") is None:
-        raise CannotCompile("--compiled needs mypyc: pip install 'keycluster[compiled]'")
+        raise CannotCompile("--compiled needs mypyc: in Keycluster's source directory, run pip install '.[compiled]'")
     compiler = _compiler()[0]
     if shutil.which(compiler) is None:
         raise CannotCompile(f"--compiled needs a C compiler, and there is no {compiler}")

@@ -50,7 +50,7 @@ class Finding:
 
     def command(self) -> str:
         """The command that repeats the run."""
-        return f"keycluster simulate --replay {self.path}"
+        return f"keycluster test simulate --replay {self.path}"
 
 
 class Findings:
@@ -114,7 +114,7 @@ class Findings:
         report = finding.report
         [again] = try_all([report.drawn or report.spec])
         if any(failure.checker == NO_END for failure in again.failures):
-            tell(f"seed {report.spec.seed}: not shrunk, it took too long when it was repeated: see --limit")
+            tell(f"seed {report.spec.seed}: not shrunk, it took too long when it was repeated: see --run-timeout")
             return
         finding.strays = again.trace_sha256 != report.trace_sha256
         if finding.strays:

@@ -88,7 +88,9 @@ def completed(
     try:
         distributed: Any = import_module("distributed")  # Half of its functions have no type annotations.
     except ImportError:
-        raise RemoteFailed("--on needs Dask: pip install 'keycluster[campaign]'") from None
+        raise RemoteFailed(
+            "--scheduler needs Dask: in Keycluster's source directory, run pip install '.[campaign]'"
+        ) from None
     tell(f"looking for the scheduler at {address}, for {CONNECT_S:g} s at most")
     try:
         client = distributed.Client(address, timeout=CONNECT_S)

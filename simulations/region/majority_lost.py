@@ -1,6 +1,6 @@
 """Disaster recovery at the end of some runs: all machines are lost under load, and only one disk survives.
 
-`keycluster recover` lets that disk's node continue alone. All acknowledged writes must be there, clients must be able
+`region recover` lets that disk's node continue alone. All acknowledged writes must be there, clients must be able
 to continue, and each lost node that comes back after all must exit. As the manual instructs, the disk with the most
 up-to-date log is chosen.
 """
@@ -90,14 +90,14 @@ def _end_of(node: SimNode) -> tuple[Term, LogIndex]:
 
 
 async def go_on(node: SimNode) -> None:
-    """Performs the work of `keycluster recover` on the node's machine, as after the user's confirmation."""
+    """Performs the work of `keycluster region recover` on the node's machine, as after the user's confirmation."""
     with opened(node) as (stores, sealed_file, environment, _):
         await go_on_alone(node.config, stores, sealed_file, environment=environment)
 
 
 @contextmanager
 def opened(node: SimNode) -> Iterator[tuple[Stores, SealedFile, Environment, NodeSecrets]]:
-    """Opens a stopped node's data directory as `keycluster recover` does."""
+    """Opens a stopped node's data directory as `keycluster region recover` does."""
     config, environment = node.config, node.environment("recovery")
     disk = environment.disk
     unlock = lock_data(config.data, disk)

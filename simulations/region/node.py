@@ -430,7 +430,7 @@ class SimNode:
             close()
 
     def _open(self, environment: Environment) -> tuple[WatchedNode, Callable[[], None]]:
-        """Opens the node as `keycluster node` does."""
+        """Opens the node as `keycluster node run` does."""
         config = self.config
         unlock = lock_data(config.data, environment.disk)
         try:

@@ -3,7 +3,7 @@ clients use it, and the simulators' checkers then examine the clients' history.
 
 directory.py      checks that a directory is safe to use, so that a running region is never touched
 links.py          TCP proxies between all programs, which cut, delay, stall and reset connections
-node_main.py      runs `keycluster node` with its own source address, by which the proxies recognise it
+node_main.py      runs `keycluster node run` with its own source address, by which the proxies recognise it
 processes.py      starts, kills, stops and pauses node processes
 region.py         a region's directory and processes, and the proxies in front of them
 store.py          the object store of the audit trail, with occasional outages

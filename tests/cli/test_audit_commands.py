@@ -173,7 +173,7 @@ def test_usage_as_json(trail: Path, tmp_path: Path, capsys: pytest.CaptureFixtur
         ("audit query {folder}/nowhere", 2, "nowhere is not a directory"),
         ("audit query {trail} {trail}/AWSLogs", 2, "{trail}/AWSLogs has no audit trail"),
         ("usage s3:/trail --account 111122223333 --month 2025-12", 2, "neither a directory nor s3://BUCKET[/PREFIX]"),
-        ("audit query {trail} --from 2025-12-02 --to 2025-12-01", 2, "--from is after --to"),
+        ("audit query {trail} --from 2025-12-02 --to 2025-12-01", 2, "--since is after --until"),
         ("audit query {trail} --from yesterday", 2, "a date or a time, such as"),
         ("audit query {trail} --from 0001-01-01T00:00+12:00", 2, "a date or a time, such as"),
         ("audit query {trail} --key \udcff", 2, "not valid text"),

@@ -104,7 +104,7 @@ def test_verify_says_what_a_backup_is(operator: Operator) -> None:
     assert "damaged: it is damaged" in operator.run("backup", "verify", "damaged", status=1)
     assert "is incomplete" in operator.run("backup", "verify", "cut", status=1)
     assert "not a region backup" in operator.run("backup", "verify", "old.json", status=1)
-    assert "expected `backup FILE`" in operator.run("backup", "verify", status=2)
+    assert "expected `backup create FILE`" in operator.run("backup", "create", status=2)
 
 
 def test_restore_takes_enough_shares_and_an_empty_folder(operator: Operator) -> None:

@@ -7,7 +7,7 @@ import pytest
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.dev.runner import Dev
 from keycluster.cli.dev.settings import FILE_NAME, DevSettings, settle
-from keycluster.cli.main import build_parser
+from keycluster.cli.tree import build_parser
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.system.hardening import Hardening

@@ -5,7 +5,8 @@ import pytest
 from keycluster import errors
 from keycluster.cli.common.key_kinds import usage_for
 from keycluster.cli.keys import encryption_algorithms as algorithms
-from keycluster.cli.main import build_parser, main
+from keycluster.cli.main import main
+from keycluster.cli.tree import build_parser
 
 
 @pytest.mark.parametrize(

@@ -4,35 +4,15 @@ import argparse
 import json
 import shutil
 import subprocess
-from collections.abc import Iterator
 
 import pytest
 
 from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.main import build_parser, main
+from keycluster.cli.main import main
+from keycluster.cli.parser import all_commands
+from keycluster.cli.tree import build_parser
 
-
-def commands(parser: argparse.ArgumentParser, words: tuple[str, ...] = ()) -> Iterator[tuple[str, ...]]:
-    """Yields every command, with the groups that it belongs to."""
-    inner = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
-    if not inner:
-        yield words
-    for action in inner:
-        for name, command in action.choices.items():
-            yield from commands(command, (*words, name))
-
-
-COMMANDS = sorted(commands(build_parser()))
-
-
-def test_the_commands_that_are_promised() -> None:
-    """The README and the runbook promise these commands."""
-    names = {" ".join(words) for words in COMMANDS}
-    assert names >= {
-        "dev", "node", "init", "join", "status", "token", "remove", "transfer", "access-key create", "key create",
-        "key list", "key describe", "encrypt", "decrypt", "encrypt-file", "decrypt-file", "bench", "simulate",
-        "sign", "verify", "mac", "public-key", "key import", "key delete-material",
-    }  # fmt: skip
+COMMANDS = sorted(tuple(name.split()) for name, _ in all_commands(build_parser()))
 
 
 @pytest.mark.slow
@@ -133,9 +113,7 @@ def test_help_keeps_tests_apart_from_operations(capsys: pytest.CaptureFixture[st
         main(["--help"])
     text = capsys.readouterr().out
     tests = text.index("tests and benchmarks")
-    assert all((text.index(f"  {name} ") > tests) == (name in ("bench", "simulate", "torture")) for name in (
-        "status", "key", "encrypt", "dev", "bench", "simulate", "torture"))  # fmt: skip
-    assert all(f"\n  {words[0]} " in text for words in COMMANDS)
+    assert {words[0] for words in COMMANDS if text.index(f"\n  {words[0]} ") > tests} == {"test"}
 
 
 @pytest.mark.parametrize("shell", ["bash", "zsh"])

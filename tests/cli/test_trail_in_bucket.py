@@ -98,7 +98,11 @@ def test_aws_cli_validates_a_bucket(folder: Path) -> None:
             "AWS_SECRET_ACCESS_KEY",
             "s3://trail needs AWS_SECRET_ACCESS_KEY in the environment",
         ),
-        ("audit query s3://trail", "obstore", "s3://trail needs the package obstore: pip install 'keycluster[s3]'"),
+        (
+            "audit query s3://trail",
+            "obstore",
+            "s3://trail needs the package obstore: in Keycluster's source directory, run pip install '.[s3]'",
+        ),
         ("audit verify s3://nowhere", "", "s3://nowhere: NoSuchBucket"),
         (f"usage s3://empty --account {ACCOUNT} --month 2027-01", "", "s3://empty has no audit trail"),
     ],

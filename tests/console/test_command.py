@@ -76,8 +76,8 @@ def test_a_wrong_option_is_explained(site, capsys, monkeypatch, arguments, messa
 def test_without_the_extra_both_commands_say_how_to_get_it(monkeypatch, capsys):
     monkeypatch.setattr(console_extra, "find_spec", lambda name: None)
     assert main(["console"]) == 1
-    assert "pip install 'keycluster[console]'" in capsys.readouterr().err
-    assert "pip install 'keycluster[console]'" in DevConsole().line
+    assert "pip install '.[console]'" in capsys.readouterr().err
+    assert "pip install '.[console]'" in DevConsole().line
 
 
 def test_devs_link_starts_the_console_and_logs_in_once(tmp_path):

@@ -7,7 +7,7 @@ import shlex
 
 import pytest
 
-from keycluster.cli.main import build_parser
+from keycluster.cli.tree import build_parser
 from tests.support.console.crawler import HOSTILE, MARK, ROUTES, crawl, fill_account, route_of
 from tests.support.console.site import console_site
 from tests.support.policy_region import allow

@@ -5,7 +5,7 @@ import shlex
 import pytest
 
 from keycluster import Credentials
-from keycluster.cli.main import build_parser
+from keycluster.cli.tree import build_parser
 from keycluster.cluster.wire.admin import BackupStatus, MemberStatus, NodeStatusResponse, RegionLink
 from keycluster.console.region_health import assess
 

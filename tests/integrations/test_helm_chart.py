@@ -14,7 +14,7 @@ import time
 import pytest
 import yaml
 
-from keycluster.cli.main import build_parser
+from keycluster.cli.tree import build_parser
 from keycluster.node.config import parse_config
 from tests.support.integrations.kubernetes import control_plane
 from tests.support.integrations.pod_runner import pod_runner

@@ -12,16 +12,16 @@ import pytest
 
 import keycluster.cli
 from keycluster.cli.common.file_kinds import IRREPLACEABLE, FileKind, kind_of
-from keycluster.cli.main import build_parser
+from keycluster.cli.tree import build_parser
 from tests.support.cli.arguments import arguments
 from tests.support.region.cli_shell import CommandLine
 from tests.support.region.dev_region import DevRegion, dev_region
 from tests.support.token_issuer import URL, TokenIssuer, key_set
 
 OUTPUTS = {
-    "init --endpoints": ("init --config new.toml --endpoints {}", FileKind.EMPTY),
-    "restore --endpoints": ("restore region.backup --config new.toml --endpoints {} {shares}", FileKind.EMPTY),
-    "init --shares-to": ("init --config new.toml --endpoints new.json --shares-to {}", FileKind.EMPTY),
+    "region init --endpoints": ("init --config new.toml --endpoints {}", FileKind.EMPTY),
+    "region restore --endpoints": ("restore region.backup --config new.toml --endpoints {} {shares}", FileKind.EMPTY),
+    "region init --shares-to": ("init --config new.toml --endpoints new.json --shares-to {}", FileKind.EMPTY),
     "recovery-key create --shares-to": ("recovery-key create --replace --shares-to {}", FileKind.EMPTY),
     "access-key create --save": ("access-key create --account 123456789012 --save {}", FileKind.EMPTY),
     "access-key create --save-env": ("access-key create --account 123456789012 --save-env {}", FileKind.EMPTY),
@@ -34,18 +34,24 @@ OUTPUTS = {
     "iam get-session-token --save-env": ("iam get-session-token --save-env {}", FileKind.EMPTY),
     "service create --save": ("service create objects --save {}", FileKind.EMPTY),
     "service create --save-env": ("service create objects --save-env {}", FileKind.EMPTY),
-    "sign --out": ("sign --key alias/p256 --in notes.txt --out {}", FileKind.EMPTY),
-    "public-key --out": ("public-key --key alias/p256 --out {}", FileKind.EMPTY),
-    "backup [verify] FILE": ("backup {}", FileKind.BACKUP),
-    "encrypt-file TO": ("encrypt-file --key alias/aes policy.json {}", FileKind.ENCRYPTED),
-    "decrypt-file TO": ("decrypt-file policy.enc {}", FileKind.OTHER),
+    "data sign --out": ("sign --key alias/p256 --in notes.txt --out {}", FileKind.EMPTY),
+    "key public-key --out": ("public-key --key alias/p256 --out {}", FileKind.EMPTY),
+    "backup create FILE": ("backup {}", FileKind.BACKUP),
+    "data encrypt-file TO": ("encrypt-file --key alias/aes policy.json {}", FileKind.ENCRYPTED),
+    "data decrypt-file TO": ("decrypt-file policy.enc {}", FileKind.OTHER),
 }
 """Maps each output path argument to a command line, and the kind of file that it may replace."""
-WITH_FORCE = ("sign --out", "public-key --out", "backup [verify] FILE", "encrypt-file TO", "decrypt-file TO")
+WITH_FORCE = (
+    "data sign --out",
+    "key public-key --out",
+    "backup create FILE",
+    "data encrypt-file TO",
+    "data decrypt-file TO",
+)
 OUTPUT_DIRECTORIES = {
     "dev --dir": ("dev --dir {}", "endpoints.json"),
     "hsm init --tenant": ("hsm init --config hsm.toml --passphrase-file passphrase --tenant {}", "ca.pem"),
-    "hsm kmip-client --out": ("hsm kmip-client app {officer} --out {}", "client.key"),
+    "hsm kmip-cert issue --out": ("hsm kmip-client app {officer} --out {}", "client.key"),
 }
 """Maps each output directory argument to a command line, and the name of a file that it creates there."""
 TEXTS = {
@@ -55,27 +61,29 @@ TEXTS = {
     "key create --policy": ("key create --policy {}", "policy.json"),
     "key put-policy FILE": ("key put-policy alias/aes {}", "policy.json"),
     "key import FILE": ("key import alias/external {} --encoding hex --wrapping-key-spec RSA_2048", "material.hex"),
-    "decrypt --in": ("decrypt --in {}", "notes.b64"),
-    "re-encrypt --in": ("re-encrypt --key alias/aes --in {}", "notes.b64"),
-    "verify --signature": ("verify --key alias/p256 --in notes.txt --signature {}", "notes.sig"),
-    "mac --check": ("mac --key alias/hmac --in notes.txt --check {}", "notes.mac"),
+    "data decrypt --in": ("decrypt --in {}", "notes.b64"),
+    "data re-encrypt --in": ("re-encrypt --key alias/aes --in {}", "notes.b64"),
+    "data verify --signature": ("verify --key alias/p256 --in notes.txt --signature {}", "notes.sig"),
+    "data mac --check": ("mac --key alias/hmac --in notes.txt --check {}", "notes.mac"),
     "iam role create --trust-policy": ("iam role create {0} --trust-policy {0}", "trust.json"),
     "iam role trust --trust-policy": ("iam role trust deploy --trust-policy {}", "trust.json"),
     "iam policy put --document": ("iam policy put p --user alice --document {}", "identity.json"),
     "iam managed-policy create --document": ("iam managed-policy create {0} --document {0}", "identity.json"),
     "iam managed-policy update --document": ("iam managed-policy update p --document {}", "identity.json"),
-    "iam issuer register --keys": (f"iam issuer register {URL} --keys {{}}", "jwks.json"),
+    "iam issuer register --jwks": (f"iam issuer register {URL} --keys {{}}", "jwks.json"),
     "--passphrase-file": ("hsm status --tenant {tenant} --passphrase-file {}", "passphrase"),
 }
 """Maps each text file argument to a command line that succeeds, and the file."""
 OTHERS = {
     "read like --endpoints (tests/region/test_multi_region_clients.py)": {"--fallback-endpoints"},
     "the user's bytes, which are read unchanged": {
-        "encrypt --in", "encrypt-file FROM", "decrypt-file FROM", "sign --in", "verify --in", "mac --in",
+        "data encrypt --in", "data encrypt-file FROM", "data decrypt-file FROM", "data sign --in",
+        "data verify --in", "data mac --in",
     },
     "Keycluster's own binary files and directories, which are only read": {
-        "--dir", "restore BACKUP", "hsm log --data", "audit query PLACE", "audit verify PLACE", "audit serve PLACE",
-        "usage PLACE", "confirm-restore --trail", "simulate --before",
+        "--dir", "region restore BACKUP", "hsm log --data", "audit query PLACE", "audit verify PLACE",
+        "audit serve PLACE",
+        "audit usage PLACE", "region confirm-restore --trail", "test simulate --before", "backup verify FILE",
     },
     "a seal, which is used if it exists (tests/cli/test_seal_command.py)": {
         "seal change --key-file", "seal change --pipe",
@@ -88,23 +96,23 @@ OTHERS = {
     "files of HSM backups and approvals (tests/node/hsm/custody/test_custody_commands.py)": {
         "--approvals", "hsm backup new-key --shares-to", "hsm backup create FILE", "hsm backup verify FILE",
         "hsm restore FILE", "hsm quorum new-key FILE", "hsm quorum set --officer", "hsm quorum approve REQUEST",
-        "hsm quorum approve --key", "hsm quorum approve --out",
+        "hsm quorum approve --key-file", "hsm quorum approve --out",
     },
     "PEM files that OpenSSL reads (tests/console/test_command.py)": {
         "console --tls-certificate", "console --tls-key", "console --oidc-ca",
     },
-    "a benchmark's report (tests/region/test_bench_load.py)": {"bench --report"},
+    "a benchmark's report (tests/region/test_bench_load.py)": {"test bench --report"},
     "a library, which a worker process loads (tests/node/hsm/token/test_probe.py)": {"hsm probe --module"},
     "a directory in which Keycluster names the files": {
-        "--tenant", "dev --objects", "backup --to", "simulate --out", "torture --dir",
+        "--tenant", "dev --objects", "backup create --to", "test simulate --out", "test torture --dir",
         "hsm pkcs11 setup --modules",
     },
     "text that goes through the same functions as some of `TEXTS`": {
-        "kubernetes-init --settings",
-        "--config", "join --token-file", "--password-file",
+        "kubernetes init-pod --settings",
+        "--config", "node join --token-file", "--password-file",
         "seal change --add", "key-store create --trust-anchor", "--public-key",
-        "audit verify --head", "usage --prices", "simulate --replay", "hsm kmip-client --csr", "--so-pin-file",
-        "--user-pin-file", "dev --seed", "iam assume-role --policy", "iam simulate --policy",
+        "audit verify --head", "audit usage --prices", "test simulate --replay", "hsm kmip-cert issue --csr",
+        "--so-pin-file", "--user-pin-file", "dev --seed-file", "iam assume-role --policy", "iam simulate --policy",
         "iam issuer register --issuer-ca", "iam issuer register --bearer-token-file", "region link accept --offer",
         "key replicate --policy", "--fallback-endpoints",
     },

@@ -6,7 +6,7 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.main import build_parser
+from keycluster.cli.tree import build_parser
 from tests.support.cli.arguments import arguments
 from tests.support.region.cli_shell import CommandLine
 from tests.support.region.dev_region import DevRegion, dev_region
@@ -28,21 +28,21 @@ WITH_ALIAS = {
     "key disable-rotation KEY": "key disable-rotation {aes}",
     "key rotations KEY": "key rotations {aes}",
     "key tag KEY": "key tag {aes} a=b",
-    "key tags KEY": "key tags {aes}",
+    "key list-tags KEY": "key tags {aes}",
     "key untag KEY": "key untag {aes} a",
     "alias create KEY": "alias create alias/{user} {aes}",
     "alias update KEY": "alias update alias/{user} {aes}",
-    "encrypt --key": "encrypt --key {aes} --in plain > sealed",
-    "decrypt --key": "decrypt --key {aes} --in sealed",
-    "re-encrypt --key": "re-encrypt --key {aes} --in sealed",
-    "re-encrypt --source-key": "re-encrypt --key {aes} --source-key {aes} --in sealed",
-    "generate-data-key --key": "generate-data-key --key {aes}",
-    "encrypt-file --key": "encrypt-file --key {aes} plain plain.enc",
-    "decrypt-file --key": "decrypt-file --key {aes} plain.enc back",
-    "sign --key": "sign --key {p256} --in plain --out signature",
-    "verify --key": "verify --key {p256} --in plain --signature signature",
-    "public-key --key": "public-key --key {p256}",
-    "mac --key": "mac --key {hmac} --in plain",
+    "data encrypt --key": "encrypt --key {aes} --in plain > sealed",
+    "data decrypt --key": "decrypt --key {aes} --in sealed",
+    "data re-encrypt --key": "re-encrypt --key {aes} --in sealed",
+    "data re-encrypt --source-key": "re-encrypt --key {aes} --source-key {aes} --in sealed",
+    "data generate-data-key --key": "generate-data-key --key {aes}",
+    "data encrypt-file --key": "encrypt-file --key {aes} plain plain.enc",
+    "data decrypt-file --key": "decrypt-file --key {aes} plain.enc back",
+    "data sign --key": "sign --key {p256} --in plain --out signature",
+    "data verify --key": "verify --key {p256} --in plain --signature signature",
+    "key public-key --key": "public-key --key {p256}",
+    "data mac --key": "mac --key {hmac} --in plain",
     "iam policy put --on": "iam policy put p --user {user} --allow kms:Encrypt --on {aes}",
     "iam managed-policy create --on": "iam managed-policy create {user} --allow kms:Encrypt --on {aes}",
     "iam managed-policy update --on": "iam managed-policy update {user} --allow kms:Decrypt --on {aes}",
@@ -51,13 +51,13 @@ WITH_ALIAS = {
     "grant revoke KEY": "grant revoke {aes} {first}",
     "grant list KEY": "grant list {aes}",
     "grant retire KEY": "grant retire {aes} {second}",
-    "bench --key": "bench --key {aes} --rate 10 --seconds 0.2",
+    "test bench --key": "bench --key {aes} --rate 10 --seconds 0.2",
 }
 """A command that succeeds for each argument that names a key, in an order that works."""
 NOT_LOOKED_UP = {
-    "kubernetes-kms --key": "it passes the alias to every Encrypt; tests/region/test_kubernetes_kms.py moves one",
-    "hsm quorum approve --key": "it names the file of an officer's key",
-    "hsm keys delete KEY": "a key in an HSM has no alias",
+    "kubernetes run-plugin --key": "it passes the alias to Encrypt; tests/region/test_kubernetes_kms.py moves one",
+    "hsm quorum approve --key-file": "it names the file of an officer's key",
+    "hsm cluster-key delete KEY": "a key in an HSM has no alias",
     **{
         f"hsm key {command} KEY": "an application key has a label, not an alias"
         for command in ("share", "unshare", "delete", "public-key", "sign", "csr", "certificate")

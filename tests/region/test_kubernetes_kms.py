@@ -96,7 +96,7 @@ def test_without_the_extra_the_command_says_how_to_install_it():
     command = [sys.executable, "-c", program, "kubernetes-kms", "--key", "k", "--socket", "s"]
     done = subprocess.run(command, capture_output=True, text=True, check=False)
     assert (done.returncode, done.stderr.count("\n")) == (1, 1)
-    assert "pip install 'keycluster[kubernetes]'" in done.stderr
+    assert "pip install '.[kubernetes]'" in done.stderr
 
 
 def test_calls_fail_over_from_a_frozen_node(cli, region):

@@ -5,19 +5,10 @@ import re
 
 import pytest
 
-from keycluster.cli.main import build_parser
+from keycluster.cli.parser import all_commands
+from keycluster.cli.tree import build_parser
 from tools.cli_reference import write_cli_reference
 from tools.generate import ROOT
-
-
-def commands(parser, name=""):
-    """Yields the name and the parser of every command that has no subcommands."""
-    groups = [action for action in parser._actions if isinstance(action, argparse._SubParsersAction)]
-    if not groups:
-        yield name.strip(), parser
-    for group in groups:
-        for word, inner in group.choices.items():
-            yield from commands(inner, f"{name} {word}")
 
 
 @pytest.mark.parametrize("columns", ["40", "200"])
@@ -29,19 +20,20 @@ def test_page_is_current_at_any_terminal_width(columns, monkeypatch):
 
 def test_every_option_is_in_its_commands_section_or_in_the_common_options():
     sections = dict(re.findall(r"^#+ (.+)\n((?:(?!#).*\n)*)", write_cli_reference(), re.MULTILINE))
-    for name, parser in commands(build_parser()):
+    for name, parser in all_commands(build_parser()):
         text = sections[name] + sections["Common options"]
-        if "[connection options]" in text:
+        if "No connection options" not in " ".join(text.split()):
             text += sections["Connection options"]
         for action in parser._actions:
             if action.option_strings and action.help != argparse.SUPPRESS:
-                assert re.search(rf"{action.option_strings[-1]}[ `]", text), (name, action.option_strings)
+                assert re.search(rf"{action.option_strings[-1]}[ `\])]", text), (name, action.option_strings)
 
 
 def test_every_argument_has_help():
-    parsers = commands(build_parser())
+    parsers = all_commands(build_parser())
     assert not [(name, action.dest) for name, parser in parsers for action in parser._actions if not action.help]
 
 
-def test_connection_options_are_described_once():
+def test_common_options_are_described_once():
     assert write_cli_reference().count("| `--timeout SECONDS` |") == 1
+    assert write_cli_reference().count("| `--tenant DIR` |") == 1

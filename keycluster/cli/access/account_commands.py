@@ -10,6 +10,7 @@ from typing import TYPE_CHECKING, Any
 
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.listings import all_access_keys, all_services
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import Output, when
 
 if TYPE_CHECKING:
@@ -17,9 +18,7 @@ if TYPE_CHECKING:
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    accounts = commands.add_parser("account", help="list the region's accounts").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    accounts = noun(commands, "account")
     region_command(accounts, "list", "list accounts with their numbers of keys and access keys (operators only)", _list)
 
 

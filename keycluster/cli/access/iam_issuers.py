@@ -18,7 +18,7 @@ ISSUERS_PER_PAGE: Final = 1_000
 FINGERPRINT_CHARACTERS: Final = 16
 
 REGISTER_DESCRIPTION: Final = (
-    "Allows an issuer's identity tokens in this region. Without --keys, the region fetches the issuer's keys by OIDC "
+    "Allows an issuer's identity tokens in this region. Without --jwks, the region fetches the issuer's keys by OIDC "
     "discovery and follows their rotation. Registering again keeps the audiences unless --audience is given; the "
     "discovery options must be repeated."
 )
@@ -36,7 +36,8 @@ def add_commands(issuers: "argparse._SubParsersAction[argparse.ArgumentParser]")
         help="an accepted `aud` or `azp` claim (repeatable; default: unchanged, or sts.amazonaws.com)",
     )
     parser.add_argument(
-        "--keys",
+        "--jwks",
+        dest="keys",
         type=Path,
         metavar="FILE",
         help="use these public keys instead of discovery: a JSON Web Key Set, or PEM",
@@ -87,7 +88,7 @@ def register(options: argparse.Namespace, output: Output) -> None:
         except keycluster.errors.ValidationException as error:
             if "can't fetch" not in error.message:
                 raise
-            hint = "see --issuer-ca, --bearer-token-file, --allow-host and --discovery-url, or give --keys FILE"
+            hint = "see --issuer-ca, --bearer-token-file, --allow-host and --discovery-url, or give --jwks FILE"
             raise CommandFailed(error.message, code=error.code, hint=hint) from None
 
     issuer = with_client(options, act)

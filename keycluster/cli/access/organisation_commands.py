@@ -1,10 +1,11 @@
-"""`keycluster organisation …`: groups accounts, so that policies can test `aws:PrincipalOrgID`."""
+"""`keycluster account organisation …`: groups accounts, so that policies can test `aws:PrincipalOrgID`."""
 
 import argparse
 from typing import TYPE_CHECKING
 
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.listings import all_organisation_accounts
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import Output, when
 
 if TYPE_CHECKING:
@@ -12,9 +13,11 @@ if TYPE_CHECKING:
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    organisations = commands.add_parser(
-        "organisation", help="group accounts for policies with aws:PrincipalOrgID"
-    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    organisations = (
+        noun(commands, "account")
+        .add_parser("organisation", help="group accounts for policies with aws:PrincipalOrgID")
+        .add_subparsers(title="commands", metavar="COMMAND", required=True)
+    )
     add = region_command(organisations, "add", "add an account to an organisation (operators only)", _add)
     add.add_argument("organisation", metavar="ORGANISATION", help="the id that policies use, such as o-a1b2c3d4e5")
     add.add_argument("account", metavar="ACCOUNT", help="the account's 12 digits")

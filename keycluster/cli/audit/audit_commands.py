@@ -6,11 +6,12 @@ import json
 import sys
 from collections.abc import Callable, Iterable, Sequence
 from dataclasses import replace
-from datetime import UTC, datetime, timedelta
+from datetime import datetime
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.audit import verify
-from keycluster.cli.common.arguments import moment_of
+from keycluster.cli.common.arguments import end_of, moment_of, positive
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.trail_files import MISTAKEN, add_places, listing, open_sources, readings, word
 
@@ -30,9 +31,7 @@ Add = Callable[["argparse._SubParsersAction[argparse.ArgumentParser]"], None]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    audit = commands.add_parser("audit", help="search and verify the audit trail").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    audit = noun(commands, "audit")
     for add in SUBCOMMANDS:
         add(audit)
 
@@ -50,7 +49,9 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
         "also finds the role sessions that it started, and sessions chained from those",
     )
     which.add_argument(
-        "--no-sessions", action="store_true", help="match only the access key's own calls, and skip files before --from"
+        "--no-sessions",
+        action="store_true",
+        help="match only the access key's own calls, and skip files before --since",
     )
     which.add_argument(
         "--operation", type=word, metavar="NAME", help="an operation, such as Decrypt, kms:Decrypt or 'iam:Put*'"
@@ -60,19 +61,21 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument("--refused", action="store_true", help="match only calls that failed, with any error")
     which.add_argument("--succeeded", action="store_true", help="match only calls that succeeded")
     which.add_argument(
-        "--from",
+        "--since",
         type=moment_of,
         dest="begin",
         metavar="TIME",
-        help="start date or time in UTC, such as 2026-12-20T04:00",
+        help="start date or time in UTC, such as 2026-12-20T04:00, or an age, such as 30m, 24h or 7d",
     )
-    which.add_argument("--to", type=_last_moment, dest="end", metavar="TIME", help="end date or time in UTC, inclusive")
+    which.add_argument(
+        "--until", type=end_of, dest="end", metavar="TIME", help="end date or time in UTC, inclusive, or an age"
+    )
     parser.add_argument(
         "--oldest-first", action="store_true", help="list the oldest records first (default: newest first)"
     )
     parser.add_argument(
         "--limit",
-        type=_positive,
+        type=positive,
         metavar="N",
         help=f"maximum number of records (default: {ROWS:,}; no limit with --json)",
     )
@@ -197,7 +200,7 @@ def _period(begin: datetime | None, end: datetime | None) -> "Period":
 
     period = Period(begin or ALWAYS.begin, end or ALWAYS.end)
     if period.begin >= period.end:
-        raise CommandFailed("--from is after --to", status=2)
+        raise CommandFailed("--since is after --until", status=2)
     return period
 
 
@@ -236,16 +239,3 @@ def _row(event: "Event") -> list[str]:
 
 def _short(text: str) -> str:
     return text if len(text) <= CELL_CHARACTERS_MAX else f"{text[: CELL_CHARACTERS_MAX - 1]}…"
-
-
-def _last_moment(text: str) -> datetime:
-    """Parses --to as the end of the given day or second."""
-    length = timedelta(days=1) if len(text) <= len("2026-12-20") else timedelta(seconds=1)
-    return min(moment_of(text), datetime.max.replace(tzinfo=UTC) - length) + length
-
-
-def _positive(text: str) -> int:
-    number = int(text)
-    if number < 1:
-        raise ValueError
-    return number

@@ -1,4 +1,4 @@
-"""`keycluster usage`: reports an account's monthly usage and cost from the delivered audit files."""
+"""`keycluster audit usage`: reports an account's monthly usage and cost from the delivered audit files."""
 
 import argparse
 import csv
@@ -9,6 +9,7 @@ from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
 from keycluster.cli.common.trail_files import ReadProgress, account, add_places, listing, open_sources, readings
 
@@ -28,7 +29,9 @@ FORMULA: Final = "=+-@"
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "report an account's monthly usage and its cost"
-    parser = commands.add_parser("usage", help=help_text, description=f"{help_text}. See docs/audit-search.md.")
+    parser = noun(commands, "audit").add_parser(
+        "usage", help=help_text, description=f"{help_text}. See docs/audit-search.md."
+    )
     add_places(parser)
     parser.add_argument("--account", type=account, required=True, metavar="DIGITS", help="the 12-digit account id")
     parser.add_argument("--month", type=_month, required=True, metavar="YYYY-MM", help="a calendar month in UTC")

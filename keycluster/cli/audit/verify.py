@@ -8,10 +8,11 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from keycluster.cli.common.arguments import moment_of, whole_number
 from keycluster.cli.common.connection import add_connection_options, endpoints_file, read_region, with_client
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.text_files import read_text_file
@@ -52,10 +53,10 @@ def add_to(audit: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None
     verify.add_argument("--head", metavar="FILE", help="earlier output of `audit head`, or - for standard input")
     verify.add_argument(
         "--since",
-        type=_day,
-        metavar="DAY",
-        help="require all files since this date, such as 2026-12-31 (default: all except those with a signed removal "
-        "note)",
+        type=_minute,
+        metavar="TIME",
+        help="require all files since this time, such as 2026-12-31 or 7d (default: all except those with a signed "
+        "removal note)",
     )
     verify.set_defaults(failed=MISTAKEN)
     head = _command(audit, "head", "print the newest digests, to be stored outside the region", HEAD_DESCRIPTION, _head)
@@ -281,15 +282,13 @@ def _tell_how_to_ask(server: "TrailServer", output: Output) -> None:
     sys.stdout.flush()
 
 
-def _day(text: str) -> datetime:
-    try:
-        return datetime.strptime(text, "%Y-%m-%d").replace(tzinfo=UTC)
-    except ValueError:
-        raise argparse.ArgumentTypeError("expected a date such as 2026-12-31") from None
+def _minute(text: str) -> datetime:
+    """Rounds down, because the names of log files have no seconds."""
+    return moment_of(text).replace(second=0, microsecond=0)
 
 
 def _port(text: str) -> int:
-    port = int(text)
+    port = whole_number(text)
     if not 0 <= port <= 65_535:
         raise argparse.ArgumentTypeError("a port is 1 to 65535")
     return port

@@ -1,16 +1,19 @@
-"""`keycluster backup` and `restore`, and the recovery key that they need."""
+"""`keycluster backup create` and `restore`, and the recovery key that they need."""
 
 import argparse
 import hashlib
 import sys
 from collections.abc import Callable
 from contextlib import AbstractContextManager, nullcontext
+from copy import copy
 from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
+from keycluster.cli.common.arguments import positive, real_number
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environment, hardened
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
 from keycluster.cli.common.trail_files import parse_place
@@ -32,10 +35,8 @@ HOURS_MAX: Final = 24 * 366
 REFUSED: Final = "ConflictException"
 """The error code if the region already has a recovery key."""
 
-BACKUP_DESCRIPTION: Final = (
-    "`keycluster backup FILE` writes a snapshot of a running region, encrypted to its recovery key. "
-    "`keycluster backup verify FILE` checks a backup's integrity and shows its region and time. "
-    "`keycluster backup --to PLACE --every 24 --keep 14` takes daily backups and keeps them for two weeks."
+CREATE_DESCRIPTION: Final = (
+    "Writes a snapshot of a running region, encrypted to its recovery key. Give either FILE or --to."
 )
 RESTORE_DESCRIPTION: Final = (
     "Creates the first node of a new region from a backup, with the same keys, ARNs and policies. Prompts for the "
@@ -44,48 +45,10 @@ RESTORE_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    backup = region_command(
-        commands, "backup", "back up a region, or verify a backup", _backup, description=BACKUP_DESCRIPTION
+    _add_backup(commands)
+    restore = noun(commands, "region").add_parser(
+        "restore", help="create a new region from a backup", description=RESTORE_DESCRIPTION
     )
-    backup.usage = (
-        "keycluster backup [options] FILE\n       keycluster backup [options] --to PLACE [--every HOURS] [--keep N]\n"
-        "       keycluster backup verify FILE [--open] [--record]"
-    )
-    backup.add_argument(
-        "words", nargs="*", metavar="[verify] FILE", help="the backup file; verify also accepts s3://BUCKET/NAME"
-    )
-    backup.add_argument("--force", action="store_true", help="replace FILE even if it isn't a backup of this region")
-    backup.add_argument(
-        "--to",
-        type=parse_place,
-        metavar="PLACE",
-        help="store backups under timestamped names in this directory or s3://BUCKET[/PREFIX]",
-    )
-    backup.add_argument(
-        "--every",
-        type=_hours,
-        metavar="HOURS",
-        help="with --to: keep running, and take a backup whenever the newest is this old",
-    )
-    backup.add_argument(
-        "--keep",
-        type=_positive,
-        metavar="N",
-        help="with --to: keep this region's newest N backups and delete its older ones",
-    )
-    backup.add_argument(
-        "--open",
-        action="store_true",
-        help="with verify: decrypt the backup with the recovery key and check its authenticity",
-    )
-    backup.add_argument(
-        "--record",
-        action="store_true",
-        help="with verify: report the backup to the region, for `status` and alerts; needed only if it was written "
-        "to a pipe",
-    )
-    add_asking_options(backup)
-    restore = commands.add_parser("restore", help="create a new region from a backup", description=RESTORE_DESCRIPTION)
     restore.add_argument(
         "backup",
         metavar="BACKUP",
@@ -127,6 +90,56 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
 
 
+def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    group = commands.add_parser("backup", help="back up a region, or verify a backup").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
+    create = region_command(group, "create", "back up a region", _backup, description=CREATE_DESCRIPTION)
+    create.usage = "%(prog)s (FILE | --to PLACE) [options]"
+    create.add_argument("words", nargs="*", metavar="FILE", help="the backup file to write")
+    create.add_argument("--force", action="store_true", help="replace FILE even if it isn't a backup of this region")
+    create.add_argument(
+        "--to",
+        type=parse_place,
+        metavar="PLACE",
+        help="store backups under timestamped names in this directory or s3://BUCKET[/PREFIX]",
+    )
+    create.add_argument(
+        "--every",
+        type=_hours,
+        metavar="HOURS",
+        help="with --to: keep running, and take a backup whenever the newest is this old",
+    )
+    create.add_argument(
+        "--keep",
+        type=positive,
+        metavar="N",
+        help="with --to: keep this region's newest N backups and delete its older ones",
+    )
+    verify = region_command(group, VERIFY, "check a backup's integrity, and show its region and time", _backup)
+    verify.add_argument(
+        "words", nargs=1, action="extend", default=[VERIFY], metavar="FILE", help="the backup file, or s3://BUCKET/NAME"
+    )
+    verify.add_argument(
+        "--decrypt",
+        dest="open",
+        action="store_true",
+        help="decrypt the backup with the recovery key and check its authenticity",
+    )
+    verify.add_argument(
+        "--record",
+        action="store_true",
+        help="report the backup to the region, for `status` and alerts; needed only if it was written to a pipe",
+    )
+    add_asking_options(verify)
+    # In 0.3.0 both are one command, which takes all flags in any position: `backup --open verify FILE`.
+    create.add_argument("--open", action="store_true", help=argparse.SUPPRESS)
+    for parser, other in ((create, verify), (verify, create)):
+        for action in other._actions:
+            if all(own.dest != action.dest for own in parser._actions):
+                parser._add_action(copy(action)).help = argparse.SUPPRESS
+
+
 # Creating and verifying backups.
 
 
@@ -141,7 +154,9 @@ def _backup(options: argparse.Namespace, output: Output) -> None:
         case ["verify", name] if options.to is None:
             _verify(name, options, output)
         case _:
-            raise CommandFailed("expected `backup FILE`, `backup verify FILE` or `backup --to PLACE`", status=2)
+            raise CommandFailed(
+                "expected `backup create FILE`, `backup verify FILE` or `backup create --to PLACE`", status=2
+            )
 
 
 def _write(name: str, options: argparse.Namespace, output: Output) -> None:
@@ -316,17 +331,10 @@ def _report(head: "BackupHead", name: str, output: Output, first: str) -> None:
 
 
 def _hours(text: str) -> timedelta:
-    hours = float(text)
+    hours = real_number(text)
     if not 0 < hours <= HOURS_MAX:
-        raise argparse.ArgumentTypeError(f"more than 0 and at most {HOURS_MAX:,} hours")
+        raise argparse.ArgumentTypeError(f"expected more than 0 and at most {HOURS_MAX:,} hours")
     return timedelta(hours=hours)
-
-
-def _positive(text: str) -> int:
-    number = int(text)
-    if number < 1:
-        raise argparse.ArgumentTypeError("1 or more")
-    return number
 
 
 # Restoring.
@@ -373,8 +381,8 @@ def _restore_from(
             lines.append(f"its newest audit digest ended at {when(digest)}")
     lines += [
         f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
-        f"start the node: keycluster node --config {options.config}",
-        "all other access keys are rejected until you run `keycluster confirm-restore`: see docs/operations.md",
+        f"start the node: keycluster node run --config {options.config}",
+        "all other access keys are rejected until you run `keycluster region confirm-restore`: see docs/operations.md",
     ]
     output.result(result, lines=lines)
 

@@ -1,4 +1,4 @@
-"""`keycluster confirm-restore`: replays the revocations made since the backup, and confirms a region's restore."""
+"""`region confirm-restore`: replays the revocations made since the backup, and confirms a region's restore."""
 
 import argparse
 import sys
@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.arguments import moment_of
 from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.progress import file_progress
 from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, parse_place, readings, word
@@ -35,7 +36,7 @@ DESCRIPTION: Final = (
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "replay revocations since the backup, and re-enable older access keys"
-    parser = region_command(commands, "confirm-restore", help_text, _run, description=DESCRIPTION)
+    parser = region_command(noun(commands, "region"), "confirm-restore", help_text, _run, description=DESCRIPTION)
     parser.add_argument(
         "--trail",
         action="extend",
@@ -68,7 +69,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         help="let the account's root replace the policies of these keys, whose administrators are lost",
     )
     older = parser.add_argument_group("backups from release 0.2.0")
-    older.add_argument("--since", type=moment_of, metavar="TIME", help="the backup's time, as `restore` printed it")
+    older.add_argument(
+        "--since", type=moment_of, metavar="TIME", help="the backup's time, as `region restore` printed it"
+    )
     older.add_argument(
         "--public-key", type=Path, metavar="FILE", help="the key that signed the trail (PEM), if the backup lacks it"
     )
@@ -84,7 +87,7 @@ def _run(options: argparse.Namespace, output: Output) -> int:
     output.result({}, lines=[CONFIRMED])
     print(
         "keycluster: warning: the audit trail was not checked. Access that was revoked after the backup works again, "
-        "unless you have revoked it again. `keycluster audit query PLACE --writes --from TIME` lists the writes",
+        "unless you have revoked it again. `keycluster audit query PLACE --writes --since TIME` lists the writes",
         file=sys.stderr,
     )
     return 0

@@ -85,7 +85,9 @@ class BucketDestination:
         try:
             from keycluster.node.system.bucket_files import BucketFiles
         except ImportError:
-            raise CommandFailed(f"{bucket} needs the package obstore: pip install 'keycluster[s3]'") from None
+            raise CommandFailed(
+                f"{bucket} needs the package obstore: in Keycluster's source directory, run pip install '.[s3]'"
+            ) from None
         try:
             self._files = BucketFiles(bucket, os.environ)
         except ObjectStoreUnfit as error:

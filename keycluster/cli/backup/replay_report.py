@@ -1,4 +1,4 @@
-"""Prints the writes since a backup, and how `keycluster confirm-restore` handles each."""
+"""Prints the writes since a backup, and how `keycluster region confirm-restore` handles each."""
 
 from collections import Counter
 from collections.abc import Iterator, Sequence

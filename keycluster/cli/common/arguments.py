@@ -1,13 +1,14 @@
 """Parsers of argument values that several commands take."""
 
 import argparse
-from datetime import UTC, datetime
-from typing import TYPE_CHECKING
+import re
+from datetime import UTC, datetime, timedelta
+from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
 
-if TYPE_CHECKING:
-    pass
+_AGE: Final = re.compile(r"([0-9]+)([smhdw])")
+_UNIT_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 
 
 def pair(text: str) -> tuple[str, str]:
@@ -24,10 +25,39 @@ def context_of(texts: list[str]) -> dict[str, str] | None:
 
 
 def moment_of(text: str) -> datetime:
-    """Parses an ISO 8601 date or time. The default time zone is UTC."""
+    """Parses an ISO 8601 date or time, or an age such as 24h. The default time zone is UTC."""
     try:
+        if age := _AGE.fullmatch(text):
+            return datetime.now(UTC) - timedelta(seconds=int(age[1]) * _UNIT_S[age[2]])
         moment = datetime.fromisoformat(text)
         return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
     except (ValueError, OverflowError):
-        example = "2026-12-20 or 2026-12-20T04:00"
+        example = "2026-12-20, 2026-12-20T04:00 or 24h (ago)"
         raise argparse.ArgumentTypeError(f"expected a date or a time, such as {example}, not {text[:40]!r}") from None
+
+
+def end_of(text: str) -> datetime:
+    """Like `moment_of`, but returns the end of the given day or second."""
+    is_day = len(text) <= len("2026-12-20") and not _AGE.fullmatch(text)
+    length = timedelta(days=1) if is_day else timedelta(seconds=1)
+    return min(moment_of(text), datetime.max.replace(tzinfo=UTC) - length) + length
+
+
+def whole_number(text: str) -> int:
+    try:
+        return int(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"expected a whole number, not {text[:40]!r}") from None
+
+
+def positive(text: str) -> int:
+    if (number := whole_number(text)) < 1:
+        raise argparse.ArgumentTypeError(f"expected 1 or more, not {text[:40]!r}")
+    return number
+
+
+def real_number(text: str) -> float:
+    try:
+        return float(text)
+    except ValueError:
+        raise argparse.ArgumentTypeError(f"expected a number, not {text[:40]!r}") from None

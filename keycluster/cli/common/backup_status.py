@@ -46,9 +46,9 @@ def backup_warning(status: "NodeStatusResponse") -> str | None:
     if backups.recovery_key is None:
         return "no recovery key, so the region can't be backed up or restored: run `keycluster recovery-key create`"
     if backups.records_backups and backups.last_backup is None:
-        return "no verified backup for the current recovery key yet: run `keycluster backup`"
+        return "no verified backup for the current recovery key yet: run `keycluster backup create`"
     if age_s is not None and age_s > BACKUP_AGE_S_MAX:
-        return f"the last verified backup is {_duration(age_s)} old: check the job that runs `keycluster backup`"
+        return f"the last verified backup is {_duration(age_s)} old: check the job that runs `keycluster backup create`"
     return None
 
 

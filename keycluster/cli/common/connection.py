@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 import keycluster
+from keycluster.cli.common.arguments import real_number
 from keycluster.cli.common.output import CommandFailed, Output, reason
 
 if TYPE_CHECKING:
@@ -200,7 +201,7 @@ def refused(refusal: "KmsError") -> CommandFailed:
 
 def seconds(text: str) -> float:
     """Parses a duration on the command line."""
-    value = float(text)
+    value = real_number(text)
     if not 0 < value <= TIMEOUT_S_MAX:
-        raise argparse.ArgumentTypeError(f"more than 0 and at most {TIMEOUT_S_MAX:.0f} seconds")
+        raise argparse.ArgumentTypeError(f"expected more than 0 and at most {TIMEOUT_S_MAX:.0f} seconds")
     return value

@@ -82,7 +82,7 @@ async def collect_approvals(directory: Path | None, request: ApprovalRequest) ->
         _tell(
             *request_lines(request),
             f"waiting for approval by {shortfall(quorums, ())}. Each runs:",
-            f"  keycluster hsm quorum approve {printable(str(path))} --key KEY",
+            f"  keycluster hsm quorum approve {printable(str(path))} --key-file KEY",
         )
         with trio.move_on_after(min(challenge.quorums[0].valid_s for challenge in request.challenges)):
             while shortfall(quorums, await trio.to_thread.run_sync(inbox.read)):

@@ -1,4 +1,4 @@
-"""`keycluster node`: runs one node in this process, until a signal or a fatal error stops it.
+"""`keycluster node run`: runs one node in this process, until a signal or a fatal error stops it.
 
 The node is opened first, with blocking calls that need the seal; then the event loop starts. A node that must not serve
 (damaged or rolled-back store, removed from the region, wrong seal) prints one line and exits with status 1. The region
@@ -127,11 +127,15 @@ def open_folder(config: NodeConfig, *, environment: Environment, waits: bool = F
     """
     learn_struct_types()
     if not holds_node(config.data, environment.disk):
-        raise CommandFailed(f"{config.data} holds no node yet", hint="run `keycluster init` or `keycluster join`")
+        raise CommandFailed(
+            f"{config.data} holds no node yet", hint="run `keycluster region init` or `keycluster node join`"
+        )
     try:
         unlock = lock_data(config.data, environment.disk)
     except PermissionError as error:
-        raise CommandFailed(reason(error), hint="run the node as the user that ran `init` or `join`") from None
+        raise CommandFailed(
+            reason(error), hint="run the node as the user that ran `region init` or `node join`"
+        ) from None
     except OSError as error:
         raise CommandFailed(reason(error)) from None
     except FolderInUse as error:

@@ -88,7 +88,9 @@ def _call_aws(request: HelperRequest) -> HelperResponse:
         from botocore.config import Config
         from botocore.exceptions import BotoCoreError, ClientError
     except ImportError:
-        raise SealError("a key in AWS KMS needs the package boto3: pip install 'keycluster[aws]'") from None
+        raise SealError(
+            "a key in AWS KMS needs the package boto3: in Keycluster's source directory, run pip install '.[aws]'"
+        ) from None
     seconds = request.seconds * CALL_SHARE
     config = Config(
         connect_timeout=seconds,

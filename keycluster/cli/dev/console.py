@@ -27,7 +27,7 @@ class DevConsole:
     def line(self) -> str:
         """The line for `dev`'s output."""
         if self._listener is None:
-            return f"web console: not installed; get it with {INSTALL_HINT}"
+            return f"web console: not installed; {INSTALL_HINT}"
         port = self._listener.getsockname()[1]
         return f"web console (logs in once): http://{HOST}:{port}/login/link?code={self._code}"
 

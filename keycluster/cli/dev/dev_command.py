@@ -23,7 +23,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         help="the directory for all data, logs and settings (default: a temporary one, removed on exit)",
     )
     dev.add_argument(
-        "--seed",
+        "--seed-file",
+        dest="seed",
         type=Path,
         metavar="FILE",
         help="a TOML file of keys with fixed ids and material, aliases, users and roles to create in each region",

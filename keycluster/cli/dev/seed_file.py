@@ -1,4 +1,4 @@
-"""Reads the file of `keycluster dev --seed`: keys with fixed ids and material, users and roles (docs/testing.md)."""
+"""Reads the file of `dev --seed-file`: keys with fixed ids and material, users and roles (docs/testing.md)."""
 
 import hashlib
 import json

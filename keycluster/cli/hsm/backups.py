@@ -214,7 +214,7 @@ def _restore_lines(report: RestoreReport, file: BackupFile, options: argparse.Na
         *([full] if report.decrypt_only else []),
         f"everything else that changed after {when(file.header.created_at / SECOND)} is undone, including revocations "
         f"that {options.tenant / JOURNAL_NAME} doesn't list. Next:",
-        f"  1. start the node: keycluster hsm node --config {options.config}",
+        f"  1. start the node: keycluster hsm run --config {options.config}",
         "  2. add a member in another AZ: keycluster hsm join",
         "  3. take a new backup: this one can't decrypt what key stores encrypt from now on",
         f"  4. for each region: keycluster hsm register; if {KMS_USER}'s password has changed, set and update it",

@@ -104,7 +104,7 @@ def _add_quorum(
     officers(group, "show", "show the officers and the threshold", later("quorum", "show"))
     approve = _offline(group, "approve", "sign a request as an officer", APPROVE_DESCRIPTION)
     approve.add_argument("request", type=Path, metavar="REQUEST", help="the request's file")
-    approve.add_argument("--key", type=Path, required=True, metavar="FILE", help="your private key")
+    approve.add_argument("--key-file", dest="key", type=Path, required=True, metavar="FILE", help="your private key")
     _add_key_passphrase(approve)
     approve.add_argument("--out", type=Path, metavar="FILE", help="the approval's file (default: beside the request)")
     approve.add_argument("--yes", action="store_true", help="don't ask for confirmation")

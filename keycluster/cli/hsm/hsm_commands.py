@@ -1,6 +1,6 @@
 """The arguments of `keycluster hsm …`, the tenant's commands for dedicated HSMs.
 
-Except for `hsm node` and a crypto user's commands, they are run by the officer, and need the tenant directory
+Except for `hsm run` and a crypto user's commands, they are run by the officer, and need the tenant directory
 and its passphrase. `init`, `join` and `renew` run on the member's machine; the others run on any machine that reaches
 the members.
 """
@@ -55,7 +55,7 @@ ZEROISE_DESCRIPTION: Final = (
 )
 KMIP_CLIENT_DESCRIPTION: Final = (
     "Issues a certificate for a KMIP client, with a new key or for the key in a CSR, as PEM files. To renew one, issue "
-    "another under the same name, and revoke the old one with `hsm kmip-certs revoke`."
+    "another under the same name, and revoke the old one with `hsm kmip-cert revoke`."
 )
 NEVER_APPROVED: Final = ("init", "restore", "register", "status", "list", "keys", "show", "log")
 """The commands that need no approval by a quorum."""
@@ -104,19 +104,6 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     add_connection_options(register)
     register.add_argument("--renew", action="store_true", help="also give the region a new client certificate")
-    client = _officers(
-        group,
-        "kmip-client",
-        "issue a KMIP client certificate",
-        _later("kmip", "certify_client"),
-        description=KMIP_CLIENT_DESCRIPTION,
-    )
-    client.add_argument("name", metavar="NAME", help="CLIENT, or GROUP/CLIENT: a group's clients share their objects")
-    client.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new directory for the client's files")
-    client.add_argument("--csr", type=Path, metavar="FILE", help="certify this request's key instead of generating one")
-    client.add_argument(
-        "--operations", metavar="LIST", help="permit only these operations, as in locate,sign (default: all)"
-    )
     _add_certificates(group)
     log = _officers(
         group, "log", "print and verify a member's audit log", _later("log", "show_log"), needs_tenant=False
@@ -149,7 +136,7 @@ def _add_probe(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
 
 
 def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    node = group.add_parser("node", help="run an HSM node", description=NODE_DESCRIPTION)
+    node = group.add_parser("run", help="run an HSM node", description=NODE_DESCRIPTION)
     _add_config(node)
     node.add_argument("--json", action="store_true", help="print JSON")
     node.add_argument(
@@ -163,7 +150,7 @@ def _add_node(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 
 def _add_users(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    users = group.add_parser("users", help="manage HSM users").add_subparsers(
+    users = group.add_parser("service-user", help="manage the users of key stores and KMIP").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
     _officers(users, "list", "list the users", _later("officer", "list_users"))
@@ -188,8 +175,21 @@ def _add_users(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> 
 
 
 def _add_certificates(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    certificates = group.add_parser("kmip-certs", help="list and revoke KMIP client certificates").add_subparsers(
+    certificates = group.add_parser("kmip-cert", help="issue, list and revoke KMIP client certificates").add_subparsers(
         title="commands", metavar="COMMAND", required=True
+    )
+    client = _officers(
+        certificates,
+        "issue",
+        "issue a KMIP client certificate",
+        _later("kmip", "certify_client"),
+        description=KMIP_CLIENT_DESCRIPTION,
+    )
+    client.add_argument("name", metavar="NAME", help="CLIENT, or GROUP/CLIENT: a group's clients share their objects")
+    client.add_argument("--out", type=Path, required=True, metavar="DIR", help="a new directory for the client's files")
+    client.add_argument("--csr", type=Path, metavar="FILE", help="certify this request's key instead of generating one")
+    client.add_argument(
+        "--operations", metavar="LIST", help="permit only these operations, as in locate,sign (default: all)"
     )
     _officers(certificates, "list", "list the certificates", _later("kmip", "list_certificates"))
     revoke = _officers(
@@ -200,7 +200,7 @@ def _add_certificates(group: "argparse._SubParsersAction[argparse.ArgumentParser
 
 
 def _add_keys(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    keys = group.add_parser("keys", help="list and delete the cluster's keys").add_subparsers(
+    keys = group.add_parser("cluster-key", help="list and delete the cluster's keys").add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )
     _officers(

@@ -16,8 +16,8 @@ if TYPE_CHECKING:
 POLL_SECONDS: Final = 0.1
 CAUSES: Final = {
     "INVALID_CREDENTIALS": "the password is not kmsuser's: `key-store update --password` sets it",
-    "USER_NOT_FOUND": "the HSM cluster has no kmsuser: `hsm users set kmsuser` creates it",
-    "USER_LOCKED_OUT": "kmsuser is locked after wrong passwords: `hsm users set kmsuser` unlocks it",
+    "USER_NOT_FOUND": "the HSM cluster has no kmsuser: `hsm service-user set kmsuser` creates it",
+    "USER_LOCKED_OUT": "kmsuser is locked after wrong passwords: `hsm service-user set kmsuser` unlocks it",
     "USER_LOGGED_IN": "another client is logged in as kmsuser",
     "CLUSTER_NOT_FOUND": "the HSM cluster isn't registered: see `hsm register`",
     "INSUFFICIENT_CLOUDHSM_HSMS": "the HSM cluster has too few members",

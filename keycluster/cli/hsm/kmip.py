@@ -1,4 +1,4 @@
-"""The officer's commands for KMIP clients: `hsm kmip-client`, `hsm kmip-certs`, and `hsm users` for their names."""
+"""The officer's commands for KMIP clients: `hsm kmip-cert`, and `hsm service-user` for their names."""
 
 import argparse
 import re
@@ -38,7 +38,7 @@ from keycluster.node.identity.pki import CertificateRefused, from_pem, new_priva
 
 NAME_CHARS_MAX: Final = 64
 """The limit on a certificate's common name (RFC 5280), including `kmip/`."""
-LIST_HINT: Final = "`keycluster hsm kmip-certs list` shows the certificates"
+LIST_HINT: Final = "`keycluster hsm kmip-cert list` shows the certificates"
 UNLISTED_HINT: Final = f"{LIST_HINT}; --force is for one that release 0.2.0 issued and that hasn't been used since"
 UPGRADE_TEXT: Final = "the members must first run release 0.3.0 or later"
 
@@ -74,7 +74,7 @@ def certify_client(options: argparse.Namespace, output: Output) -> None:
                 async with officer.any_link() as link:
                     await link.ask(RecordCertificate(certificate.der), Spread)
         if _is_shut_out(name, records):
-            warn(f"{name} is shut out: `keycluster hsm users set {name}` lets it in with this certificate")
+            warn(f"{name} is shut out: `keycluster hsm service-user set {name}` lets it in with this certificate")
         return certificate
 
     certificate = with_officer(options, act)
@@ -138,7 +138,7 @@ def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
             raise CommandFailed(f"there is no certificate {serial}{unless_at(missing)}", hint=UNLISTED_HINT)
         async with officer.any_link() as link:
             if (await read_status(link)).link_version < REVOCATIONS_SINCE:
-                hint = "`keycluster hsm users delete kmip/NAME` shuts a client out at members of every release"
+                hint = "`keycluster hsm service-user delete kmip/NAME` shuts a client out at members of every release"
                 raise CommandFailed(f"nothing was revoked: {UPGRADE_TEXT}", hint=hint)
             return await link.ask(RevokeCertificate(serial), Spread)
 

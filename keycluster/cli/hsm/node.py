@@ -1,4 +1,4 @@
-"""`keycluster hsm node`: the process of one HSM node."""
+"""`keycluster hsm run`: the process of one HSM node."""
 
 from contextlib import closing
 from pathlib import Path

@@ -154,7 +154,7 @@ def set_user(options: argparse.Namespace, output: Output) -> int:
         return report_change(output, value, [line, *notes], session.run(act)[1].missing)
     with uninterrupted():
         password, spread = session.run(act)
-        again = f"run `keycluster hsm users set {options.user}` again"
+        again = f"run `keycluster hsm service-user set {options.user}` again"
         # Setting another password that nobody sees revokes this one.
         with revoked_unless_delivered(f"the new password of {options.user}", lambda: session.run(act), by_hand=again):
             lines = [f"{line}: {password} (it is shown nowhere else)", *notes]
@@ -212,14 +212,14 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
     except ValueError:
         name = b""
     if len(name) != KEY_NAME_BYTES:
-        raise CommandFailed(f"{options.key!r} is not a key name", hint="`keycluster hsm keys list` shows them")
+        raise CommandFailed(f"{options.key!r} is not a key name", hint="`keycluster hsm cluster-key list` shows them")
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         # Check here that the key exists. Members accept any name, because a region may retry a deletion.
         responses = await officer.ask_living(officer.keys)
         if not any(key.key == name for keys in responses.answers.values() for key in keys):
             message = f"there is no key {options.key}{unless_at(responses.missing)}"
-            raise CommandFailed(message, hint="`keycluster hsm keys list` shows the keys")
+            raise CommandFailed(message, hint="`keycluster hsm cluster-key list` shows the keys")
         async with officer.any_link() as link:
             return await link.ask(DeleteKey(name), Spread)
 

@@ -1,4 +1,4 @@
-"""The commands that use keys: `keycluster encrypt`, `decrypt`, `encrypt-file`, …
+"""The commands that use keys: `keycluster data encrypt`, `decrypt`, `encrypt-file`, …
 
 Files are envelope-encrypted in the AWS Encryption SDK's message format. Each has its own data key, which is stored in
 the header, encrypted under the KMS key. `common/files.py` describes how files are written.
@@ -22,6 +22,7 @@ from keycluster.cli.common.connection import add_connection_options, with_client
 from keycluster.cli.common.file_kinds import FileKind, kind_of
 from keycluster.cli.common.key_kinds import add_algorithm_option
 from keycluster.cli.common.key_names import KEY_HELP, key_id_of
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.common.progress import byte_progress
 from keycluster.cli.common.text_files import TooLong, read_bytes
@@ -125,7 +126,7 @@ def _command(
     *,
     context: bool = True,
 ) -> argparse.ArgumentParser:
-    parser = commands.add_parser(name, help=help_text, description=help_text)
+    parser = noun(commands, "data").add_parser(name, help=help_text, description=help_text)
     parser.add_argument("--json", action="store_true", help="print JSON")
     if context:
         parser.add_argument(
@@ -154,7 +155,7 @@ def _read_input(options: argparse.Namespace, limit: int) -> bytes:
     try:
         return read_bytes(options.input, "this command", bytes_max=limit)
     except TooLong:
-        hint = "`keycluster encrypt-file` takes any size"
+        hint = "`keycluster data encrypt-file` takes any size"
         raise CommandFailed(f"the input has more than {limit} bytes", hint=hint) from None
 
 
@@ -170,7 +171,8 @@ def _read_ciphertext(options: argparse.Namespace) -> bytes:
         return base64.b64decode("".join(text.split()), validate=True)
     except (ValueError, RecursionError) as error:  # binascii.Error is a ValueError.
         raise CommandFailed(
-            f"the input is not Base64: {error}", hint="for a ciphertext as bytes: `base64 FILE | keycluster decrypt`"
+            f"the input is not Base64: {error}",
+            hint="for a ciphertext as bytes: `base64 FILE | keycluster data decrypt`",
         ) from None
 
 

@@ -8,10 +8,11 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Any
 
 import keycluster
-from keycluster.cli.common.arguments import pair
+from keycluster.cli.common.arguments import pair, positive
 from keycluster.cli.common.connection import add_connection_options, refused, with_client
 from keycluster.cli.common.key_kinds import add_kind_options, usage_for
 from keycluster.cli.common.key_names import KEY_HELP, all_aliases, store_id_of, with_key
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
 from keycluster.cli.keys import key_access, key_import, key_regions
@@ -27,9 +28,7 @@ Act = Callable[["KeyClient", str, argparse.Namespace], Awaitable[Any]]
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    key = commands.add_parser("key", help="create, inspect and manage KMS keys").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    key = noun(commands, "key")
     _add_key_lookups(key)
     _add_key_changes(key)
     key_import.add_to(key)
@@ -69,17 +68,10 @@ def _call(act: Act, done: str) -> Callable[[argparse.Namespace, Output], None]:
     return run
 
 
-def _positive(text: str) -> int:
-    number = int(text)
-    if number < 1:
-        raise ValueError
-    return number
-
-
 def _add_key_lookups(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     parser = _command(commands, "list", "list or search the account's keys", list_keys, key=False)
     add_filters(parser)
-    parser.add_argument("--limit", type=_positive, default=1000, help="maximum number of keys (default: 1000)")
+    parser.add_argument("--limit", type=positive, default=1000, help="maximum number of keys (default: 1000)")
     parser.add_argument(
         "-l", "--long", action="store_true", help="also show each key's state, spec, usage, origin and expiry"
     )
@@ -196,7 +188,7 @@ def _add_tags(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -
         ),
     )
     untag.add_argument("tag_keys", nargs="+", metavar="TAG", help="the keys of the tags to remove")
-    _command(commands, "tags", "list a key's tags", _list_tags)
+    _command(commands, "list-tags", "list a key's tags", _list_tags)
 
 
 def _add_aliases(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:

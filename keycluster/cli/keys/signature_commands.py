@@ -1,4 +1,4 @@
-"""The commands for signatures and MACs: `keycluster sign`, `verify`, `mac` and `public-key`.
+"""The commands for signatures and MACs: `keycluster data sign`, `verify`, `mac` and `public-key`.
 
 The default algorithm depends on the key, which takes an extra request to look up. --algorithm skips that request, so
 that a caller needs only the permission to sign. ML-DSA always needs the public key.
@@ -21,6 +21,7 @@ from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.key_kinds import add_algorithm_option
 from keycluster.cli.common.key_names import KEY_HELP
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.progress import byte_progress
 from keycluster.cluster.key_specs import GENERATE_VERIFY_MAC, KEY_SPECS, SIGN_VERIFY
@@ -51,7 +52,7 @@ class _Signing(NamedTuple):
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     by_key = f"the key's only algorithm, or {RSA_DEFAULT} for RSA"
     sign = region_command(
-        commands,
+        noun(commands, "data"),
         "sign",
         "sign a file and print the signature in Base64",
         _sign,
@@ -62,7 +63,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     add_algorithm_option(sign, SIGN_VERIFY, by_key)
     _add_out(sign, "write the signature to this file as raw bytes, which OpenSSL reads")
     verify = region_command(
-        commands,
+        noun(commands, "data"),
         "verify",
         "verify a file's signature",
         _verify,
@@ -73,7 +74,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     add_algorithm_option(verify, SIGN_VERIFY, by_key)
     verify.set_defaults(failed=NOT_CHECKED)
     mac = region_command(
-        commands,
+        noun(commands, "data"),
         "mac",
         "generate or verify the HMAC of up to 4,096 bytes",
         _mac,
@@ -82,7 +83,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     _add_key_and_input(mac, "the message")
     mac.add_argument("--check", type=Path, metavar="FILE", help=f"verify the MAC in this file: {_SAVED_FORMS}")
     add_algorithm_option(mac, GENERATE_VERIFY_MAC, "the key's only algorithm")
-    public_key = region_command(commands, "public-key", "print an asymmetric key's public key in PEM", _public_key)
+    public_key = region_command(
+        noun(commands, "key"), "public-key", "print an asymmetric key's public key in PEM", _public_key
+    )
     _add_key(public_key)
     public_key.add_argument(
         "--der", action="store_true", help="output a DER-encoded SubjectPublicKeyInfo instead of PEM"
@@ -201,7 +204,7 @@ def _mac_input(options: argparse.Namespace, algorithm: str | None) -> tuple[byte
     from keycluster.cli.keys.signature_inputs import whole_message
 
     with _source(options) as source, _reading(options.input):
-        message = whole_message(source, "HMAC", hint="for any file: `sha256sum < FILE | keycluster mac --key KEY`")
+        message = whole_message(source, "HMAC", hint="for any file: `sha256sum < FILE | keycluster data mac --key KEY`")
     if algorithm is not None:
         return message, algorithm
     with _looking_up(is_spared=True):

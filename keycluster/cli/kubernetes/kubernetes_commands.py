@@ -1,4 +1,4 @@
-"""`keycluster kubernetes-kms` and `keycluster kubernetes-init`."""
+"""`keycluster kubernetes run-plugin` and `keycluster kubernetes init-pod`."""
 
 import argparse
 import os
@@ -22,8 +22,11 @@ INIT_DESCRIPTION: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    group = commands.add_parser("kubernetes", help="encrypt Secrets, and set up the Helm chart's pods").add_subparsers(
+        title="commands", metavar="COMMAND", required=True
+    )
     kms = region_command(
-        commands, "kubernetes-kms", "run a KMS plugin that encrypts Secrets", _kms, description=KMS_DESCRIPTION
+        group, "run-plugin", "run a KMS plugin that encrypts Secrets", _kms, description=KMS_DESCRIPTION
     )
     kms.add_argument("--key", required=True, metavar="KEY", help=f"a symmetric encryption key: {KEY_HELP}")
     kms.add_argument(
@@ -43,9 +46,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     kms.add_argument("--az", metavar="NAME", help="prefer the nodes in this availability zone")
 
-    init = commands.add_parser(
-        "kubernetes-init", help="prepare the node of a Helm chart's pod", description=INIT_DESCRIPTION
-    )
+    init = group.add_parser("init-pod", help="prepare the node of a Helm chart's pod", description=INIT_DESCRIPTION)
     init.add_argument(
         "--settings", type=Path, required=True, metavar="FILE", help="the settings that the chart renders (JSON)"
     )
@@ -62,7 +63,9 @@ def _kms(options: argparse.Namespace, output: Output) -> None:
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in ("h2", "google"):
             raise
-        raise CommandFailed("the KMS plugin needs h2 and protobuf: pip install 'keycluster[kubernetes]'") from None
+        raise CommandFailed(
+            "the KMS plugin needs h2 and protobuf: in Keycluster's source directory, run pip install '.[kubernetes]'"
+        ) from None
     import trio
 
     from keycluster.cli.common.server_process import set_up_logging

@@ -1,4 +1,4 @@
-"""`keycluster kubernetes-init`: gives a StatefulSet's pod its node, by founding the region or joining it.
+"""`keycluster kubernetes init-pod`: gives a StatefulSet's pod its node, by founding the region or joining it.
 
 A second region is never founded. The first pod founds one only if the operator Secret has no credentials *and* every
 other pod has confirmed that its volume is empty. So either the Secret or any one volume prevents it.
@@ -211,7 +211,7 @@ class PodSetup:
         """Moves an endpoints file into the Secret, after an operator's `restore` or `access-key recover`."""
         ca_file = path.with_suffix(".ca.pem")
         if not has_node or not ca_file.exists():
-            raise NotYet("`keycluster restore` hasn't finished")
+            raise NotYet("`keycluster region restore` hasn't finished")
         time.sleep(COMMAND_EXIT_S)
         self._secrets.publish(self._secrets.read(), _read_json(path, dict[str, Any]), ca_file.read_text())
         path.unlink()

@@ -1,4 +1,4 @@
-"""The operators' commands: `keycluster token`, `remove`, `access-key`, … They need an operator's access key."""
+"""The operators' commands: `node create-token`, `remove`, `access-key`, … They need an operator's access key."""
 
 import argparse
 import sys
@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.listings import all_access_keys
 from keycluster.cli.common.new_credentials import NewCredentials, add_file_options, hand_over
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.region.node_removal import DRAIN_S, check_records, is_drained
 from keycluster.cli.region.rotation_progress import renewed_lines, rotated_line, until_rotated
@@ -24,7 +25,9 @@ RECOVER = (
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     region_command(commands, "status", "show the region's health, its leader, and the state of every node", _status)
-    token = region_command(commands, "token", "print a single-use join token, valid for one hour", _token)
+    token = region_command(
+        noun(commands, "node"), "create-token", "print a single-use join token, valid for one hour", _token
+    )
     token.add_argument("--az", required=True, help="the AZ of the node that will join")
     token.add_argument(
         "--role",
@@ -32,7 +35,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         default="voter",
         help="the role of the node that will join (default: voter)",
     )
-    remove = region_command(commands, "remove", "remove a node from the region permanently", _remove)
+    remove = region_command(noun(commands, "node"), "remove", "remove a node from the region permanently", _remove)
     remove.add_argument("node", metavar="NODE", help="the node to remove")
     remove.add_argument(
         "--stolen",
@@ -42,7 +45,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     remove.add_argument(
         "--yes", action="store_true", help="don't prompt for confirmation, even if audit records would be lost"
     )
-    transfer = region_command(commands, "transfer", "transfer leadership to another voter", _transfer)
+    transfer = region_command(
+        noun(commands, "region"), "transfer-leader", "transfer leadership to another voter", _transfer
+    )
     transfer.add_argument(
         "node", metavar="NODE", nargs="?", help="the new leader (default: the voter with the longest log)"
     )
@@ -60,7 +65,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--scope",
         choices=["read", "backup", "all"],
         help="limit an operator key (implies --operator): read allows only status and lists, backup allows only "
-        "`keycluster backup`, all is the default. A read or backup key can't use the account's KMS keys",
+        "`keycluster backup create`, all is the default. A read or backup key can't use the account's KMS keys",
     )
     add_file_options(create)
     region_command(access_key, "list", "list the region's access keys, without their secrets", _list_access_keys)
@@ -84,7 +89,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     recover.add_argument("--json", action="store_true", help="print JSON")
     recover.set_defaults(run=_recover_access_key)
-    quota = region_command(commands, "quota", "show or set an account's quotas", _quota)
+    quota = region_command(noun(commands, "account"), "quota", "show or set an account's quotas", _quota)
     quota.add_argument("account", metavar="ACCOUNT", help="the 12-digit account id")
     quota.add_argument("--keys", type=int, metavar="N", help="maximum number of keys")
     quota.add_argument("--aliases", type=int, metavar="N", help="maximum number of aliases per key")
@@ -92,7 +97,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--bytes", type=int, metavar="N", help="maximum total size of the keys' descriptions, policies and tags"
     )
     region_command(
-        commands, "confirm-time", "confirm the clocks after a time jump, so that deletions resume", _confirm_time
+        noun(commands, "region"),
+        "confirm-time",
+        "confirm the clocks after a time jump, so that deletions resume",
+        _confirm_time,
     )
 
 

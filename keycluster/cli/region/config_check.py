@@ -247,7 +247,7 @@ def _folder(data: Path, disk: Disk) -> Iterator[Finding]:
     if found.st_mode & OTHERS_MODE:
         yield _warning(f"data: other users on this machine can access it: chmod 700 {data}")
     if is_unfinished(data, disk):
-        yield _warning(f"data: `init` or `join` was interrupted in {data}: run it again")
+        yield _warning(f"data: `region init` or `node join` was interrupted in {data}: run it again")
     if disk.free(data) < LOW_BYTES:
         yield _warning(f"data: the disk has less than {LOW_BYTES >> 30} GiB left")
 
@@ -301,7 +301,10 @@ def _open(config: Config, seal: Seal, disk: Disk) -> None:
 def _objects(objects: Path | Bucket | None) -> Iterator[Finding]:
     if isinstance(objects, Bucket):
         if find_spec("obstore") is None:
-            yield Finding("audit.objects: a bucket needs the package obstore: pip install 'keycluster[s3]'")
+            yield Finding(
+                "audit.objects: a bucket needs the package obstore: "
+                "in Keycluster's source directory, run pip install '.[s3]'"
+            )
     elif objects is not None and not _can_be_made(objects):
         yield Finding(f"audit.objects: {_user(os.geteuid())} can't write to {objects}")
 

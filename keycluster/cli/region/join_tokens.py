@@ -1,4 +1,4 @@
-"""Issues a join token for `keycluster token`, and reads one for `keycluster join`."""
+"""Issues a join token for `keycluster node create-token`, and reads one for `keycluster node join`."""
 
 import argparse
 import json
@@ -35,7 +35,7 @@ def issue(options: argparse.Namespace, output: Output) -> None:
 def read_token(path: Path | None) -> str:
     """The token in a file, or in the first line of standard input. Raises CommandFailed.
 
-    Both may have it as `keycluster token --json` prints it.
+    Both may have it as `keycluster node create-token --json` prints it.
     """
     text = _from_input() if path is None else ascii_content(read_bytes(path, "a join token", bytes_max=BYTES_MAX))
     text = text.strip()

@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.link_status import link_line
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
 from keycluster.cli.common.text_files import read_text_file
 
@@ -22,7 +23,7 @@ STEPS: Final = (
     "runs `accept`."
 )
 CONFIRM: Final = (
-    "Resumes a link that is held after a restore or `recover`. First make sure that no other copy of this region is "
+    "Resumes a link that is held after a restore or recovery. First make sure that no other copy of this region is "
     "running: the linked region will reject it. The link becomes active once this region has fetched the key material "
     "that it has missed."
 )
@@ -36,9 +37,7 @@ T = TypeVar("T")
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    region = commands.add_parser("region", help="link this region with others").add_subparsers(
-        title="commands", metavar="COMMAND", required=True
-    )
+    region = noun(commands, "region")
     links = region.add_parser("link", help="manage links to other regions", description=STEPS).add_subparsers(
         title="commands", metavar="COMMAND", required=True
     )

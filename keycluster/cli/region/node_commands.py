@@ -1,4 +1,4 @@
-"""The commands that create and run nodes: `keycluster node`, `init`, `join` and `recover`."""
+"""The commands that create and run nodes: `keycluster node run`, `init`, `join` and `recover`."""
 
 import argparse
 import signal
@@ -7,6 +7,7 @@ from pathlib import Path
 from typing import TYPE_CHECKING
 
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environment, hardened
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.recovery_shares import add_share_options
 
@@ -15,8 +16,9 @@ if TYPE_CHECKING:
 
 
 NODE_DESCRIPTION = (
-    "Runs a node that `init` or `join` created, until SIGINT or SIGTERM. A leader transfers leadership before it "
-    "exits. If the node is sealed with a passphrase, that is read from the configured named pipe, the terminal, or "
+    "Runs a node that `region init` or `node join` created, until SIGINT or SIGTERM. "
+    "A leader transfers leadership before it exits. "
+    "If the node is sealed with a passphrase, that is read from the configured named pipe, the terminal, or "
     "the first line of standard input. A seal whose device or service is unavailable is retried."
 )
 INIT_DESCRIPTION = (
@@ -25,7 +27,7 @@ INIT_DESCRIPTION = (
     "decrypts backups. If it is interrupted, run it again to resume."
 )
 JOIN_DESCRIPTION = (
-    "Joins a region with a token from `keycluster token`, and creates the node's data directory. If it is "
+    "Joins a region with a token from `keycluster node create-token`, and creates the node's data directory. If it is "
     "interrupted, run it again to resume."
 )
 
@@ -37,19 +39,19 @@ RECOVER_DESCRIPTION = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    for name, help_text, description, run in (
-        ("node", "run one node of a region", NODE_DESCRIPTION, _node),
-        ("init", "create the first node of a new region", INIT_DESCRIPTION, _init),
-        ("join", "create a node and join it to a region", JOIN_DESCRIPTION, _join),
-        ("recover", "recover a region from one node after losing the quorum", RECOVER_DESCRIPTION, _recover),
+    for subject, name, help_text, description, run in (
+        ("node", "run", "run one node of a region", NODE_DESCRIPTION, _node),
+        ("region", "init", "create the first node of a new region", INIT_DESCRIPTION, _init),
+        ("node", "join", "create a node and join it to a region", JOIN_DESCRIPTION, _join),
+        ("region", "recover", "recover a region from one node after losing the quorum", RECOVER_DESCRIPTION, _recover),
     ):
-        parser = commands.add_parser(name, help=help_text, description=description)
+        parser = noun(commands, subject).add_parser(name, help=help_text, description=description)
         parser.add_argument(
             "--config", type=Path, required=True, metavar="FILE", help="the node's configuration (TOML)"
         )
         parser.add_argument("--json", action="store_true", help="print JSON")
         parser.set_defaults(run=run)
-        if name == "node":
+        if name == "run":
             parser.add_argument(
                 "--log-level",
                 default="info",
@@ -128,7 +130,7 @@ def _init(options: argparse.Namespace, output: Output) -> None:
         lines=[
             f"region {config.region} is created; its first node is {config.node}",
             f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
-            f"start the node: keycluster node --config {options.config}",
+            f"start the node: keycluster node run --config {options.config}",
         ],
     )
 
@@ -157,7 +159,7 @@ def _join(options: argparse.Namespace, output: Output) -> None:
         {"Region": config.region, "Node": config.node},
         lines=[
             f"{config.node} is admitted to region {config.region}",
-            f"start the node: keycluster node --config {options.config}",
+            f"start the node: keycluster node run --config {options.config}",
         ],
     )
 
@@ -170,4 +172,4 @@ def _recover(options: argparse.Namespace, output: Output) -> None:
     recover_region(config, environment=environment, is_agreed=options.yes, output=output)
     if not output.json:
         print(f"\n{config.node} is the only voter of region {config.region} now")
-        print(f"start the node: keycluster node --config {options.config}")
+        print(f"start the node: keycluster node run --config {options.config}")

@@ -1,4 +1,4 @@
-"""The part of `keycluster remove` that keeps a node's audit records from being lost unnoticed."""
+"""The part of `keycluster node remove` that keeps a node's audit records from being lost unnoticed."""
 
 import argparse
 import sys

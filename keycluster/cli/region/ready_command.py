@@ -1,4 +1,4 @@
-"""`keycluster ready`: a health check for containers, whose image has no HTTP client."""
+"""`keycluster node ready`: a health check for containers, whose image has no HTTP client."""
 
 import argparse
 from pathlib import Path
@@ -6,6 +6,7 @@ from typing import Final
 from urllib.parse import urlsplit
 
 from keycluster.cli.common.connection import read_region
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 
 DESCRIPTION: Final = (
@@ -18,7 +19,9 @@ _LOOPBACK_FOR: Final = {"0.0.0.0": "127.0.0.1", "::": "::1"}  # noqa: S104  # On
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    parser = commands.add_parser("ready", help="check whether a node is ready to serve", description=DESCRIPTION)
+    parser = noun(commands, "node").add_parser(
+        "ready", help="check whether a node is ready to serve", description=DESCRIPTION
+    )
     parser.add_argument("--json", action="store_true", help="print JSON")
     node = parser.add_mutually_exclusive_group(required=True)
     node.add_argument("--config", type=Path, metavar="FILE", help="the configuration of a local node or HSM node")

@@ -1,4 +1,4 @@
-"""`keycluster recover`: makes one stopped node the only voter after a majority of voters is permanently lost.
+"""`keycluster region recover`: makes one stopped node the only voter after a majority of voters is permanently lost.
 
 Nothing is changed until the operator has seen the possible data loss and confirmed.
 """

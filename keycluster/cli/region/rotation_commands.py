@@ -1,9 +1,10 @@
-"""`keycluster domain-key` and `keycluster authority`: rotate the domain key and the CAs. For operators only."""
+"""`region domain-key` and `region authority`: rotate the domain key and the CAs. For operators only."""
 
 import argparse
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import Output, when
 from keycluster.cli.region.rotation_progress import (
     ALL,
@@ -27,14 +28,18 @@ RENEW: Final = (
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
-    domain_key = commands.add_parser(
-        "domain-key", help="manage the domain key, which encrypts all other keys"
-    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    domain_key = (
+        noun(commands, "region")
+        .add_parser("domain-key", help="manage the domain key, which encrypts all other keys")
+        .add_subparsers(title="commands", metavar="COMMAND", required=True)
+    )
     region_command(domain_key, "rotate", "rotate the domain key now", _rotate, description=ROTATE)
     region_command(domain_key, "status", "list the domain key generations in use", _domain_keys)
-    authority = commands.add_parser(
-        "authority", help="manage the region's two certificate authorities (CAs)"
-    ).add_subparsers(title="commands", metavar="COMMAND", required=True)
+    authority = (
+        noun(commands, "region")
+        .add_parser("authority", help="manage the region's two certificate authorities (CAs)")
+        .add_subparsers(title="commands", metavar="COMMAND", required=True)
+    )
     renew = region_command(authority, "renew", "renew both CAs now", _renew, description=RENEW)
     renew.add_argument("--new-keys", action="store_true", help="also replace the CAs' keys and all node certificates")
     region_command(authority, "status", "show the CAs' fingerprints and expiry dates", _authorities)

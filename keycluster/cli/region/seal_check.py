@@ -69,7 +69,9 @@ def _check(seal: SealConfig, config: HasSeal, disk: Disk, *, is_enrolled: bool) 
 def _check_key_service(seal: SealConfig) -> None:
     if seal.endpoints is None:
         if find_spec("boto3") is None:
-            raise SealError("a key in AWS KMS needs the package boto3: pip install 'keycluster[aws]'")
+            raise SealError(
+                "a key in AWS KMS needs the package boto3: in Keycluster's source directory, run pip install '.[aws]'"
+            )
         return
     try:
         endpoints = read_endpoints(seal.endpoints, key_region(seal))

@@ -1,4 +1,4 @@
-"""`keycluster bench`: benchmarks nodes and the client against baselines, or measures an existing region's latency."""
+"""`test bench`: benchmarks nodes and the client against baselines, or measures an existing region's latency."""
 
 import argparse
 import sys
@@ -6,6 +6,7 @@ from dataclasses import asdict
 from typing import Any, Final
 
 from keycluster.cli.common.connection import add_connection_options
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.testing.bench_load import LOADED_SECONDS, add_load_options, load_region
 
@@ -20,7 +21,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--rate, sends requests to an existing region at that fixed rate (open loop) and reports their latency. With "
         "--ramp, finds the highest rate that the region serves within a latency limit."
     )
-    parser = commands.add_parser("bench", help=help_text, description=description)
+    parser = noun(commands, "test").add_parser("bench", help=help_text, description=description)
     parser.add_argument("--json", action="store_true", help="print JSON")
     parser.add_argument(
         "--seconds",

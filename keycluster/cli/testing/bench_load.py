@@ -1,4 +1,4 @@
-"""`keycluster bench --rate` and `--ramp`: load on an existing region."""
+"""`keycluster test bench --rate` and `--ramp`: load on an existing region."""
 
 import argparse
 import gc

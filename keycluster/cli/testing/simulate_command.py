@@ -1,4 +1,4 @@
-"""`keycluster simulate`: runs simulated regions with a virtual clock and injected faults, many seeds in parallel.
+"""`keycluster test simulate`: runs simulated regions with a virtual clock and injected faults, many seeds in parallel.
 
 Exit status: 0 nothing found, 1 failures found, 2 usage error or the runs couldn't be performed, 130 interrupted. With
 --json, standard output has only one line for each seed. Human-readable output goes to standard error.
@@ -13,6 +13,7 @@ from collections.abc import Sequence
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output
 
 if TYPE_CHECKING:
@@ -41,7 +42,9 @@ NOT_WITH_REPLAY: Final[dict[str, object]] = {
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "search for bugs with deterministic simulation and fault injection"
-    parser = commands.add_parser("simulate", help=help_text, description=f"{help_text}. See docs/simulation.md.")
+    parser = noun(commands, "test").add_parser(
+        "simulate", help=help_text, description=f"{help_text}. See docs/simulation.md."
+    )
     simulator = parser.add_mutually_exclusive_group()
     simulator.add_argument("--core", action="store_true", help="simulate only the Raft cores and leases (default)")
     simulator.add_argument("--region", action="store_true", help="simulate complete nodes and clients")
@@ -76,7 +79,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--coverage", action="store_true", help="fail if a coverage mark or a kind of fault was never hit"
     )
     parser.add_argument("--jobs", type=_jobs, metavar="N", help="number of parallel runs (default: one per core)")
-    parser.add_argument("--limit", type=_seconds, metavar="S", help="wall time limit of one run, in seconds")
+    parser.add_argument(
+        "--run-timeout", dest="limit", type=_seconds, metavar="S", help="wall time limit of one run, in seconds"
+    )
     parser.add_argument(
         "--compiled",
         action=argparse.BooleanOptionalAction,
@@ -84,7 +89,10 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "is long enough)",
     )
     parser.add_argument(
-        "--on", metavar="tcp://HOST:PORT", help="distribute the runs to the workers of this Dask scheduler"
+        "--scheduler",
+        dest="on",
+        metavar="tcp://HOST:PORT",
+        help="distribute the runs to the workers of this Dask scheduler",
     )
     parser.add_argument(
         "--out",
@@ -221,8 +229,9 @@ def _require_release(options: argparse.Namespace, simulator: "Simulator") -> Non
 
 def _require_alone(options: argparse.Namespace) -> None:
     """Raises CommandFailed if an option is given that a replay would ignore."""
+    flags = {"wall_s": "for", "on": "scheduler"}
     asked = [
-        f"--{'for' if name == 'wall_s' else name.replace('_', '-')}"
+        f"--{flags.get(name, name).replace('_', '-')}"
         for name, unasked in NOT_WITH_REPLAY.items()
         if getattr(options, name) != unasked
     ]

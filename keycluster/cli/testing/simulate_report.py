@@ -1,4 +1,4 @@
-"""The output of `keycluster simulate`: a progress bar, a line of JSON for each seed, and a summary."""
+"""The output of `keycluster test simulate`: a progress bar, a line of JSON for each seed, and a summary."""
 
 import contextlib
 import json

@@ -1,4 +1,4 @@
-"""`keycluster torture`: kills, pauses and partitions a real region's processes, and checks the clients' history.
+"""`keycluster test torture`: kills, pauses and partitions a real region's processes, and checks the clients' history.
 
 Exit status: 0 nothing found, 1 failures found, 2 usage error or the run couldn't be performed, 130 interrupted. With
 --json, standard output has only one object. Human-readable output goes to standard error.
@@ -15,6 +15,7 @@ from contextlib import suppress
 from pathlib import Path
 from typing import TYPE_CHECKING
 
+from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
 
 if TYPE_CHECKING:
@@ -42,7 +43,7 @@ DESCRIPTION = (
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "search for bugs by killing, pausing and partitioning real processes"
-    parser = commands.add_parser("torture", help=help_text, description=DESCRIPTION)
+    parser = noun(commands, "test").add_parser("torture", help=help_text, description=DESCRIPTION)
     parser.add_argument(
         "--dir", type=Path, required=True, metavar="DIR", help="a new or existing `keycluster dev` directory"
     )

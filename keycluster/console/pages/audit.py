@@ -72,7 +72,7 @@ class Search:
             succeeded=result == "success",
             refused=result == "error",
             error="" if result in ("success", "error") else result,
-            from_=texts["from"],
+            since=texts["from"],
             to=timestamp(self.end, f"{FIELD_TIME}:%S") if "T" in texts["to"] else texts["to"],
         )
 
@@ -186,7 +186,7 @@ async def record(page: Page) -> Response:
         event=event,
         record=msgspec.json.decode(event.cloud_trail_event),
         explanation=explanation_link(event),
-        command=cli("audit", "query", PLACE, operation=event.operation, from_=minute, to=f"{minute}:59", json=True),
+        command=cli("audit", "query", PLACE, operation=event.operation, since=minute, until=f"{minute}:59", json=True),
     )
 
 

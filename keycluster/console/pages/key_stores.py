@@ -15,8 +15,9 @@ SECTION = Section("Custom key stores", "/key-stores", icon="store", order=60)
 KEYS_SHOWN: Final = 20
 CAUSES: Final = {
     "INVALID_CREDENTIALS": "The password is not kmsuser's. Set it with keycluster key-store update --password.",
-    "USER_NOT_FOUND": "The HSM cluster has no kmsuser. Create it with keycluster hsm users set kmsuser.",
-    "USER_LOCKED_OUT": "kmsuser is locked after wrong passwords. Unlock it with keycluster hsm users set kmsuser.",
+    "USER_NOT_FOUND": "The HSM cluster has no kmsuser. Create it with keycluster hsm service-user set kmsuser.",
+    "USER_LOCKED_OUT": "kmsuser is locked after wrong passwords. "
+    "Unlock it with keycluster hsm service-user set kmsuser.",
     "USER_LOGGED_IN": "Another client is logged in as kmsuser.",
     "CLUSTER_NOT_FOUND": "The HSM cluster isn't registered. See keycluster hsm register.",
     "INSUFFICIENT_CLOUDHSM_HSMS": "The HSM cluster has too few members.",

@@ -115,7 +115,7 @@ _OPERATIONS: Final[dict[str, Callable[[Page, str, str], Awaitable[Result]]]] = {
 
 
 def _command(name: str, key: str, algorithm: str, **options: object) -> str:
-    return command(name, key=key, algorithm=None if algorithm == SYMMETRIC_DEFAULT else algorithm, **options)
+    return command(f"data {name}", key=key, algorithm=None if algorithm == SYMMETRIC_DEFAULT else algorithm, **options)
 
 
 def _message(page: Page) -> bytes:

@@ -30,7 +30,7 @@ async def usage(page: Page) -> Response:
         "usage/report.html" if page.is_fragment else "usage/index.html",
         failure=outcome.failure,
         report=report,
-        command=cli("usage", PLACE, account=page.caller.account, month=report and report.month),
+        command=cli("audit", "usage", PLACE, account=page.caller.account, month=report and report.month),
     )
 
 

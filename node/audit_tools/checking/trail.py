@@ -239,7 +239,9 @@ class _Check:
             elif incidents.is_confirmed(restored):
                 self._restore(chain.region, restored).forks.append(name)
             else:
-                problem = f"{_DEAD_END}: the restore of {restored:%Y-%m-%d %H:%M} needs `keycluster confirm-restore`"
+                problem = (
+                    f"{_DEAD_END}: the restore of {restored:%Y-%m-%d %H:%M} needs `keycluster region confirm-restore`"
+                )
                 self._find(name, problem, is_damage=False)
         confirmed = sorted(filter(incidents.is_confirmed, incidents.restores))
         unproven = []

@@ -4,6 +4,6 @@
 - `effects`: classifies each write of the catalogue, and turns its record into revocations
 - `plan`: drops the revocations that a later write undid
 
-`keycluster confirm-restore` runs these. Nodes apply each revocation (`node/operations/handlers/replay/revocations.py`),
+`region confirm-restore` runs these. Nodes apply each revocation (`node/operations/handlers/replay/revocations.py`),
 and use `node/policy_narrowing` to intersect a restored policy with the one that replaced it.
 """

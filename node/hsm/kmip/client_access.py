@@ -70,7 +70,9 @@ class ClientAccess:
         fact = self._store.get(FactKind.REVOCATION, name)
         if fact is None:
             if advice := await self._upgrade_advice():
-                alternative = "`keycluster hsm users delete kmip/NAME` shuts a client out at members of every release"
+                alternative = (
+                    "`keycluster hsm service-user delete kmip/NAME` shuts a client out at members of every release"
+                )
                 raise HsmRefusal(HsmCode.INVALID, f"nothing was revoked: {advice}. {alternative}")
             content = msgspec.msgpack.encode(RevocationFact(self._clock.wall() // SECOND))
             fact = await self._sharing.say(FactKind.REVOCATION, name, content)

@@ -177,7 +177,7 @@ class SimHsm:
             close()
 
     def _open(self, environment: Environment) -> tuple[HsmNode, Callable[[], None]]:
-        """Opens the node as `keycluster hsm node` does."""
+        """Opens the node as `keycluster hsm run` does."""
         config, disk = self.config, environment.disk
         unlock = disk.lock(config.data / LOCK_NAME)
         secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)

@@ -60,7 +60,8 @@ def test_missing_package_is_named(environment: Environment, monkeypatch: pytest.
     monkeypatch.setitem(sys.modules, "obstore", None)  # type: ignore[arg-type]  # Then its import fails.
     object_store(node(), environment)
     with pytest.raises(
-        ObjectStoreUnfit, match=r"^s3://trail needs the package obstore: pip install 'keycluster\[s3\]'$"
+        ObjectStoreUnfit,
+        match=r"^s3://trail needs the package obstore: .* pip install '\.\[s3\]'$",
     ):
         object_store(node("objects = 's3://trail'"), environment)
 

@@ -221,7 +221,7 @@ def test_another_nodes_file_is_refused(data: Path, key_file: Path) -> None:
 
 def test_empty_folder_says_what_to_do(data: Path, key_file: Path) -> None:
     """A missing node and a wrong seal give different errors."""
-    with pytest.raises(SealError, match="keycluster init"):
+    with pytest.raises(SealError, match="keycluster region init"):
         open_again(open_key_file(key_file, data=data, disk=DISK), data)
 
 

@@ -107,7 +107,7 @@ def test_cache_is_made_for_its_owner_alone(cache: Path, monkeypatch: pytest.Monk
 def test_missing_mypyc_is_one_line(cache: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """The error names the package to install."""
     monkeypatch.setattr(compiled, "find_spec", lambda name: None)
-    with pytest.raises(CannotCompile, match=r"pip install 'keycluster\[compiled\]'"):
+    with pytest.raises(CannotCompile, match=r"pip install '\.\[compiled\]'"):
         compiled_code(not_told)
 
 

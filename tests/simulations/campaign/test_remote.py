@@ -156,5 +156,5 @@ def test_without_a_scheduler_or_dask_it_says_so(spec: RunSpec, monkeypatch: pyte
     with pytest.raises(RemoteFailed, match="no scheduler answers at nonsense"):
         list(remote.completed("nonsense://", "toy", [Job(spec)], limit_s=1))
     monkeypatch.setitem(sys.modules, "distributed", None)
-    with pytest.raises(RemoteFailed, match=r"pip install 'keycluster\[campaign\]'"):
+    with pytest.raises(RemoteFailed, match=r"pip install '\.\[campaign\]'"):
         list(remote.completed("tcp://127.0.0.1:1", "toy", [Job(spec)], limit_s=1))

@@ -3,7 +3,7 @@
 import shlex
 from functools import cache
 
-from keycluster.cli.main import build_parser
+from keycluster.cli.tree import build_parser
 
 _parser = cache(build_parser)
 

@@ -104,7 +104,7 @@ storageClassName: {{ quote . }}
 {{- end }}
 {{- end }}
 
-{{/* `keycluster kubernetes-init` fills in ${NODE}, ${AZ} and ${POD}. */}}
+{{/* `keycluster kubernetes init-pod` fills in ${NODE}, ${AZ} and ${POD}. */}}
 {{- define "keycluster.nodeConfig" -}}
 {{- if not (or .Values.seal.keySecret .Values.seal.others) }}{{ fail "a seal is required: set seal.keySecret or seal.others" }}{{ end -}}
 {{- $name := include "keycluster.name" . -}}

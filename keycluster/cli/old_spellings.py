@@ -1,0 +1,56 @@
+"""Released spellings of commands and flags. They keep working, but help and completion don't show them."""
+
+from typing import Final
+
+RENAMED_COMMANDS: Final = {
+    "join": "node join",
+    "remove": "node remove",
+    "ready": "node ready",
+    "token": "node create-token",
+    "init": "region init",
+    "recover": "region recover",
+    "restore": "region restore",
+    "confirm-restore": "region confirm-restore",
+    "confirm-time": "region confirm-time",
+    "transfer": "region transfer-leader",
+    "domain-key": "region domain-key",
+    "authority": "region authority",
+    "encrypt": "data encrypt",
+    "decrypt": "data decrypt",
+    "re-encrypt": "data re-encrypt",
+    "encrypt-file": "data encrypt-file",
+    "decrypt-file": "data decrypt-file",
+    "generate-data-key": "data generate-data-key",
+    "random": "data random",
+    "sign": "data sign",
+    "verify": "data verify",
+    "mac": "data mac",
+    "public-key": "key public-key",
+    "key tags": "key list-tags",
+    "quota": "account quota",
+    "organisation": "account organisation",
+    "usage": "audit usage",
+    "kubernetes-kms": "kubernetes run-plugin",
+    "kubernetes-init": "kubernetes init-pod",
+    "bench": "test bench",
+    "simulate": "test simulate",
+    "torture": "test torture",
+    "hsm node": "hsm run",
+    "hsm users": "hsm service-user",
+    "hsm keys": "hsm cluster-key",
+    "hsm kmip-client": "hsm kmip-cert issue",
+    "hsm kmip-certs": "hsm kmip-cert",
+}
+"""Maps the old words to the current ones. Subcommands are included."""
+
+IMPLIED_VERBS: Final = {"node": "run", "backup": "create"}
+"""Nouns that were commands, and the verb that they imply when arguments follow directly."""
+
+RENAMED_FLAGS: Final = {
+    "audit query": {"--from": "--since", "--to": "--until"},
+    "backup verify": {"--open": "--decrypt"},
+    "dev": {"--seed": "--seed-file"},
+    "hsm quorum approve": {"--key": "--key-file"},
+    "iam issuer register": {"--keys": "--jwks"},
+    "test simulate": {"--on": "--scheduler", "--limit": "--run-timeout"},
+}

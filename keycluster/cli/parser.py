@@ -1,0 +1,139 @@
+"""Extends argparse with plain errors, suggestions, examples, old spellings and options before the command."""
+
+import argparse
+from collections.abc import Iterable, Iterator
+from typing import Any, Final, NoReturn
+
+from keycluster.cli.common.arguments import real_number, whole_number
+from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.examples import examples_of
+from keycluster.cli.old_spellings import IMPLIED_VERBS, RENAMED_COMMANDS
+
+LEADING_OPTIONS: Final = {"--dir": 1, "--endpoints": 1, "--region": 1, "--timeout": 1, "--json": 0}
+"""The options that may precede the command, and the number of values that each takes."""
+
+
+def subcommands(parser: argparse.ArgumentParser) -> dict[str, argparse.ArgumentParser]:
+    return next((action.choices for action in parser._actions if isinstance(action, argparse._SubParsersAction)), {})
+
+
+def find_command(parser: argparse.ArgumentParser, name: str) -> argparse.ArgumentParser:
+    """Returns the parser of a command such as `key create`. Raises KeyError."""
+    for word in name.split():
+        parser = subcommands(parser)[word]
+    return parser
+
+
+def all_commands(parser: argparse.ArgumentParser) -> Iterator[tuple[str, argparse.ArgumentParser]]:
+    """Yields the full name and the parser of every runnable command at or below `parser`."""
+    if not subcommands(parser):
+        yield _name(parser), parser
+    for inner in subcommands(parser).values():
+        yield from all_commands(inner)
+
+
+class Parser(argparse.ArgumentParser):
+    """Reports a wrong command line in one line, or as JSON if --json is given."""
+
+    asks_for_json = False
+
+    def __init__(self, **settings: Any) -> None:
+        super().__init__(**settings)
+        self.register("type", int, whole_number)
+        self.register("type", float, real_number)
+
+    def error(self, message: str) -> NoReturn:
+        Output(json=Parser.asks_for_json).error(CommandFailed(message, hint=f"see `{self.prog} --help`"))
+        raise SystemExit(2)
+
+    def format_help(self) -> str:
+        examples = "".join(f"  {line}\n" for line in examples_of(_name(self)))
+        return super().format_help() + (examples and f"\nexamples:\n{examples}")
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        """Rejects unknown arguments here, where the command's flags are known. argparse leaves that to the root."""
+        options, unknown = super().parse_known_args(args, namespace)
+        if unknown:
+            shown = [action for action in self._actions if action.help != argparse.SUPPRESS]
+            flags = {flag.lstrip("-"): flag for action in shown for flag in action.option_strings}
+            typed = next((word.lstrip("-").partition("=")[0] for word in unknown if word.startswith("-")), "")
+            self.error(f"unrecognized arguments: {' '.join(unknown)}{_suggestion(typed, flags)}")
+        return options, unknown
+
+    def _check_value(self, action: argparse.Action, value: Any) -> None:
+        if action.choices is None or value in action.choices:
+            return
+        if not isinstance(action, argparse._SubParsersAction):
+            choices = ", ".join(map(str, action.choices))
+            raise argparse.ArgumentError(action, f"expected one of {choices}, not {str(value)[:40]!r}")
+        names = {word: _name(parser) for word, parser in action.choices.items()}
+        for old, new in RENAMED_COMMANDS.items():
+            parent, _, word = old.rpartition(" ")
+            if parent == _name(self):
+                names[word] = new
+        self.error(f"unknown command {value[:40]!r}{_suggestion(value, names)}")
+
+
+class RootParser(Parser):
+    """Shows the commands in groups, and normalises the command line before argparse reads it."""
+
+    groups: "list[tuple[str, list[argparse.Action]]]"
+
+    def format_help(self) -> str:
+        formatter = self._get_formatter()
+        formatter.add_usage(self.usage, self._actions, self._mutually_exclusive_groups)
+        formatter.add_text(self.description)
+        for title, commands in self.groups:
+            formatter.start_section(title)
+            formatter.add_arguments(commands)
+            formatter.end_section()
+        formatter.start_section("options")
+        formatter.add_arguments(action for action in self._actions if action.option_strings)
+        formatter.end_section()
+        formatter.add_text(self.epilog)
+        return formatter.format_help()
+
+    def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
+        return super().parse_known_args(self._normalised(args), namespace)
+
+    def _normalised(self, words: Iterable[str]) -> list[str]:
+        """Returns the command's current words, then the leading options, then the unchanged arguments."""
+        parser: argparse.ArgumentParser = self
+        rest, leading = list(words), []
+        while rest and (inner := subcommands(parser)):
+            word = rest[0]
+            flag, equals, _ = word.partition("=")
+            if flag in LEADING_OPTIONS:
+                count = 1 if equals else 1 + LEADING_OPTIONS[flag]
+                leading += rest[:count]
+                del rest[:count]
+            elif word in inner:
+                parser = inner[rest.pop(0)]
+            elif current := RENAMED_COMMANDS.get(f"{_name(parser)} {word}".lstrip()):
+                parser, rest = find_command(self, current), rest[1:]
+            elif (verb := IMPLIED_VERBS.get(_name(parser))) and _is_argument(word, inner[verb]):
+                parser = inner[verb]
+            elif parser is self and word == "help":
+                rest = [*rest[1:], "--help"]
+            elif parser is self and rest == ["version"]:
+                rest = ["--version"]
+            else:
+                break
+        # Without a whole command, argparse would mistake an option's value for the missing word.
+        return [*_name(parser).split(), *([] if subcommands(parser) else leading), *rest]
+
+
+def _name(parser: argparse.ArgumentParser) -> str:
+    return parser.prog.partition(" ")[2]
+
+
+def _is_argument(word: str, command: argparse.ArgumentParser) -> bool:
+    """Whether `word` can be the command's first argument, other than a request for help."""
+    return word not in ("-h", "--help") and (word.startswith("-") or bool(command._get_positional_actions()))
+
+
+def _suggestion(typed: str, spellings: dict[str, str]) -> str:
+    """Suggests the spelling whose key is closest to `typed`. Returns "" if none is close."""
+    from difflib import get_close_matches
+
+    return "".join(f"; did you mean `{spellings[word]}`?" for word in get_close_matches(typed, spellings, n=1))
