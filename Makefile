@@ -70,7 +70,7 @@ lint: $(INSTALLED)
 	$(BIN)/mypy -p keycluster -p tools -m setup
 	$(BIN)/lint-imports
 
-# Generates request and response types, client methods, docs/api.md and docs/configuration.md. Run it after a
+# Generates request and response types, client methods, docs/reference/api.md and docs/reference/configuration.md. Run it after a
 # change to the declarations in cluster/schema/ or to a node's settings, or a new version of botocore.
 api: $(INSTALLED)
 	$(BIN)/python -m tools.describe_api

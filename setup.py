@@ -1,4 +1,4 @@
-"""With KEYCLUSTER_COMPILE=1 the wheel has the request path as machine code too (docs/decisions/compiled-wheel.md).
+"""With KEYCLUSTER_COMPILE=1 the wheel has the request path as machine code too (decisions/compiled-wheel.md).
 
 `make wheels` does that, with the versions of mypyc and of the libraries that were tested. All else that a build needs
 to know is in pyproject.toml.

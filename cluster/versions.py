@@ -4,7 +4,7 @@ A region is upgraded node by node, so for a while its members run two releases. 
 formats. The version to write is in the replicated state: the *region's version*. The leader raises it once every
 member's release can read the next one (node/membership/version_raiser.py).
 
-docs/formats.md lists the changes in each version. Adding a field to a record, command or message takes one line:
+formats.md lists the changes in each version. Adding a field to a record, command or message takes one line:
 
     owner: Annotated[str, Since(3)] = ""
 

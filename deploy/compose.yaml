@@ -1,4 +1,4 @@
-# A region for an application's tests (docs/testing.md): docker compose --file deploy/compose.yaml up --wait
+# A region for an application's tests (docs/start/testing.md): docker compose --file deploy/compose.yaml up --wait
 #
 # Other services reach it at http://kms:7803, and the host at http://localhost:7803. Nothing outlives the container.
 

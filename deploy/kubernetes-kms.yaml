@@ -1,4 +1,4 @@
-# A static pod that runs the KMS plugin beside kube-apiserver (docs/kubernetes-kms.md).
+# A static pod that runs the KMS plugin beside kube-apiserver (docs/integrations/kubernetes-kms.md).
 # Set the image, and copy this file to /etc/kubernetes/manifests/ on each control plane machine.
 apiVersion: v1
 kind: Pod

@@ -1,4 +1,4 @@
-"""Load on Keycluster's AWS API from many machines, with Locust and boto3. docs/performance.md has the commands.
+"""Load on Keycluster's AWS API from many machines, with Locust and boto3. reference/performance.md has the commands.
 
 Each user makes the calls of an application that uses envelope encryption. boto3 takes the endpoint and the credentials
 from the environment (`keycluster env`), and `--key` names an existing symmetric key.

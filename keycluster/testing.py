@@ -1,4 +1,4 @@
-"""Pytest fixtures that run a real region for an application's tests (docs/testing.md).
+"""Pytest fixtures that run a real region for an application's tests (docs/start/testing.md).
 
 Enable them in the top-level conftest.py:
 

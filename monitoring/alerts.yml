@@ -1,6 +1,6 @@
 # Prometheus alert rules. They expect one scrape job per region, with a name that starts with "keycluster", and one
 # per HSM cluster, with a name that starts with "keycluster-hsm".
-# docs/monitoring.md says how to respond to each alert.
+# docs/operate/monitoring.md says how to respond to each alert.
 groups:
   - name: keycluster
     rules:

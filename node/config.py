@@ -3,7 +3,7 @@
 Unknown names, wrong types and unusable values are rejected with a one-line error that names the file and the setting.
 The file never contains a secret: for the seal it gives the path of a key file, or where to read a passphrase from.
 
-`make api` copies the docstrings of the tables below into docs/configuration.md.
+`make api` copies the docstrings of the tables below into docs/reference/configuration.md.
 """
 
 import difflib
@@ -214,7 +214,7 @@ class ListenerTable(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class _AwsListener(ListenerTable, forbid_unknown_fields=True, kw_only=True):
-    """The port of the AWS API, for AWS's SDKs and tools ([load-balancing.md](load-balancing.md))."""
+    """The port of the AWS API, for AWS's SDKs and tools ([operate/load-balancing.md](../operate/load-balancing.md))."""
 
     tls: bool = False
     """Whether the port uses TLS, by default with a certificate from the region's own CA. Required unless `listen` is a
@@ -249,7 +249,7 @@ class _Timing(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
-    """Storage and delivery of the node's audit records ([audit.md](audit.md))."""
+    """Storage and delivery of the node's audit records ([audit/delivery.md](../audit/delivery.md))."""
 
     objects: str | UnsetType = UNSET
     """The directory or bucket for audit files: a path, or `s3://BUCKET[/PREFIX]`. Defaults to `objects/` in the data
@@ -268,12 +268,12 @@ class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
     """Interval at which each account's audit files are signed, up to 86400; the leader's setting applies. Also the
     interval at which a node reports repeated use of the same key to the region."""
     prices: str | UnsetType = UNSET
-    """The [price file](audit-search.md#price-file) from which `GetUsage` and the console compute costs. Without it they
-    show only calls and key-hours."""
+    """The [price file](../audit/search.md#price-file) from which `GetUsage` and the console compute costs. Without it
+    they show only calls and key-hours."""
 
 
 class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The port for monitoring systems ([monitoring.md](monitoring.md)). It has no authentication."""
+    """The port for monitoring systems ([operate/monitoring.md](../operate/monitoring.md)). It has no authentication."""
 
     listen: str = METRICS_LISTEN_DEFAULT
     """`HOST:PORT` to listen on, or `""` to disable the port. If this section is absent and the default port is in use,

@@ -1,4 +1,4 @@
-"""The `[seal]` or `[[seal]]` tables in the configuration of a node or an HSM node (docs/seals.md)."""
+"""The `[seal]` or `[[seal]]` tables in the configuration of a node or an HSM node (docs/operate/seals.md)."""
 
 import ipaddress
 import json
@@ -93,8 +93,8 @@ class SealConfig:
 
 
 class SealTable(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The seal, which unlocks the node's secrets at each start ([seals.md](seals.md)). For up to 8 seals, of which any
-    one opens the node, write a `[[seal]]` table for each."""
+    """The seal, which unlocks the node's secrets at each start ([operate/seals.md](../operate/seals.md)). For up to 8
+    seals, of which any one opens the node, write a `[[seal]]` table for each."""
 
     kind: str
     """`"key-file"`, `"passphrase"`, `"command"`, `"pkcs11"` or `"kms"`. A passphrase has at least 12 bytes and is read

@@ -32,7 +32,7 @@ def manual() -> Iterator[tuple[Path, str]]:
 
 def test_numbered_rules_of_security_exist() -> None:
     """`security.md, 5` points at a rule with that number."""
-    page = (ROOT / "docs/security.md").read_text()
+    page = (ROOT / "docs/reference/security.md").read_text()
     known = {int(number) for number in re.findall(r"^(\d+)\. (?:\*\*|to)", page, re.MULTILINE)} | {14, 15, 16}
     cited = {
         int(number)
@@ -46,7 +46,7 @@ def test_numbered_rules_of_security_exist() -> None:
 
 def test_lease_rules_and_sections_of_the_design_exist() -> None:
     """Every L-rule that code names is stated, and every section it quotes is there."""
-    page = (ROOT / "docs/design.md").read_text()
+    page = (ROOT / "docs/internals/design.md").read_text()
     rules = {int(number) for number in re.findall(r"^- \*\*L(\d+)[,.]", page, re.MULTILINE)}
     assert rules == set(range(1, 11))
     headings = set(re.findall(r"^## (.+)$", page, re.MULTILINE))
@@ -55,8 +55,8 @@ def test_lease_rules_and_sections_of_the_design_exist() -> None:
 
 
 def test_decisions_that_are_cited_exist_and_are_listed() -> None:
-    """A page of docs/decisions/ that code, a patch or another page names is there, and the list names each page."""
-    folder = ROOT / "docs/decisions"
+    """A page of decisions/ that code, a patch or another page names is there, and the list names each page."""
+    folder = ROOT / "docs/internals/decisions"
     pages = {path.name for path in folder.glob("*.md")} - {"README.md"}
     listed = set(re.findall(r"\]\(([^)]+\.md)\)", (folder / "README.md").read_text()))
     assert listed == pages
@@ -100,8 +100,8 @@ def anchors(page: str) -> set[str]:
 
 
 def test_commands_in_tables_exist() -> None:
-    """Where pages leave out `keycluster`: docs/access.md."""
-    page = (ROOT / "docs/access.md").read_text()
+    """Where pages leave out `keycluster`: docs/access/policies.md."""
+    page = (ROOT / "docs/access/policies.md").read_text()
     named = {tuple(words.split()) for words in re.findall(r"[|,] `((?:iam|key|grant)(?: [a-z][a-z-]*)+)", page)}
     assert len(named) > 10
     for words in named:
@@ -114,7 +114,9 @@ def test_commands_in_tables_exist() -> None:
 
 def test_commands_of_the_runbook_are_understood() -> None:
     """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
-    pages = "\n".join((ROOT / f"docs/{name}.md").read_text() for name in ("operations", "install", "recovery", "seals"))
+    pages = "\n".join(
+        (ROOT / f"docs/operate/{name}.md").read_text() for name in ("runbook", "install", "backups", "seals")
+    )
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
     commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#\n]+)", scripts, re.MULTILINE)
     commands += re.findall(r"`keycluster ([a-z-]+ [^`…\[]*(?:--|[A-Z])[^`…\[]*)`", pages)
@@ -131,5 +133,5 @@ def test_no_section_of_the_runbook_is_left_out() -> None:
 
 
 def test_index_lists_every_page() -> None:
-    listed = set(re.findall(r"\]\(([\w-]+\.md)\)", (ROOT / "docs/README.md").read_text()))
-    assert listed == {path.name for path in (ROOT / "docs").glob("*.md")} - {"README.md"}
+    listed = set(re.findall(r"\]\((\w+/[\w-]+\.md)\)", (ROOT / "docs/README.md").read_text()))
+    assert listed == {f"{path.parent.name}/{path.name}" for path in (ROOT / "docs").glob("*/*.md")}

@@ -7,8 +7,8 @@ generate.py          runs the generators below
 wire_types.py        cluster/wire/operations.py, iam.py and sts.py: requests and responses
 client_methods.py    client/operations.py, iam.py and sts.py: one method per operation
 sync_methods.py      client/sync_operations.py: the blocking methods
-client_reference.py  docs/client-reference.md
-docs_page.py         docs/api.md
-settings_page.py     docs/configuration.md
-metrics_table.py     the table of metrics in docs/monitoring.md
+client_reference.py  docs/reference/client.md
+docs_page.py         docs/reference/api.md
+settings_page.py     docs/reference/configuration.md
+metrics_table.py     the table of metrics in docs/operate/monitoring.md
 """

@@ -1,4 +1,4 @@
-"""Generates docs/cli-reference.md from the argument parser of `keycluster`.
+"""Generates docs/reference/cli.md from the argument parser of `keycluster`.
 
 The page is built from the parser's actions, not from `--help` output, which varies with the terminal's width and the
 Python version.
@@ -213,7 +213,7 @@ def _markdown(text: str) -> str:
     """Outside code spans, escapes Markdown's special characters and puts options in code spans."""
     parts = re.split(r"(`[^`]*`)", text)
     parts[::2] = [re.sub(r"--[a-z][a-z-]*", r"`\g<0>`", re.sub(r"[*|<]", r"\\\g<0>", part)) for part in parts[::2]]
-    return re.sub(r"\bdocs/([\w-]+\.md)", r"[\1](\1)", "".join(parts))
+    return re.sub(r"\bdocs/([\w/-]+\.md)", r"[\1](../\1)", "".join(parts))
 
 
 def _capitalised(text: str) -> str:

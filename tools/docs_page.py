@@ -1,4 +1,4 @@
-"""Generates docs/api.md, which lists the supported operations and the unsupported ones of AWS."""
+"""Generates docs/reference/api.md, which lists the supported operations and the unsupported ones of AWS."""
 
 import textwrap
 from collections import Counter

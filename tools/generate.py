@@ -47,11 +47,11 @@ def generate() -> dict[str, str]:
     sources = files | {path: (ROOT / path).read_text() for path in HANDWRITTEN}
     files["client/sync_operations.py"] = write_sync_methods(sources)
     return {path: _formatted(source) for path, source in files.items()} | {
-        "docs/cli-reference.md": write_cli_reference(),
-        "docs/client-reference.md": write_client_reference(sources),
-        "docs/api.md": write_docs_page(kms, list(OPERATIONS.values())),
-        "docs/configuration.md": write_settings_page(),
-        "docs/monitoring.md": with_metrics((ROOT / "docs/monitoring.md").read_text()),
+        "docs/reference/cli.md": write_cli_reference(),
+        "docs/reference/client.md": write_client_reference(sources),
+        "docs/reference/api.md": write_docs_page(kms, list(OPERATIONS.values())),
+        "docs/reference/configuration.md": write_settings_page(),
+        "docs/operate/monitoring.md": with_metrics((ROOT / "docs/operate/monitoring.md").read_text()),
     }
 
 

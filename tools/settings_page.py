@@ -1,4 +1,4 @@
-"""Generates docs/configuration.md, the reference of every setting of a node and an HSM node.
+"""Generates docs/reference/configuration.md, the reference of every setting of a node and an HSM node.
 
 Each setting's name and type come from the configuration's structs, and its description from the field's docstring.
 Defaults are found by parsing a minimal file.
@@ -82,7 +82,8 @@ _PAGE: Final = """\
 # Configuration
 
 A node reads one TOML file when it starts: `keycluster node run --config FILE`, or `keycluster hsm run --config FILE`
-for an [HSM node](hsm.md). Relative paths are resolved from the file's directory. The file never contains a secret.
+for an [HSM node](../hsm/cluster.md). Relative paths are resolved from the file's directory. The file never contains a
+secret.
 
 `keycluster config check FILE` validates a file, and the addresses, files and directories that it names. Run it as the
 node's user. It exits with status 1 if the node wouldn't start or work.

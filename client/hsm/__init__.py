@@ -1,4 +1,4 @@
-"""The client with which an application uses its keys in an HSM cluster (docs/hsm-applications.md).
+"""The client with which an application uses its keys in an HSM cluster (docs/hsm/applications.md).
 
 client.py       HsmClient: one method per operation, and failover between members
 connection.py   one blocking TLS connection to a member

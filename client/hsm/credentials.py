@@ -1,4 +1,4 @@
-"""The credentials file of an application (docs/formats.md, "Credentials of an HSM application").
+"""The credentials file of an application (docs/internals/formats.md, "Credentials of an HSM application").
 
 The file is TOML. OpenSSL skips the text around PEM blocks, so `ssl` loads the certificate and its private key straight
 from it, and the key is never copied to a temporary file.

@@ -1,1 +1,1 @@
-"""Key hierarchy and ciphertexts: domain key generations, purpose keys, key tokens and blobs (docs/formats.md)."""
+"""Key hierarchy and ciphertexts: domain key generations, purpose keys, key tokens and blobs (formats.md)."""

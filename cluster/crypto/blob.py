@@ -21,7 +21,7 @@ context is additional data here, and nothing commits to the key.
     blob       = header ‖ ciphertext length u16 ‖ nonce 12 ‖ ciphertext ‖ tag 16
 
 Every field has a fixed length or a length prefix, each value has one encoding, and trailing bytes are rejected.
-docs/formats.md, "Blob", has the layout byte by byte and the test vectors.
+docs/internals/formats.md, "Blob", has the layout byte by byte and the test vectors.
 """
 
 import struct

@@ -8,7 +8,7 @@ nothing sealed in one region opens in another, even if both had the same generat
     info   = u16 length ‖ region ‖ u32 generation ‖ u16 length ‖ purpose        (big-endian; text is UTF-8)
     length = 32
 
-docs/formats.md, "Purpose keys", has the test vectors.
+docs/internals/formats.md, "Purpose keys", has the test vectors.
 """
 
 import struct

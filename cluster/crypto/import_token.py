@@ -1,4 +1,4 @@
-"""Import tokens, and the unwrapping of imported key material (docs/formats.md, "Import token").
+"""Import tokens, and the unwrapping of imported key material (docs/internals/formats.md, "Import token").
 
     version 1 byte (2) ‖ wrapping algorithm 1 ‖ bits of the wrapping key u16 ‖ valid to u64 ‖ blob      (big-endian)
 

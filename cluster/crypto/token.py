@@ -11,7 +11,7 @@ record in which the secret was found. So a secret moved to another record, regio
 Nonces are random and come from the proposer. NIST SP 800-38D, 8.3 allows 2^32 seals under one key. A generation is
 active for 90 days at most, which permits 550 seals a second for each purpose.
 
-docs/formats.md, "Key token", has the layouts byte by byte and the test vectors.
+docs/internals/formats.md, "Key token", has the layouts byte by byte and the test vectors.
 """
 
 import struct

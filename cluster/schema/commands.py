@@ -3,7 +3,7 @@
     log payload = stamp version 1 byte (1) ‖ cluster time u64 ‖ running time u64 ‖ command          (big-endian)
     command     = msgpack array [version, request id, caller, parameters' hash, running time when received, body]
 
-docs/formats.md, "Log command", has the layout byte by byte, with test vectors.
+docs/internals/formats.md, "Log command", has the layout byte by byte, with test vectors.
 
 A command is self-contained: it has all ids, random bytes and sealed secrets, and its stamp has the time. `apply`
 therefore computes the same result at every node. A command never contains plaintext key material.

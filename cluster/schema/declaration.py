@@ -66,7 +66,7 @@ class Effect(StrEnum):
 
 @dataclass(frozen=True, slots=True)
 class AfterRestore:
-    """The treatment of a write that a restored backup lacks (docs/restore-replay.md)."""
+    """The treatment of a write that a restored backup lacks (docs/operate/restore-replay.md)."""
 
     effect: Effect
     has_steps: bool

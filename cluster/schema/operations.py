@@ -1,7 +1,7 @@
 """The catalogue of operations and commands, collected from the subjects' declarations (`declaration.py`).
 
 Every layer reads the same entry. A node's dispatcher and `apply` enforce it; client methods, wire types and the table
-in docs/api.md are generated from it (`make api`). `CreateKey` has the types `CreateKeyRequest` and `CreateKeyResponse`,
+in api.md are generated from it (`make api`). `CreateKey` has the types `CreateKeyRequest` and `CreateKeyResponse`,
 and the client's method is called `create_key`.
 
 Sources: the API references of AWS KMS, AWS IAM (2010-05-08) and AWS STS (2011-06-15).

@@ -1,4 +1,4 @@
-"""Frames and messages of the native API, used by nodes and clients (docs/formats.md, "Wire frames").
+"""Frames and messages of the native API, used by nodes and clients (docs/internals/formats.md, "Wire frames").
 
 A frame is a u32 big-endian length and that many bytes of msgpack. Before login each frame holds one tagged message.
 There are two possible exchanges, a login or a join (security.md, 8 and 9):

@@ -1,4 +1,4 @@
-"""The requests that an HSM node accepts over the link, and its responses (docs/formats.md, "HSM link").
+"""The requests that an HSM node accepts over the link, and its responses (docs/internals/formats.md, "HSM link").
 
 KMS nodes, the officer's command line and the cluster's other members all connect the same way: over TLS 1.3, on which
 both sides present a certificate from the tenant's CA. Frames are those of the native API after login: arrays of
@@ -17,7 +17,7 @@ from msgspec import Meta, Struct
 from keycluster.cluster.types import NodeId
 
 HSM_LINK_VERSION: Final = 2
-"""The link protocol's version. Release 0.2.0 has version 1; docs/formats.md lists the changes in version 2."""
+"""The link protocol's version. Release 0.2.0 has version 1; formats.md lists the changes in version 2."""
 KEY_NAME_BYTES: Final = 16
 SEALED_OVERHEAD_BYTES: Final = 28
 """The bytes that encryption adds: a 12-byte nonce before the ciphertext, and a 16-byte tag after it."""

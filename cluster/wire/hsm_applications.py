@@ -1,4 +1,4 @@
-"""The requests that concern crypto users and their objects (docs/formats.md, "HSM link"). Link version 2.
+"""The requests that concern crypto users and their objects (docs/internals/formats.md, "HSM link"). Link version 2.
 
 An application connects with a certificate that names one crypto user. The certificate alone lets it list that user's
 objects, which contain no secrets. Everything else also needs the user's password.

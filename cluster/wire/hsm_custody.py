@@ -1,4 +1,4 @@
-"""The requests and records for HSM backups and quorum approval (docs/formats.md, "HSM link"). Link version 2."""
+"""The requests and records for HSM backups and quorum approval (formats.md, "HSM link"). Link version 2."""
 
 from typing import Annotated, ClassVar, Final
 

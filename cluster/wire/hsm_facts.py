@@ -1,4 +1,4 @@
-"""The signed records ("facts") that an HSM cluster's members replicate (docs/formats.md, "Facts of an HSM cluster").
+"""The signed records ("facts") that an HSM cluster's members replicate (formats.md, "Facts of an HSM cluster").
 
 A record has a kind, a name, a version and an origin. It is signed by its origin: a member, or the officer, who signs
 with the tenant's CA key. Of two records with the same kind and name the higher version wins; for equal versions, the

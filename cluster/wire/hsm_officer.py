@@ -1,4 +1,4 @@
-"""The requests that the officer and other members send to an HSM node (docs/formats.md, "HSM link")."""
+"""The requests that the officer and other members send to an HSM node (docs/internals/formats.md, "HSM link")."""
 
 from typing import Annotated, ClassVar, Final
 

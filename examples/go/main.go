@@ -1,6 +1,6 @@
 // Creates a key, encrypts and decrypts with the AWS SDK for Go, version 2.
 //
-// Set the environment variables as in docs/usage.md, "AWS CLI". Then, in a copy of this directory:
+// Set the environment variables as in docs/start/usage.md, "AWS CLI". Then, in a copy of this directory:
 //
 //	go mod init example && go mod tidy
 //	go run .

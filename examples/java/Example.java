@@ -1,6 +1,6 @@
 // Creates a key, encrypts and decrypts with the AWS SDK for Java, version 2.
 //
-// Set the environment variables as in docs/usage.md, "AWS CLI". Then, in a Maven project that depends on
+// Set the environment variables as in docs/start/usage.md, "AWS CLI". Then, in a Maven project that depends on
 // software.amazon.awssdk:kms:
 //
 //     mvn dependency:copy-dependencies -DoutputDirectory=jars

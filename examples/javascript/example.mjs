@@ -1,6 +1,6 @@
 // Creates a key, encrypts and decrypts with the AWS SDK for JavaScript, version 3.
 //
-// Set the environment variables as in docs/usage.md, "AWS CLI". Then, in a copy of this directory:
+// Set the environment variables as in docs/start/usage.md, "AWS CLI". Then, in a copy of this directory:
 //
 //     npm install @aws-sdk/client-kms
 //     node example.mjs

@@ -1,4 +1,4 @@
-"""`keycluster console`: serves the web console (docs/console.md)."""
+"""`keycluster console`: serves the web console (docs/integrations/console.md)."""
 
 import argparse
 import os

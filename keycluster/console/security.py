@@ -1,4 +1,4 @@
-"""The checks and headers that apply to every request (docs/console.md, "Security")."""
+"""The checks and headers that apply to every request (docs/integrations/console.md, "Security")."""
 
 import hmac
 from typing import Final

@@ -1,9 +1,9 @@
-"""The native API: pipelined frames on TLS. cluster/wire/frames.py defines the formats; docs/formats.md specifies them.
+"""The native API: pipelined frames on TLS. cluster/wire/frames.py defines the formats; formats.md specifies them.
 
 The data plane requests from one socket read are executed as one batch, and their responses are sent together
 (`connection_handler.py`). A batch that takes too long leaves the rest for a later turn. Only requests that have to wait
 get their own tasks. There is no lock around the stream: responses that become ready while others are being sent wait in
-an outbox. This structure is the reason for the API's speed (docs/decisions/no-task-for-a-request.md).
+an outbox. This structure is the reason for the API's speed (docs/internals/decisions/no-task-for-a-request.md).
 
 `limits.py` bounds the resources that one connection can use. A malformed frame closes the connection: silently before
 login, and with an error after it. After this process has been suspended (`node/system/suspension.py`), the connection

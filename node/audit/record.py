@@ -14,7 +14,7 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import ClusterTime
 
 BACKING_KEY: Final = slice(19, 35)
-"""Position of the backing key's id in a ciphertext blob (docs/formats.md). The id is public."""
+"""Position of the backing key's id in a ciphertext blob (docs/internals/formats.md). The id is public."""
 
 VERSION: Final = 2
 """The record format version that this release writes."""

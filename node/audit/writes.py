@@ -72,5 +72,5 @@ def _without_secrets(fields: Mapping[str, Any]) -> dict[str, Any]:
 
 
 def _join_token_id(token: str) -> str:
-    """Returns the public id at the start of a join token (docs/formats.md), without the secret that follows."""
+    """Returns the public id at the start of a join token (formats.md), without the secret that follows."""
     return urlsafe_b64decode(token.partition(".")[2][:24])[:TOKEN_ID_BYTES].hex()

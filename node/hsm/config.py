@@ -117,7 +117,7 @@ class _Token(Struct, forbid_unknown_fields=True, kw_only=True):
 
 
 class _Kmip(ListenerTable, forbid_unknown_fields=True, kw_only=True):
-    """The listener for KMIP clients ([kmip.md](kmip.md)). Omit this table to disable KMIP."""
+    """The listener for KMIP clients ([hsm/kmip.md](../hsm/kmip.md)). Omit this table to disable KMIP."""
 
     listen: str = f"0.0.0.0:{KMIP_PORT}"
     """`HOST:PORT` to listen on."""
@@ -127,7 +127,8 @@ class _Kmip(ListenerTable, forbid_unknown_fields=True, kw_only=True):
 
 
 class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
-    """The port for monitoring systems ([monitoring.md](monitoring.md#hsm-nodes)). Omit this table to disable it."""
+    """The port for monitoring systems ([operate/monitoring.md](../operate/monitoring.md#hsm-nodes)). Omit this table to
+    disable it."""
 
     listen: str = METRICS_LISTEN_DEFAULT
     """`HOST:PORT` to listen on."""

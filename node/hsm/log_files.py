@@ -1,4 +1,4 @@
-"""The file format of an HSM node's log, and its verification (docs/formats.md, "Log of an HSM node").
+"""The file format of an HSM node's log, and its verification (docs/internals/formats.md, "Log of an HSM node").
 
     00000001.log = frames, one for each write
     frame        = `KCH1` ‖ length u32 ‖ previous hash 32 ‖ sequence u64 ‖ msgpack array of entries ‖ hash 32

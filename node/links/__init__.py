@@ -1,4 +1,4 @@
-"""Links to other regions (docs/decisions/region-links.md).
+"""Links to other regions (docs/internals/decisions/region-links.md).
 
     supervisor    on the leader, one task for each link: pings, catching up, replication
     channel       sends requests to the other region;  server  responds to them on the native port

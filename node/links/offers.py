@@ -1,4 +1,4 @@
-"""The offers that the operators of two regions exchange to link them (docs/formats.md, "Link offer").
+"""The offers that the operators of two regions exchange to link them (docs/internals/formats.md, "Link offer").
 
 An offer has no secret. It is signed with the key that it contains, and its fingerprint covers that key. So whoever has
 the right fingerprint can trust the whole offer, and the fingerprint stays the same when accounts or addresses change.

@@ -1,4 +1,4 @@
-"""The messages of a connection between linked regions (docs/formats.md, "Link messages").
+"""The messages of a connection between linked regions (docs/internals/formats.md, "Link messages").
 
     client: LinkHello    server: Challenge
     client: Open         server: Open             These and all later messages are signed.

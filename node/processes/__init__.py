@@ -1,4 +1,4 @@
-"""Runs request servers in separate processes, so that a node can use several cores (docs/decisions/request-servers.md).
+"""Runs request servers in separate processes, so that a node can use several cores (decisions/request-servers.md).
 
 In the member process (the node's main process, which runs Raft):
 

@@ -1,6 +1,6 @@
 """Plain and TLS byte streams over non-blocking sockets on trio, optimised for many small messages.
 
-A round trip over `trio.SSLStream` takes about twice as long (docs/decisions/tls-streams.md), because each of its calls
+A round trip over `trio.SSLStream` takes about twice as long (decisions/tls-streams.md), because each of its calls
 passes several locks and yields to the scheduler once more.
 
 These streams follow four rules:

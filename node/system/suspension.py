@@ -11,7 +11,7 @@ requests. The client reconnects, and retries under the same request id if it sti
 in `may_serve` before a server reads the state. After that call a server only has to compare `suspensions`.
 
 A suspension isn't detected if the clock doesn't count it. CLOCK_BOOTTIME keeps running through SIGSTOP and suspend to
-RAM or disk, but a hypervisor may stop a paused guest's clocks (docs/security.md, 6).
+RAM or disk, but a hypervisor may stop a paused guest's clocks (docs/reference/security.md, 6).
 """
 
 from typing import Final

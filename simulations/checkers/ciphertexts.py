@@ -17,7 +17,7 @@ CHECKER: Final = "ciphertexts"
 INVALID_CIPHERTEXT: Final = "InvalidCiphertextException"
 DATA_KEY_BYTES: Final = {"AES_256": 32, "AES_128": 16}
 
-# The positions of the blob fields that must never repeat (docs/formats.md, "Blob").
+# The positions of the blob fields that must never repeat (docs/internals/formats.md, "Blob").
 _RANDOM_PARTS: Final = {"salt": slice(35, 51), "nonce": slice(51, 63)}
 _RANDOM_PARTS_OF_HSMS: Final = {"nonce of an HSM": slice(37, 49)}
 _OF_HSMS: Final = b"\x01\x02"

@@ -1,6 +1,6 @@
 """Checks account isolation: no response reveals another account's resources, and no request for them succeeds.
 
-The error that such a request gets depends on how it names the key (docs/decisions/differences-from-aws.md), never on
+The error that such a request gets depends on how it names the key (docs/reference/aws-compatibility.md), never on
 the key's state. These calls therefore carry no information for the other checkers, which check each account separately
 (`own_calls`).
 """

@@ -4,7 +4,7 @@ A patch starts with `Name: value` lines, as in an email, followed by an empty li
 header.
 
     What:       the mistake, in one sentence
-    Rule:       the rule that it breaks, from docs/design.md, the Raft dissertation or another of our documents
+    Rule:       the rule that it breaks, from design.md, the Raft dissertation or another of our documents
     In:         a file and a definition that the patch changes; one line for each
     Simulator:  core, region or linked
     Checkers:   the checkers expected to find it; any one is enough

@@ -1,4 +1,4 @@
-"""docs/access.md runs as printed, on a real region and with a test issuer in place of Kubernetes."""
+"""docs/access/policies.md runs as printed, on a real region and with a test issuer in place of Kubernetes."""
 
 import json
 import re
@@ -41,7 +41,7 @@ def test_access_runs_from_top_to_bottom(first_steps: Path) -> None:
     (first_steps / "kubectl").chmod(0o700)
     (first_steps / "keys.json").write_bytes(key_set(issuer))
     (first_steps / "token").write_text(issuer.token(issuer.claims(ClusterTime(time.time_ns()))))
-    [pod] = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/access.md").read_text(), re.DOTALL)
+    [pod] = re.findall(r"```yaml\n(.*?)```", (ROOT / "docs/access/policies.md").read_text(), re.DOTALL)
     (first_steps / "api.yaml").write_text(pod)
     given = {variable["name"]: variable["value"] for variable in yaml.safe_load(pod)["spec"]["containers"][0]["env"]}
     region = json.loads((first_steps / "my-region/endpoints.json").read_text())["regions"][given["AWS_REGION"]]
@@ -52,7 +52,7 @@ def test_access_runs_from_top_to_bottom(first_steps: Path) -> None:
     }
     assert here.keys() < given.keys()
     at_home = {"HOME": str(first_steps), "AWS_EC2_METADATA_DISABLED": "true"}  # This home directory has no AWS files.
-    printed = run_page("docs/access.md", first_steps, programs_in={**given, **here, **at_home})
+    printed = run_page("docs/access/policies.md", first_steps, programs_in={**given, **here, **at_home})
     assert printed.endswith("b'4111 1111'\n")
-    told, _ = re.findall(r"```text\n(.*?)```", (ROOT / "docs/access.md").read_text(), re.DOTALL)
+    told, _ = re.findall(r"```text\n(.*?)```", (ROOT / "docs/access/policies.md").read_text(), re.DOTALL)
     assert told in re.sub(r"arn:aws:kms:\S+?:key/[0-9a-f-]{36}", "KEY", printed)

@@ -89,7 +89,7 @@ def test_readme_runs_from_top_to_bottom(first_steps: Path) -> None:
 
 def test_usage_runs_from_top_to_bottom(first_steps: Path) -> None:
     """Covers the CLI, files, `KeyClient`, boto3 and the AWS CLI."""
-    printed = run_page("docs/usage.md", first_steps)
+    printed = run_page("docs/start/usage.md", first_steps)
     assert "hello\n" in printed
     assert "big.iso.enc → back.iso" in printed
     assert "b'database password'\ndisabled everywhere\n" in printed
@@ -100,7 +100,7 @@ def test_usage_runs_from_top_to_bottom(first_steps: Path) -> None:
 @needs_openssl
 def test_keys_runs_from_top_to_bottom(first_steps: Path) -> None:
     """Signatures, MACs, RSA encryption, shared secrets and import, with OpenSSL on the other side."""
-    printed = run_page("docs/keys.md", first_steps)
+    printed = run_page("docs/keys/types.md", first_steps)
     assert "Verified OK\n" in printed
     assert "valid: MAC by" in printed
     assert "from outside\nfrom inside\n" in printed

@@ -1,4 +1,4 @@
-"""The recipes of docs/pkcs11.md, with the real programs and HSM nodes in processes."""
+"""The recipes of docs/hsm/pkcs11.md, with the real programs and HSM nodes in processes."""
 
 import ctypes
 import getpass

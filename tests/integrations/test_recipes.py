@@ -1,4 +1,4 @@
-"""The recipes of docs/integrations.md work as printed, with the permissions that they name."""
+"""The recipes of docs/integrations/recipes.md work as printed, with the permissions that they name."""
 
 import json
 import re

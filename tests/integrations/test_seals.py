@@ -1,4 +1,4 @@
-"""The recipes of docs/seals.md, with Clevis, Tang, systemd-creds, a software TPM, SoftHSM2 and a second region."""
+"""The recipes of operate/seals.md, with Clevis, Tang, systemd-creds, a software TPM, SoftHSM2 and a second region."""
 
 import json
 import shutil

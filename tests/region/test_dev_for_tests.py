@@ -181,7 +181,7 @@ def test_the_region_stops_when_its_tests_are_killed(tmp_path):
 
 
 def test_the_fixtures_work_as_the_manual_shows(tmp_path):
-    blocks = (TESTS.parent / "docs" / "testing.md").read_text().split("```python\n")[1:]
+    blocks = (TESTS.parent / "docs/start/testing.md").read_text().split("```python\n")[1:]
     for block in (block.partition("```")[0] for block in blocks):
         Path(tmp_path, block.partition("\n")[0].removeprefix("# ")).write_text(block)
     (tmp_path / "seed.toml").write_text(EXAMPLE.read_text())

@@ -1,4 +1,4 @@
-"""All HSM nodes are destroyed and restored from a backup, as docs/hsm-backups.md describes, with real processes."""
+"""All HSM nodes are destroyed and restored from a backup, as docs/hsm/backups.md describes, with real processes."""
 
 import json
 import os

@@ -70,7 +70,9 @@ def test_every_node_learns_the_last_use_of_an_access_key(region):
 
 def test_the_example_of_the_manual_gives_a_team_its_keys(region):
     callers = Callers(region)
-    [program] = re.findall(r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/iam.md").read_text(), re.DOTALL)
+    [program] = re.findall(
+        r"```python\n(.*?)```", (Path(__file__).parents[2] / "docs/access/identities.md").read_text(), re.DOTALL
+    )
     subprocess.run([sys.executable, "-c", program], env=callers.root.variables, check=True, timeout=60)
     created = callers.root.boto3("iam").create_access_key(UserName="alice")["AccessKey"]
     alice = replace(callers.root, access_key_id=created["AccessKeyId"], secret_access_key=created["SecretAccessKey"])

@@ -87,7 +87,7 @@ def test_awss_sdk_works_unmodified(sdk: str, region: DevRegion) -> None:
 @pytest.mark.timeout(INSTALL_S_MAX + RUN_S_MAX)
 @pytest.mark.parametrize("sdk", EXAMPLE_COMMANDS)
 def test_example_runs(sdk: str, region: DevRegion) -> None:
-    """The example works with the variables that docs/usage.md sets for the AWS CLI."""
+    """The example works with the variables that docs/start/usage.md sets for the AWS CLI."""
     directory = install(sdk)
     shutil.copytree(EXAMPLES / directory.name, directory / "example", dirs_exist_ok=True)
     variables = {"AWS_ENDPOINT_URL_KMS": region.nodes()[0].aws, "AWS_DEFAULT_REGION": "us-east-1"}

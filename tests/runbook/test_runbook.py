@@ -1,4 +1,4 @@
-"""docs/operations.md, followed to the letter. With `-s` it prints the commands and their output.
+"""docs/operate/runbook.md, followed to the letter. With `-s` it prints the commands and their output.
 
 The tests share a region. Each but the last leaves it with three voters, and each can be run alone.
 """

@@ -8,7 +8,7 @@ from keycluster.simulations.faults import FaultKind
 from keycluster.simulations.runs import Simulator
 from keycluster.simulations.torture.run import SUPPORTED as TORTURE
 
-MANUAL = Path(__file__).parents[2] / "docs" / "simulation.md"
+MANUAL = Path(__file__).parents[2] / "docs/internals/simulation.md"
 COLUMNS = ("core", "region", "linked", "torture")
 ROW = re.compile(r"^\| `(?P<kind>[a-z-]+)` \|(?P<marks>[ ✓]*\|[ ✓]*\|[ ✓]*\|[ ✓]*)\| [^|\n]+ \|$", re.MULTILINE)
 

@@ -1,4 +1,4 @@
-"""Reads the test vectors from docs/formats.md, so that the document and the code can't disagree.
+"""Reads the test vectors from docs/internals/formats.md, so that the document and the code can't disagree.
 
 A vector is a fenced block whose info string is `vector KIND`. Each line is `name = value`. A value is JSON (strings,
 numbers, maps) or hexadecimal bytes as h'…', which may continue on indented lines.
@@ -9,7 +9,7 @@ import re
 from pathlib import Path
 from typing import Any
 
-FORMATS = Path(__file__).parents[2] / "docs" / "formats.md"
+FORMATS = Path(__file__).parents[2] / "docs/internals/formats.md"
 
 _BLOCK = re.compile(r"^```vector (?P<kind>[a-z -]+)\n(?P<body>.*?)^```$", re.MULTILINE | re.DOTALL)
 _FIELD = re.compile(r"^(?P<name>[a-z0-9][a-z0-9 -]*?) *= (?P<value>h'[0-9a-f\s]*'|[^\n]*)$", re.MULTILINE)
@@ -18,7 +18,7 @@ _FIELD = re.compile(r"^(?P<name>[a-z0-9][a-z0-9 -]*?) *= (?P<value>h'[0-9a-f\s]*
 def format_vectors(kind: str) -> list[dict[str, Any]]:
     """Returns the vectors of this kind in document order. Fails if there is none."""
     blocks = [match["body"] for match in _BLOCK.finditer(FORMATS.read_text()) if match["kind"] == kind]
-    assert blocks, f"docs/formats.md has no vector of kind {kind!r}"
+    assert blocks, f"docs/internals/formats.md has no vector of kind {kind!r}"
     return [_fields(body) for body in blocks]
 
 

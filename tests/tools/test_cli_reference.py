@@ -1,4 +1,4 @@
-"""docs/cli-reference.md is current, and covers every command and option."""
+"""docs/reference/cli.md is current, and covers every command and option."""
 
 import argparse
 import re
@@ -14,8 +14,8 @@ from tools.generate import ROOT
 @pytest.mark.parametrize("columns", ["40", "200"])
 def test_page_is_current_at_any_terminal_width(columns, monkeypatch):
     monkeypatch.setenv("COLUMNS", columns)
-    if (ROOT / "docs/cli-reference.md").read_text() != write_cli_reference():
-        pytest.fail("run `make api`: it would change docs/cli-reference.md", pytrace=False)
+    if (ROOT / "docs/reference/cli.md").read_text() != write_cli_reference():
+        pytest.fail("run `make api`: it would change docs/reference/cli.md", pytrace=False)
 
 
 def test_every_option_is_in_its_commands_section_or_in_the_common_options():

@@ -1,4 +1,4 @@
-"""docs/configuration.md is complete, and a configuration file that works keeps working."""
+"""docs/reference/configuration.md is complete, and a configuration file that works keeps working."""
 
 from keycluster.node.config import NODE_TABLES
 from keycluster.node.hsm.config import HSM_TABLES

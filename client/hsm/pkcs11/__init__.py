@@ -1,4 +1,4 @@
-"""The PKCS #11 library (docs/pkcs11.md).
+"""The PKCS #11 library (docs/hsm/pkcs11.md).
 
 The module that an application loads is p11-kit's client. It starts `keycluster hsm pkcs11 serve` and forwards each call
 over that process's standard input and output.

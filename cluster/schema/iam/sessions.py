@@ -1,4 +1,4 @@
-"""The commands and operations for sessions, and their rows from version 3 on (docs/decisions/users-and-sessions.md).
+"""The commands and operations for sessions, and their rows from version 3 on (decisions/users-and-sessions.md).
 
 A session names its *sources*: its role, the access key or issuer that started its chain, and the roles and sessions in
 between. Revoking a source writes one row with the log index of the revocation. Every older session with that source is

@@ -131,7 +131,7 @@ class ReplicaOffer(Record, frozen=True):
 
 
 class KeyConfig(Record, frozen=True):
-    """The state that related keys share. Only the primary writes it (docs/decisions/multi-region-keys.md)."""
+    """The state that related keys share. Only the primary writes it (docs/internals/decisions/multi-region-keys.md)."""
 
     primary: str
     members: tuple[str, ...]  # All regions with a related key, including the primary's. Sorted.

@@ -1,4 +1,4 @@
-"""Links to other regions, from version 3 on (docs/decisions/region-links.md).
+"""Links to other regions, from version 3 on (docs/internals/decisions/region-links.md).
 
     OFFERED ── accept ──▶ SYNCING ── caught up ──▶ ACTIVE
                            ▲   └──── restore, recover ──┴──▶ HELD

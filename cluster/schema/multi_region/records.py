@@ -1,4 +1,4 @@
-"""The rows and rules of multi-Region keys, from version 3 on (docs/decisions/multi-region-keys.md).
+"""The rows and rules of multi-Region keys, from version 3 on (docs/internals/decisions/multi-region-keys.md).
 
 A key's replication state is in its own row (`MultiRegion`). The tables here queue the keys whose state another region
 hasn't acknowledged: one queue for each region and account, oldest first, with each key at most once.

@@ -1,1 +1,1 @@
-"""Applies the commands on multi-Region keys (docs/decisions/multi-region-keys.md)."""
+"""Applies the commands on multi-Region keys (docs/internals/decisions/multi-region-keys.md)."""

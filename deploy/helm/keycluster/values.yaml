@@ -1,4 +1,4 @@
-# docs/kubernetes.md explains how to install and operate the chart.
+# docs/operate/kubernetes.md explains how to install and operate the chart.
 
 # The region's name, as in ARNs. Required, and fixed once the region is founded.
 region: ""
@@ -48,7 +48,7 @@ service:
   # The time for which a stopping node keeps serving, while the Service's proxies learn that it is terminating.
   drainSeconds: 5
 
-# Settings of the tables [audit], [serve] and [timing] (docs/configuration.md).
+# Settings of the tables [audit], [serve] and [timing] (docs/reference/configuration.md).
 config:
   audit: {}
   serve:

@@ -18,7 +18,9 @@ from keycluster.cli.access import (
 from keycluster.cli.common.connection import region_command
 from keycluster.cli.common.new_credentials import add_file_options
 
-DESCRIPTION: Final = "Manages IAM users, roles and policies, which work as in AWS. See docs/access.md for examples."
+DESCRIPTION: Final = (
+    "Manages IAM users, roles and policies, which work as in AWS. See docs/access/policies.md for examples."
+)
 REVOKE_DESCRIPTION: Final = (
     "Revokes sessions, and all sessions chained from them. When the command returns, no node accepts them. To keep a "
     "caller from starting new ones, deactivate its access key or change the role's trust policy."

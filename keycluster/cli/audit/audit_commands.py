@@ -38,7 +38,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 
 def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "search the delivered audit records"
-    parser = commands.add_parser("query", help=help_text, description=f"{help_text}. See docs/audit-search.md.")
+    parser = commands.add_parser("query", help=help_text, description=f"{help_text}. See docs/audit/search.md.")
     add_places(parser)
     which = parser.add_argument_group("filters", "A record must match all filters.")
     which.add_argument("--key", type=word, help="key id, key ARN, or an alias as the caller sent it")

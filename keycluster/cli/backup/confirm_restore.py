@@ -30,7 +30,7 @@ DESCRIPTION: Final = (
     "A backup lacks all later revocations, so a restored region rejects older access keys until this command "
     "confirms the restore. With --trail it only lists the writes since the backup. With --trail and --replay it "
     "replays their revocations and then confirms, unless something needs your review (exit status 1). Without "
-    "--trail it confirms without checking. See docs/restore-replay.md."
+    "--trail it confirms without checking. See docs/operate/restore-replay.md."
 )
 
 

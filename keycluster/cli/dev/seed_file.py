@@ -1,4 +1,4 @@
-"""Reads the file of `dev --seed-file`: keys with fixed ids and material, users and roles (docs/testing.md)."""
+"""Reads the file of `dev --seed-file`: keys with fixed ids and material, users and roles (docs/start/testing.md)."""
 
 import hashlib
 import json
@@ -209,5 +209,5 @@ def _private_key(spec: KeySpec, pem: str | None) -> bytes:
 
 
 def _hash(*parts: str) -> bytes:
-    """Users keep ciphertexts that depend on this hash, so it must never change (docs/formats.md, "Seeded keys")."""
+    """Users keep ciphertexts that depend on this hash, so it must never change (formats.md, "Seeded keys")."""
     return hashlib.sha512(json.dumps(["keycluster/seed/1", *parts]).encode()).digest()

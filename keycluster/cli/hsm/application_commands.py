@@ -16,11 +16,11 @@ ENABLE_DESCRIPTION: Final = (
     "It is safe to repeat. After the first crypto user is created, no member can go back to release 0.2.0."
 )
 USER_DESCRIPTION: Final = (
-    "Crypto users own application keys. See docs/hsm-applications.md. "
+    "Crypto users own application keys. See docs/hsm/applications.md. "
     "For kmsuser and KMIP clients, use `hsm service-user`."
 )
 KEY_DESCRIPTION: Final = (
-    "Manages and uses a crypto user's application keys. See docs/hsm-applications.md. For the keys of a custom key "
+    "Manages and uses a crypto user's application keys. See docs/hsm/applications.md. For the keys of a custom key "
     "store, use `hsm cluster-key`."
 )
 SIGN_DESCRIPTION: Final = (

@@ -9,7 +9,7 @@ from keycluster.cli.hsm.application_commands import AddOfficerCommand, Later
 
 BACKUP_DESCRIPTION: Final = (
     "A backup holds all of the cluster's keys, encrypted to its recovery key. M custodians with a backup have every "
-    "key. Without both the shares and a backup, the keys of a lost cluster are irretrievable. See docs/hsm-backups.md."
+    "key. Without both the shares and a backup, the keys of a lost cluster are irretrievable. See docs/hsm/backups.md."
 )
 NEW_KEY_DESCRIPTION: Final = (
     "Creates the recovery key to which backups are encrypted, and splits it into shares for the custodians. After "
@@ -25,7 +25,7 @@ RESTORE_DESCRIPTION: Final = (
 )
 QUORUM_DESCRIPTION: Final = (
     "With a quorum, every command that changes the cluster needs the signatures of M of N officers, in addition to "
-    "the tenant directory. See docs/hsm-quorum.md."
+    "the tenant directory. See docs/hsm/quorum.md."
 )
 SET_DESCRIPTION: Final = (
     "Turns quorum approval on, or replaces the officers. Both the current quorum and the new one must approve, and all "

@@ -19,7 +19,7 @@ from keycluster.cli.hsm import application_commands, custody_commands, pkcs11_co
 
 DESCRIPTION: Final = (
     "Dedicated HSM nodes hold one tenant's keys in two or more AZs, out of reach of the region's operator. See "
-    "docs/hsm.md for the setup."
+    "docs/hsm/cluster.md for the setup."
 )
 NODE_DESCRIPTION: Final = (
     "Runs an HSM node that `hsm init` or `hsm join` created, until SIGINT or SIGTERM. The node serves once it has "

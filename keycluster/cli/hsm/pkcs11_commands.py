@@ -1,4 +1,4 @@
-"""`keycluster hsm pkcs11 setup` and `serve`: the PKCS #11 library for an application (docs/pkcs11.md)."""
+"""`keycluster hsm pkcs11 setup` and `serve`: the PKCS #11 library for an application (docs/hsm/pkcs11.md)."""
 
 import argparse
 import os
@@ -16,7 +16,7 @@ if TYPE_CHECKING:
     from keycluster.client.hsm.credentials import HsmCredentials
 
 DESCRIPTION: Final = (
-    "Lets OpenSSL, ssh, Java, nginx and other programs use a crypto user's keys through PKCS #11. See docs/pkcs11.md."
+    "Lets OpenSSL, ssh, Java, nginx and others use a crypto user's keys through PKCS #11. See docs/hsm/pkcs11.md."
 )
 SETUP_DESCRIPTION: Final = (
     "Writes a module file for p11-kit, and prints the token's URI and the settings for applications. It doesn't "

@@ -1,4 +1,4 @@
-"""`keycluster region link …`: links this region with others, for multi-Region keys (docs/multi-region.md)."""
+"""`keycluster region link …`: links this region with others, for multi-Region keys (docs/keys/multi-region.md)."""
 
 import argparse
 import sys

@@ -37,7 +37,8 @@ FAILURES_SHOWN = 20
 DESCRIPTION = (
     "Starts a `keycluster dev` region in DIR, runs clients against it while its nodes are killed, paused and "
     "partitioned, and checks the clients' history. Stops all its processes at the end. DIR/history.jsonl records "
-    "every call. If a check fails, DIR/torture.txt and DIR/torture.html show the timeline. See docs/simulation.md."
+    "every call. If a check fails, DIR/torture.txt and DIR/torture.html show the timeline. "
+    "See docs/internals/simulation.md."
 )
 
 

@@ -1,4 +1,4 @@
-"""Replays, in a restored region, the revocations that were made after its backup (docs/restore-replay.md).
+"""Replays, in a restored region, the revocations that were made after its backup (docs/operate/restore-replay.md).
 
 - `writes`: reads the writes since the backup from the audit trail
 - `effects`: classifies each write of the catalogue, and turns its record into revocations

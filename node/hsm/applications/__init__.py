@@ -1,4 +1,4 @@
-"""Application keys and the crypto users that own them (docs/hsm-applications.md).
+"""Application keys and the crypto users that own them (docs/hsm/applications.md).
 
 objects.py       the replicated keys and certificates, their index, and the keys' copies in the token
 keys.py          the operations on them, with ownership checks and limits

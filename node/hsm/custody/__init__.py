@@ -1,4 +1,4 @@
-"""Backups (docs/hsm-backups.md) and quorum approval (docs/hsm-quorum.md) of an HSM cluster.
+"""Backups (docs/hsm/backups.md) and quorum approval (docs/hsm/quorum.md) of an HSM cluster.
 
 approvals.py        signs and verifies approvals
 descriptions.py     describes a request to the officers who approve it

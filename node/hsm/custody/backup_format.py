@@ -1,4 +1,4 @@
-"""The backup file of an HSM cluster (docs/formats.md, "Backup of an HSM cluster").
+"""The backup file of an HSM cluster (docs/internals/formats.md, "Backup of an HSM cluster").
 
     magic ‖ version u8 ‖ frame(header) ‖ frame(chunk)… ‖ frame("") ‖ frame(signature)      frame(x) = length u32 ‖ x
 

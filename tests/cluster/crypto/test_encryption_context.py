@@ -19,7 +19,7 @@ contexts = st.dictionaries(text, text, max_size=8)
 
 
 def decode_context(canonical: bytes) -> dict[str, str]:
-    """Decodes a context strictly according to docs/formats.md, rejecting non-canonical input."""
+    """Decodes a context strictly according to docs/internals/formats.md, rejecting non-canonical input."""
     (count,) = struct.unpack_from(">H", canonical)
     at, keys, context = 2, [], {}
     for _ in range(count):

@@ -1,4 +1,4 @@
-"""The vectors of docs/formats.md for keys, tokens, contexts and blobs, through every entry point."""
+"""The vectors of docs/internals/formats.md for keys, tokens, contexts and blobs, through every entry point."""
 
 from hashlib import sha256
 from typing import Any

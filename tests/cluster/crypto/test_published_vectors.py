@@ -15,7 +15,7 @@ from tests.support.cluster.crypto.pairs import PAIRS, KnownKey, Pair, digest_nam
 from tests.support.kinds_region import KindsRegion
 
 WITHOUT_VECTORS = {
-    # The blob is the project's own format. Its vectors are in docs/formats.md.
+    # The blob is the project's own format. Its vectors are in docs/internals/formats.md.
     "SYMMETRIC_DEFAULT-SYMMETRIC_DEFAULT",
     # CAVP's files have salts of other lengths here than the 64 bytes of KMS. Wycheproof has no file.
     "RSA_3072-RSASSA_PSS_SHA_512",

@@ -34,7 +34,7 @@ OTHERWISE: Final = {
     "Between accounts only some operations can be allowed": "it allows them all",
     "NotPrincipal with Deny spares a user only together with the account": "it looks at the user alone",
     "An identity token's subject and audience": "it knows the claims of some issuers only",
-    "Everybody is everybody with credentials, not with a token": "ours: docs/decisions/policies.md",
+    "Everybody is everybody with credentials, not with a token": "ours: docs/internals/decisions/policies.md",
     "An account's root takes no role, not even one that names it": "it lets roots take roles",
 }
 """The simulator's deviations, by documented rule. Each rule's source is in `cases/`."""

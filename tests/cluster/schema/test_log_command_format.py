@@ -1,4 +1,4 @@
-"""The vectors of docs/formats.md, "Log command": read by our decoder, and made by another msgpack library."""
+"""The vectors of docs/internals/formats.md, "Log command": read by our decoder, and made by another msgpack library."""
 
 import struct
 from typing import Any, get_args

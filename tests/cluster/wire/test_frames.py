@@ -1,4 +1,4 @@
-"""Frames and messages of the native API: the vectors of docs/formats.md, and whatever bytes come."""
+"""Frames and messages of the native API: the vectors of docs/internals/formats.md, and whatever bytes come."""
 
 import contextlib
 import hmac

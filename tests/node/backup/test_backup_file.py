@@ -130,7 +130,7 @@ def test_other_files_are_no_backups(tmp_path: Path) -> None:
 
 
 def test_recovery_key_vector() -> None:
-    """Checks the values that docs/formats.md derives from the secret."""
+    """Checks the values that docs/internals/formats.md derives from the secret."""
     for vector in format_vectors("recovery key"):
         key = derive_recovery_key(vector["secret"])
         assert key.key_pair.private == vector["private key"]
@@ -139,7 +139,7 @@ def test_recovery_key_vector() -> None:
 
 
 def test_backup_vector(tmp_path: Path) -> None:
-    """docs/formats.md: a whole file, which every later release must open."""
+    """docs/internals/formats.md: a whole file, which every later release must open."""
     for vector in format_vectors("backup"):
         (tmp_path / "b").write_bytes(vector["file"])
         key = derive_recovery_key(vector["secret"])

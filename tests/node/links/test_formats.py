@@ -1,4 +1,4 @@
-"""The vectors of offers, messages and wraps in docs/formats.md, which were computed from its text."""
+"""The vectors of offers, messages and wraps in docs/internals/formats.md, which were computed from its text."""
 
 from base64 import urlsafe_b64decode
 from hashlib import sha256

@@ -31,7 +31,7 @@ def test_error_codes_exist() -> None:
 
 def test_every_alert_is_explained() -> None:
     """The manual gives a remedy for each alert, and lists no other alerts."""
-    page = (ROOT / "docs/monitoring.md").read_text()
+    page = (ROOT / "docs/operate/monitoring.md").read_text()
     assert {rule["alert"] for rule in RULES} == set(re.findall(r"`(Keycluster[A-Z]\w+)`", page))
     assert {rule["labels"]["severity"] for rule in RULES} == {"critical", "warning"}
 

@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/pkcs11.md, and finds p11-kit's versions and SoftHSM2 behind them."""
+"""Runs the recipes of docs/hsm/pkcs11.md, and finds p11-kit's versions and SoftHSM2 behind them."""
 
 import os
 import re
@@ -14,7 +14,7 @@ from tests.support.node.hsm.applications import PASSWORD
 from tests.support.paths import TESTS
 from tests.support.programs import INSTALLED, program
 
-PAGE = TESTS.parent / "docs/pkcs11.md"
+PAGE = TESTS.parent / "docs/hsm/pkcs11.md"
 PIN = f"alice:{PASSWORD}"
 P11_KITS = {
     "0.24": Path("/usr/lib", f"{os.uname().machine}-linux-gnu"),

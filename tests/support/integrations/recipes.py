@@ -1,4 +1,4 @@
-"""Runs the recipes of docs/integrations.md as printed, with the real programs.
+"""Runs the recipes of docs/integrations/recipes.md as printed, with the real programs.
 
 with workstation(tmp_path, "sops") as shell:
     assert "correct horse" in shell.follow(Recipe("SOPS"))
@@ -21,7 +21,7 @@ from tests.support.paths import TESTS
 from tests.support.programs import program
 from tests.support.region.dev_region import HOST, dev_region
 
-PAGE = TESTS.parent / "docs/integrations.md"
+PAGE = TESTS.parent / "docs/integrations/recipes.md"
 REGION = "eu-home-1"
 """Not one of Amazon's regions, so that no program's built-in list of regions helps it."""
 SCRIPT_S_MAX = 400

@@ -1,4 +1,4 @@
-"""A Tang server and a software TPM on loopback, and the recipes of docs/seals.md."""
+"""A Tang server and a software TPM on loopback, and the recipes of docs/operate/seals.md."""
 
 import os
 import socket
@@ -14,7 +14,7 @@ from tests.support.ports import free_port
 from tests.support.programs import program
 from tests.support.runbook.page import blocks
 
-PAGE = (TESTS.parent / "docs/seals.md").read_text()
+PAGE = (TESTS.parent / "docs/operate/seals.md").read_text()
 
 
 class Server:

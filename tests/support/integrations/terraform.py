@@ -1,4 +1,4 @@
-"""Runs OpenTofu with the real AWS provider, and the provider block of docs/integrations.md."""
+"""Runs OpenTofu with the real AWS provider, and the provider block of docs/integrations/recipes.md."""
 
 import json
 

@@ -1,11 +1,11 @@
-"""Extracts the commands from docs/operations.md and the end of docs/seals.md, and makes their output safe to print."""
+"""Extracts the commands from runbook.md and the end of seals.md, and makes their output safe to print."""
 
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-_, SEAL_PROCEDURES = (ROOT / "docs/seals.md").read_text().split("## Add and remove seals\n")
-TEXT = (ROOT / "docs/operations.md").read_text() + SEAL_PROCEDURES
+_, SEAL_PROCEDURES = (ROOT / "docs/operate/seals.md").read_text().split("## Add and remove seals\n")
+TEXT = (ROOT / "docs/operate/runbook.md").read_text() + SEAL_PROCEDURES
 SHARE = re.compile(r"(?:^ ?\d+ [a-z]+(?: +\d+ [a-z]+)*\n){6}", re.MULTILINE)
 TERMINAL_CODE = re.compile(r"\x1b\[\??\d*[A-Za-z]")
 

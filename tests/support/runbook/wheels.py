@@ -1,4 +1,4 @@
-"""Builds the `wheels` directory offline. tests/cli/test_packaging.py builds it as docs/install.md describes."""
+"""Builds the `wheels` directory offline. tests/cli/test_packaging.py builds it as docs/operate/install.md describes."""
 
 import re
 import shutil

@@ -57,7 +57,7 @@ def test_each_kind_of_key_has_its_operations(spec: str, usage: str, can: str, ca
 
 
 def test_vectors_of_ids_and_tokens() -> None:
-    """The vectors are those in docs/formats.md."""
+    """The vectors are those in docs/internals/formats.md."""
     [named] = format_vectors("named grant")
     grant = decode_record(named["row"], GrantRecord)
     assert (grant.name, grant.grant_id, grant.created) == ("orders", b"", 0)

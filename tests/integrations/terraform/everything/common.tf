@@ -1,4 +1,4 @@
-# The tests apply this directory twice: as it is, and with `changed` set. provider.tf comes from docs/integrations.md.
+# The tests apply this directory twice: as it is, and with `changed` set. provider.tf comes from docs/integrations/recipes.md.
 
 variable "changed" {
   default = false

@@ -1,4 +1,4 @@
-"""`hsm enable-applications`, `hsm user` and `hsm key`, as docs/hsm-applications.md uses them."""
+"""`hsm enable-applications`, `hsm user` and `hsm key`, as docs/hsm/applications.md uses them."""
 
 import json
 from datetime import UTC, datetime

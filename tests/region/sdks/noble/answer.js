@@ -12,7 +12,7 @@ const join = (...parts) => Buffer.concat(parts);
 const hex = (text) => Buffer.from(text, "hex");
 const secretKey = (seed) => scheme.keygen(seed).secretKey;
 
-// As docs/formats.md, "Blob" says, for an empty encryption context.
+// As docs/internals/formats.md, "Blob" says, for an empty encryption context.
 function derive(secret, header) {
   const fixed = join(Buffer.from("keycluster/blob/1\0"), header, sha256(hex("0000")), hex("00000200"));
   return ["00000001", "00000002"].map((counter) => hmac(sha256, secret, join(hex(counter), fixed)));
