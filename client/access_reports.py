@@ -66,29 +66,26 @@ async def key_access(
 ) -> access.GetKeyAccessResponse:
     """Returns all pages of GetKeyAccess as one."""
     principals: list[PrincipalAccess] = []
-    marker = None
-    while True:
-        page = await client.get_key_access(
-            key_id=key_id,
-            action_names=action_names,
-            principal_filter=principal_filter,
-            include_denied=include_denied,
-            marker=marker,
-        )
+    async for page in client.paginate(
+        client.get_key_access,
+        key_id=key_id,
+        action_names=action_names,
+        principal_filter=principal_filter,
+        include_denied=include_denied,
+    ):
         extend(principals, page.principals)
         progress(len(principals))
-        if (marker := page.next_marker) is None:
-            return replace(page, principals=tuple(principals))
+    return replace(page, principals=tuple(principals))
 
 
 async def policy_preview(
     client: KeyClient, key_id: str, policy: str, *, progress: Progress = lambda _: None
 ) -> access.PreviewKeyPolicyResponse:
     """Returns all pages of PreviewKeyPolicy as one."""
-    first = page = await client.preview_key_policy(key_id=key_id, policy=policy)
+    pages = client.paginate(client.preview_key_policy, key_id=key_id, policy=policy)
+    first = await anext(pages)
     changes = list(first.changes)
-    while page.next_marker is not None:
-        page = await client.preview_key_policy(key_id=key_id, policy=policy, marker=page.next_marker)
+    async for page in pages:
         if page.error is not None:  # A principal that the policy names has just been deleted.
             return page
         extend(changes, page.changes)

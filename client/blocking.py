@@ -9,16 +9,19 @@ import queue
 import selectors
 import threading
 import weakref
-from collections.abc import Awaitable, Callable
+from collections.abc import Awaitable, Callable, Iterator
 from contextlib import suppress
-from typing import Any, Final, Generic, NoReturn, TypeVar
+from functools import partial
+from typing import Any, Final, Generic, NoReturn, ParamSpec, TypeVar
 
 from keycluster.client import system
 from keycluster.client.envelope.files import AsyncSink, AsyncSource, Sink, Source
 from keycluster.client.envelope.streams import Progress
 from keycluster.client.errors import ClientClosed
 from keycluster.client.key_client import KeyClient
+from keycluster.client.pagination import blocking_pages
 
+P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
@@ -232,6 +235,10 @@ class BlockingMethods(Generic[T]):
     def __init__(self, runner: BlockingRunner, select: Callable[[KeyClient], T]) -> None:
         self._runner = runner
         self._select = select
+
+    def paginate(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterator[R]:
+        """Like `KeyClient.paginate`, blocking: `for page in client.paginate(client.list_keys)`."""
+        return blocking_pages(partial(method, *args, **kwargs))
 
     def _run(self, function: Callable[[T], Awaitable[R]], call: BlockingCall | None = None) -> R:
         return self._runner.run(lambda client: function(self._select(client)), call)

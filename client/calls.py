@@ -1,13 +1,16 @@
 """Base classes and helpers for the generated methods in operations.py, iam.py and sts.py."""
 
-from collections.abc import Awaitable, Sequence
+from collections.abc import AsyncIterator, Awaitable, Callable, Sequence
 from dataclasses import dataclass
-from typing import Generic, TypeVar
+from functools import partial
+from typing import Generic, ParamSpec, TypeVar
 
 import msgspec
 
+from keycluster.client.pagination import AsyncPages
 from keycluster.cluster.wire.operations import Shape
 
+P = ParamSpec("P")
 R = TypeVar("R")
 T = TypeVar("T")
 
@@ -34,6 +37,14 @@ def changing(name: str, response: type[R]) -> Operation[R]:
 
 class Calls:
     """The base class of the generated methods. A subclass routes each call to a node."""
+
+    def paginate(self, method: Callable[P, Awaitable[R]], /, *args: P.args, **kwargs: P.kwargs) -> AsyncIterator[R]:
+        """Iterates over a list operation's responses: `async for page in client.paginate(client.list_keys)`.
+
+        The other arguments go to every call of `method`, so `limit` and `timeout` apply to each page. A page is fetched
+        only when the loop asks for it. An operation without pages yields its one response.
+        """
+        return AsyncPages(partial(method, *args, **kwargs))
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         raise NotImplementedError

@@ -251,11 +251,4 @@ async def use_each(client: KeyClient, keys: Iterable[str]) -> None:
 
 
 async def _list(client: KeyClient) -> list[str]:
-    keys: list[str] = []
-    marker = None
-    while True:
-        page = await client.list_keys(limit=1000, marker=marker)
-        keys += [str(entry.key_id) for entry in page.keys]
-        if not page.truncated:
-            return keys
-        marker = page.next_marker
+    return [str(entry.key_id) async for page in client.paginate(client.list_keys, limit=1000) for entry in page.keys]

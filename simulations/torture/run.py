@@ -317,14 +317,7 @@ async def _prove(visitor: TortureClient, workload: Workload) -> bool:
 async def _tidy_up(operator: KeyClient) -> list[str]:
     """Returns the existing keys, and deletes aliases left by an earlier run, since the history assumes that there are
     none."""
-    keys: list[str] = []
-    marker = None
-    while True:
-        page = await operator.list_keys(limit=1_000, marker=marker)
-        keys += [entry.key_id for entry in page.keys]
-        marker = page.next_marker
-        if not page.truncated:
-            break
+    keys = [entry.key_id async for page in operator.paginate(operator.list_keys, limit=1_000) for entry in page.keys]
     aliases = await operator.list_aliases(limit=100)
     for alias in aliases.aliases:
         if alias.alias_name.startswith(WORKLOAD_ALIASES):

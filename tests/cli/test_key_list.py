@@ -7,12 +7,13 @@ import pytest
 from keycluster import errors
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.keys import key_list
+from keycluster.client.calls import Calls
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.access import KEY_STATES, SearchKeysRequest
 from tests.support.policy_region import PolicyRegion
 
 
-class OldNode:
+class OldNode(Calls):
     """A client of a node that has only AWS's operations."""
 
     def __init__(self, region):

@@ -86,6 +86,16 @@ def test_it_has_the_methods_of_the_async_client(region, client):
                 assert list(inspect.signature(mirrored).parameters) == list(inspect.signature(method).parameters)
 
 
+def test_paginate(client):
+    keys = {client.create_key().key_metadata.key_id for _ in range(3)}
+    pages = list(client.paginate(client.list_keys, limit=1))
+    assert keys <= {page.keys[0].key_id for page in pages}
+    for name in "abc":
+        client.iam.create_group(group_name=name)
+    pages = client.iam.paginate(client.iam.list_groups, max_items=2)
+    assert [[group.group_name for group in page.groups] for page in pages] == [["a", "b"], ["c"]]
+
+
 def test_services_single_nodes_and_errors(client):
     assert client.iam.create_user(user_name="alice").user.user_name == "alice"
     [node] = client.statistics()

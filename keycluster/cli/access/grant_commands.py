@@ -74,13 +74,8 @@ def _create(options: argparse.Namespace, output: Output) -> None:
 
 def _list(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient", key: str) -> list[Any]:
-        grants: list[Any] = []
-        marker, more = None, True
-        while more:
-            page = await client.list_grants(key_id=key, limit=GRANTS_PER_PAGE, marker=marker)
-            grants += page.grants
-            marker, more = page.next_marker, bool(page.truncated)
-        return grants
+        pages = client.paginate(client.list_grants, key_id=key, limit=GRANTS_PER_PAGE)
+        return [grant async for page in pages for grant in page.grants]
 
     grants, _ = with_key(options, act)
     rows = [

@@ -35,9 +35,7 @@ def _create(options: argparse.Namespace, output: Output) -> None:
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:
-    groups = with_client(
-        options, lambda client: all_pages(lambda marker: client.iam.list_groups(marker=marker), "groups")
-    )
+    groups = with_client(options, lambda client: all_pages(client.paginate(client.iam.list_groups), "groups"))
     rows = [[group.group_name, group.arn, when(group.create_date)] for group in groups]
     output.table(["GROUP", "ARN", "CREATED"], rows, value={"Groups": groups})
 
@@ -67,7 +65,7 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _users(client: "KeyClient", name: str) -> list[Any]:
-    return await all_pages(lambda marker: client.iam.get_group(group_name=name, marker=marker), "users")
+    return await all_pages(client.paginate(client.iam.get_group, group_name=name), "users")
 
 
 def _update(options: argparse.Namespace, output: Output) -> None:

@@ -2,7 +2,7 @@
 
 import argparse
 import sys
-from collections.abc import Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
 from dataclasses import dataclass, field
 from typing import TYPE_CHECKING, Any, Final, NamedTuple, TypeVar
 
@@ -19,15 +19,9 @@ KINDS: Final = ("user", "role", "group")
 POLICY: Final = "a managed policy's name or ARN, or aws/NAME for one of AWS's, such as aws/ReadOnlyAccess"
 
 
-async def all_pages(page: Callable[[str | None], Awaitable[Any]], member: str) -> list[Any]:
-    """Collects the field `member` from all pages of an IAM list operation. `page` fetches the page at a marker."""
-    found: list[Any] = []
-    marker, more = None, True
-    while more:
-        answer = await page(marker)
-        found += getattr(answer, member)
-        marker, more = answer.marker, answer.is_truncated
-    return found
+async def all_pages(pages: AsyncIterator[object], field: str) -> list[Any]:
+    """Concatenates a list field of all pages."""
+    return [entry async for page in pages for entry in getattr(page, field)]
 
 
 class Holder(NamedTuple):
@@ -44,12 +38,10 @@ class Holder(NamedTuple):
         return await getattr(client.iam, method.format(self.kind))(**{f"{self.kind}_name": self.name}, **arguments)
 
     async def inline_policies(self, client: "KeyClient") -> list[str]:
-        return await all_pages(lambda marker: self.call(client, "list_{}_policies", marker=marker), "policy_names")
+        return await all_pages(client.paginate(self.call, client, "list_{}_policies"), "policy_names")
 
     async def attached_policies(self, client: "KeyClient") -> list[Any]:
-        return await all_pages(
-            lambda marker: self.call(client, "list_attached_{}_policies", marker=marker), "attached_policies"
-        )
+        return await all_pages(client.paginate(self.call, client, "list_attached_{}_policies"), "attached_policies")
 
     async def remove_policies(self, client: "KeyClient") -> None:
         """Detaches the managed policies and deletes the inline ones."""
@@ -122,7 +114,7 @@ async def with_policy(client: "KeyClient", policy: str, act: Callable[[str], Awa
     except keycluster.errors.NoSuchEntityException as missing:
         if arn not in missing.message:
             raise
-        listing = all_pages(lambda marker: client.iam.list_policies(scope=scope, marker=marker), "policies")
+        listing = all_pages(client.paginate(client.iam.list_policies, scope=scope), "policies")
         policies = await OptionalLists().read("Policies", listing)
         named = [one.arn for one in policies if one.policy_name.lower() == name.rpartition("/")[2].lower()]
         if not named:

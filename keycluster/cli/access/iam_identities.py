@@ -71,7 +71,7 @@ def create_user(options: argparse.Namespace, output: Output) -> None:
 def list_users(options: argparse.Namespace, output: Output) -> None:
     users = with_client(
         options,
-        lambda client: all_pages(lambda marker: client.iam.list_users(marker=marker), "users"),
+        lambda client: all_pages(client.paginate(client.iam.list_users), "users"),
     )
     rows = [[user.user_name, user.arn, when(user.create_date)] for user in users]
     output.table(["USER", "ARN", "CREATED"], rows, value={"Users": users})
@@ -135,13 +135,13 @@ def delete_user(options: argparse.Namespace, output: Output) -> None:
 
 async def user_access_keys(client: "KeyClient", name: str | None) -> list[Any]:
     return await all_pages(
-        lambda marker: client.iam.list_access_keys(user_name=name, marker=marker),
+        client.paginate(client.iam.list_access_keys, user_name=name),
         "access_key_metadata",
     )
 
 
 async def _groups(client: "KeyClient", name: str) -> list[Any]:
-    return await all_pages(lambda marker: client.iam.list_groups_for_user(user_name=name, marker=marker), "groups")
+    return await all_pages(client.paginate(client.iam.list_groups_for_user, user_name=name), "groups")
 
 
 # Roles.
@@ -254,7 +254,7 @@ def _session_seconds(options: argparse.Namespace) -> int | None:
 def list_roles(options: argparse.Namespace, output: Output) -> None:
     roles = with_client(
         options,
-        lambda client: all_pages(lambda marker: client.iam.list_roles(marker=marker), "roles"),
+        lambda client: all_pages(client.paginate(client.iam.list_roles), "roles"),
     )
     rows = [[role.role_name, role.arn, role.description or "-"] for role in roles]
     output.table(["ROLE", "ARN", "DESCRIPTION"], rows, value={"Roles": roles})

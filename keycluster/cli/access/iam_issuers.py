@@ -102,13 +102,8 @@ def register(options: argparse.Namespace, output: Output) -> None:
 
 def list_issuers(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> "list[Issuer]":
-        issuers: list[Issuer] = []
-        marker, more = None, True
-        while more:
-            page = await client.list_issuers(limit=ISSUERS_PER_PAGE, marker=marker)
-            issuers += page.issuers
-            marker, more = page.next_marker, page.next_marker is not None
-        return issuers
+        pages = client.paginate(client.list_issuers, limit=ISSUERS_PER_PAGE)
+        return [issuer async for page in pages for issuer in page.issuers]
 
     issuers = with_client(options, act)
     rows = []

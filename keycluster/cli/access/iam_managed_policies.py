@@ -101,7 +101,7 @@ def _list(options: argparse.Namespace, output: Output) -> None:
     scope = "AWS" if options.aws else "Local"
     policies = with_client(
         options,
-        lambda client: all_pages(lambda marker: client.iam.list_policies(scope=scope, marker=marker), "policies"),
+        lambda client: all_pages(client.paginate(client.iam.list_policies, scope=scope), "policies"),
     )
     rows = [[one.policy_name, one.arn, one.default_version_id, str(one.attachment_count)] for one in policies]
     output.table(["POLICY", "ARN", "VERSION", "ATTACHED"], rows, value={"Policies": policies})
@@ -137,17 +137,14 @@ def _describe(options: argparse.Namespace, output: Output) -> None:
 
 
 async def _versions(client: "KeyClient", arn: str) -> list[Any]:
-    return await all_pages(lambda marker: client.iam.list_policy_versions(policy_arn=arn, marker=marker), "versions")
+    return await all_pages(client.paginate(client.iam.list_policy_versions, policy_arn=arn), "versions")
 
 
 async def _holders(client: "KeyClient", arn: str, usage: str) -> list[Holder]:
     holders: list[Holder] = []
-    marker, more = None, True
-    while more:
-        page = await client.iam.list_entities_for_policy(policy_arn=arn, policy_usage_filter=usage, marker=marker)
+    async for page in client.paginate(client.iam.list_entities_for_policy, policy_arn=arn, policy_usage_filter=usage):
         for kind in KINDS:
             holders += (Holder(kind, getattr(one, f"{kind}_name")) for one in getattr(page, f"policy_{kind}s"))
-        marker, more = page.marker, page.is_truncated
     return holders
 
 

@@ -13,13 +13,8 @@ if TYPE_CHECKING:
 
 def list_sessions(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> "list[RoleSession]":
-        sessions: list[RoleSession] = []
-        marker, more = None, True
-        while more:
-            page = await client.list_role_sessions(role_name=_role_name(options.role), marker=marker)
-            sessions += page.sessions
-            marker, more = page.next_marker, page.next_marker is not None
-        return sessions
+        pages = client.paginate(client.list_role_sessions, role_name=_role_name(options.role))
+        return [session async for page in pages for session in page.sessions]
 
     sessions = sorted(with_client(options, act), key=lambda session: session.created)
     rows = [

@@ -220,17 +220,13 @@ def _head(options: argparse.Namespace, output: Output) -> None:
 
     async def ask(client: "KeyClient") -> TrailHead:
         digests: list[NotedDigest] = []
-        marker: str | None = None
-        while True:
-            page = await client.list_audit_heads(limit=HEADS_PER_PAGE, marker=marker, timeout=options.timeout)
+        async for page in client.paginate(client.list_audit_heads, limit=HEADS_PER_PAGE, timeout=options.timeout):
             digests += [
                 NotedDigest(head.account, head.name, when(head.ended), head.sha256.hex(), head.signature.hex())
                 for head in page.heads
             ]
-            marker = page.next_marker
-            if marker is None:
-                key = b"" if page.public_key is None else to_pem(page.public_key)
-                return TrailHead(region, key.decode(), tuple(digests))
+        key = b"" if page.public_key is None else to_pem(page.public_key)
+        return TrailHead(region, key.decode(), tuple(digests))
 
     # Always JSON, because `audit verify --head` reads this output.
     Output(json=True).result(with_client(options, ask))

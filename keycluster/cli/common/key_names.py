@@ -61,13 +61,8 @@ async def key_id_of(client: "KeyClient", key: str) -> str:
 
 async def all_aliases(client: "KeyClient", key_id: str | None = None) -> "list[AliasListEntry]":
     """The aliases in the caller's account, or those of one key."""
-    aliases: list[AliasListEntry] = []
-    marker, more = None, True
-    while more:
-        page = await client.list_aliases(key_id=key_id, limit=ALIASES_PER_PAGE, marker=marker)
-        aliases += page.aliases
-        marker, more = page.next_marker, page.truncated
-    return aliases
+    pages = client.paginate(client.list_aliases, key_id=key_id, limit=ALIASES_PER_PAGE)
+    return [alias async for page in pages for alias in page.aliases]
 
 
 STORE_ID: Final = re.compile(r"cks-[0-9a-f]{17}")

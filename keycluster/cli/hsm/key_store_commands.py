@@ -83,13 +83,8 @@ def _create(options: argparse.Namespace, output: Output) -> None:
 
 def _list(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> "list[CustomKeyStoresListEntry]":
-        stores: list[CustomKeyStoresListEntry] = []
-        marker, more = None, True
-        while more:
-            page = await client.describe_custom_key_stores(marker=marker)
-            stores += page.custom_key_stores
-            marker, more = page.next_marker, page.truncated
-        return stores
+        pages = client.paginate(client.describe_custom_key_stores)
+        return [store async for page in pages for store in page.custom_key_stores]
 
     stores = with_client(options, act)
     rows = [[s.custom_key_store_id, s.custom_key_store_name, s.cloud_hsm_cluster_id, _state(s)] for s in stores]

@@ -16,7 +16,7 @@ from keycluster.cli.common.output import CommandFailed, Output
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.wire.access import FoundKey
+    from keycluster.cluster.wire.access import FoundKey, SearchKeysResponse
     from keycluster.cluster.wire.operations import KeyMetadata
 
 KEYS_PER_PAGE: Final = 1000  # The maximum page size of SearchKeys and ListKeys.
@@ -86,17 +86,20 @@ async def _search(client: "KeyClient", options: argparse.Namespace) -> "list[Fou
         "custom_key_store_id": await store_id_of(client, options.key_store) if options.key_store else None,
     }
     keys: list[FoundKey] = []
-    marker, more = None, True
-    while more and len(keys) <= options.limit:
+
+    async def fetch(marker: str | None = None) -> "SearchKeysResponse":
         limit = min(KEYS_PER_PAGE, options.limit + 1 - len(keys))
-        try:
-            page = await client.search_keys(**filters, brief=True, limit=limit, marker=marker)
-        except keycluster.errors.UnknownOperationException:
-            if any(filters.values()):
-                raise CommandFailed("searching keys requires all nodes of the region to be upgraded") from None
-            return await _list_without_search(client, options)
-        keys += page.keys
-        marker, more = page.next_marker, page.next_marker is not None
+        return await client.search_keys(**filters, brief=True, limit=limit, marker=marker)
+
+    try:
+        async for page in client.paginate(fetch):
+            keys += page.keys
+            if len(keys) > options.limit:
+                break
+    except keycluster.errors.UnknownOperationException:
+        if any(filters.values()):
+            raise CommandFailed("searching keys requires all nodes of the region to be upgraded") from None
+        return await _list_without_search(client, options)
     return keys
 
 
@@ -105,11 +108,10 @@ async def _list_without_search(client: "KeyClient", options: argparse.Namespace)
     from keycluster.cluster.wire.access import FoundKey
 
     arns: dict[str, str] = {}
-    marker, more = None, True
-    while more and len(arns) <= options.limit:
-        page = await client.list_keys(limit=min(KEYS_PER_PAGE, options.limit + 1 - len(arns)), marker=marker)
-        arns |= {key.key_id or "": key.key_arn or "" for key in page.keys}
-        marker, more = page.next_marker, bool(page.truncated)
+    async for page in client.paginate(client.list_keys, limit=min(KEYS_PER_PAGE, options.limit + 1)):
+        arns |= {key.key_id or "": key.key_arn or "" for key in page.keys[: options.limit + 1 - len(arns)]}
+        if len(arns) > options.limit:
+            break
     aliases = await _aliases_by_key(client)
     return [
         FoundKey(

@@ -109,12 +109,8 @@ _Results = tuple[list[Any], dict[str, str]]
 
 
 async def _related_keys(client: "KeyClient", region: str) -> "list[RelatedKeyEntry]":
-    page = await client.list_related_keys(related_region=region, limit=1000)
-    keys = list(page.keys)
-    while page.next_marker is not None:
-        page = await client.list_related_keys(related_region=region, limit=1000, marker=page.next_marker)
-        keys += page.keys
-    return keys
+    pages = client.paginate(client.list_related_keys, related_region=region, limit=1000)
+    return [key async for page in pages for key in page.keys]
 
 
 async def _for_each(options: argparse.Namespace, key_ids: list[str], call: Callable[[str], Awaitable[Any]]) -> _Results:

@@ -51,9 +51,9 @@ async def export(page: Page) -> Response:
         header = ("operation", "calls", "refused", cost)
         return csv_response(f"{name}-{report.month}-operations.csv", header, operations)
     client, rows = node_of(page, report.status.node), list(_key_rows(report.keys))
-    while report.next_marker is not None:
-        report = await client.get_usage(month=report.month, limit=KEYS_PER_CALL, marker=report.next_marker)
-        rows += _key_rows(report.keys)
+    if report.next_marker is not None:
+        rest = client.paginate(client.get_usage, month=report.month, limit=KEYS_PER_CALL, marker=report.next_marker)
+        rows += [row async for part in rest for row in _key_rows(part.keys)]
     columns = ("key", "operation", "calls", "refused", "key-hours", cost)
     return csv_response(f"{name}-{report.month}-keys.csv", columns, rows)
 
