@@ -3,7 +3,7 @@
 import argparse
 from typing import Any, Final, NoReturn
 
-from keycluster.cli import completion_command, console_command
+from keycluster.cli import completion_command, console_command, kubernetes_commands
 from keycluster.cli.access import (
     account_commands,
     grant_commands,
@@ -16,7 +16,6 @@ from keycluster.cli.backup import backup_commands, confirm_restore
 from keycluster.cli.dev import dev_command
 from keycluster.cli.hsm import hsm_commands, key_store_commands
 from keycluster.cli.keys import data_commands, key_commands, signature_commands
-from keycluster.cli.kubernetes import kubernetes_commands
 from keycluster.cli.linux_only import mark_server_commands
 from keycluster.cli.old_spellings import RENAMED_FLAGS
 from keycluster.cli.parser import Parser, RootParser, find_command

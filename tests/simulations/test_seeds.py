@@ -47,7 +47,7 @@ def demand_nothing_found(done: list[JobResult]) -> None:
     """Asserts that the runs have no findings and did some work. The final checks, at least, produce writes."""
     for one in done:
         spec, failures = one.report.spec, one.report.failures
-        again = f"keycluster simulate --{spec.simulator.value} --seed {spec.seed} --time {spec.time_ns // SECOND}"
+        again = f"keycluster test simulate --{spec.simulator.value} --seed {spec.seed} --time {spec.time_ns // SECOND}"
         told = "\n".join(f"{failure.checker}: {failure.message}" for failure in failures)
         assert not failures, f"seed {spec.seed} failed; again: {again}\n{told}"
         assert succeeded(one.report, WRITES), f"seed {spec.seed}: no write succeeded; again: {again}"

@@ -12,7 +12,7 @@ from typing import Final
 
 import msgspec
 
-from keycluster.cli.common.endpoints_file import EndpointNode, Endpoints, write_endpoints, write_private
+from keycluster.cli.common.endpoints_file import Endpoints, write_endpoints, write_private
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.environment import Environment, FolderInUse
@@ -22,6 +22,7 @@ from keycluster.cluster.types import AccountId
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.config import ConfigError, NodeConfig
 from keycluster.node.data_directory import MARK_NAME, DirectoryTaken, holds_node
+from keycluster.node.endpoint_node import EndpointNode
 from keycluster.node.identity.access_keys import (
     AccessKeySecret,
     InvalidAccessKey,

@@ -9,6 +9,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import keycluster
 from keycluster.cli.common.arguments import real_number
 from keycluster.cli.common.output import CommandFailed, Output, reason
+from keycluster.client.default_messages import default_message
 
 if TYPE_CHECKING:
     from keycluster import Endpoints, KeyClient
@@ -20,16 +21,6 @@ ENDPOINTS_FILE = "endpoints.json"  # In the directory of a `keycluster dev` regi
 ENDPOINTS_VARIABLE = "KEYCLUSTER_ENDPOINTS"
 DEFAULT_TIMEOUT_S = 30.0
 TIMEOUT_S_MAX = 3600.0
-
-EXPLAINED: Final = {
-    "InvalidCiphertextException": "the ciphertext can't be decrypted. It needs the --context that it was encrypted "
-    "with, and it must be complete, unmodified and from this region",
-    "NotAuthorizedException": "names that begin with alias/aws/ are reserved",
-    "MalformedPolicyDocumentException": "the policy is not valid JSON",
-    "KeyUnavailableException": "the node can't use the key now; its log says why",
-    "KMSInternalException": "the node had an internal error; its log has the details",
-}
-"""Messages for the errors that AWS, and therefore a node, returns without one."""
 
 HINTS: Final = (
     ("Invalid keyId", "a key is named by its id, its ARN, or an alias, which begins with alias/"),
@@ -194,7 +185,7 @@ def run_calls(run: "Callable[[], Awaitable[T]]") -> T:
 
 def refused(refusal: "KmsError") -> CommandFailed:
     """Converts a node's error to CommandFailed, and adds a default message and a hint if there are any."""
-    text = refusal.message or EXPLAINED.get(refusal.code, "refused")
+    text = refusal.message or default_message(refusal.code)
     hint = next((hint for beginning, hint in HINTS if text.startswith(beginning)), None)
     return CommandFailed(text, code=refusal.code, hint=hint)
 

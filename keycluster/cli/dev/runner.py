@@ -33,7 +33,7 @@ import trio
 
 from keycluster import Credentials, KeyClient, NodeAddress, errors
 from keycluster import Endpoints as ClientEndpoints
-from keycluster.cli.common.endpoints_file import EndpointNode, Endpoints, write_endpoints, write_private
+from keycluster.cli.common.endpoints_file import Endpoints, write_endpoints, write_private
 from keycluster.cli.common.node_process import failure_of, open_node
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.server_process import Logging, set_up_logging, spare_collector, stop_on_signal
@@ -75,6 +75,7 @@ from keycluster.node.config import (
     write_config,
 )
 from keycluster.node.data_directory import DirectoryTaken, holds_node, lock_data
+from keycluster.node.endpoint_node import EndpointNode
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import parse_join_token

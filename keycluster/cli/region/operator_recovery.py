@@ -12,7 +12,7 @@ from typing import Final
 
 import trio
 
-from keycluster.cli.common.endpoints_file import EndpointNode, Endpoints, write_endpoints, write_private
+from keycluster.cli.common.endpoints_file import Endpoints, write_endpoints, write_private
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.node_process import failure_of, open_node
 from keycluster.cli.common.node_setup import check_owner, config_and_environment, hardened
@@ -26,6 +26,7 @@ from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import AccountId
 from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.endpoint_node import EndpointNode
 from keycluster.node.identity.access_keys import (
     AccessKeySecret,
     InvalidAccessKey,

@@ -8,7 +8,7 @@ from pathlib import Path
 
 import grpc
 
-from keycluster.cli.kubernetes import kms_messages
+from keycluster.kubernetes import kms_messages
 from tests.support.region.waiting import wait_for
 
 CALL_S_MAX = 30

@@ -24,26 +24,26 @@ import msgspec
 import structlog
 import trio
 
-from keycluster.cli.common.bootstrap import EXPECTED
-from keycluster.cli.common.connection import client_for, read_region, run_calls
-from keycluster.cli.common.endpoints_file import EndpointNode
-from keycluster.cli.common.file_kinds import FileKind
-from keycluster.cli.common.files import write_file
-from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.kubernetes.api_client import ApiError, KubernetesApi, Record
-from keycluster.cli.kubernetes.region_secrets import CA, ENDPOINTS, FOUNDER, RegionSecrets
+from keycluster.client.endpoints import read_endpoints
+from keycluster.client.errors import KeyclusterError
 from keycluster.client.key_client import KeyClient
-from keycluster.cluster.environment import Environment
+from keycluster.cluster.environment import Environment, FolderInUse
 from keycluster.cluster.schema.region.members import MemberState
+from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
-from keycluster.node.config import NodeConfig, parse_config
-from keycluster.node.data_directory import holds_node
-from keycluster.node.identity.access_keys import AccessKeySecret
+from keycluster.kubernetes.api_client import ApiError, KubernetesApi, Record
+from keycluster.kubernetes.errors import SetupError
+from keycluster.kubernetes.region_secrets import CA, ENDPOINTS, FOUNDER, RegionSecrets
+from keycluster.node.config import ConfigError, NodeConfig, parse_config
+from keycluster.node.data_directory import DirectoryTaken, holds_node
+from keycluster.node.endpoint_node import EndpointNode
+from keycluster.node.identity.access_keys import AccessKeySecret, InvalidAccessKey
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.membership.bootstrap import found_region
 from keycluster.node.membership.join_token import parse_join_token
 from keycluster.node.membership.joining import JoinFailed, join_region
+from keycluster.node.seals.sealing import SealError
 
 RETRY_S_MIN: Final = 0.5
 RETRY_S_MAX: Final = 10.0
@@ -91,7 +91,7 @@ class NotYet(Exception):
 
 
 def read_settings(path: Path) -> Settings:
-    """Raises CommandFailed or OSError."""
+    """Raises SetupError or OSError."""
     return _read_json(path, Settings)
 
 
@@ -112,7 +112,7 @@ class PodSetup:
         """Kept between attempts, so that a retry doesn't create another key."""
 
     def run(self) -> None:
-        """Returns once the node can start. Raises CommandFailed for errors that waiting can't fix."""
+        """Returns once the node can start. Raises SetupError for errors that waiting can't fix."""
         # A container's first process ignores SIGTERM unless it has a handler. Every step survives an abrupt exit.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
         reason, pause = "", RETRY_S_MIN
@@ -129,8 +129,8 @@ class PodSetup:
             self._advance(config)
         except (NotYet, ApiError, JoinFailed) as waiting:
             return str(waiting)
-        except EXPECTED as error:
-            raise CommandFailed(str(error)) from None
+        except (DirectoryTaken, FolderInUse, SealError, InvalidAccessKey, ConfigError, StoreError, OSError) as error:
+            raise SetupError(str(error)) from None
         log.info("node can start", node=config.node, az=config.az)
         return None
 
@@ -140,11 +140,11 @@ class PodSetup:
         template = Template(read_text(Path(self._settings.template).read_bytes()))
         content = template.safe_substitute(NODE=identity.node, AZ=identity.az, POD=self._pod).encode()
         if self._settings.seal_key is not None:
-            _overwrite(self._runtime / "seal.key", Path(self._settings.seal_key).read_bytes())
-        _overwrite(self._runtime / "node.toml", content)
+            self._environment.disk.replace(self._runtime / "seal.key", Path(self._settings.seal_key).read_bytes())
+        self._environment.disk.replace(self._runtime / "node.toml", content)
         config = parse_config(content, folder=self._runtime)
         if config.data != self._volume / "data":
-            raise CommandFailed(f"{self._settings.template}: data must be {self._volume / 'data'}")
+            raise SetupError(f"{self._settings.template}: data must be {self._volume / 'data'}")
         return config
 
     def _identity(self) -> Identity:
@@ -156,7 +156,7 @@ class PodSetup:
         if not az:
             raise NotYet(f"Kubernetes node {self._host} has no label {self._settings.zone_label}")
         identity = Identity(f"{self._pod}-{self._random()}", az)
-        _overwrite(path, msgspec.json.encode(identity))
+        self._environment.disk.replace(path, msgspec.json.encode(identity))
         return identity
 
     def _advance(self, config: NodeConfig) -> None:
@@ -222,9 +222,10 @@ class PodSetup:
         needs_backup_key = self._pod == self._settings.pods[1] and not self._secrets.has_backup_key()
         try:
             client = self._client(config, operator)
-            token = run_calls(lambda: self._prepare_join(client, config, needs_backup_key=needs_backup_key))
-        except CommandFailed as failure:
-            raise NotYet(f"can't join the region in Secret {self._secrets.operator_name}: {failure}") from None
+            token = trio.run(lambda: self._prepare_join(client, config, needs_backup_key=needs_backup_key))
+        except (KeyclusterError, OSError, ValueError) as failure:
+            reason = str(failure) or type(failure).__name__
+            raise NotYet(f"can't join the region in Secret {self._secrets.operator_name}: {reason}") from None
         node = EndpointNode.of(config, pid=None)
         self._secrets.add_node(operator, region=config.region, node=node, backup_key=self._backup_key)
         trio.run(lambda: join_region(config, parse_join_token(token), environment=self._environment))
@@ -249,21 +250,18 @@ class PodSetup:
     def _client(self, config: NodeConfig, operator: Record) -> KeyClient:
         with TemporaryDirectory(dir=self._runtime) as directory:
             for name in (ENDPOINTS, CA):
-                _overwrite(Path(directory, name), operator.data.get(name, "").encode())
-            endpoints = read_region(Path(directory, ENDPOINTS), config.region)
-            return client_for(replace(endpoints, ca_file=str(Path(directory, CA))), REQUEST_S_MAX)
+                self._environment.disk.replace(Path(directory, name), operator.data.get(name, "").encode())
+            endpoints = read_endpoints(Path(directory, ENDPOINTS), config.region)
+            return KeyClient(
+                replace(endpoints, ca_file=str(Path(directory, CA))), timeout=REQUEST_S_MAX, discover_nodes=False
+            )
 
     def _random(self) -> str:
         return self._environment.entropy.random_bytes(SUFFIX_BYTES).hex()
-
-
-def _overwrite(path: Path, content: bytes) -> None:
-    path.unlink(missing_ok=True)
-    write_file(path, content, replaces=FileKind.EMPTY)
 
 
 def _read_json(path: Path, kind: type[T]) -> T:
     try:
         return msgspec.json.decode(read_text(path.read_bytes()), type=kind)
     except (msgspec.MsgspecError, ValueError) as error:
-        raise CommandFailed(f"{path}: {error}") from None
+        raise SetupError(f"{path}: {error}") from None

@@ -13,8 +13,8 @@ from h2.settings import SettingCodes
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
-from keycluster.cli.kubernetes import grpc_server
-from keycluster.cli.kubernetes.grpc_server import MESSAGE_BYTES_MAX, Code, GrpcError, GrpcServer
+from keycluster.kubernetes import grpc_server
+from keycluster.kubernetes.grpc_server import MESSAGE_BYTES_MAX, Code, GrpcError, GrpcServer
 
 CALL_S_MAX = 30
 PREFACE = b"PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n"

@@ -5,6 +5,7 @@ the API server then generates a new data key. The plugin stores nothing and cach
 """
 
 import re
+import signal
 from collections.abc import Iterator, Mapping
 from contextlib import contextmanager, suppress
 from pathlib import Path
@@ -14,13 +15,12 @@ import structlog
 import trio
 from google.protobuf.message import DecodeError
 
-from keycluster.cli.common.connection import refused
-from keycluster.cli.common.server_process import stop_on_signal
-from keycluster.cli.kubernetes import kms_messages
-from keycluster.cli.kubernetes.grpc_server import Code, GrpcError, GrpcServer, Method
-from keycluster.cli.kubernetes.unix_socket import listening_socket
 from keycluster.client import errors
+from keycluster.client.default_messages import default_message
 from keycluster.client.key_client import KeyClient
+from keycluster.kubernetes import kms_messages
+from keycluster.kubernetes.grpc_server import Code, GrpcError, GrpcServer, Method
+from keycluster.kubernetes.unix_socket import listening_socket
 
 PURPOSE: Final = "kubernetes:purpose"
 """The name in the encryption context that distinguishes data keys from health checks in the audit trail."""
@@ -122,19 +122,21 @@ class KmsPlugin:
 
 
 async def serve(plugin: KmsPlugin, client: KeyClient, path: Path, *, group: int | None, call_s_max: float) -> None:
-    """Serves the plugin at a Unix socket until SIGINT or SIGTERM. Raises CommandFailed if it can't listen."""
-    server, stop = GrpcServer(plugin.methods(), call_s_max=call_s_max), trio.Event()
+    """Serves the plugin at a Unix socket until SIGINT or SIGTERM. Raises SetupError if it can't listen."""
+    server = GrpcServer(plugin.methods(), call_s_max=call_s_max)
     # Each call connects within its own deadline, so the plugin can start while the region is unreachable.
     await client._open(connect=False)
     try:
-        with listening_socket(path, group=group) as listening:
+        with (
+            trio.open_signal_receiver(signal.SIGINT, signal.SIGTERM) as signals,
+            listening_socket(path, group=group) as listening,
+        ):
             listener = trio.SocketListener(trio.socket.from_stdlib_socket(listening))
             async with trio.open_nursery() as nursery:
-                await nursery.start(stop_on_signal, stop)
                 await nursery.start(trio.serve_listeners, server.serve_connection, [listener])
                 log.info("plugin listens", socket=str(path))
                 nursery.start_soon(_first_check, plugin, call_s_max)
-                await stop.wait()
+                await anext(signals)
                 nursery.cancel_scope.cancel()
     finally:
         await client.aclose()
@@ -170,7 +172,7 @@ def _grpc_error(error: Exception) -> GrpcError:
         return error
     if isinstance(error, errors.KmsError):
         code = next((code for kinds, code in _CODES if isinstance(error, kinds)), Code.UNAVAILABLE)
-        return GrpcError(code, f"{error.code}: {refused(error).message}")
+        return GrpcError(code, f"{error.code}: {error.message or default_message(error.code)}")
     if isinstance(error, errors.KeyClientError):
         return GrpcError(Code.UNAVAILABLE, str(error))
     return GrpcError(Code.INVALID_ARGUMENT, "the request is not a valid protobuf message")

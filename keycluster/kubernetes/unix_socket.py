@@ -9,7 +9,7 @@ from contextlib import contextmanager, suppress
 from pathlib import Path
 from typing import Final
 
-from keycluster.cli.common.output import CommandFailed
+from keycluster.kubernetes.errors import SetupError
 
 PATH_BYTES_MAX: Final = 107  # `sun_path` on Linux, without the final NUL.
 CONNECT_S_MAX: Final = 1.0
@@ -17,12 +17,12 @@ CONNECT_S_MAX: Final = 1.0
 
 @contextmanager
 def listening_socket(path: Path, *, group: int | None) -> Iterator[socket.socket]:
-    """Listens at `path`, and removes the socket afterwards. Raises CommandFailed.
+    """Listens at `path`, and removes the socket afterwards. Raises SetupError.
 
     Only this user and `group` can connect. A stale socket is replaced, but no socket in use and no other file.
     """
     if len(os.fsencode(path)) > PATH_BYTES_MAX:
-        raise CommandFailed(f"{path}: a socket's path can have at most {PATH_BYTES_MAX} bytes")
+        raise SetupError(f"{path}: a socket's path can have at most {PATH_BYTES_MAX} bytes")
     with socket.socket(socket.AF_UNIX) as listening:
         try:
             with _locked_directory(path.parent):
@@ -34,7 +34,7 @@ def listening_socket(path: Path, *, group: int | None) -> Iterator[socket.socket
                 listening.listen()
                 own = path.lstat()
         except OSError as error:
-            raise CommandFailed(f"can't listen at {path}: {error.strerror or error}") from None
+            raise SetupError(f"can't listen at {path}: {error.strerror or error}") from None
         try:
             yield listening
         finally:
@@ -49,14 +49,14 @@ def _locked_directory(directory: Path) -> Iterator[None]:
     descriptor = os.open(directory, os.O_RDONLY | os.O_DIRECTORY)
     try:
         if os.fstat(descriptor).st_mode & stat.S_IWOTH:
-            raise CommandFailed(
+            raise SetupError(
                 f"every user can write to {directory}, and could put their own socket there to receive data keys",
                 hint="use a directory that only the plugin's user can write to",
             )
         try:
             fcntl.flock(descriptor, fcntl.LOCK_EX | fcntl.LOCK_NB)
         except BlockingIOError:
-            raise CommandFailed(f"another process has locked {directory}: try again") from None
+            raise SetupError(f"another process has locked {directory}: try again") from None
         yield
     finally:
         os.close(descriptor)
@@ -66,7 +66,7 @@ def _remove_stale(path: Path) -> None:
     if not os.path.lexists(path):
         return
     if not stat.S_ISSOCK(path.lstat().st_mode):
-        raise CommandFailed(f"{path} exists and is not a socket")
+        raise SetupError(f"{path} exists and is not a socket")
     with socket.socket(socket.AF_UNIX) as probe:
         probe.settimeout(CONNECT_S_MAX)
         try:
@@ -74,4 +74,4 @@ def _remove_stale(path: Path) -> None:
         except ConnectionRefusedError:
             path.unlink()
             return
-    raise CommandFailed(f"another process is listening at {path}")
+    raise SetupError(f"another process is listening at {path}")

@@ -7,8 +7,8 @@ from pathlib import Path
 
 import pytest
 
-from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.kubernetes.unix_socket import listening_socket
+from keycluster.kubernetes.errors import SetupError
+from keycluster.kubernetes.unix_socket import listening_socket
 
 PATH = Path("kms.sock")
 
@@ -19,7 +19,7 @@ def _short_paths(tmp_path, monkeypatch):
 
 
 def refusal(path=PATH):
-    with pytest.raises(CommandFailed) as raised, listening_socket(path, group=None):
+    with pytest.raises(SetupError) as raised, listening_socket(path, group=None):
         pass
     return raised.value.message
 

@@ -8,8 +8,8 @@ import json
 from collections.abc import Sequence
 from typing import Any, Final
 
-from keycluster.cli.common.endpoints_file import EndpointNode
-from keycluster.cli.kubernetes.api_client import KubernetesApi, Record
+from keycluster.kubernetes.api_client import KubernetesApi, Record
+from keycluster.node.endpoint_node import EndpointNode
 from keycluster.node.identity.access_keys import AccessKeySecret
 
 ENDPOINTS: Final = "endpoints.json"

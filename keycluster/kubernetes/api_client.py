@@ -9,7 +9,7 @@ from dataclasses import dataclass
 from pathlib import Path
 from typing import Any, Final, Self
 
-from keycluster.cli.common.output import CommandFailed
+from keycluster.kubernetes.errors import SetupError
 
 SERVICE_ACCOUNT: Final = Path("/var/run/secrets/kubernetes.io/serviceaccount")
 REQUEST_S_MAX: Final = 15.0
@@ -36,10 +36,10 @@ class KubernetesApi:
 
     @classmethod
     def in_pod(cls, variables: Mapping[str, str]) -> Self:
-        """Finds the API server in a container's environment variables. Raises CommandFailed."""
+        """Finds the API server in a container's environment variables. Raises SetupError."""
         host, port = variables.get("KUBERNETES_SERVICE_HOST"), variables.get("KUBERNETES_SERVICE_PORT", "")
         if not host or not port.isdecimal():
-            raise CommandFailed("this command runs in a pod: KUBERNETES_SERVICE_HOST or _PORT is not set")
+            raise SetupError("this command runs in a pod: KUBERNETES_SERVICE_HOST or _PORT is not set")
         return cls(host, int(port), SERVICE_ACCOUNT)
 
     def node_labels(self, name: str) -> Mapping[str, str]:

@@ -2,6 +2,8 @@
 
 import argparse
 import os
+from collections.abc import Iterator
+from contextlib import contextmanager
 from pathlib import Path
 from typing import Final
 
@@ -10,6 +12,7 @@ from keycluster.cli.common.connection import client_for, endpoints_file, read_re
 from keycluster.cli.common.key_names import KEY_HELP
 from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.kubernetes.errors import SetupError
 
 KMS_DESCRIPTION: Final = (
     "Runs a KMS v2 plugin for kube-apiserver on a Unix socket, until SIGINT or SIGTERM. Kubernetes then encrypts its "
@@ -56,10 +59,19 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     init.set_defaults(run=_init)
 
 
+@contextmanager
+def _reporting_setup_errors() -> Iterator[None]:
+    try:
+        yield
+    except SetupError as error:
+        raise CommandFailed(error.message, hint=error.hint) from None
+
+
+@_reporting_setup_errors()
 def _kms(options: argparse.Namespace, output: Output) -> None:
     hardened()
     try:
-        from keycluster.cli.kubernetes.kms_plugin import PURPOSE, KmsPlugin, serve
+        from keycluster.kubernetes.kms_plugin import PURPOSE, KmsPlugin, serve
     except ModuleNotFoundError as error:
         if (error.name or "").partition(".")[0] not in ("h2", "google"):
             raise
@@ -83,11 +95,12 @@ def _kms(options: argparse.Namespace, output: Output) -> None:
     trio.run(lambda: serve(plugin, client, options.socket, group=group, call_s_max=options.timeout))
 
 
+@_reporting_setup_errors()
 def _init(options: argparse.Namespace, output: Output) -> None:
     hardened()
     from keycluster.cli.common.server_process import set_up_logging
-    from keycluster.cli.kubernetes.api_client import KubernetesApi
-    from keycluster.cli.kubernetes.pod_setup import PodSetup, read_settings
+    from keycluster.kubernetes.api_client import KubernetesApi
+    from keycluster.kubernetes.pod_setup import PodSetup, read_settings
     from keycluster.node.system.environment import real_environment
 
     settings = read_settings(options.settings)

@@ -10,9 +10,9 @@ from contextlib import ExitStack
 
 import pytest
 
-from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.kubernetes.api_client import ApiError, KubernetesApi
-from keycluster.cli.kubernetes.pod_setup import PodSetup, Settings
+from keycluster.kubernetes.api_client import ApiError, KubernetesApi
+from keycluster.kubernetes.errors import SetupError
+from keycluster.kubernetes.pod_setup import PodSetup, Settings
 from keycluster.node.config import load_config
 from keycluster.node.identity.pki import to_pem
 from keycluster.node.seals.sealing import open_secrets
@@ -185,7 +185,7 @@ def test_a_pod_that_has_begun_to_join_prevents_founding(cluster):
 
 
 def test_credentials_in_the_secret_prevent_founding(cluster, monkeypatch):
-    monkeypatch.setattr("keycluster.cli.kubernetes.pod_setup.REQUEST_S_MAX", 0.05)
+    monkeypatch.setattr("keycluster.kubernetes.pod_setup.REQUEST_S_MAX", 0.05)
     cluster.confirmed_founder().attempt()
     before = copy.deepcopy(cluster.api.objects)
     cluster.lose_volume(PODS[0])
@@ -201,9 +201,9 @@ def test_mistakes_are_explained(cluster):
     cluster.may_found = True
     cluster.api = MemoryApi()
     (cluster.directory / "seal.key").write_text("too short")
-    with pytest.raises(CommandFailed, match="32 bytes"):
+    with pytest.raises(SetupError, match="32 bytes"):
         cluster.confirmed_founder().attempt()
-    with pytest.raises(CommandFailed, match="runs in a pod"):
+    with pytest.raises(SetupError, match="runs in a pod"):
         KubernetesApi.in_pod({})
 
 

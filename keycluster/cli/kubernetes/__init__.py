@@ -1,1 +1,0 @@
-"""The KMS plugin for Kubernetes, and the init container of the Helm chart."""
