@@ -19,10 +19,15 @@ def test_the_service_encrypts_with_the_seeded_key_once_it_is_healthy(tmp_path):
     service = json.loads(subprocess.check_output(config, env={"HOME": str(tmp_path)}))["services"]["kms"]
     options = dict(word.split("=") for word in service["command"][1:])
     [volume], [port] = service["volumes"], service["ports"]
-    assert (volume["target"], port["target"]) == (options["--seed"], int(options["--port-base"]) + 2)
+    assert (volume["target"], port["target"]) == (options["--seed-file"], int(options["--port-base"]) + 2)
 
     inside, base = options["--dir"], free_port(3)
-    options |= {"--dir": tmp_path / "region", "--seed": volume["source"], "--port-base": base, "--listen": "127.0.0.1"}
+    options |= {
+        "--dir": tmp_path / "region",
+        "--seed-file": volume["source"],
+        "--port-base": base,
+        "--listen": "127.0.0.1",
+    }
     check = [word.replace(inside, str(options["--dir"])) for word in service["healthcheck"]["test"][1:]]
     command = [sys.executable, "-m", "keycluster", service["command"][0], *(f"{k}={v}" for k, v in options.items())]
     with subprocess.Popen(command) as dev:
