@@ -116,9 +116,12 @@ programs: .programs/.installed .programs/node_modules/.installed
 # Unpacks SoftHSM2, a PKCS #11 module, and pkcs11-tool from Debian's packages, where apt knows them. Needs no root.
 SOFTHSM := $(VENV)/softhsm
 
+# With its own package lists, because a fresh machine has none.
+APT = apt-get -qq -o APT::Sandbox::User=$$(id -un) -o Dir::State::Lists="$$PWD/lists" -o Dir::Cache="$$PWD/lists"
+
 softhsm: $(INSTALLED)
-	@rm -rf $(SOFTHSM) && mkdir -p $(SOFTHSM)
-	@cd $(SOFTHSM) && apt-get download -qq -o APT::Sandbox::User=$$(id -un) libsofthsm2 opensc opensc-pkcs11 || { \
+	@rm -rf $(SOFTHSM) && mkdir -p $(SOFTHSM)/lists/partial
+	@cd $(SOFTHSM) && $(APT) update && $(APT) download libsofthsm2 opensc opensc-pkcs11 libeac3 && rm -r lists || { \
 		echo "apt has no such packages. Install SoftHSM2 with your system's own tools, or use the software token."; \
 		exit 1; }
 	@cd $(SOFTHSM) && for package in *.deb; do dpkg-deb -x "$$package" . && rm "$$package" || exit 1; done

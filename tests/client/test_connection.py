@@ -16,8 +16,9 @@ from keycluster.client import region as region_module
 from keycluster.client.runtime import current_runtime
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire import frames
-from tests.support.client.fake_region import AnyRequest, Hold, RegionOf, echo, hold, until
+from tests.support.client.fake_region import AnyRequest, Hold, RegionOf, echo, hold
 from tests.support.client.loops import Run
+from tests.support.waiting import until
 
 EMPTY = msgspec.Raw(b"\x80")
 

@@ -9,8 +9,9 @@ from keycluster.client import region as region_module
 from keycluster.client.endpoints import Endpoints, NodeAddress
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.nodes import ListNodesResponse, RegionNode
-from tests.support.client.fake_region import AnyRequest, FakeNode, FakeRegion, RegionOf, echo, until
+from tests.support.client.fake_region import AnyRequest, FakeNode, FakeRegion, RegionOf, echo
 from tests.support.client.loops import Run
+from tests.support.waiting import until
 
 
 @pytest.fixture(autouse=True)

@@ -14,8 +14,9 @@ from keycluster.client.environment import REAL
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire import frames
 from keycluster.cluster.wire.operations import EncryptResponse
-from tests.support.client.fake_region import AnyRequest, Authority, RegionOf, drop, hold, until
+from tests.support.client.fake_region import AnyRequest, Authority, RegionOf, drop, hold
 from tests.support.client.loops import Run
+from tests.support.waiting import until
 
 
 def test_call_gives_the_typed_answer(run: Run, region_of: RegionOf) -> None:

@@ -7,7 +7,8 @@ import pytest
 
 from keycluster import errors
 from tests.support.policy_region import allow
-from tests.support.region.delivered_events import delivered, wait_for
+from tests.support.region.delivered_events import delivered
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 SCRIPT = "<script>alert(1)</script>"

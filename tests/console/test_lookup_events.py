@@ -9,7 +9,8 @@ from botocore.exceptions import ClientError
 
 from keycluster import errors
 from tests.support.policy_region import allow
-from tests.support.region.delivered_events import all_events, delivered, wait_for
+from tests.support.region.delivered_events import all_events, delivered
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.slow
 ENCRYPTS = [{"AttributeKey": "EventName", "AttributeValue": "Encrypt"}]

@@ -24,7 +24,7 @@ from tests.support.ports import free_port
 from tests.support.programs import program
 from tests.support.region.balancing import config_file, reconfigure, sources_of, stopped_region, wait_until_ready
 from tests.support.region.dev_region import REGION, DevRegion, NodeRun
-from tests.support.region.waiting import wait_for
+from tests.support.waiting import wait_for
 
 PROXY = "127.0.0.2"
 THREADS = 8

@@ -9,7 +9,6 @@ import re
 import signal
 import ssl
 import sys
-import time
 
 import pytest
 import yaml
@@ -19,6 +18,7 @@ from keycluster.node.config import parse_config
 from tests.support.integrations.kubernetes import control_plane
 from tests.support.integrations.pod_runner import pod_runner
 from tests.support.paths import TESTS
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -106,12 +106,10 @@ class Chart:
         self.runner.delete(pod)
 
     def until(self, condition):
-        deadline = time.monotonic() + WAIT_S_MAX
-        while self.runner.step() or not condition():
-            assert time.monotonic() < deadline, "\n".join(
-                f"{pod.name}\n{pod.log[-2500:]}" for pod in self.pods.values()
-            )
-            time.sleep(0.5)
+        def logs():
+            return "\n".join(f"{pod.name}\n{pod.log[-2500:]}" for pod in self.pods.values())
+
+        wait_for(lambda: not self.runner.step() and condition(), seconds_max=WAIT_S_MAX, explain=logs)
 
     def until_logged(self, pod, text):
         self.until(lambda: pod in self.pods and text in self.pods[pod].log)

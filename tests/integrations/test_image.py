@@ -20,7 +20,7 @@ from botocore.exceptions import BotoCoreError, ClientError
 from tests.support.integrations.image import Container, ImageStore, entry_points
 from tests.support.ports import free_address, free_port
 from tests.support.programs import program
-from tests.support.region.waiting import wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.timeout(3_600), pytest.mark.skipif(os.geteuid() != 0, reason="debootstrap needs root")]
 

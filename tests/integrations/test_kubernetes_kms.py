@@ -11,6 +11,7 @@ from tests.support.integrations.kubernetes import control_plane
 from tests.support.region.cli_shell import CommandLine
 from tests.support.region.dev_region import dev_region
 from tests.support.region.kms_plugin import kms_plugin
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
 
@@ -45,9 +46,7 @@ def stored(plane, name):
 
 def seconds_until(condition):
     began = time.monotonic()
-    while not condition():
-        assert time.monotonic() - began < WAIT_S_MAX
-        time.sleep(1)
+    wait_for(condition, seconds_max=WAIT_S_MAX)
     return round(time.monotonic() - began)
 
 

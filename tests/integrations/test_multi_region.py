@@ -9,7 +9,7 @@ from tests.support.integrations.recipes import REGION, workstation
 from tests.support.integrations.terraform import Workspace
 from tests.support.ports import free_port
 from tests.support.programs import INSTALLED
-from tests.support.region.waiting import wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
 AWAY = "eu-away-1"

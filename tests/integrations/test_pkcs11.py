@@ -25,9 +25,9 @@ from keycluster.client.hsm.pkcs11.constants import CKA, CKK, CKM, CKO
 from keycluster.node.hsm.token.pkcs11.structures import FunctionList
 from tests.support.integrations.pkcs11 import P11_KITS, PIN, Shell, build_signer, client_library, scripts, section
 from tests.support.node.hsm.member_processes import member_processes
-from tests.support.node.hsm.node_processes import until
 from tests.support.ports import free_port
 from tests.support.programs import program
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(600)
 TOOL = 'tool() { pkcs11-tool --module "$MODULE" --login --pin env:PIN "$@"; }\n'
@@ -209,7 +209,7 @@ def test_ssh_logs_in(shell):
         ]
     with subprocess.Popen(command) as server:
         try:
-            until(lambda: server.poll() is not None or accepts(port))
+            wait_for(lambda: server.poll() is not None or accepts(port))
             script = log_in.replace("ssh -I", "ssh -F ssh_config -I")
             asking = {"SSH_ASKPASS": str(directory / "askpass"), "SSH_ASKPASS_REQUIRE": "force"}
             assert "logged in" in shell.run(script, **asking)
@@ -241,7 +241,7 @@ def nginx(shell):
     generate, start = scripts("nginx")
     shell.run(f"{generate}{start.strip()} > nginx.out 2>&1 || {{ cat nginx.out; exit 1; }}")
     pid_file = shell.directory / "nginx.pid"
-    until(lambda: pid_file.exists() and pid_file.read_text())
+    wait_for(lambda: pid_file.exists() and pid_file.read_text())
     master = psutil.Process(int(pid_file.read_text()))
 
     def request(version):
@@ -259,7 +259,7 @@ def nginx(shell):
         yield request, master
     finally:
         master.terminate()
-        until(lambda: not pid_file.exists())
+        wait_for(lambda: not pid_file.exists())
 
 
 def test_nginx_serves_tls_before_and_after_a_reload(shell):
@@ -268,7 +268,7 @@ def test_nginx_serves_tls_before_and_after_a_reload(shell):
         request(ssl.TLSVersion.TLSv1_3)
         workers = set(master.children())
         master.send_signal(signal.SIGHUP)
-        until(lambda: not workers & set(master.children()))
+        wait_for(lambda: not workers & set(master.children()))
         request(ssl.TLSVersion.TLSv1_3)
 
 
@@ -285,7 +285,7 @@ def test_nginx_completes_every_handshake_while_members_are_killed_in_turn(shell,
 
     def wait_for_handshakes():
         target = len(completed) + 100
-        until(lambda: failures or len(completed) >= target)
+        wait_for(lambda: failures or len(completed) >= target)
 
     with nginx(shell) as (request, _):
         protocols = [ssl.TLSVersion.TLSv1_2, ssl.TLSVersion.TLSv1_3] * 2

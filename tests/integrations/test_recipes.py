@@ -3,7 +3,6 @@
 import json
 import re
 import shutil
-import time
 import urllib.request
 from contextlib import contextmanager, suppress
 
@@ -11,22 +10,15 @@ import pytest
 
 from tests.support.integrations.recipes import Recipe, workstation
 from tests.support.ports import free_port
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(600)
-WAIT_S_MAX = 60
 
 
 @pytest.fixture(scope="module")
 def shell(tmp_path_factory):
     with workstation(tmp_path_factory.mktemp("recipes"), "aws", "cosign", "duckdb", "sops", "vault") as shell:
         yield shell
-
-
-def eventually(check):
-    deadline = time.monotonic() + WAIT_S_MAX
-    while not check():
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
 
 
 def test_aws_cli_uses_a_users_profile_and_a_roles(shell):
@@ -68,23 +60,23 @@ def test_vault_unseals_itself_after_a_crash_unless_its_key_is_disabled(shell):
     @contextmanager
     def server():
         with log.open("w") as output, shell.start(serve, output) as process:
-            eventually(lambda: is_sealed() is not None or process.poll() is not None)
+            wait_for(lambda: is_sealed() is not None or process.poll() is not None)
             assert process.poll() is None, log.read_text()
             yield
-        eventually(lambda: is_sealed() is None)
+        wait_for(lambda: is_sealed() is None)
 
     shell.run(prepare)
     with server():
         shell.run(initialise)
-        eventually(lambda: is_sealed() is False)
+        wait_for(lambda: is_sealed() is False)
     with server():
-        eventually(lambda: is_sealed() is False)
+        wait_for(lambda: is_sealed() is False)
     shell.run("keycluster key disable alias/vault")
     with server():
-        eventually(lambda: "DisabledException" in log.read_text())
+        wait_for(lambda: "DisabledException" in log.read_text())
         assert is_sealed()
         shell.run("keycluster key enable alias/vault")
-        eventually(lambda: is_sealed() is False)
+        wait_for(lambda: is_sealed() is False)
 
 
 def test_duckdb_counts_each_record_once(shell):
@@ -97,7 +89,7 @@ def test_duckdb_counts_each_record_once(shell):
     for _ in range(3):
         with pytest.raises(kms.exceptions.ClientError, match="AccessDenied"):
             kms.list_keys()
-    eventually(lambda: shell.run("keycluster audit query my-region --caller mallory --json || :").count("eventID") == 3)
+    wait_for(lambda: shell.run("keycluster audit query my-region --caller mallory --json || :").count("eventID") == 3)
     trail = shell.directory / "my-region/objects/AWSLogs"
     for path in list(trail.glob("*/CloudTrail/**/*.json.gz")):
         shutil.copy(path, path.with_name(f"again-{path.name}"))

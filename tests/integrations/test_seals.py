@@ -3,16 +3,16 @@
 import json
 import shutil
 import subprocess
-import sys
 import time
 
 import pytest
 
 from tests.support.integrations.seal_devices import follow_recipe, software_tpm, tang
-from tests.support.node.hsm.node_processes import CONFIG, until
+from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.node.hsm.token.tokens import softhsm_or_skip
 from tests.support.node.identity.seals import command_seal
 from tests.support.ports import free_address
+from tests.support.processes import start_node
 from tests.support.programs import program
 from tests.support.region.sealed_machines import sealed_machines
 
@@ -218,14 +218,8 @@ def test_an_hsm_node_changes_its_seal_and_waits_for_it(machines, servers):
     machines.run("seal", "change", *config, "--add", "add.toml", "--remove", "key-file")
     (folder / "h.key").unlink()
     servers[0].stop()
-    log = folder / "h.log"
-    with log.open("wb") as output:
-        node = subprocess.Popen([sys.executable, "-m", "keycluster", "hsm", "node", *config], cwd=folder, stderr=output)
-    try:
-        until(lambda: "node is sealed" in log.read_text())
+    with start_node(config[1], is_hsm=True, log=folder / "h.log", cwd=folder) as node:
+        node.wait_for_line("node is sealed")
         servers[0].start()
-        until(lambda: "node is unsealed" in log.read_text())
+        node.wait_for_line("node is unsealed")
         machines.run("hsm", "status", "--tenant", "tenant", *files)
-    finally:
-        node.terminate()
-        node.wait(30)

@@ -19,7 +19,7 @@ from keycluster.node.seals.sealing import open_secrets
 from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from tests.support.ports import free_address
-from tests.support.region.waiting import wait_for
+from tests.support.waiting import wait_for
 
 PODS = ["kms-0", "kms-1", "kms-2"]
 TEMPLATE = """region = "on-prem-1"

@@ -2,14 +2,14 @@
 
 import gzip
 import json
-import time
-from collections.abc import Callable, Iterator
+from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 
 from tests.support.node.system.s3_server import CREDENTIALS, SECRET, misbehaving, without_proxies
-from tests.support.region.machines import WAIT_S_MAX, Machines
+from tests.support.region.machines import Machines
+from tests.support.waiting import wait_for
 
 
 @pytest.fixture
@@ -53,10 +53,3 @@ def test_records_arrive_after_an_outage(machines: Machines, monkeypatch: pytest.
         assert machines.stop("a1") == 0
     assert machines.log("a1").count(refused) == 1
     assert SECRET not in machines.log("a1")
-
-
-def wait_for(what: Callable[[], bool]) -> None:
-    deadline = time.monotonic() + WAIT_S_MAX
-    while not what():
-        assert time.monotonic() < deadline
-        time.sleep(0.05)

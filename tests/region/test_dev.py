@@ -9,7 +9,6 @@ import ssl
 import subprocess
 import sys
 import time
-from collections.abc import Callable
 from pathlib import Path
 
 import pytest
@@ -23,16 +22,9 @@ from tests.support.policy_region import allow
 from tests.support.ports import free_port
 from tests.support.region.callers import Callers
 from tests.support.region.dev_region import REGION, DevRegion, dev_region
+from tests.support.waiting import wait_for
 
 WAIT_S_MAX = 30.0
-
-
-def until(what: Callable[[], bool]) -> None:
-    """Polls until a condition about other processes holds."""
-    deadline = time.monotonic() + WAIT_S_MAX
-    while not what():
-        assert time.monotonic() < deadline
-        time.sleep(0.02)
 
 
 def run_dev(folder: Path, *options: str) -> subprocess.CompletedProcess[str]:
@@ -112,7 +104,7 @@ def test_nodes_end_with_a_killed_dev(tmp_path: Path) -> None:
     nodes[1].signal(signal.SIGSTOP)
     dev = int(Path(f"/proc/{nodes[0].pid}/stat").read_text().rpartition(") ")[2].split()[1])
     os.kill(dev, signal.SIGKILL)
-    until(lambda: not any(node.is_running for node in nodes))
+    wait_for(lambda: not any(node.is_running for node in nodes))
     # The killed `dev` left this file. Remove it, so that we wait for the next one's.
     region.dev_endpoints_file.unlink()
     with dev_region(tmp_path / "region") as again:
@@ -124,7 +116,7 @@ def test_ctrl_c_stops_all_of_it(tmp_path: Path) -> None:
     region = DevRegion(tmp_path / "region", "--nodes", "2").start()
     nodes = region.nodes()
     os.killpg(os.getpgid(nodes[0].pid), signal.SIGINT)
-    until(lambda: not region.dev_endpoints_file.exists() and not any(node.is_running for node in nodes))
+    wait_for(lambda: not region.dev_endpoints_file.exists() and not any(node.is_running for node in nodes))
     region.stop()
     logs = [region.node_folder(node.id) / "node.log" for node in nodes]
     assert all('event="node has stopped"' in log.read_text() for log in logs)
@@ -150,12 +142,12 @@ def test_dev_goes_on_while_any_node_lives(tmp_path: Path) -> None:
     try:
         first, second = region.nodes()
         region.kill_node(first.id)
-        until(lambda: "has exited with status -9" in region.says())
+        wait_for(lambda: "has exited with status -9" in region.says())
         assert second.is_running
         assert region.dev_endpoints_file.exists()
         region.kill_node(second.id)
-        until(lambda: not region.dev_endpoints_file.exists())
-        until(lambda: "all nodes have exited" in region.says())
+        wait_for(lambda: not region.dev_endpoints_file.exists())
+        wait_for(lambda: "all nodes have exited" in region.says())
     finally:
         region.stop()
 
@@ -233,7 +225,7 @@ def test_one_node_is_one_process(tmp_path: Path) -> None:
         children = Path(f"/proc/{node.pid}/task/{node.pid}/children").read_text()
         assert children == ""
         node.signal(signal.SIGINT)
-        until(lambda node=node: not node.is_running)  # type: ignore[misc]  # mypy can't infer a lambda with a default.
+        wait_for(lambda node=node: not node.is_running)  # type: ignore[misc]  # mypy can't infer a lambda with a default.
         region.stop()
         assert "Traceback" not in region.says()
     log = (tmp_path / "region" / "dev.log").read_text()

@@ -1,7 +1,6 @@
 """All HSM nodes are destroyed and restored from a backup, as docs/hsm/backups.md describes, with real processes."""
 
 import json
-import os
 import shutil
 import subprocess
 import sys
@@ -16,10 +15,12 @@ from cryptography.hazmat.primitives.serialization import load_pem_public_key
 
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.full import FULL
-from tests.support.node.hsm.node_processes import CONFIG, until
+from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.node.hsm.token.tokens import settings
 from tests.support.ports import free_address
+from tests.support.processes import ServerProcess, start_node
 from tests.support.region.dev_region import dev_region
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.skipif(not FULL, reason="forty processes for each kind of token: KEYCLUSTER_TESTS=full")
 
@@ -32,7 +33,7 @@ class Site:
 
     def __init__(self, directory: Path, kind: TokenKind, stack: ExitStack) -> None:
         self._directory, self._kind, self._stack = directory, kind, stack
-        self.nodes: dict[str, subprocess.Popen] = {}
+        self.nodes: dict[str, ServerProcess] = {}
 
     def run(self, line: str, status: int | None = 0):
         command = [sys.executable, "-m", "keycluster", "hsm", *line.split(), "--json"]
@@ -53,25 +54,19 @@ class Site:
         return f"--config {name}.toml"
 
     def start(self, name: str) -> None:
-        log = self._directory / f"{name}.out"
-        command = [sys.executable, "-m", "keycluster", "hsm", "node", "--config", f"{name}.toml"]
-        with log.open("wb") as file:
-            process = subprocess.Popen([*command, "--parent", str(os.getpid())], cwd=self._directory, stderr=file)
+        process = start_node(f"{name}.toml", is_hsm=True, log=self._directory / f"{name}.out", cwd=self._directory)
         self.nodes[name] = self._stack.enter_context(process)
-        self._stack.callback(process.kill)
-        until(lambda: b"is up" in log.read_bytes() or process.poll() is not None)
-        assert process.poll() is None, log.read_text()
+        process.wait_for_line("is up")
 
     def join(self, name: str) -> None:
         self.run(f"join {self.configure(name)} {TENANT}")
         self.start(name)
-        until(
+        wait_for(
             lambda: all(not m["Trouble"] and m["Reaches"] for m in self.run(f"status {TENANT}", None)["Members"]),
         )
 
     def destroy(self, name: str) -> None:
-        self.nodes[name].kill()
-        self.nodes[name].wait()
+        self.nodes[name].end()
         (self._directory / f"{name}.key").unlink()
         shutil.rmtree(self._directory / name)
         if self._kind is TokenKind.PKCS11:
@@ -101,7 +96,7 @@ def test_destroyed_cluster_is_restored_with_m_shares(tmp_path: Path, kind: Token
             KeyStorePassword=created["Password"],
         )["CustomKeyStoreId"]
         kms.connect_custom_key_store(CustomKeyStoreId=store)
-        until(lambda: state_is("CONNECTED"))
+        wait_for(lambda: state_is("CONNECTED"))
         key = kms.create_key(Origin="AWS_CLOUDHSM", CustomKeyStoreId=store)["KeyMetadata"]["KeyId"]
         before = kms.encrypt(KeyId=key, Plaintext=b"before the backup")["CiphertextBlob"]
         site.run(f"enable-applications {TENANT}")
@@ -133,7 +128,7 @@ def test_destroyed_cluster_is_restored_with_m_shares(tmp_path: Path, kind: Token
             CustomKeyStoreId=store, CloudHsmClusterId=created["ClusterId"], KeyStorePassword=password
         )
         kms.connect_custom_key_store(CustomKeyStoreId=store)
-        until(lambda: state_is("CONNECTED"))
+        wait_for(lambda: state_is("CONNECTED"))
         restored = kms.encrypt(KeyId=key, Plaintext=b"restored")["CiphertextBlob"]
         plaintexts = [kms.decrypt(CiphertextBlob=blob)["Plaintext"] for blob in (before, after, restored)]
         assert plaintexts == [b"before the backup", b"after the backup", b"restored"]

@@ -1,7 +1,6 @@
 """Discovery and accounts' providers in a real region, with the command line, boto3 and an issuer on loopback."""
 
 import json
-import time
 import urllib.request
 from dataclasses import replace
 from hashlib import sha256
@@ -18,9 +17,9 @@ from tests.support.region.callers import ACCOUNT, Callers
 from tests.support.region.cli_shell import CommandLine
 from tests.support.region.dev_region import dev_region
 from tests.support.token_issuer import AUDIENCE, TokenIssuer, key_set
+from tests.support.waiting import wait_for
 
 OLD, NEW = (TokenIssuer("ES256", key_id=name, number=number) for number, name in enumerate(("old", "new")))
-WAIT_S_MAX = 60
 
 
 @pytest.fixture(scope="module")
@@ -62,13 +61,6 @@ def role_for(region, server, **claims):
     return assume
 
 
-def until(holds):
-    deadline = time.monotonic() + WAIT_S_MAX
-    while not holds():
-        assert time.monotonic() < deadline
-        time.sleep(0.2)
-
-
 def fingerprint(issuer):
     return sha256(issuer.public_key).hexdigest()
 
@@ -91,15 +83,15 @@ def test_rotation_needs_no_operator_and_a_failure_is_visible(region, cli, server
 
     server.publish(NEW)
     follower = next(number for number, node in enumerate(region.nodes()) if node.id != leader(cli))
-    until(lambda: assume(server.token(NEW), follower) == "")
+    wait_for(lambda: assume(server.token(NEW), follower) == "")
     assert [assume(server.token(NEW), node) for node in range(3)] == [""] * 3
 
     server.responses[DOCUMENT] = response(status="500 Oops")
     assert "verification key" in assume(server.token(OLD))
-    until(lambda: "FAILING" in cli.ok("iam issuer list"))
+    wait_for(lambda: "FAILING" in cli.ok("iam issuer list"))
     assert assume(server.token(NEW)) == ""
     assert f"keys of issuer {server.url} can't be fetched" in "".join(cli.run("status")[1:])
-    until(lambda: failing(region) == 1)
+    wait_for(lambda: failing(region) == 1)
 
     def audited():
         trio.run(deliver, region)
@@ -109,7 +101,7 @@ def test_rotation_needs_no_operator_and_a_failure_is_visible(region, cli, server
         shown = [(record["eventName"], record["responseElements"] or {}) for record in records]
         return [(name, keys["keySha256"]) for name, keys in shown if keys.get("url") == server.url]
 
-    until(lambda: len(audited()) >= 2)
+    wait_for(lambda: len(audited()) >= 2)
     # Records of different nodes have no order within a second.
     assert sorted(audited()) == [("RegisterIssuer", [fingerprint(OLD)]), ("UpdateIssuerKeys", [fingerprint(NEW)])]
     assert not [path for path in region.folder.rglob("*") if path.is_file() and b"secret-xxx" in path.read_bytes()]

@@ -28,7 +28,7 @@ from tests.support.region.balancing import (
     wait_until_ready,
 )
 from tests.support.region.dev_region import REGION, DevRegion, NodeRun
-from tests.support.region.waiting import wait_for
+from tests.support.waiting import wait_for
 
 PROXY = "127.0.0.2"
 

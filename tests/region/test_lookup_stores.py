@@ -10,9 +10,10 @@ from keycluster import SyncKeyClient, errors
 from tests.support.full import FULL
 from tests.support.node.audit_tools.checking.aws_cli import AWS, NOWHERE_ELSE
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, without_proxies
-from tests.support.region.delivered_events import WAIT_S_MAX, delivered, wait_for
+from tests.support.region.delivered_events import delivered
 from tests.support.region.dev_region import dev_region
 from tests.support.region.machines import Machines
+from tests.support.waiting import SECONDS_MAX, wait_for
 
 pytestmark = [pytest.mark.timeout(400), pytest.mark.skipif(not FULL, reason="starts regions: KEYCLUSTER_TESTS=full")]
 
@@ -25,12 +26,12 @@ def test_the_aws_cli_searches_a_bucket_through_several_request_servers(tmp_path,
         options = ("--nodes", "1", "--processes", "2", "--objects", "s3://trail/kms")
         with (
             dev_region(tmp_path / "region", *options) as region,
-            SyncKeyClient.from_endpoints(region.endpoints_file, timeout=WAIT_S_MAX) as client,
+            SyncKeyClient.from_endpoints(region.endpoints_file, timeout=SECONDS_MAX) as client,
         ):
             keys = {client.create_key().key_metadata.arn for _ in range(6)}
             delivered(client, client, len(keys), operation="CreateKey", result="success")
             for _ in range(4):  # Connections are spread over the processes.
-                with SyncKeyClient.from_endpoints(region.endpoints_file, timeout=WAIT_S_MAX) as other:
+                with SyncKeyClient.from_endpoints(region.endpoints_file, timeout=SECONDS_MAX) as other:
                     assert wait_for(lambda: other.get_usage().key_count) >= len(keys)
             assert wait_for(lambda: client.verify_trail().verdict) == "sound"
             script = (
@@ -43,7 +44,7 @@ def test_the_aws_cli_searches_a_bucket_through_several_request_servers(tmp_path,
                 ["/bin/sh", "-c", script, AWS, variables],
                 env=os.environ,
                 capture_output=True,
-                timeout=WAIT_S_MAX,
+                timeout=SECONDS_MAX,
                 check=True,
             )
     assert {one["ResourceName"] for event in json.loads(done.stdout)["Events"] for one in event["Resources"]} == keys
@@ -56,7 +57,7 @@ def test_a_node_with_its_own_files_says_so(tmp_path):
         machines.run("init", *machines.config("a1"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
         machines.start("a1")
         machines.until_serves("a1", "voter")
-        with SyncKeyClient.from_endpoints(machines.endpoints, timeout=WAIT_S_MAX) as client:
+        with SyncKeyClient.from_endpoints(machines.endpoints, timeout=SECONDS_MAX) as client:
             assert not client.lookup_events().own_files_only
             machines.configure("b1", az="room", role="learner")
             token = machines.run("token", "--az", "room", "--role", "learner")

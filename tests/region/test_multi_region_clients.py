@@ -12,7 +12,7 @@ from aws_encryption_sdk.key_providers.kms import MRKAwareKMSMasterKey
 from keycluster import SyncKeyClient, errors
 from keycluster.client.endpoints import read_endpoints
 from tests.support.region.dev_region import dev_region
-from tests.support.region.waiting import wait_for
+from tests.support.waiting import wait_for
 
 EAST, WEST = "us-east-1", "eu-west-1"
 

@@ -10,8 +10,8 @@ import pytest
 from tests.support.full import FULL
 from tests.support.ports import free_port
 from tests.support.region.dev_region import REGION_PORTS, STOP_S_MAX, dev_region
-from tests.support.region.waiting import wait_for
 from tests.support.released import released_python
+from tests.support.waiting import wait_for
 
 EAST, WEST, NORTH = "us-east-1", "eu-west-1", "eu-north-1"
 ACCOUNT = "123456789012"

@@ -10,7 +10,7 @@ import subprocess
 import sys
 import time
 from collections import Counter
-from collections.abc import AsyncIterator, Awaitable, Callable, Iterator
+from collections.abc import AsyncIterator, Iterator
 from contextlib import AsyncExitStack, ExitStack, asynccontextmanager, closing, contextmanager, suppress
 from dataclasses import dataclass
 from functools import partial
@@ -29,6 +29,7 @@ from keycluster.cluster.schema.keys.records import key_row
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.store.database import PAGE_BYTES, WAL_PAGES_LARGE
 from keycluster.simulations.benchmarks.ready_made import LogInRefused, logged_in
+from tests.support import waiting
 from tests.support.region.dev_region import REGION, DevRegion, dev_region, rounds
 from tests.support.region.machines import WAIT_S_MAX, Machines
 from tests.support.region.team import try_encrypt
@@ -69,10 +70,7 @@ class Server:
         return self.client.at(self.node)
 
 
-async def until(holds: Callable[[], Awaitable[object]]) -> None:
-    with trio.fail_after(WAIT_S_MAX):
-        while not await holds():
-            await trio.sleep(0.05)
+until = partial(waiting.until, seconds_max=WAIT_S_MAX, every=0.05)
 
 
 async def is_idle_and_ready(at: RegionOperations) -> bool:

@@ -9,9 +9,9 @@ import pytest
 
 from keycluster import SyncKeyClient
 from keycluster.node.seals.sealing import SealUnavailable
-from tests.support.node.hsm.node_processes import until
 from tests.support.node.identity.seals import SECRETS, command_seal, sealed_node, secrets_in
 from tests.support.region.sealed_machines import sealed_machines
+from tests.support.waiting import wait_for
 
 SECRET, PASSPHRASE = "0123456789abcdef" * 4, "correct horse battery staple"
 
@@ -41,7 +41,7 @@ def test_a_node_waits_for_any_of_its_seals(tmp_path, monkeypatch):
 
         (folder / "hang").touch()
         machines.start("a")
-        until(lambda: (folder / "pid").exists() and (folder / "pid").read_text())
+        wait_for(lambda: (folder / "pid").exists() and (folder / "pid").read_text())
         assert machines.stop("a") == 0
         assert not psutil.pid_exists(int((folder / "pid").read_text()))
         (folder / "hang").unlink()

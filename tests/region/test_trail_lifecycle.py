@@ -16,7 +16,7 @@ from tests.support.full import FULL
 from tests.support.node.audit_tools.checking.aws_cli import AWS, NOWHERE_ELSE, assert_valid, serving
 from tests.support.node.system.s3_server import CREDENTIALS, moto_server, s3_client, without_proxies
 from tests.support.region.machines import WAIT_S_MAX, Machines
-from tests.support.region.waiting import wait_for
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(400)
 only_full = pytest.mark.skipif(not FULL, reason="takes a minute; tests/node/audit/ has the same without processes")

@@ -12,7 +12,7 @@ import pytest
 from tests.support.full import FULL
 from tests.support.region.dev_region import COMMAND_S_MAX, DevRegion
 from tests.support.runbook.page import ROOT, blocks
-from tests.support.runbook.reader import until
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.skipif(not FULL, reason="two minutes: KEYCLUSTER_TESTS=full"), pytest.mark.timeout(600)]
 LOST, LEFT = "us-east-1", "eu-west-1"
@@ -40,7 +40,7 @@ def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(
     def rotate(client, key):
         before = client.describe_key(KeyId=key)["KeyMetadata"]["CurrentKeyMaterialId"]
         client.rotate_key_on_demand(KeyId=key)
-        until(lambda: client.describe_key(KeyId=key)["KeyMetadata"]["CurrentKeyMaterialId"] != before)
+        wait_for(lambda: client.describe_key(KeyId=key)["KeyMetadata"]["CurrentKeyMaterialId"] != before)
 
     try:
         dev.start()
@@ -48,13 +48,13 @@ def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(
         keys = [run(LOST, f"keycluster key create --multi-region --alias alias/{name}") for name in ("stays", "moves")]
         for name in ("stays", "moves"):
             assert f":{LEFT}:" in run(LOST, f"keycluster key replicate alias/{name} {LEFT} --tag team=a")
-        until(lambda: len(left.list_keys()["Keys"]) == len(keys))
+        wait_for(lambda: len(left.list_keys()["Keys"]) == len(keys))
         blobs = []
         for key in keys * 2:
             rotate(lost, key)
             blobs.append(lost.encrypt(KeyId=key, Plaintext=b"secret")["CiphertextBlob"])
         run(LOST, f"keycluster key set-primary alias/moves {LEFT}")
-        until(lambda: "PRIMARY" in run(LEFT, f"keycluster key describe {keys[1]} --brief --json"))
+        wait_for(lambda: "PRIMARY" in run(LEFT, f"keycluster key describe {keys[1]} --brief --json"))
         for node in dev.nodes(LOST):
             dev.kill_node(node.id, LOST)
 
@@ -72,7 +72,7 @@ def test_the_surviving_region_decrypts_everything_and_rotates_after_a_promotion(
             records = (record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"])
             return [record for record in records if record["eventName"] == name]
 
-        until(lambda: len(recorded("CreateKey")) == len(keys) and recorded("UpdatePrimaryRegion"))
+        wait_for(lambda: len(recorded("CreateKey")) == len(keys) and recorded("UpdatePrimaryRegion"))
         for record in recorded("CreateKey"):
             assert record["serviceEventDetails"]["callerArn"] == "arn:aws:iam::123456789012:root"
             assert record["requestParameters"]["tags"] == [{"tagKey": "team", "tagValue": "a"}]

@@ -14,8 +14,9 @@ from tests.support.full import FULL
 from tests.support.paths import SUPPORT
 from tests.support.runbook.machine import Machine, lacking
 from tests.support.runbook.page import ROOT
-from tests.support.runbook.reader import TRAIL, Reader, node_of, section, until
+from tests.support.runbook.reader import TRAIL, Reader, node_of, section
 from tests.support.runbook.wheels import build_release
+from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.skipif(not FULL, reason="some minutes: KEYCLUSTER_TESTS=full"), pytest.mark.timeout(600)]
 KEYS = 1_000
@@ -72,8 +73,8 @@ def test_restore(reader: Reader) -> None:
     with section("Back up") as step:
         assert "is whole" in step(desk)
     desk.run(f"keycluster access-key deactivate {withdrawn}; keycluster key disable {key}")
-    until(lambda: key in reader.recorded("DisableKey") and withdrawn in reader.recorded("DeactivateAccessKey"))
-    until(lambda: '"unsigned": []' in desk.run(f"keycluster audit verify {TRAIL} --json || true"))
+    wait_for(lambda: key in reader.recorded("DisableKey") and withdrawn in reader.recorded("DeactivateAccessKey"))
+    wait_for(lambda: '"unsigned": []' in desk.run(f"keycluster audit verify {TRAIL} --json || true"))
     reader.lose("abc")
 
     first = reader.prepare("a", hosts["a"])
@@ -93,7 +94,7 @@ def test_restore(reader: Reader) -> None:
     reader.check_ciphertexts("billing.json")
     assert reader.is_refused("payments.json")
     assert "Disabled" in desk.run(f"keycluster key describe {key}")
-    until(lambda: '"RestoreRegion"' in reader.recorded("RestoreRegion"))
+    wait_for(lambda: '"RestoreRegion"' in reader.recorded("RestoreRegion"))
 
 
 def test_upgrade(reader: Reader) -> None:
@@ -116,7 +117,7 @@ def test_disk_full(reader: Reader) -> None:
         reader.check_ciphertexts()  # A node checks its disk when it has calls to record. The other nodes serve them.
         return NO_RECORDS in asked(machine, "/ready")
 
-    until(is_noticed)
+    wait_for(is_noticed)
     with section("Disk full") as step:
         assert NO_RECORDS in step(machine)
         machine.run("mount -o remount,size=4G /var/lib")
@@ -130,7 +131,7 @@ def test_clock_off(reader: Reader) -> None:
     shutil.copy(SUPPORT / "runbook/wrong_clock.py", packages)
     machine.run("cd /opt/keycluster/lib/*/site-packages; chmod 644 wrong_clock.py; echo import wrong_clock > clock.pth")
     machine.run("systemctl restart keycluster; echo 120 > /run/clock-offset")
-    until(lambda: "clock is off" in str(reader.status()[node_of(machine)]["warnings"]))
+    wait_for(lambda: "clock is off" in str(reader.status()[node_of(machine)]["warnings"]))
     with section("Clock off") as step:
         assert re.search(r"clock is off by \+1\d\d s .* is not serving", step(reader.desk))
         step(machine)
@@ -155,7 +156,7 @@ def test_replace_a_machine(reader: Reader) -> None:
     reader.join("c")
     with section("Replace a machine") as step:
         step(reader.desk, NODE=node_of(old))
-    until(lambda: has_ended(old))
+    wait_for(lambda: has_ended(old))
     assert set(reader.status()) == set(map(node_of, reader.rooms.values()))
 
 

@@ -14,7 +14,6 @@ from cryptography import x509
 from keycluster import KeyClient
 from keycluster.client.endpoints import read_endpoints
 from tests.support.full import FULL
-from tests.support.node.hsm.node_processes import until
 from tests.support.released import released_python
 from tests.support.stored.access import USERS, access_of, check_replicated_keys, check_rights
 from tests.support.stored.contents import check_description, check_use
@@ -44,6 +43,7 @@ from tests.support.stored.stored_region import (
     StoredRegion,
     runnable,
 )
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(300)  # Includes the wait for another test of the same archive.
 
@@ -121,7 +121,7 @@ async def test_hsm_cluster_is_upgraded_member_by_member_without_a_failed_call(re
 
     def until_all_serve() -> None:
         command = [sys.executable, *KEYCLUSTER, "hsm", "status", *OFFICER]
-        until(lambda: subprocess.run(command, cwd=region.folder, capture_output=True, check=False).returncode == 0)
+        wait_for(lambda: subprocess.run(command, cwd=region.folder, capture_output=True, check=False).returncode == 0)
 
     def upgrade() -> None:
         for config in region.hsm_configs:

@@ -33,7 +33,7 @@ from tests.support.expensive_requests import (
 from tests.support.generated_policies import GENERATED
 from tests.support.region.callers import ACCOUNT, Callers
 from tests.support.region.dev_region import dev_region
-from tests.support.region.waiting import wait_for
+from tests.support.waiting import wait_for
 
 LOOP_MS_MAX = 30.0
 ROUNDS, NODE_ROUNDS = 3, 10

@@ -12,6 +12,7 @@ from tests.support.console.site import Browser, console_site
 from tests.support.region.dev_region import dev_region
 from tests.support.region.encrypt_probe import start_probe
 from tests.support.region.large_trail import RARE_USER, key_id, write_trail
+from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.skipif(not os.environ.get("KEYCLUSTER_MEASURE"), reason="a measurement: KEYCLUSTER_MEASURE=1")
 RECORDS = int(os.environ.get("KEYCLUSTER_RECORDS", "1000000"))
@@ -42,9 +43,7 @@ def load(browser: Browser, name: str) -> tuple[float, str]:
 
 def seconds_until(condition) -> float:
     begun = time.perf_counter()
-    while not condition():
-        assert time.perf_counter() - begun < SETTLE_S_MAX
-        time.sleep(1)
+    wait_for(condition, seconds_max=SETTLE_S_MAX)
     return time.perf_counter() - begun
 
 

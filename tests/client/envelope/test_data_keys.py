@@ -12,9 +12,9 @@ from keycluster.client.envelope.data_keys import DataKeyCache, DataKeyCacheLimit
 from keycluster.client.envelope.format import Suite, decode_header
 from keycluster.client.errors import EnvelopeError, InvalidCiphertextException
 from keycluster.cluster.wire.operations import GenerateDataKeyResponse
-from tests.support.client.fake_region import until
 from tests.support.client.local_keys import LocalKeys
 from tests.support.client.loops import Run
+from tests.support.waiting import until
 
 SUITES = [Suite.SIGNED, Suite.UNSIGNED]
 

@@ -1,8 +1,6 @@
 """`keycluster hsm`: the officer creates, maintains and destroys a cluster."""
 
 import json
-import os
-import signal
 import subprocess
 import sys
 from collections.abc import Iterator
@@ -13,8 +11,10 @@ from typing import Any
 import pytest
 
 from tests.support.full import FULL
-from tests.support.node.hsm.node_processes import CONFIG, UNTIL_S, until
+from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.ports import free_address
+from tests.support.processes import start_node
+from tests.support.waiting import wait_for
 
 COMMAND = [sys.executable, "-m", "keycluster", "hsm"]
 
@@ -30,15 +30,10 @@ def officer(folder: Path, *words: str, status: int = 0) -> Any:
 
 @contextmanager
 def node(folder: Path, name: str) -> Iterator[None]:
-    command = [*COMMAND, "node", "--config", f"{name}.toml", "--parent", str(os.getpid())]
-    with (folder / f"{name}.out").open("wb") as log, subprocess.Popen(command, cwd=folder, stderr=log) as process:
-        try:
-            until(lambda: b"is up" in (folder / f"{name}.out").read_bytes())
-            yield
-            process.send_signal(signal.SIGTERM)
-            assert process.wait(UNTIL_S) == 0
-        finally:
-            process.kill()
+    with start_node(f"{name}.toml", is_hsm=True, log=folder / f"{name}.out", cwd=folder) as process:
+        process.wait_for_line("is up")
+        yield
+        assert process.stop() == 0
 
 
 def begin(folder: Path) -> dict[str, str]:
@@ -68,7 +63,7 @@ def test_an_officer_runs_a_cluster_from_the_command_line(tmp_path: Path) -> None
         assert officer(tmp_path, "join", "--config", "b.toml") == {"Node": "b", "Az": "b"}
         assert "holds an HSM node already" in officer(tmp_path, "join", "--config", "b.toml", status=1)["error"]
         with node(tmp_path, "b"):
-            until(lambda: not any(m["Trouble"] for m in json.loads(status(tmp_path))["Members"]))
+            wait_for(lambda: not any(m["Trouble"] for m in json.loads(status(tmp_path))["Members"]))
             assert officer(tmp_path, "users", "set", "app")["Missing"] == []
             assert [user["Name"] for user in officer(tmp_path, "users", "list")["Users"]] == ["app", "kmsuser"]
             assert officer(tmp_path, "users", "delete", "app")["Missing"] == []

@@ -1,9 +1,6 @@
 """HSM node processes are killed with SIGKILL during key creation. The long form uses SoftHSM2 if it is installed."""
 
-import os
 import signal
-import subprocess
-import sys
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager
 from itertools import cycle
@@ -19,6 +16,7 @@ from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.hsm_link import LinkLost
 from tests.support.full import FULL
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.processes import ServerProcess, start_node
 
 KEYS = 200 if FULL else 20
 MADE_BETWEEN_KILLS = 15 if FULL else 8
@@ -31,26 +29,13 @@ class Processes:
     def __init__(self, cluster: HsmCluster, folder: Path) -> None:
         self.cluster = cluster
         self._folder = folder
-        self._running: dict[int, subprocess.Popen[bytes]] = {}
+        self._running: dict[int, ServerProcess] = {}
 
     async def start(self, place: int) -> None:
         """Starts the process without waiting for it."""
         path = self._folder / f"{place}.toml"
         path.write_text(write_hsm_config(self.cluster.configs[place]))
-        command = [
-            sys.executable,
-            "-m",
-            "keycluster",
-            "hsm",
-            "node",
-            "--config",
-            str(path),
-            "--parent",
-            str(os.getpid()),
-        ]
-        with (self._folder / f"{place}.out").open("ab") as log:
-            # Not in a thread, as trio starts processes: its end would count as the parent's.
-            self._running[place] = subprocess.Popen(command, stderr=log)  # noqa: ASYNC220
+        self._running[place] = start_node(path, is_hsm=True, log=path.with_suffix(".out"))
 
     async def kill(self, place: int) -> None:
         process = self._running.pop(place)

@@ -1,7 +1,6 @@
 """An HSM cluster of release 0.2.0 is upgraded member by member, with real processes of both releases and PyKMIP."""
 
 import json
-import os
 import subprocess
 import sys
 from contextlib import ExitStack
@@ -13,9 +12,11 @@ from kmip.pie.exceptions import KmipOperationFailure
 from tests.support.full import FULL
 from tests.support.node.hsm.kmip.kmip_cluster import Files
 from tests.support.node.hsm.kmip.pykmip_client import Algorithm, client, create, get
-from tests.support.node.hsm.node_processes import CONFIG, until
+from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.ports import free_address
+from tests.support.processes import ServerProcess, start_node
 from tests.support.released import released_python
+from tests.support.waiting import wait_for
 
 NEW = Path(sys.executable)
 DENIED = "PERMISSION_DENIED"
@@ -25,7 +26,7 @@ class Cluster:
     def __init__(self, folder: Path, stack: ExitStack) -> None:
         self.folder, self._stack = folder, stack
         self.ports: dict[str, int] = {}
-        self.running: dict[str, subprocess.Popen[bytes]] = {}
+        self.running: dict[str, ServerProcess] = {}
         (folder / "passphrase").write_text("a long passphrase\n")
         for name in "abc":
             kmip = free_address()
@@ -45,28 +46,26 @@ class Cluster:
         return Files(made["Certificate"], made["Key"], made["Ca"])
 
     def stop(self, name: str) -> None:
-        process = self.running.pop(name)
-        process.terminate()
-        assert process.wait(60) == 0
+        assert self.running.pop(name).stop() == 0
         assert b"Traceback" not in (self.folder / f"{name}.out").read_bytes()
 
     def start(self, python: Path, name: str) -> None:
         if name in self.running:
             self.stop(name)
-        command = [python, "-m", "keycluster", "hsm", "node", "--config", f"{name}.toml", "--parent", str(os.getpid())]
-        command += ["--log-level", "debug"]
-        with (self.folder / f"{name}.out").open("wb") as log:
-            process = self._stack.enter_context(subprocess.Popen(command, cwd=self.folder, stderr=log))
-        self._stack.callback(process.kill)
-        self.running[name] = process
-        until(lambda: b"is up" in (self.folder / f"{name}.out").read_bytes())
+        log, program = self.folder / f"{name}.out", (python, "-m", "keycluster")
+        log.unlink(missing_ok=True)
+        process = start_node(
+            f"{name}.toml", "--log-level", "debug", is_hsm=True, log=log, program=program, cwd=self.folder
+        )
+        self.running[name] = self._stack.enter_context(process)
+        process.wait_for_line("is up")
 
     def until_all_serve(self) -> None:
         def serve() -> bool:
             members = self.officer(NEW, "status")["Members"]
             return all(not each["Trouble"] and len(each["Reaches"]) == len(members) - 1 for each in members)
 
-        until(serve)
+        wait_for(serve)
 
     def refusals(self, files: Files, uid: str) -> set[str]:
         return {get(files, self.ports[name], uid) for name in self.running}
@@ -141,7 +140,7 @@ def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
         (tmp_path / "d.toml").write_text(CONFIG.format(name="d", address=free_address()))
         cluster.officer(old, "join", "--config", "d.toml")
         cluster.start(old, "d")
-        until(lambda: all(b"upgrade it" in (tmp_path / f"{name}.out").read_bytes() for name in "bcd"))
+        wait_for(lambda: all(b"upgrade it" in (tmp_path / f"{name}.out").read_bytes() for name in "bcd"))
         assert "no other member has answered" in cluster.officer(NEW, "status")["Members"][2]["Trouble"]
         assert "d must first run release 0.3.0" in cluster.officer(NEW, "enable-applications")["error"]
         cluster.start(NEW, "d")

@@ -24,6 +24,7 @@ from keycluster.simulations.planted.copies import patched_copy
 from keycluster.simulations.runs import RunSpec, Simulator
 from keycluster.simulations.torture.run import SUPPORTED, demand_something_shown, draw_faults, judge
 from tests.support.full import FULL
+from tests.support.waiting import wait_for
 
 ENDS_S_MAX = 100.0
 
@@ -85,11 +86,8 @@ def _state(pid: int) -> str:
 
 def _wait_until(process: "subprocess.Popen[str]", condition: Callable[[], bool]) -> None:
     """Waits for the condition, and fails if the process exits first."""
-    deadline = time.monotonic() + ENDS_S_MAX
-    while not condition():
-        assert process.poll() is None
-        assert time.monotonic() < deadline
-        time.sleep(0.05)
+    wait_for(lambda: condition() or process.poll() is not None, seconds_max=ENDS_S_MAX)
+    assert process.poll() is None
 
 
 def test_schedule_is_the_seed_s_and_brings_all_kinds_in_time() -> None:

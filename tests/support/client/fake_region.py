@@ -318,9 +318,3 @@ class FakeRegion:
 
 RegionOf = Callable[[int], FakeRegion]
 """`region_of(3)`: a region of three nodes, node-1 in az-1 and so on; the client prefers az-1."""
-
-
-async def until(condition: Callable[[], object]) -> None:
-    """Lets other tasks run until the condition holds. Only the test's own timeout limits the wait."""
-    while not condition():  # noqa: ASYNC110  # There is no event for the condition.
-        await anyio.sleep(0.001)

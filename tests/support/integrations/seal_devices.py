@@ -8,11 +8,11 @@ from collections.abc import Mapping
 from contextlib import suppress
 from pathlib import Path
 
-from tests.support.node.hsm.node_processes import until
 from tests.support.paths import TESTS
 from tests.support.ports import free_port
 from tests.support.programs import program
 from tests.support.runbook.page import blocks
+from tests.support.waiting import wait_for
 
 PAGE = (TESTS.parent / "docs/operate/seals.md").read_text()
 
@@ -26,7 +26,7 @@ class Server:
 
     def start(self) -> None:
         self._process = subprocess.Popen(self._command, stdin=subprocess.DEVNULL, stderr=subprocess.DEVNULL)
-        until(self._listens)
+        wait_for(self._listens)
 
     def _listens(self) -> bool:
         with suppress(OSError), socket.create_connection(("127.0.0.1", self.port), timeout=5):

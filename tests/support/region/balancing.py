@@ -11,7 +11,7 @@ from typing import Any
 from keycluster.cli.main import main
 from keycluster.node.config import load_config, write_config
 from tests.support.region.dev_region import DevRegion, dev_region
-from tests.support.region.waiting import wait_for
+from tests.support.waiting import wait_for
 
 
 def config_file(region: DevRegion, node: str) -> Path:

@@ -1,17 +1,6 @@
 """Waits for a real region's audit records and reports."""
 
-import time
-
-WAIT_S_MAX = 120.0
-
-
-def wait_for(attempt):
-    """Calls `attempt` until it returns something true, and returns that."""
-    deadline = time.monotonic() + WAIT_S_MAX
-    while not (result := attempt()):
-        assert time.monotonic() < deadline, "timed out"
-        time.sleep(0.2)
-    return result
+from tests.support.waiting import wait_for
 
 
 def all_events(client, **filters):

@@ -25,6 +25,7 @@ from keycluster.node.config import ListenerConfig, NodeConfig, SealConfig, SealK
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from tests.support.full import FULL
 from tests.support.ports import free_port
+from tests.support.processes import ServerProcess, start_node
 
 REGION = "us-east-1"
 HOST = "127.0.0.1"
@@ -136,15 +137,10 @@ class DevRegion:
 
     def start(self) -> Self:
         """Returns once every node serves."""
-        log = self.folder.with_suffix(".log").open("ab")
-        with log:
-            self._process = subprocess.Popen(
-                [sys.executable, *self._program, "dev", "--dir", str(self.folder), *self._options],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                start_new_session=True,
-            )
+        log, program = self.folder.with_suffix(".log"), (sys.executable, *self._program)
+        self._process = ServerProcess(
+            "dev", "--dir", self.folder, *self._options, log=log, program=program, start_new_session=True
+        )
         deadline = time.monotonic() + START_S_MAX
         while not self.dev_endpoints_file.exists():
             if self._process.poll() is not None or time.monotonic() > deadline:
@@ -201,15 +197,7 @@ class DevRegion:
 
     def _start_node(self, name: str, region: str, output: Path) -> NodeRun:
         config = self.node_folder(name, region) / "node.toml"
-        with output.open("ab") as log:
-            process = self._starter.submit(
-                subprocess.Popen[bytes],
-                [sys.executable, "-m", "keycluster", "node", "--config", str(config), "--parent", str(os.getpid())],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                cwd=config.parent,
-            ).result()
+        process = self._starter.submit(start_node, config, log=output, cwd=config.parent).result()
         self._restarted[region, name] = process
         return NodeRun(process, output)
 

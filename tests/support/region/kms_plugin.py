@@ -1,7 +1,5 @@
 """Runs `keycluster kubernetes-kms`, and calls it with grpcio."""
 
-import subprocess
-import sys
 import tempfile
 from contextlib import contextmanager
 from pathlib import Path
@@ -9,7 +7,7 @@ from pathlib import Path
 import grpc
 
 from keycluster.kubernetes import kms_messages
-from tests.support.region.waiting import wait_for
+from tests.support.processes import ServerProcess
 
 CALL_S_MAX = 30
 
@@ -20,15 +18,14 @@ class Plugin:
         self.process = None
 
     def start(self):
-        command = [sys.executable, "-m", "keycluster", "kubernetes-kms", "--socket", f"unix://{self.socket}"]
-        with self.log.open("w") as log:
-            self.process = subprocess.Popen([*command, *map(str, self._arguments)], stdout=log, stderr=log)
-        wait_for(lambda: "plugin listens" in self.log.read_text() or self.process.poll() is not None)
-        assert self.process.poll() is None, self.log.read_text()
+        self.log.unlink(missing_ok=True)
+        self.process = ServerProcess(
+            "kubernetes-kms", "--socket", f"unix://{self.socket}", *self._arguments, log=self.log
+        )
+        self.process.wait_for_line("plugin listens")
 
     def kill(self):
-        self.process.kill()
-        self.process.wait()
+        self.process.end()
 
     def call(self, method, *, timeout=CALL_S_MAX, raw=None, **fields):
         """Returns the response message, or raises grpc.RpcError. `raw` replaces the encoded request."""

@@ -2,20 +2,19 @@
 
 import json
 import os
-import signal
 import subprocess
 import sys
-import time
 import tomllib
 from collections.abc import Callable, Sequence
 from pathlib import Path
 from typing import Any
 
 from tests.support.ports import free_port
+from tests.support.processes import THIS_CHECKOUT, ServerProcess, start_node
 from tests.support.region.dev_region import PROCESSES
+from tests.support.waiting import wait_for
 
 WAIT_S_MAX = 40.0
-Started = subprocess.Popen[bytes]
 
 
 class Machines:
@@ -24,7 +23,7 @@ class Machines:
     def __init__(self, folder: Path) -> None:
         self.folder = folder
         self.endpoints = folder / "region.json"
-        self._nodes: dict[str, Started] = {}
+        self._nodes: dict[str, ServerProcess] = {}
 
     def configure(
         self,
@@ -71,13 +70,10 @@ class Machines:
 
     def start(self, name: str, given: bytes = b"", *, under: Sequence[str] = ()) -> None:
         """Starts the node with `given` as its standard input. `under` is a wrapper command."""
-        with (self.folder / name / "node.log").open("ab") as log:
-            process = subprocess.Popen(
-                [*under, sys.executable, "-m", "keycluster", "node", *self.config(name), "--parent", str(os.getpid())],
-                stdin=subprocess.PIPE if given else subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-            )
+        directory, stdin = self.folder / name, subprocess.PIPE if given else subprocess.DEVNULL
+        process = start_node(
+            directory / "node.toml", log=directory / "node.log", program=(*under, *THIS_CHECKOUT), stdin=stdin
+        )
         if process.stdin is not None:
             process.stdin.write(given)
             process.stdin.close()
@@ -85,15 +81,11 @@ class Machines:
 
     def stop(self, name: str) -> int:
         """Sends SIGTERM and returns the exit status."""
-        process = self._nodes.pop(name)
-        process.send_signal(signal.SIGTERM)
-        return process.wait(timeout=WAIT_S_MAX)
+        return self._nodes.pop(name).stop()
 
     def kill(self, name: str) -> None:
         """Sends SIGKILL and waits for the process to exit."""
-        process = self._nodes.pop(name)
-        process.kill()
-        process.wait(timeout=WAIT_S_MAX)
+        self._nodes.pop(name).end()
 
     def end_of(self, name: str) -> int:
         """Waits for a node to exit by itself, and returns its exit status."""
@@ -121,10 +113,7 @@ class Machines:
         return region
 
     def until(self, what: Callable[[dict[str, dict[str, object]]], bool]) -> None:
-        deadline = time.monotonic() + WAIT_S_MAX
-        while not what(status := self.status()):
-            assert time.monotonic() < deadline, status
-            time.sleep(0.1)
+        wait_for(lambda: what(self.status()), seconds_max=WAIT_S_MAX, explain=self.status)
 
     def until_serves(self, name: str, role: str) -> None:
         self.until(lambda nodes: nodes[name]["lease"] is True and nodes[name]["role"] == role)
@@ -149,5 +138,4 @@ class Machines:
 
     def end(self) -> None:
         for process in self._nodes.values():
-            process.kill()
-            process.wait()
+            process.end()

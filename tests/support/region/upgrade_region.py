@@ -22,6 +22,7 @@ from keycluster.cluster.types import LogIndex
 from keycluster.cluster.wire.admin import NodeStatusResponse
 from keycluster.node.data_directory import LOCK_NAME, Stores
 from tests.support.ports import free_port
+from tests.support.processes import start_node
 from tests.support.region.dev_region import HOST
 from tests.support.region.node_disk import NodeDisk
 from tests.support.region.short_log import KEPT_LONGEST
@@ -153,14 +154,8 @@ class UpgradeRegion:
     def start(self, name: str, release: Release) -> Run:
         runs = self.runs.setdefault(name, [])
         path = self.folder / name / f"{len(runs)}.log"
-        with path.open("xb") as log:
-            process = subprocess.Popen(
-                [release.python, self.node_script, "node", *self.config(name), "--parent", str(os.getpid())],
-                stdin=subprocess.DEVNULL,
-                stdout=log,
-                stderr=log,
-                env=self.environment(name),
-            )
+        program = release.python, self.node_script
+        process = start_node(self.folder / name / "node.toml", log=path, program=program, env=self.environment(name))
         runs.append(Run(release, process, path))
         return runs[-1]
 

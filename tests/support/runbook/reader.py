@@ -3,7 +3,6 @@
 import json
 import os
 import shutil
-import time
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager
 from pathlib import Path
@@ -14,19 +13,12 @@ from typing import Any
 from tests.support.runbook.machine import Machine, Typed
 from tests.support.runbook.page import ROOT, SHARE, blocks, masked
 from tests.support.runbook.wheels import build_release, pack_dependencies
+from tests.support.waiting import wait_for
 
-WAIT_S_MAX = 90
 LINES_MAX = 40
 TRAIL = "/srv/trail"
 AUDIT = f'\n[audit]\nobjects = "{TRAIL}"\ndeliver_seconds = 5\ndigest_seconds = 5\n'
 REMEMBER = '\nprintf %s "${KEYCLUSTER_ENDPOINTS-}" > /run/endpoints'
-
-
-def until(condition: Callable[[], object]) -> None:
-    deadline = time.monotonic() + WAIT_S_MAX
-    while not condition():
-        assert time.monotonic() < deadline
-        time.sleep(0.5)
 
 
 def node_of(machine: Machine) -> str:
@@ -134,7 +126,7 @@ class Reader:
         return {node["id"]: node for node in json.loads(shown)["regions"]["on-prem-1"]["nodes"]}
 
     def until_serves(self, machine: Machine) -> None:
-        until(lambda: self.status().get(node_of(machine), {}).items() >= {"lease": True, "role": "voter"}.items())
+        wait_for(lambda: self.status().get(node_of(machine), {}).items() >= {"lease": True, "role": "voter"}.items())
 
     def make_keys(self, count: int) -> None:
         self.desk.run(f"/opt/keycluster/bin/python application.py region.json {count}")

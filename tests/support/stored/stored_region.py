@@ -55,6 +55,7 @@ from keycluster.client.endpoints import Credentials, read_endpoints
 from keycluster.node.config import load_config
 from keycluster.node.hsm.config import load_hsm_config
 from tests.support.paths import TESTS
+from tests.support.processes import ServerProcess, start_node
 
 ARCHIVES: Final = {path.name.removesuffix(".tar.xz"): path for path in sorted(TESTS.glob("stored/*.tar.xz"))}
 MANIFEST: Final = "manifest.json"
@@ -191,8 +192,8 @@ class StoredRegion:
         """`python` is the interpreter with the Keycluster version to run."""
         self.folder = folder
         self._python = python
-        self._processes: dict[str, subprocess.Popen[bytes]] = {}
-        self._hsms: dict[str, subprocess.Popen[bytes]] = {}
+        self._processes: dict[str, ServerProcess] = {}
+        self._hsms: dict[str, ServerProcess] = {}
 
     @property
     def names(self) -> list[str]:
@@ -253,26 +254,22 @@ class StoredRegion:
         """Starts these nodes, or all. Returns before they serve."""
         for name in names or self.names:
             self._wait_for_ports(name)
-            command = ("node", "--config", self.config(name), "--parent", str(os.getpid()))
-            with (self.folder / name / LOG).open("ab") as log, self._given_to(name) as given:
-                self._processes[name] = subprocess.Popen(
-                    [self._python, *program, *command], stdin=given, stdout=log, stderr=log, cwd=self.folder
+            with self._given_to(name) as given:
+                self._processes[name] = start_node(
+                    self.config(name),
+                    log=self.folder / name / LOG,
+                    program=(self._python, *program),
+                    stdin=given,
+                    cwd=self.folder,
                 )
 
     def start_hsm(self, config: Path) -> None:
         """Returns once the HSM node listens."""
         listen = load_hsm_config(config).link.listen
         _wait_for_port(listen, config.stem)
-        command = (*KEYCLUSTER, "hsm", "node", "--config", config, "--parent", str(os.getpid()))
-        with config.with_suffix(".log").open("ab") as log:
-            process = self._hsms[config.stem] = subprocess.Popen(
-                [self._python, *command], stdin=subprocess.DEVNULL, stdout=log, stderr=log, cwd=self.folder
-            )
-        deadline = time.monotonic() + START_S_MAX
-        while not _is_listening(listen):
-            assert process.poll() is None, self.says()
-            assert time.monotonic() < deadline, self.says()
-            time.sleep(0.05)
+        log, program = config.with_suffix(".log"), (self._python, *KEYCLUSTER)
+        process = self._hsms[config.stem] = start_node(config, is_hsm=True, log=log, program=program, cwd=self.folder)
+        process.wait_until(lambda: _is_listening(listen))
 
     async def serve(self) -> None:
         """Returns once all started nodes serve in their configured roles."""
@@ -306,8 +303,7 @@ class StoredRegion:
         """Kills these nodes' processes, by default all of them."""
         for name in names or (*self._processes, *self._hsms):
             process = self._processes.pop(name, None) or self._hsms.pop(name)
-            process.kill()
-            process.wait()
+            process.end()
 
     def says(self) -> str:
         """Returns the end of each node's log, for assertion messages."""

@@ -35,6 +35,7 @@ from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment
 from tests.support.node.hsm.token.tokens import settings
 from tests.support.ports import free_address
+from tests.support.waiting import until
 
 PASSWORD = "kmsuser's password"
 UNTIL_S = 20.0
@@ -172,9 +173,7 @@ class HsmCluster:
         await self.until(lambda: not any(node.others.reached & pair for node in nodes))
 
     async def until(self, condition: Callable[[], bool]) -> None:
-        with trio.fail_after(UNTIL_S):
-            while not condition():  # noqa: ASYNC110  # The nodes don't have an event for every condition.
-                await trio.sleep(0.01)
+        await until(condition, seconds_max=UNTIL_S, every=0.01)
 
     async def until_all_serve(self) -> None:
         """Returns once all running members have caught up and can reach each other."""

@@ -1,8 +1,5 @@
 """An HSM cluster of real processes with crypto users, for tests that have no event loop."""
 
-import os
-import subprocess
-import sys
 from contextlib import contextmanager
 
 import trio
@@ -14,7 +11,8 @@ from keycluster.cluster.wire.hsm_applications import SetCryptoUser
 from keycluster.node.hsm.config import write_hsm_config
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.applications import PASSWORD, application_cluster
-from tests.support.node.hsm.node_processes import until
+from tests.support.processes import start_node
+from tests.support.waiting import wait_for
 
 
 class MemberProcesses:
@@ -28,14 +26,10 @@ class MemberProcesses:
     def start(self, place):
         path = self.directory / f"{place}.toml"
         path.write_text(write_hsm_config(self.cluster.hsm.configs[place]))
-        command = ["hsm", "node", "--config", str(path), "--parent", str(os.getpid())]
-        with (self.directory / f"{place}.log").open("ab") as log:
-            self.running[place] = subprocess.Popen([sys.executable, "-m", "keycluster", *command], stderr=log)
+        self.running[place] = start_node(path, is_hsm=True, log=path.with_suffix(".log"))
 
     def kill(self, place):
-        process = self.running.pop(place)
-        process.kill()
-        process.wait()
+        self.running.pop(place).end()
 
     def wait_until_serving(self, place):
         credentials = read_credentials(self.cluster.credentials("alice", places=[place]))
@@ -49,7 +43,7 @@ class MemberProcesses:
                 except HsmUnavailable:
                     return False
 
-        until(serves)
+        wait_for(serves)
 
     def set_user(self, name, password=PASSWORD, *, is_new=True):
         assert trio.run(self.cluster.as_officer, SetCryptoUser(name, password, is_new)) == Spread()

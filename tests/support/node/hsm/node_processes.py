@@ -1,7 +1,4 @@
-"""Configures HSM node processes, and waits for them."""
-
-import time
-from typing import Any
+"""The configuration of HSM node processes."""
 
 CONFIG = """node = "{name}"
 az = "{name}"
@@ -14,11 +11,3 @@ kind = "software"
 [link]
 listen = "{address}"
 """
-UNTIL_S = 90
-
-
-def until(condition: Any) -> None:
-    end = time.monotonic() + UNTIL_S
-    while not condition():
-        assert time.monotonic() < end
-        time.sleep(0.05)
