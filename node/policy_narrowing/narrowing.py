@@ -13,6 +13,7 @@ from typing import Final, NamedTuple
 
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import (
+    LINKED_PATH,
     AccessRequest,
     PolicyKind,
     Principal,
@@ -95,16 +96,21 @@ class Narrowing:
             return None if is_same else self._write(statements, meter)
 
     def check_administrator(self) -> None:
-        """Raises ValidationException if `restored` may leave the key unmanageable, because an administrator is lost.
+        """Raises ValidationException if `restored` may leave the key unmanageable in a way that `narrow` can't prevent.
 
         Whether somebody else can meet the policy's conditions, or should stand in, is for an operator to decide.
         """
         with _metered() as meter:
-            is_lost = any(self._has_lost_administrator(policy, meter) for policy in (self.restored, self.later))
-            if is_lost and not self._is_manageable(*self._statements(meter), meter):
+            old, new = self._statements(meter)
+            is_at_risk = (
+                self.later is self.restored  # No later policy shows that anybody can manage it.
+                or any(self._has_lost_administrator(policy, meter) for policy in (self.restored, self.later))
+                or (old != new and any(one.tests_key_state and PUT_KEY_POLICY in one.actions for one in new))
+            )
+            if is_at_risk and not self._is_manageable(old, new, meter):
                 raise ValidationException(
-                    "An administrator of the key doesn't exist here, and perhaps nobody can replace its policy. Add "
-                    f"--root-manages {self.key_arn.rpartition('/')[2]} to let its account's root do that"
+                    f"Perhaps nobody can replace the key's policy. --root-manages {self.key_arn.rpartition('/')[2]} "
+                    "lets its account's root do that, and exempts the root from the Deny statements in the way"
                 )
 
     def with_root_as_administrator(self) -> str | None:
@@ -114,7 +120,11 @@ class Narrowing:
         with _metered() as meter:
             old, rescue = list(self._current(self.restored, meter)), Statement.read(written, self.partition, meter)
             statements = [one.except_for(self._account) if _blocks(one) else one for one in old if one != rescue]
-            return None if [*statements, rescue] == old else self._write([*statements, rescue], meter)
+            try:
+                return None if [*statements, rescue] == old else self._write([*statements, rescue], meter)
+            except LimitExceededException:  # Unusable until the root stores a policy is better than unmanageable.
+                closed = Statement.read({"Effect": "Deny", "NotAction": PUT_KEY_POLICY}, self.partition, meter)
+                return self._write([closed, rescue], meter)
 
     def _statements(self, meter: Meter) -> tuple[list[Statement], list[Statement]]:
         return list(self._current(self.restored, meter)), list(self._current(self.later, meter))
@@ -189,7 +199,7 @@ class Narrowing:
     def _has_administrator(self, statements: Sequence[Statement], meter: Meter) -> bool:
         """Whether the key's account is certain to be able to replace this policy.
 
-        Its root can act as any user or role.
+        Its root can act as any user or role, except a service-linked one.
         """
         document = read_policy(self._write(statements, meter), self.kind, SERVING.for_stored_policy())
         limited_to = (arn for one in statements for values in one.conditions.values() for arn in values)
@@ -213,7 +223,7 @@ class Narrowing:
         for arn, unique_id in unique_ids.items():
             if arn.startswith(f"{prefix}user/"):
                 yield user(arn, unique_id)
-            elif arn.startswith(f"{prefix}role/"):
+            elif arn.startswith(f"{prefix}role/") and LINKED_PATH not in arn:
                 yield session(arn, unique_id, "administrator")
             elif (named := named_identity(arn)) and named.session and named.account == self._account:
                 yield session(f"{prefix}role/{named.name}", unique_id, named.session)

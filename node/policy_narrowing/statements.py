@@ -27,6 +27,8 @@ ARN_PARTS: Final = 6
 _SERVICES: Final = {"*", *(action.partition(":")[0] for action in ACTIONS)}
 _PRINCIPAL_KEYS: Final = (USER_ID, "aws:username", "aws:principalarn", "aws:principaltag/", "aws:principaltype")
 """The prefixes, in lower case, of the condition keys that tell an account's principals apart."""
+_KEY_STATE_KEYS: Final = ("aws:resourcetag/", "kms:resourcealiases")
+"""The same for a key's properties that only further permissions can change."""
 
 Principals = frozenset[tuple[str, str]]
 """Pairs such as ("AWS", ARN). An account is named by the ARN of its root."""
@@ -148,7 +150,11 @@ class Statement:
     @property
     def request_conditions(self) -> Conditions:
         """The conditions that any principal of an account could meet alike, such as one on the source address."""
-        return self._conditions_without_variables(of_principal=False)
+        return {} if self.tests_key_state else self._conditions_without_variables(of_principal=False)
+
+    @property
+    def tests_key_state(self) -> bool:
+        return any(key.lower().startswith(_KEY_STATE_KEYS) for _, key in self.conditions)
 
     def _conditions_without_variables(self, *, of_principal: bool) -> Conditions:
         return {

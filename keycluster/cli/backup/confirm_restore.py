@@ -66,7 +66,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         type=word,
         default=[],
         metavar="KEY",
-        help="let the account's root replace the policies of these keys, whose administrators are lost",
+        help="let the account's root replace the policies of these keys, exempt from their Deny statements",
     )
     older = parser.add_argument_group("backups from release 0.2.0")
     older.add_argument(

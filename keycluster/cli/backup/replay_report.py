@@ -54,7 +54,7 @@ class Review:
     def advice(self) -> str:
         """The ways to get past the obstacles."""
         ways = ["add --accept-unsigned if the unsigned records are genuine"] if self.tasks(Status.UNSIGNED) else []
-        if any(task.step.name == CHECK_ADMINISTRATOR for task in self.tasks(Status.FAILED)):
+        if {task.step.name for task in self.tasks(Status.FAILED)} == {CHECK_ADMINISTRATOR}:
             ways.append("add --root-manages KEY for a key that nobody can manage")
         elif any(write.status in OPEN and not write.is_ambiguous for write in self.writes):
             ways.append("add --ignore EVENT for a write that shouldn't count")

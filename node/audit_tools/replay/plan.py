@@ -205,7 +205,8 @@ def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
     if event.operation == "CreateKey" and event.key and write.first.time >= restore_time:
         return [Step(Revocation.NARROW_KEY_POLICY, event.key.rpartition("/")[2])]
     is_superseded = write.status is Status.SUPERSEDED
-    return [step for step in write.steps if step.kind is Revocation.NARROW_KEY_POLICY and not is_superseded]
+    steps = [step for step in write.steps if step.kind is Revocation.NARROW_KEY_POLICY and not is_superseded]
+    return [step._replace(value=None) for step in steps] if write.is_ignored else steps
 
 
 def _link_tasks(writes: Sequence[Write]) -> None:

@@ -260,6 +260,28 @@ def test_a_removed_deny_that_may_always_apply_does_not_lock_the_key():
     assert {action for _, action, _, context, _ in allowed(PolicyKind.KEY, narrowed) if context} == {"kms:PutKeyPolicy"}
 
 
+def test_a_handover_under_a_protection_tag_is_reported():
+    """The new administrator would have to remove the tag first, and the narrowed policy doesn't allow that."""
+    protection = denying(StringEquals={"aws:ResourceTag/team": "red"}) | {"Action": "kms:PutKeyPolicy"}
+    restored, later = (policy(allow("kms:*", who), protection) for who in (ALICE, ADMIN))
+    with pytest.raises(ValidationException):
+        narrowing(PolicyKind.KEY, narrow(PolicyKind.KEY, restored, later), later).check_administrator()
+    narrowing(PolicyKind.KEY, later, later).check_administrator()
+
+
+def test_a_service_linked_role_is_no_administrator(monkeypatch):
+    linked = f"arn:aws:iam::{ACCOUNT}:role/aws-service-role/{SERVICE}/AWSServiceRoleForObjects"
+    monkeypatch.setitem(IDS, linked, "AROALINKED")
+    narrowed = narrow(PolicyKind.KEY, *(policy(allow("kms:*", [who, linked])) for who in (ALICE, ADMIN)))
+    assert {request[:2] for request in allowed(PolicyKind.KEY, narrowed)} == {("admin", "kms:PutKeyPolicy")}
+
+
+def test_the_root_can_manage_a_key_whose_policy_is_full():
+    full = policy(allow("kms:Decrypt", ALICE, Sid="x" * 32_500))
+    rescued = narrowing(PolicyKind.KEY, full, full).with_root_as_administrator()
+    assert {request[:2] for request in allowed(PolicyKind.KEY, rescued)} == {("root", "kms:PutKeyPolicy")}
+
+
 def test_a_condition_of_all_administrators_is_no_lockout():
     inside = {"IpAddress": {"aws:SourceIp": "10.1.0.0/16"}}
     restored, later = (policy(allow("kms:*", who, Condition=inside)) for who in (ALICE, [ALICE, ADMIN]))

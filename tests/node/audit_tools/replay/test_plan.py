@@ -202,8 +202,8 @@ def test_an_ambiguous_write_after_the_restore_cannot_be_ignored(plan):
 def test_an_ignored_handover_does_not_let_a_deletion_orphan_the_key(plan):
     handover = write(1, "PutKeyPolicy", KEY | {"policy": "{}"}, resources=[{"ARN": arn("k")}])
     ignored, _ = plan(handover, write(2, "iam:DeleteUser", {"userName": "ann"}), ignored={handover["eventID"]})
-    assert [(task.step[:3], task.is_dependent) for task in ignored.tasks] == [
-        (("NarrowKeyPolicy", "k", "check-administrator"), True)
+    assert [(task.step[:4], task.is_dependent) for task in ignored.tasks] == [
+        (("NarrowKeyPolicy", "k", "check-administrator", None), True)
     ]
     ignored.tasks[0].status = Status.FAILED
     assert ignored.status is Status.FAILED
