@@ -70,6 +70,12 @@ lint: $(INSTALLED)
 	$(BIN)/mypy -p keycluster -p tools -m setup
 	$(BIN)/lint-imports
 
+# Builds the manual as a searchable site, and fails on a broken link or anchor.
+.PHONY: docs
+docs: $(INSTALLED)
+	$(BIN)/python -m tools.docs_site
+	@echo "To read it: $(PYTHON) -m http.server --bind 127.0.0.1 --directory build/docs/site"
+
 # Generates request and response types, client methods, docs/reference/api.md and docs/reference/configuration.md. Run it after a
 # change to the declarations in cluster/schema/ or to a node's settings, or a new version of botocore.
 api: $(INSTALLED)

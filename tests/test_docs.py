@@ -1,12 +1,14 @@
 """What code and the manual cite exists: rules and sections of the manual, its pages, and files of the tree."""
 
 import argparse
+import ast
 import re
 import shlex
 from collections.abc import Iterator
 from pathlib import Path
 
 from keycluster.cli.main import build_parser
+from keycluster.cli.old_spellings import RENAMED_COMMANDS
 from tests.support.runbook.page import blocks
 
 ROOT = Path(__file__).parent.parent
@@ -33,7 +35,7 @@ def manual() -> Iterator[tuple[Path, str]]:
 def test_numbered_rules_of_security_exist() -> None:
     """`security.md, 5` points at a rule with that number."""
     page = (ROOT / "docs/reference/security.md").read_text()
-    known = {int(number) for number in re.findall(r"^(\d+)\. (?:\*\*|to)", page, re.MULTILINE)} | {14, 15, 16}
+    known = {int(number) for number in re.findall(r"^(\d+)\. (?:\*\*|to)", page, re.MULTILINE)}
     cited = {
         int(number)
         for _, text in sources()
@@ -100,8 +102,8 @@ def anchors(page: str) -> set[str]:
 
 
 def test_commands_in_tables_exist() -> None:
-    """Where pages leave out `keycluster`: docs/access/policies.md."""
-    page = (ROOT / "docs/access/policies.md").read_text()
+    """Where pages leave out `keycluster`: docs/access/."""
+    page = "".join(path.read_text() for path in (ROOT / "docs/access").glob("*.md"))
     named = {tuple(words.split()) for words in re.findall(r"[|,] `((?:iam|key|grant)(?: [a-z][a-z-]*)+)", page)}
     assert len(named) > 10
     for words in named:
@@ -115,7 +117,7 @@ def test_commands_in_tables_exist() -> None:
 def test_commands_of_the_runbook_are_understood() -> None:
     """Every whole `keycluster …` in it and in the pages beside it parses, with its options."""
     pages = "\n".join(
-        (ROOT / f"docs/operate/{name}.md").read_text() for name in ("runbook", "install", "backups", "seals")
+        (ROOT / f"docs/operate/{name}.md").read_text() for name in ("runbook", "install", "backups", "seals", "upgrade")
     )
     scripts = "\n".join(re.findall(r"```sh\n(.*?)```", pages.replace("\\\n", " "), re.DOTALL))
     commands = re.findall(r"(?:^ *|keycluster )keycluster ([a-z][^<>#\n]+)", scripts, re.MULTILINE)
@@ -135,3 +137,38 @@ def test_no_section_of_the_runbook_is_left_out() -> None:
 def test_index_lists_every_page() -> None:
     listed = set(re.findall(r"\]\((\w+/[\w-]+\.md)\)", (ROOT / "docs/README.md").read_text()))
     assert listed == {f"{path.parent.name}/{path.name}" for path in (ROOT / "docs").glob("*/*.md")}
+
+
+def test_troubleshooting_quotes_real_messages() -> None:
+    """Each message in a first column is part of a string in the product, with `…` for a value that is filled in."""
+    product = [text for path, text in sources() if path.relative_to(ROOT).parts[0] not in ("tests", "simulations")]
+    strings = "\n".join(string for text in product for string in strings_in(ast.parse(text)))
+    cells = re.findall(r"^\| (`.*?) \|", (ROOT / "docs/operate/troubleshooting.md").read_text(), re.MULTILINE)
+    messages = re.findall(r"`(.+?)`", " ".join(cells))
+    assert len(messages) > 30
+    missing = [message for message in messages if message not in strings]
+    assert not missing, "\n".join(missing)
+
+
+def strings_in(node: ast.AST) -> Iterator[str]:
+    """Yields the string literals, without docstrings."""
+    match node:
+        case ast.Expr(value=ast.Constant()):
+            return
+        case ast.Constant(value=str(text)):
+            yield text
+        case ast.JoinedStr(values=parts):
+            yield "".join(part.value if isinstance(part, ast.Constant) else "…" for part in parts)
+    for child in ast.iter_child_nodes(node):
+        yield from strings_in(child)
+
+
+def test_no_page_installs_from_pypi() -> None:
+    lines = [line for _, text in manual() for line in text.splitlines()]
+    assert not [line for line in lines if "keycluster[" in line and "--no-index" not in line]
+
+
+def test_pages_use_current_spellings() -> None:
+    old = re.compile(rf"(?:^|[`(]|\| |keycluster )keycluster (?:{'|'.join(RENAMED_COMMANDS)})(?![\w-])", re.MULTILINE)
+    pages = {ROOT / "README.md", *(ROOT / "docs").rglob("*.md")} - {ROOT / "docs/reference/cli.md"}
+    assert not [(page.name, command) for page in pages for command in old.findall(page.read_text())]

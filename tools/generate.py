@@ -16,7 +16,7 @@ from tools.cli_reference import write_cli_reference
 from tools.client_methods import write_client_methods, write_service_methods
 from tools.client_reference import HANDWRITTEN, write_client_reference
 from tools.docs_page import write_docs_page
-from tools.metrics_table import with_metrics
+from tools.metrics_table import write_metrics_page
 from tools.settings_page import write_settings_page
 from tools.sync_methods import write_sync_methods
 from tools.wire_types import write_wire_types
@@ -51,7 +51,7 @@ def generate() -> dict[str, str]:
         "docs/reference/client.md": write_client_reference(sources),
         "docs/reference/api.md": write_docs_page(kms, list(OPERATIONS.values())),
         "docs/reference/configuration.md": write_settings_page(),
-        "docs/operate/monitoring.md": with_metrics((ROOT / "docs/operate/monitoring.md").read_text()),
+        "docs/reference/metrics.md": write_metrics_page(),
     }
 
 

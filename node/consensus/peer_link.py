@@ -124,7 +124,7 @@ def agree(ours: Versions, theirs: Versions) -> int:
     """Returns the newest version that both ends support. Raises PeerProtocolError if there is none."""
     version = min(ours.newest, theirs.newest)
     if version < max(ours.oldest, theirs.oldest):
-        raise PeerProtocolError(f"the peer supports {theirs}, this node {ours}: upgrade a region one release at a time")
+        raise PeerProtocolError(f"the peer supports {theirs}, this node {ours}: upgrade the older of the two")
     return version
 
 

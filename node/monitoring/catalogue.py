@@ -1,7 +1,7 @@
 """The catalogue of a node's metrics: each one's name, description and source.
 
 Values are read at scrape time, so a metric costs nothing between scrapes. `make api` writes the same table to
-docs/operate/monitoring.md.
+docs/reference/metrics.md.
 
 Anyone who can reach the port can read the metrics, so no label names an account, a key, an access key or a custom key
 store.

@@ -1,4 +1,4 @@
-"""The catalogue of an HSM node's metrics. `make api` writes the same table to docs/operate/monitoring.md.
+"""The catalogue of an HSM node's metrics. `make api` writes the same table to docs/reference/metrics.md.
 
 Anyone who can reach the port can read the metrics, so no label names a key, a user or a client.
 """

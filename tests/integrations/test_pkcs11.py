@@ -236,7 +236,7 @@ def nginx(shell):
     paths = "".join(f"{name}_temp_path tmp; " for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
     shell.save_files("OpenSSL as a CA")
     shell.save_files(
-        "nginx", [("8443", str(port)), ("pid ", f"user {getpass.getuser()};\npid "), ("http {", f"http {{ {paths}")]
+        "nginx", [("8443", str(port)), ("user alice", f"user {getpass.getuser()}"), ("http {", f"http {{ {paths}")]
     )
     generate, start = scripts("nginx")
     shell.run(f"{generate}{start.strip()} > nginx.out 2>&1 || {{ cat nginx.out; exit 1; }}")

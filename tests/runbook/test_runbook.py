@@ -101,7 +101,7 @@ def test_upgrade(reader: Reader) -> None:
     """Each node runs the new package. tests/region/test_upgrade.py covers different releases, under load."""
     build_release(reader.wheels, ".post1")
     for machine in reader.rooms.values():
-        with section("Upgrade") as step:
+        with section("Upgrade a region") as step:
             step(machine)
             assert re.search(rf"{node_of(machine)} .*\d +serves", step(reader.desk))
         assert '.post1"' in asked(machine, "/metrics")

@@ -9,16 +9,17 @@ from keycluster.simulations.runs import Simulator
 from keycluster.simulations.torture.run import SUPPORTED as TORTURE
 
 MANUAL = Path(__file__).parents[2] / "docs/internals/simulation.md"
-COLUMNS = ("core", "region", "linked", "torture")
-ROW = re.compile(r"^\| `(?P<kind>[a-z-]+)` \|(?P<marks>[ ✓]*\|[ ✓]*\|[ ✓]*\|[ ✓]*)\| [^|\n]+ \|$", re.MULTILINE)
+PROGRAMS = ("core", "region", "linked", "torture")
+ROW = re.compile(r"^\| (`[a-z`, -]+`) \| (all|(?:core|region|linked)[a-z, ]*) \| [^|\n]+ \|$", re.MULTILINE)
 
 
-def in_manual() -> dict[str, set[str]]:
+def in_manual() -> list[tuple[str, set[str]]]:
     """Returns the simulators that the manual lists for each kind."""
-    return {
-        row["kind"]: {name for name, mark in zip(COLUMNS, row["marks"].split("|"), strict=True) if mark.strip()}
-        for row in ROW.finditer(MANUAL.read_text())
-    }
+    return [
+        (kind.strip("`"), set(PROGRAMS if programs == "all" else programs.split(", ")))
+        for kinds, programs in ROW.findall(MANUAL.read_text())
+        for kind in kinds.split(", ")
+    ]
 
 
 def test_manual_says_who_does_which_faults() -> None:
@@ -30,5 +31,5 @@ def test_manual_says_who_does_which_faults() -> None:
         "torture": TORTURE,
     }
     done_by = {kind.value: {name for name, kinds in supported.items() if kind in kinds} for kind in FaultKind}
-    assert in_manual() == done_by
-    assert len(ROW.findall(MANUAL.read_text())) == len(FaultKind)
+    assert dict(in_manual()) == done_by
+    assert len(in_manual()) == len(FaultKind)

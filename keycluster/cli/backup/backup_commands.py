@@ -383,7 +383,7 @@ def _restore_from(
         f"addresses and the operator's access key: {options.endpoints} (keep it safe: it is shown nowhere else)",
         f"start the node: keycluster node run --config {options.config}",
         "all other access keys are rejected until you run `keycluster region confirm-restore`: "
-        "see docs/operate/runbook.md",
+        "see docs/operate/backups.md",
     ]
     output.result(result, lines=lines)
 

@@ -23,7 +23,7 @@ IDLE_SECONDS = SECONDS / 6
 PAUSE_S = 0.01
 FACTOR_MAX = 3.0
 GROWTH_BYTES_MAX = 128 << 20
-"""The limit on a node's memory growth. It is below the sum of the minimum cache sizes in docs/reference/security.md."""
+"""The limit on a node's memory growth. It is below the sum of the minimum cache sizes in docs/reference/limits.md."""
 ABUSER, VICTIM = "222222222222", "333333333333"
 
 pytestmark = pytest.mark.skipif(not SECONDS, reason="a measurement: ABUSE_SECONDS=120")

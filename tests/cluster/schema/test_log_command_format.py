@@ -1,5 +1,6 @@
 """The vectors of docs/internals/formats.md, "Log command": read by our decoder, and made by another msgpack library."""
 
+import re
 import struct
 from typing import Any, get_args
 
@@ -56,4 +57,4 @@ def test_document_lists_every_body_with_its_tag() -> None:
     """A new command is written down before it enters a log."""
     text = FORMATS.read_text()
     for body in get_args(CommandBody):
-        assert f"| {body.__struct_config__.tag} | {body.__name__} |" in text
+        assert re.search(rf"[|,] {body.__struct_config__.tag} {body.__name__}\b", text)

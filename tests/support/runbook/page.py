@@ -1,11 +1,13 @@
-"""Extracts the commands from runbook.md and the end of seals.md, and makes their output safe to print."""
+"""Extracts the commands from the procedures in docs/operate/, and makes their output safe to print."""
 
 import re
 from pathlib import Path
 
 ROOT = Path(__file__).parents[3]
-_, SEAL_PROCEDURES = (ROOT / "docs/operate/seals.md").read_text().split("## Add and remove seals\n")
-TEXT = (ROOT / "docs/operate/runbook.md").read_text() + SEAL_PROCEDURES
+PAGES = {path.stem: path.read_text() for path in (ROOT / "docs/operate").glob("*.md")}
+_, SEAL_PROCEDURES = PAGES["seals"].split("## Add and remove seals\n")
+[BACKUP_PROCEDURES] = re.findall(r"(## Back up\n.*)## Schedules and verification\n", PAGES["backups"], re.DOTALL)
+TEXT = PAGES["runbook"] + PAGES["upgrade"] + BACKUP_PROCEDURES + SEAL_PROCEDURES
 SHARE = re.compile(r"(?:^ ?\d+ [a-z]+(?: +\d+ [a-z]+)*\n){6}", re.MULTILINE)
 TERMINAL_CODE = re.compile(r"\x1b\[\??\d*[A-Za-z]")
 
