@@ -19,6 +19,8 @@ from typing import Generic, TypeVar
 import structlog
 import trio
 
+from keycluster.cluster.backoff import Backoff
+
 M = TypeVar("M")
 
 RESTART_FIRST_S = 0.05  # Too short to notice, but keeps an actor that always fails from using up a core.
@@ -148,7 +150,7 @@ class Supervisor:
         task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED,
     ) -> None:
         first = _OnceStatus(task_status)
-        pause = RESTART_FIRST_S
+        backoff = Backoff(first_s=RESTART_FIRST_S, longest_s=RESTART_LONGEST_S)
         try:
             with scope:
                 while True:
@@ -162,10 +164,9 @@ class Supervisor:
                     else:
                         return
                     if trio.current_time() - began > HEALTHY_AFTER_S:
-                        pause = RESTART_FIRST_S
+                        backoff.reset()
                     self.restarts += 1
-                    await trio.sleep(pause)
-                    pause = min(pause * 2, RESTART_LONGEST_S)
+                    await trio.sleep(backoff.take())
         finally:
             ended.set()
 

@@ -14,6 +14,7 @@ from msgspec import msgpack
 
 from keycluster.client.hsm.connection import Connection, ConnectionLost
 from keycluster.client.hsm.credentials import HsmCredentials, MemberAddress
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import (
     KEY_NAME_BYTES,
@@ -270,7 +271,8 @@ class HsmClient:
         """Calls `send` with a connection and a timeout, at one member after another until it succeeds."""
         self._check_fork()
         deadline = time.monotonic() + self._timeout_s
-        timeout_s, pause_s = FIRST_TIMEOUT_S, PAUSE_FIRST_S
+        timeout_s = FIRST_TIMEOUT_S
+        backoff = Backoff(first_s=PAUSE_FIRST_S, longest_s=PAUSE_S_MAX)
         while True:
             errors: dict[NodeId, Exception] = {}
             while member := next((each for each in self._members if each.node not in errors), None):
@@ -290,7 +292,7 @@ class HsmClient:
                     return result
             refusals = [error for error in errors.values() if isinstance(error, HsmRefusal)]
             final = next((refusal for refusal in refusals if not refusal.retryable), None)
-            is_late = time.monotonic() + pause_s >= deadline
+            is_late = time.monotonic() + backoff.pause_s >= deadline
             if final is not None and (is_late or not any(each.code is HsmCode.THROTTLED for each in refusals)):
                 raise final
             if refusals and all(refusal.code is HsmCode.TOKEN_FULL for refusal in refusals):
@@ -298,8 +300,8 @@ class HsmClient:
             if is_late:
                 reasons = "; ".join(f"{node}: {error}" for node, error in sorted(errors.items()))
                 raise HsmUnavailable(f"no member of {self.credentials.cluster_id} is available ({reasons})")
-            time.sleep(pause_s)
-            timeout_s, pause_s = min(timeout_s * 2, max(self._timeout_s, timeout_s)), min(pause_s * 2, PAUSE_S_MAX)
+            time.sleep(backoff.take())
+            timeout_s = min(timeout_s * 2, max(self._timeout_s, timeout_s))
 
     def _run_at(self, member: MemberAddress, send: Callable[[Connection, float], T], timeout_s: float) -> T:
         with self._calls:

@@ -27,6 +27,7 @@ import trio
 from keycluster.client.endpoints import read_endpoints
 from keycluster.client.errors import KeyclusterError
 from keycluster.client.key_client import KeyClient
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Environment, FolderInUse
 from keycluster.cluster.schema.region.members import MemberState
 from keycluster.cluster.store.errors import StoreError
@@ -115,12 +116,13 @@ class PodSetup:
         """Returns once the node can start. Raises SetupError for errors that waiting can't fix."""
         # A container's first process ignores SIGTERM unless it has a handler. Every step survives an abrupt exit.
         signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
-        reason, pause = "", RETRY_S_MIN
+        reason, backoff = "", Backoff(first_s=RETRY_S_MIN, longest_s=RETRY_S_MAX)
         while (waiting := self.attempt()) is not None:
             if waiting != reason:
                 log.info("waiting", reason=waiting)
-            reason, pause = waiting, min(2 * pause, RETRY_S_MAX) if waiting == reason else RETRY_S_MIN
-            time.sleep(pause)
+            backoff.advance(made_progress=waiting != reason)
+            reason = waiting
+            time.sleep(backoff.pause_s)
 
     def attempt(self) -> str | None:
         """Advances as far as possible. Returns the reason to wait, or None if the node can start."""

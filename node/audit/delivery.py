@@ -30,6 +30,7 @@ import structlog
 import trio
 from msgspec import Struct
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Disk, HelperFailed, Helpers, ObjectStore, ObjectStoreFailed, ObjectTaken
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.audit import packing
@@ -153,7 +154,7 @@ class Delivery:
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Delivers until cancelled, starting with the segments from earlier runs of this node."""
         task_status.started()
-        pause = RETRY_FIRST_S
+        backoff = Backoff(first_s=RETRY_FIRST_S, longest_s=RETRY_LONGEST_S)
         while True:
             ended, self._is_hurried = self._round_ended, self._hurry.is_set()
             self._hurry, self._round_ended = trio.Event(), trio.Event()
@@ -162,11 +163,10 @@ class Delivery:
             finally:
                 ended.set()
             if is_delivered:
-                pause = RETRY_FIRST_S
+                backoff.reset()
                 await self._until_due()
             else:
-                await self._look_for(pause)
-                pause = min(2 * pause, RETRY_LONGEST_S)
+                await self._look_for(backoff.take())
 
     async def deliver(self) -> bool:
         """Delivers all records that are on disk now. Returns whether that succeeded."""

@@ -27,6 +27,7 @@ from typing import Final, NoReturn, Protocol
 import structlog
 import trio
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import (
     DEFAULT_LIMITS,
     AddressReport,
@@ -292,7 +293,7 @@ class Peers:
         )
 
     async def _keep_dialling(self, outbox: _Outbox) -> None:
-        pause = DIAL_AGAIN_FIRST_S
+        backoff = Backoff(first_s=DIAL_AGAIN_FIRST_S, longest_s=DIAL_AGAIN_LONGEST_S)
         with outbox.scope:
             while True:
                 outbox.dial_now = trio.Event()
@@ -301,8 +302,8 @@ class Peers:
                     lasted = await self._dial_and_send(outbox)
                 except (DialError, PeerProtocolError, trio.BrokenResourceError, trio.ClosedResourceError) as error:
                     log.debug("no stream to peer", peer=outbox.peer.node, reason=str(error))
-                pause = DIAL_AGAIN_FIRST_S if lasted else min(pause * 2, DIAL_AGAIN_LONGEST_S)
-                with trio.move_on_after(pause * (0.5 + self._jitter.random())):
+                backoff.advance(made_progress=lasted)
+                with trio.move_on_after(backoff.pause_s * (0.5 + self._jitter.random())):
                     await outbox.dial_now.wait()
 
     async def _dial_and_send(self, outbox: _Outbox) -> bool:

@@ -19,6 +19,7 @@ from pathlib import Path
 
 import trio
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.cluster_time import NoClusterTime
 from keycluster.cluster.environment import Clock, Entropy
 from keycluster.cluster.leases.successor import best_successor
@@ -276,7 +277,7 @@ class Proposals:
             return quota.enter(account, amount, operator=record.access_key_id)
 
     async def _propose_until_done(self, command: bytes) -> Outcome:
-        pause = TRY_AGAIN_FIRST_S
+        backoff = Backoff(first_s=TRY_AGAIN_FIRST_S, longest_s=TRY_AGAIN_LONGEST_S)
         may_be_made = False  # If true, the command may be committed, so no error may imply that nothing was written.
         gives_up_at = inf
         while True:
@@ -295,10 +296,9 @@ class Proposals:
                 raise NoLeader
             else:
                 gives_up_at = min(gives_up_at, trio.current_time() + HELD_S_MAX)
-            with trio.move_on_after(pause):
+            with trio.move_on_after(backoff.take()):
                 await moved.wait()
-                pause = TRY_AGAIN_FIRST_S / 2
-            pause = min(pause * 2, TRY_AGAIN_LONGEST_S)
+                backoff.reset()
 
     async def _who_leads(self) -> NodeId:
         """Waits for a leader to be known. Raises `NoLeader` after `HELD_S_MAX`."""

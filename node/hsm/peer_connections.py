@@ -15,6 +15,7 @@ import structlog
 import trio
 from msgspec.structs import replace
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Entropy, Network, TlsIdentity
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, Done, HsmCode, HsmMessage, HsmRefusal, HsmRequest, Spread
@@ -150,23 +151,22 @@ class PeerConnections:
     # One connection.
 
     async def _keep(self, member: HsmMember, scope: trio.CancelScope) -> None:
-        pause = DIAL_AGAIN_FIRST_S
+        backoff = Backoff(first_s=DIAL_AGAIN_FIRST_S, longest_s=DIAL_AGAIN_LONGEST_S)
         with scope:
             while True:
                 try:
                     async with connected(
                         member, network=self._network, identity=self._identity, tenant_ca=self._tenant_ca
                     ) as link:
-                        pause = DIAL_AGAIN_FIRST_S
+                        backoff.reset()
                         await self._use(member.node, link)
                 except (LinkLost, HsmRefusal) as error:
                     log.debug("no connection to another member", member=member.node, reason=str(error))
                 self._tried.add(member.node)
                 self._judge()
                 dial_now = self._dial_now[member.node] = trio.Event()
-                with trio.move_on_after(pause * (0.5 + self._jitter.random())):
+                with trio.move_on_after(backoff.take() * (0.5 + self._jitter.random())):
                     await dial_now.wait()
-                pause = min(pause * 2, DIAL_AGAIN_LONGEST_S)
 
     async def _use(self, node: NodeId, link: HsmLink) -> None:
         """Introduces this node to a member, then polls it for new records. Raises `LinkLost` or `HsmRefusal`."""

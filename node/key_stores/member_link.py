@@ -19,6 +19,7 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Network, TlsIdentity
 from keycluster.cluster.wire.hsm import (
     KMS_USER,
@@ -94,7 +95,7 @@ class MemberLink:
         self._moved = moved
         self._link: HsmLink | None = None
         self._nursery: trio.Nursery | None = None
-        self._pause_s = PAUSE_S_MIN
+        self._backoff = Backoff(first_s=PAUSE_S_MIN, longest_s=PAUSE_S_MAX)
         self._was_steady = False
         self._silent_since: float | None = None
         """Time at which the first request after the HSM's last response was sent, or None if none has been sent."""
@@ -140,8 +141,7 @@ class MemberLink:
                 trouble = await self._serve()
                 if not self._was_steady:
                     self._go_away(trouble)
-                    await trio.sleep(self._pause_s * self._jitter.uniform(0.5, 1.0))
-                    self._pause_s = min(2 * self._pause_s, PAUSE_S_MAX)
+                    await trio.sleep(self._backoff.take() * self._jitter.uniform(0.5, 1.0))
 
     async def _serve(self) -> str:
         """Connects, logs in and serves until the connection is lost. Returns the reason."""
@@ -170,7 +170,8 @@ class MemberLink:
         """Offers the link for requests until it is lost. Returns the reason."""
         began = trio.current_time()
         async with trio.open_nursery() as self._nursery:
-            self._link, self._silent_since, self._pause_s = link, None, PAUSE_S_MIN
+            self._link, self._silent_since = link, None
+            self._backoff.reset()
             self._become(LinkState.READY)
             try:
                 await link.lost.wait()

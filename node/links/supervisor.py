@@ -11,6 +11,7 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy, Network
 from keycluster.cluster.schema.multi_region.links import ActivateRegionLink, LinkRecord, LinkState, load_links
@@ -89,7 +90,8 @@ class RegionLinks:
                 await self._watcher.wait(max(0.0, next_look(every_s) - trio.current_time()))
 
     async def _drive(self, link: LinkRecord, health: _Health, scope: trio.CancelScope) -> None:
-        channel, pause = self.open_channel(link.region), RETRY_FIRST_S
+        channel = self.open_channel(link.region)
+        backoff = Backoff(first_s=RETRY_FIRST_S, longest_s=RETRY_LONGEST_S)
         with scope:
             try:
                 while True:
@@ -99,9 +101,8 @@ class RegionLinks:
                     except* (LinkDown, KmsError) as failures:
                         _note_failure(link, health, _first(failures))
                     if trio.current_time() - began > PING_EVERY_S:
-                        pause = RETRY_FIRST_S
-                    await trio.sleep(pause)
-                    pause = min(pause * 2, RETRY_LONGEST_S)
+                        backoff.reset()
+                    await trio.sleep(backoff.take())
             finally:
                 await channel.aclose()
 

@@ -14,6 +14,7 @@ import msgspec
 import structlog
 import trio
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Child, Children, Entropy, TlsIdentity
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.store.errors import StoreDamaged
@@ -148,7 +149,7 @@ class SupervisedServer:
 
     async def run(self, host: RpcTargets) -> None:
         """Runs until cancelled, or until the process exits while `stops` is set. Raises `StoreDamaged`."""
-        pause = RESTART_FIRST_S
+        backoff = Backoff(first_s=RESTART_FIRST_S, longest_s=RESTART_LONGEST_S)
         while not self.stops:
             began = trio.current_time()
             self.last_end = await self._live(host)
@@ -156,9 +157,8 @@ class SupervisedServer:
                 return  # type: ignore[unreachable]  # Another task sets it.
             log.warning("a request server exited, restarting it", server=self.number, reason=self.last_end)
             if trio.current_time() - began > HEALTHY_AFTER_S:
-                pause = RESTART_FIRST_S
-            await trio.sleep(pause)
-            pause = min(2 * pause, RESTART_LONGEST_S)
+                backoff.reset()
+            await trio.sleep(backoff.take())
             self.restarts += 1
 
     async def _live(self, host: RpcTargets) -> str:

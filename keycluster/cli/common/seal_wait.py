@@ -17,6 +17,7 @@ import structlog
 
 from keycluster.cli.common import service_manager
 from keycluster.cli.common.output import printable
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Disk
 from keycluster.node.seal_config import SealConfig, SealKind
 from keycluster.node.seals.sealing import Seal, SealError, SealUnavailable
@@ -75,7 +76,8 @@ def wait_for_seal(config: HasSeal, disk: Disk, *, report: Callable[[str], None] 
 def _retry(
     seals: SealConfig, unsealer: Unsealer, passphrase: "_PassphraseInput", report: Callable[[str], None]
 ) -> tuple[SealConfig, Seal]:
-    delay, logged, logged_at = RETRY_FIRST_S, "", 0.0
+    backoff = Backoff(first_s=RETRY_FIRST_S, longest_s=RETRY_LONGEST_S)
+    logged, logged_at = "", 0.0
     while True:
         for seal in seals.each:
             if _is_worth_trying(seal, unsealer.failures.get(seal.name)) and (opened := unsealer.attempt(seal)):
@@ -90,9 +92,8 @@ def _retry(
             logged, logged_at = reason, time.monotonic()
         service_manager.report_status(f"sealed: {reason}")
         report(f"sealed: {reason}")
-        if (by_passphrase := passphrase.wait(delay)) and (opened := unsealer.attempt(by_passphrase)):
+        if (by_passphrase := passphrase.wait(backoff.take())) and (opened := unsealer.attempt(by_passphrase)):
             return by_passphrase, opened
-        delay = min(2 * delay, RETRY_LONGEST_S)
 
 
 def _is_worth_trying(seal: SealConfig, failure: SealError | None) -> bool:

@@ -14,6 +14,7 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.node.actors import RESTART_FIRST_S, RESTART_LONGEST_S
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.token.pkcs11.messages import Answer, AnyCall, Open, PinRefused, Refusal, values
@@ -150,7 +151,8 @@ class WorkerPool:
 
         With a `task_status`, raises if the first worker can't open the token.
         """
-        pause, tries = RESTART_FIRST_S, OPENING_TRIES
+        backoff = Backoff(first_s=RESTART_FIRST_S, longest_s=RESTART_LONGEST_S)
+        tries = OPENING_TRIES
         while True:
             await self._may_run.wait()
             try:
@@ -161,7 +163,7 @@ class WorkerPool:
                         task_status.started()
                         task_status = None
                     if await self._serve(process):
-                        pause = RESTART_FIRST_S
+                        backoff.reset()
             except (ProcessEnded, TokenError) as error:
                 tries -= 1
                 if task_status is not None and (not tries or type(error) is not TokenFailed):
@@ -169,8 +171,7 @@ class WorkerPool:
                 log.warning("a new PKCS #11 process can't open the token", reason=str(error))
                 if isinstance(error, PinRefused):
                     await trio.sleep_forever()
-            await trio.sleep(pause)
-            pause = min(pause * 2, RESTART_LONGEST_S)
+            await trio.sleep(backoff.take())
 
     async def _wake_at_end(self, process: WorkerProcess) -> None:
         """Waits for the worker process to exit, then wakes all idle tasks so that the one supervising it notices."""
