@@ -21,7 +21,8 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 
 from keycluster.client.hsm.client import HsmClient
 from keycluster.client.hsm.credentials import read_credentials
-from keycluster.client.hsm.pkcs11.constants import CKA, CKK, CKM, CKO
+from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS
+from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO
 from keycluster.node.hsm.token.pkcs11.structures import FunctionList
 from tests.support.integrations.pkcs11 import P11_KITS, PIN, Shell, build_signer, client_library, scripts, section
 from tests.support.node.hsm.member_processes import member_processes
@@ -95,7 +96,7 @@ def test_the_page_lists_the_mechanisms_of_each_version(shell, version, monkeypat
         call("C_GetMechanismList", 0, numbers, byref(count))
     shown = {CKM(number).name for number in numbers[: count.value]}
     assert shown == listed
-    assert version == "0.24" or listed == {each.name for each in CKM}
+    assert version == "0.24" or listed == {CKM(number).name for number in MECHANISMS}
 
 
 @versions

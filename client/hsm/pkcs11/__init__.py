@@ -11,5 +11,5 @@ attributes.py  presents an HSM's keys and certificates as PKCS #11 objects
 operations.py  signing, verification, encryption, decryption and digests in progress
 mechanisms.py  the supported mechanisms and their parameters
 rpc.py         p11-kit's wire format, without I/O
-constants.py   numbers from the PKCS #11 standard, and `Pkcs11Error`
+types.py       templates and `Pkcs11Error`; `cluster/wire/pkcs11.py` has the standard's constants
 """

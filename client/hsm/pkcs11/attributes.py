@@ -14,9 +14,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 from msgspec import Struct, msgpack
 
-from keycluster.client.hsm.pkcs11.constants import CKA, CKK, CKM, CKO, UNAVAILABLE, Template
+from keycluster.client.hsm.pkcs11.types import Template
 from keycluster.cluster.wire.hsm_applications import ObjectInfo
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
+from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO, UNAVAILABLE
 
 PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
 Chosen = dict[int, bool | int | bytes]

@@ -14,13 +14,14 @@ from typing import Any, Final, NamedTuple
 from keycluster.client.hsm.client import HsmClient, HsmUnavailable
 from keycluster.client.hsm.pkcs11 import operations
 from keycluster.client.hsm.pkcs11.attributes import Pkcs11Object, number
-from keycluster.client.hsm.pkcs11.constants import CKA, CKF, CKK, CKO, CKR, UNAVAILABLE, Pkcs11Error, Template, Value
 from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS, RequestedMechanism, mechanism_info, spec_for
 from keycluster.client.hsm.pkcs11.objects import ObjectTable
 from keycluster.client.hsm.pkcs11.operations import ActiveOperation
 from keycluster.client.hsm.pkcs11.rpc import HANDSHAKE, Length, value_bytes
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template, Value
 from keycluster.cluster.wire.hsm import PASSWORD_CHARS_MIN, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import UseKey
+from keycluster.cluster.wire.pkcs11 import CKA, CKF, CKK, CKO, CKR, CKU, UNAVAILABLE, SessionFlag, SlotFlag, TokenFlag
 
 SLOT: Final = 0
 SESSIONS_MAX: Final = 4_096
@@ -40,11 +41,10 @@ BLOCKING: Final = frozenset(
 
 _MANUFACTURER: Final = "Keycluster"
 _VERSION: Final = (1, 0)
-_SLOT_FLAGS: Final = 0x1 | 0x4  # CKF_TOKEN_PRESENT, CKF_HW_SLOT
-_TOKEN_FLAGS: Final = 0x1 | 0x4 | 0x8 | 0x400  # CKF_RNG, _LOGIN_REQUIRED, _USER_PIN_INITIALIZED, _TOKEN_INITIALIZED
-_USER_PIN_COUNT_LOW, _USER_PIN_LOCKED = 0x10000, 0x40000
-_RW_SESSION, _SERIAL_SESSION = 0x2, 0x4
-_USER, _CONTEXT_SPECIFIC = 1, 2
+_SLOT_FLAGS: Final = SlotFlag.TOKEN_PRESENT | SlotFlag.HW_SLOT
+_TOKEN_FLAGS: Final = (
+    TokenFlag.RNG | TokenFlag.LOGIN_REQUIRED | TokenFlag.USER_PIN_INITIALIZED | TokenFlag.TOKEN_INITIALIZED
+)
 
 _LOGIN_ERRORS: Final = (HsmCode.WRONG_PASSWORD, HsmCode.USER_NOT_FOUND, HsmCode.USER_LOCKED, HsmCode.SESSION_REVOKED)
 _CODES: Final = {
@@ -159,12 +159,12 @@ class Library:
 
     def open_session(self, slot: int, flags: int) -> Values:
         _check_slot(slot)
-        if not flags & _SERIAL_SESSION:
+        if not flags & SessionFlag.SERIAL_SESSION:
             raise Pkcs11Error(CKR.SESSION_PARALLEL_NOT_SUPPORTED)
         if len(self._sessions) >= SESSIONS_MAX:
             raise Pkcs11Error(CKR.SESSION_COUNT, f"a process has at most {SESSIONS_MAX} sessions")
         handle = next(self._session_handles)
-        self._sessions[handle] = Session(is_writable=bool(flags & _RW_SESSION))
+        self._sessions[handle] = Session(is_writable=bool(flags & SessionFlag.RW_SESSION))
         return (handle,)
 
     def close_session(self, handle: int) -> Values:
@@ -190,13 +190,13 @@ class Library:
     def get_session_info(self, handle: int) -> Values:
         is_writable = self._session(handle).is_writable
         state = 2 * is_writable + (self._password is not None)  # CKS_RO_PUBLIC_SESSION to CKS_RW_USER_FUNCTIONS.
-        return SLOT, state, _SERIAL_SESSION | (_RW_SESSION if is_writable else 0), 0
+        return SLOT, state, SessionFlag.SERIAL_SESSION | (SessionFlag.RW_SESSION if is_writable else 0), 0
 
     def login(self, handle: int, user_type: int, pin: bytes) -> Values:
         self._session(handle)
-        if user_type == _CONTEXT_SPECIFIC:  # No key has CKA_ALWAYS_AUTHENTICATE.
+        if user_type == CKU.CONTEXT_SPECIFIC:  # No key has CKA_ALWAYS_AUTHENTICATE.
             raise Pkcs11Error(CKR.OPERATION_NOT_INITIALIZED)
-        if user_type != _USER:
+        if user_type != CKU.USER:
             raise Pkcs11Error(CKR.USER_TYPE_INVALID, "only CKU_USER can log in: the officer uses `keycluster hsm`")
         with self._login_lock:
             if self._password is not None:
@@ -252,7 +252,7 @@ class Library:
             if refusal.code not in _LOGIN_ERRORS:
                 raise
             is_locked = refusal.code is HsmCode.USER_LOCKED
-            self._pin_flags = _USER_PIN_LOCKED if is_locked else _USER_PIN_COUNT_LOW
+            self._pin_flags = TokenFlag.USER_PIN_LOCKED if is_locked else TokenFlag.USER_PIN_COUNT_LOW
             raise Pkcs11Error(CKR.PIN_LOCKED if is_locked else CKR.PIN_INCORRECT, str(refusal)) from None
         self._password, self._pin_flags = password, 0
 

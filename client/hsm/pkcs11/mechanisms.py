@@ -3,7 +3,7 @@
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from keycluster.client.hsm.pkcs11.constants import CKF, CKK, CKM, CKR, Pkcs11Error
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error
 from keycluster.cluster.wire.hsm_mechanisms import (
     DATA_BYTES_MAX,
     GCM_NONCE_BYTES,
@@ -12,8 +12,7 @@ from keycluster.cluster.wire.hsm_mechanisms import (
     Hash,
     Mechanism,
 )
-
-_CKD_NULL: Final = 1
+from keycluster.cluster.wire.pkcs11 import CKD, CKF, CKG, CKK, CKM, CKR
 
 
 class RequestedMechanism(NamedTuple):
@@ -45,7 +44,7 @@ _DIGESTS: Final[dict[int, Hash]] = {
     CKM.SHA384: Hash.SHA384,
     CKM.SHA512: Hash.SHA512,
 }
-_MGF1: Final = {Hash.SHA1: 1, Hash.SHA256: 2, Hash.SHA384: 3, Hash.SHA512: 4, Hash.SHA224: 5}
+_MGF1: Final = {each: CKG[f"MGF1_{each.name}"] for each in Hash}
 
 MECHANISMS: Final[dict[int, MechanismSpec]] = {
     CKM.RSA_PKCS_KEY_PAIR_GEN: MechanismSpec(CKF.GENERATE_KEY_PAIR, CKK.RSA),
@@ -126,7 +125,7 @@ def ecdh_point(requested: RequestedMechanism, field_bytes: int) -> bytes:
     """Returns the peer's uncompressed point. Applications pass it either raw or as a DER OCTET STRING."""
     point: bytes
     kdf, shared_data, point = requested.parameters
-    if kdf != _CKD_NULL or shared_data:
+    if kdf != CKD.NULL or shared_data:
         raise _invalid("ECDH supports only CKD_NULL, without shared data")
     size = 2 * field_bytes + 1
     if not size <= len(point) <= size + 3 or point[0] != 4 or point[-size] != 4:

@@ -19,9 +19,10 @@ from msgspec import structs
 from keycluster.client.hsm.client import HsmClient
 from keycluster.client.hsm.pkcs11 import templates
 from keycluster.client.hsm.pkcs11.attributes import Chosen, Pkcs11Object, present, read_extra
-from keycluster.client.hsm.pkcs11.constants import CKA, CKK, CKO, CKR, Pkcs11Error, Template
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template
 from keycluster.client.hsm.wrapping import wrap_key
 from keycluster.cluster.wire.hsm_applications import ObjectInfo
+from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR
 
 CACHE_S: Final = 1.0
 """A search uses a list of objects up to this old, unless it finds nothing. Java searches several times for each key."""

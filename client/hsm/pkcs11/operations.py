@@ -13,7 +13,6 @@ from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa, utils
 
 from keycluster.client.hsm.pkcs11.attributes import Pkcs11Object
-from keycluster.client.hsm.pkcs11.constants import CKA, CKF, CKO, CKR, Pkcs11Error
 from keycluster.client.hsm.pkcs11.mechanisms import (
     MechanismSpec,
     RequestedMechanism,
@@ -22,6 +21,7 @@ from keycluster.client.hsm.pkcs11.mechanisms import (
     oaep_parameters,
     pss_parameters,
 )
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error
 from keycluster.cluster.wire.hsm_applications import UseKey
 from keycluster.cluster.wire.hsm_mechanisms import (
     DATA_BYTES_MAX,
@@ -32,6 +32,7 @@ from keycluster.cluster.wire.hsm_mechanisms import (
     Mechanism,
     Operation,
 )
+from keycluster.cluster.wire.pkcs11 import CKA, CKF, CKO, CKR
 
 ECDSA_INPUT_BYTES_MAX: Final = 1_024
 _PKCS1_PADDING_BYTES_MIN: Final = 11

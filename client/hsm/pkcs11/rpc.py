@@ -14,8 +14,9 @@ from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
-from keycluster.client.hsm.pkcs11.constants import CKA, CKR, Pkcs11Error, Template, Value
 from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS, RequestedMechanism
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template, Value
+from keycluster.cluster.wire.pkcs11 import CKA, CKR
 
 VERSION: Final = 0
 """The version that the server selects. All clients accept it, and it has the functions of PKCS #11 2.40."""

@@ -16,9 +16,10 @@ from typing import Any, BinaryIO, Final, NamedTuple
 
 from keycluster.client.hsm.client import BATCH_MAX, HsmClient, HsmUnavailable
 from keycluster.client.hsm.pkcs11 import rpc
-from keycluster.client.hsm.pkcs11.constants import CKR, Pkcs11Error
 from keycluster.client.hsm.pkcs11.library import BLOCKING, Library, PendingUse, UnlistedHandle, Values
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error
 from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.wire.pkcs11 import CKR
 
 BATCH_THREADS: Final = 2
 """A second batch can overtake a slow one. More threads make the batches smaller, which costs CPU time."""

@@ -21,7 +21,7 @@ from keycluster.client.hsm.pkcs11.attributes import (
     number,
     public_key_attributes,
 )
-from keycluster.client.hsm.pkcs11.constants import CKA, CKK, CKO, CKR, Pkcs11Error, Template
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template
 from keycluster.cluster.wire.hsm_applications import (
     CERTIFICATE_BYTES_MAX,
     EXTRA_BYTES_MAX,
@@ -30,6 +30,7 @@ from keycluster.cluster.wire.hsm_applications import (
     Attributes,
 )
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage, possible_usage
+from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR
 
 PUBLIC_EXPONENT: Final = 65_537
 PUBLIC_MODULUS_BITS_MAX: Final = 16_384

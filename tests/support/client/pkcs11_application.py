@@ -13,9 +13,9 @@ from contextlib import contextmanager
 
 from keycluster.client.hsm.client import HsmClient
 from keycluster.client.hsm.credentials import read_credentials
-from keycluster.client.hsm.pkcs11.constants import CKA, CKM, CKR
 from keycluster.client.hsm.pkcs11.rpc import CALLS, Length
 from keycluster.client.hsm.pkcs11.server import Server
+from keycluster.cluster.wire.pkcs11 import CKA, CKM, CKR
 from tests.support.node.hsm.applications import PASSWORD
 
 BY_NAME = {call.name: call for call in CALLS.values()}

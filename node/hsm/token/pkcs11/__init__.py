@@ -10,7 +10,7 @@ key_user.py    encrypts and decrypts
 probe.py       tests which required features a module has; `probe_checks.py` is its part in the worker
 objects.py     keys as token objects, and authentication of the node's own keys
 templates.py   the attributes that keep keys secret
-module.py      ctypes bindings for the module's functions; `constants.py` has the standard's constants
+module.py      ctypes bindings for the module's functions; `cluster/wire/pkcs11.py` has the standard's constants
 
 The `application_*.py` modules do the same for application keys, and `oaep.py` fills a gap of some modules.
 """

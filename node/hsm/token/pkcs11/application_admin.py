@@ -9,6 +9,7 @@ from typing import Final
 
 from keycluster.cluster.key_specs import PRIVATE_KEY_BYTES_MAX
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
+from keycluster.cluster.wire.pkcs11 import DEVICE_FAULTS, UNSUPPORTED
 from keycluster.node.hsm.token.interface import (
     IMPORT_REFUSED,
     NO_IMPORT_KEY,
@@ -30,7 +31,6 @@ from keycluster.node.hsm.token.pkcs11.application_templates import (
     new_key,
     new_public_key,
 )
-from keycluster.node.hsm.token.pkcs11.constants import DEVICE_FAULTS, UNSUPPORTED
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
     ApplicationKeyCall,

@@ -8,10 +8,10 @@ import hmac
 from collections.abc import Callable, Mapping
 from typing import TypeAlias
 
+from keycluster.cluster.wire.pkcs11 import CKA, CKK
 from keycluster.node.hsm.token.interface import NO_APPLICATION_MASKING_KEYS, KeyNotAccepted, TokenFailed
 from keycluster.node.hsm.token.pkcs11 import application_templates
 from keycluster.node.hsm.token.pkcs11.application_templates import READABLE_SECRET, TEST_KEY, Family
-from keycluster.node.hsm.token.pkcs11.constants import CKA_KEY_TYPE, CKK_AES
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, OpenToken
 from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template
@@ -91,7 +91,7 @@ class ApplicationMaskingKeys:
         if not self._token.has_attributes(key, self.template(family)):
             return False
         session, wrapping, witness = self._token.session, self.wrapping(family), self._witness(family, key)
-        for readable in (READABLE_SECRET, changed(READABLE_SECRET, {CKA_KEY_TYPE: CKK_AES})):
+        for readable in (READABLE_SECRET, changed(READABLE_SECRET, {CKA.KEY_TYPE: CKK.AES})):
             try:
                 exposed = self._module.unwrap_key(session, witness, readable, under=key, mechanism=wrapping)
             except Pkcs11Error:

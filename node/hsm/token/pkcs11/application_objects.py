@@ -17,10 +17,10 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
+from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.token.operation_checks import size_of
 from keycluster.node.hsm.token.pkcs11.application_operations import operate
 from keycluster.node.hsm.token.pkcs11.application_templates import CURVE_OIDS
-from keycluster.node.hsm.token.pkcs11.constants import CKA_EC_PARAMS, CKA_EC_POINT, CKA_MODULUS, CKA_PUBLIC_EXPONENT
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken
 from keycluster.node.hsm.token.public_keys import (
@@ -44,10 +44,10 @@ def proof_of(public_key: PublicKey) -> bytes:
 def read_public_key(token: OpenToken, key_type: KeyType, object_: int) -> PublicKey | None:
     """Returns the public key in a public key object or an RSA private key object, or None if it is invalid."""
     if key_type.is_ec:
-        [point] = token.module.attributes(token.session, object_, (CKA_EC_POINT,))
+        [point] = token.module.attributes(token.session, object_, (CKA.EC_POINT,))
         # The standard puts a DER header before the point, but some modules don't.
         return load_point(key_type, (point or b"")[-1 - 2 * size_of(key_type) :])
-    modulus, exponent = token.module.attributes(token.session, object_, (CKA_MODULUS, CKA_PUBLIC_EXPONENT))
+    modulus, exponent = token.module.attributes(token.session, object_, (CKA.MODULUS, CKA.PUBLIC_EXPONENT))
     try:
         return rsa.RSAPublicNumbers(int.from_bytes(exponent or b""), int.from_bytes(modulus or b"")).public_key()
     except ValueError:
@@ -79,6 +79,6 @@ def _public_key(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> 
     if key_type.is_rsa:
         public_key = read_public_key(token, key_type, key)
         return public_key if public_key is not None and proof_of(public_key) == proof else None
-    if token.module.attributes(token.session, key, (CKA_EC_PARAMS,)) != [CURVE_OIDS[key_type]]:
+    if token.module.attributes(token.session, key, (CKA.EC_PARAMS,)) != [CURVE_OIDS[key_type]]:
         return None
     return ec.EllipticCurvePublicKey.from_encoded_point(CURVES[key_type], proof)

@@ -4,10 +4,10 @@ from collections.abc import Callable, Mapping
 from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Operation
+from keycluster.cluster.wire.pkcs11 import CKA, UNSUPPORTED
 from keycluster.node.hsm.token.interface import CiphertextRefused, MechanismRefused, TokenFailed
 from keycluster.node.hsm.token.operation_checks import OAEP_REFUSED, size_of
 from keycluster.node.hsm.token.pkcs11.application_templates import READABLE_SECRET
-from keycluster.node.hsm.token.pkcs11.constants import CKA_VALUE, CKA_VALUE_LEN, UNSUPPORTED
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.oaep import remove_padding
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken
@@ -48,10 +48,10 @@ def _decrypt_oaep(token: OpenToken, size: int, key: int, operation: Operation) -
 
 
 def _agree(token: OpenToken, size: int, key: int, operation: Operation) -> bytes:
-    template = (*READABLE_SECRET, (CKA_VALUE_LEN, size))
+    template = (*READABLE_SECRET, (CKA.VALUE_LEN, size))
     secret = token.module.derive_key(token.session, key, template, Mechanisms.ecdh(operation.data))
     with token.destroying(secret):
-        [value] = token.module.attributes(token.session, secret, (CKA_VALUE,))
+        [value] = token.module.attributes(token.session, secret, (CKA.VALUE,))
     if value is None or len(value) != size:
         raise TokenFailed("the module doesn't return ECDH shared secrets")
     return value

@@ -10,35 +10,7 @@ from enum import StrEnum
 from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_CLASS,
-    CKA_DECRYPT,
-    CKA_DERIVE,
-    CKA_EC_PARAMS,
-    CKA_ENCRYPT,
-    CKA_EXTRACTABLE,
-    CKA_KEY_TYPE,
-    CKA_MODULUS_BITS,
-    CKA_PRIVATE,
-    CKA_PUBLIC_EXPONENT,
-    CKA_SENSITIVE,
-    CKA_SIGN,
-    CKA_SIGN_RECOVER,
-    CKA_TOKEN,
-    CKA_UNWRAP,
-    CKA_UNWRAP_TEMPLATE,
-    CKA_VALUE,
-    CKA_VALUE_LEN,
-    CKA_VERIFY,
-    CKA_WRAP,
-    CKK_AES,
-    CKK_EC,
-    CKK_GENERIC_SECRET,
-    CKK_RSA,
-    CKO_PRIVATE_KEY,
-    CKO_PUBLIC_KEY,
-    CKO_SECRET_KEY,
-)
+from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO
 from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template
 from keycluster.node.hsm.token.pkcs11.templates import (
     FIXED,
@@ -72,63 +44,63 @@ CURVE_OIDS: Final = {
 }
 
 _PRIVATE_KEY: Final[Template] = (
-    (CKA_CLASS, CKO_PRIVATE_KEY),
-    (CKA_PRIVATE, True),
-    (CKA_SENSITIVE, True),
-    (CKA_EXTRACTABLE, False),
-    (CKA_SIGN, True),
-    (CKA_SIGN_RECOVER, False),
-    (CKA_UNWRAP, False),
+    (CKA.CLASS, CKO.PRIVATE_KEY),
+    (CKA.PRIVATE, True),
+    (CKA.SENSITIVE, True),
+    (CKA.EXTRACTABLE, False),
+    (CKA.SIGN, True),
+    (CKA.SIGN_RECOVER, False),
+    (CKA.UNWRAP, False),
 )
 
 STORED_KEYS: Final[Mapping[Family, Template]] = {
-    Family.RSA: (*_PRIVATE_KEY, (CKA_KEY_TYPE, CKK_RSA), (CKA_DECRYPT, True), (CKA_DERIVE, False), *FIXED),
-    Family.EC: (*_PRIVATE_KEY, (CKA_KEY_TYPE, CKK_EC), (CKA_DECRYPT, False), (CKA_DERIVE, True), *FIXED),
+    Family.RSA: (*_PRIVATE_KEY, (CKA.KEY_TYPE, CKK.RSA), (CKA.DECRYPT, True), (CKA.DERIVE, False), *FIXED),
+    Family.EC: (*_PRIVATE_KEY, (CKA.KEY_TYPE, CKK.EC), (CKA.DECRYPT, False), (CKA.DERIVE, True), *FIXED),
     Family.AES: TENANT_KEY,
 }
 """Attributes of stored application keys. The node, not the token, enforces the usage that a key's owner chose."""
 
-IMPORT_CARRIER_KEY: Final = changed(TENANT_KEY, {CKA_ENCRYPT: False, CKA_DECRYPT: False, CKA_UNWRAP: True})
+IMPORT_CARRIER_KEY: Final = changed(TENANT_KEY, {CKA.ENCRYPT: False, CKA.DECRYPT: False, CKA.UNWRAP: True})
 """Attributes of the AES key under which a user has wrapped a key for import. It can't decrypt that key."""
 
-IMPORT_PRIVATE_KEY: Final = changed(TRANSPORT_PRIVATE_KEY, {CKA_UNWRAP_TEMPLATE: IMPORT_CARRIER_KEY})
+IMPORT_PRIVATE_KEY: Final = changed(TRANSPORT_PRIVATE_KEY, {CKA.UNWRAP_TEMPLATE: IMPORT_CARRIER_KEY})
 
 TEST_KEY: Final[Template] = (
-    (CKA_CLASS, CKO_SECRET_KEY),
-    (CKA_KEY_TYPE, CKK_AES),
-    (CKA_TOKEN, False),
-    (CKA_EXTRACTABLE, True),
-    (CKA_VALUE, b"keycluster/hsm/witness/1".ljust(KEY_BYTES, b".")),
+    (CKA.CLASS, CKO.SECRET_KEY),
+    (CKA.KEY_TYPE, CKK.AES),
+    (CKA.TOKEN, False),
+    (CKA.EXTRACTABLE, True),
+    (CKA.VALUE, b"keycluster/hsm/witness/1".ljust(KEY_BYTES, b".")),
 )
 """A public, constant key. Wrapped under a masking key, it is that key's check value."""
 
 READABLE_SECRET: Final[Template] = (
-    (CKA_CLASS, CKO_SECRET_KEY),
-    (CKA_KEY_TYPE, CKK_GENERIC_SECRET),
-    (CKA_TOKEN, False),
-    (CKA_PRIVATE, True),
-    (CKA_SENSITIVE, False),
-    (CKA_EXTRACTABLE, True),
+    (CKA.CLASS, CKO.SECRET_KEY),
+    (CKA.KEY_TYPE, CKK.GENERIC_SECRET),
+    (CKA.TOKEN, False),
+    (CKA.PRIVATE, True),
+    (CKA.SENSITIVE, False),
+    (CKA.EXTRACTABLE, True),
 )
 """Attributes of an ECDH shared secret, which is returned to the user."""
 
 
 def masking_key(family: Family, wrapping: Mechanism) -> Template:
-    return (*MASKING_ATTRIBUTES, *only_mechanism(wrapping), (CKA_UNWRAP_TEMPLATE, STORED_KEYS[family]), *FIXED)
+    return (*MASKING_ATTRIBUTES, *only_mechanism(wrapping), (CKA.UNWRAP_TEMPLATE, STORED_KEYS[family]), *FIXED)
 
 
 def new_key(family: Family) -> Template:
     """Returns the attributes of a generated or imported key, which only its process sees until it is wrapped."""
-    return temporary(changed(STORED_KEYS[family], {CKA_EXTRACTABLE: True}))
+    return temporary(changed(STORED_KEYS[family], {CKA.EXTRACTABLE: True}))
 
 
 def new_aes_key(key_type: KeyType) -> Template:
-    return ((CKA_VALUE_LEN, key_type.bits // 8), *new_key(Family.AES))
+    return ((CKA.VALUE_LEN, key_type.bits // 8), *new_key(Family.AES))
 
 
 def new_public_key(key_type: KeyType) -> Template:
-    common = ((CKA_CLASS, CKO_PUBLIC_KEY), (CKA_TOKEN, False), (CKA_VERIFY, True), (CKA_WRAP, False))
+    common = ((CKA.CLASS, CKO.PUBLIC_KEY), (CKA.TOKEN, False), (CKA.VERIFY, True), (CKA.WRAP, False))
     if key_type.is_ec:
-        return (*common, (CKA_KEY_TYPE, CKK_EC), (CKA_EC_PARAMS, CURVE_OIDS[key_type]))
+        return (*common, (CKA.KEY_TYPE, CKK.EC), (CKA.EC_PARAMS, CURVE_OIDS[key_type]))
     exponent = TRANSPORT_KEY_EXPONENT.to_bytes(3)
-    return (*common, (CKA_KEY_TYPE, CKK_RSA), (CKA_MODULUS_BITS, key_type.bits), (CKA_PUBLIC_EXPONENT, exponent))
+    return (*common, (CKA.KEY_TYPE, CKK.RSA), (CKA.MODULUS_BITS, key_type.bits), (CKA.PUBLIC_EXPONENT, exponent))

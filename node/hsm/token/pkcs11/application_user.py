@@ -4,6 +4,7 @@ from collections.abc import Iterable
 from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism
+from keycluster.cluster.wire.pkcs11 import CKR, DEVICE_FAULTS, UNSUPPORTED
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyOperation,
@@ -14,12 +15,6 @@ from keycluster.node.hsm.token.interface import (
 from keycluster.node.hsm.token.operation_checks import GCM_REFUSED, OAEP_REFUSED, check_operation
 from keycluster.node.hsm.token.pkcs11.application_objects import is_proved
 from keycluster.node.hsm.token.pkcs11.application_operations import operate
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKR_KEY_HANDLE_INVALID,
-    CKR_OBJECT_HANDLE_INVALID,
-    DEVICE_FAULTS,
-    UNSUPPORTED,
-)
 from keycluster.node.hsm.token.pkcs11.messages import Answer, Operate, Refusal
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, FoundKey, OpenToken, application_label
@@ -51,7 +46,7 @@ class ApplicationKeyUser:
             try:
                 return self._operate(operation, key)
             except Pkcs11Error as error:
-                if error.code not in (CKR_KEY_HANDLE_INVALID, CKR_OBJECT_HANDLE_INVALID):
+                if error.code not in (CKR.KEY_HANDLE_INVALID, CKR.OBJECT_HANDLE_INVALID):
                     raise
                 self.forget([operation.key])  # The object was deleted, but another one may have the same name.
                 return self._operate(operation, self._key(operation))

@@ -10,15 +10,10 @@ from contextlib import contextmanager
 from functools import partial
 from typing import Final
 
+from keycluster.cluster.wire.pkcs11 import CKA, CKR, DEVICE_FAULTS
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenFailed, TokenFull
 from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys, Unwrap
 from keycluster.node.hsm.token.pkcs11.application_templates import Family
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_MODULUS,
-    CKA_PUBLIC_EXPONENT,
-    CKR_DEVICE_MEMORY,
-    DEVICE_FAULTS,
-)
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
     DeleteKey,
@@ -107,14 +102,14 @@ class KeyAdmin:
 
     def make_transport_key(self, _call: MakeTransportKey) -> Answer:
         public, _ = self._new_transport_pair()
-        [modulus] = self._module.attributes(self._token.session, public, (CKA_MODULUS,))
+        [modulus] = self._module.attributes(self._token.session, public, (CKA.MODULUS,))
         return [modulus or b""]
 
     def wrap_masking_key(self, call: WrapMaskingKey) -> Answer:
         self._require_masking_key()
         numbers = (
-            (CKA_MODULUS, call.modulus),
-            (CKA_PUBLIC_EXPONENT, TRANSPORT_KEY_EXPONENT.to_bytes(3, "big")),
+            (CKA.MODULUS, call.modulus),
+            (CKA.PUBLIC_EXPONENT, TRANSPORT_KEY_EXPONENT.to_bytes(3, "big")),
         )
         self._drop_transport_pair()
         with self._token.officer():
@@ -268,7 +263,7 @@ class KeyAdmin:
         SoftHSM returns the same error for a wrong key, a full disk and a broken token.
         """
         masking_key = self._require_masking_key()
-        if error.code == CKR_DEVICE_MEMORY or self._opens(wrapped, under=masking_key):
+        if error.code == CKR.DEVICE_MEMORY or self._opens(wrapped, under=masking_key):
             return TokenFull(f"the token can't store another key ({error})")
         if self._opens(self._witness, under=masking_key):
             return KeyNotAccepted("the key wasn't wrapped under this cluster's masking key")

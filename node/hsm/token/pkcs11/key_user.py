@@ -3,8 +3,8 @@
 import os
 from collections.abc import Iterable
 
+from keycluster.cluster.wire.pkcs11 import CKR
 from keycluster.node.hsm.token.interface import NONCE_BYTES, TAG_BYTES, CiphertextRefused, TokenError, TokenFailed, Use
-from keycluster.node.hsm.token.pkcs11.constants import CKR_KEY_HANDLE_INVALID, CKR_OBJECT_HANDLE_INVALID
 from keycluster.node.hsm.token.pkcs11.messages import Answer, Refusal, UseKeys
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import OpenToken, TenantKey
@@ -31,7 +31,7 @@ class KeyUser:
             try:
                 return self._use(use)
             except Pkcs11Error as error:
-                if error.code not in (CKR_KEY_HANDLE_INVALID, CKR_OBJECT_HANDLE_INVALID):
+                if error.code not in (CKR.KEY_HANDLE_INVALID, CKR.OBJECT_HANDLE_INVALID):
                     raise
                 self.forget([use.key])  # The object was deleted, but another one may have the same name.
                 return self._use(use)

@@ -10,8 +10,8 @@ from ctypes import POINTER, byref, c_char_p, c_ubyte, c_ulong, c_void_p
 from dataclasses import dataclass
 from typing import Any, Final
 
+from keycluster.cluster.wire.pkcs11 import CKR, SessionFlag
 from keycluster.node.hsm.token.interface import TAG_BYTES
-from keycluster.node.hsm.token.pkcs11.constants import CKF_RW_SESSION, CKF_SERIAL_SESSION, ERROR_NAMES
 from keycluster.node.hsm.token.pkcs11.structures import (
     LABEL_BYTES,
     Attribute,
@@ -35,6 +35,7 @@ VALUE_BYTES: Final = 512
 """Buffer size for each attribute when several are read in one call."""
 NOT_THERE: Final = c_ulong(-1).value
 """The length reported for an attribute that is missing or sensitive."""
+_ERROR_NAMES: Final = {code.value: f"CKR_{code.name}" for code in CKR}
 
 
 class ModuleUnfit(Exception):
@@ -45,7 +46,7 @@ class Pkcs11Error(Exception):
     """A function of the module returned an error code."""
 
     def __init__(self, function: str, code: int) -> None:
-        super().__init__(f"{function} returned {ERROR_NAMES.get(code, hex(code))}")
+        super().__init__(f"{function} returned {_ERROR_NAMES.get(code, hex(code))}")
         self.function = function
         self.code = code
 
@@ -162,7 +163,9 @@ class Module:
 
     def open_session(self, slot: int) -> int:
         session = c_ulong()
-        self._call["C_OpenSession"](slot, CKF_SERIAL_SESSION | CKF_RW_SESSION, None, None, byref(session))
+        self._call["C_OpenSession"](
+            slot, SessionFlag.SERIAL_SESSION | SessionFlag.RW_SESSION, None, None, byref(session)
+        )
         return session.value
 
     def close_all_sessions(self, slot: int) -> None:

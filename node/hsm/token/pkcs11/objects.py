@@ -20,24 +20,8 @@ from functools import cached_property
 from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
+from keycluster.cluster.wire.pkcs11 import CKA, CKM, CKR, CKU, TokenFlag
 from keycluster.node.hsm.token.interface import KEY_NAME_BYTES, NONCE_BYTES, TAG_BYTES, KeyMissing, TokenFailed
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_EXTRACTABLE,
-    CKA_ID,
-    CKA_LABEL,
-    CKA_SENSITIVE,
-    CKA_TOKEN,
-    CKA_VALUE_LEN,
-    CKF_SO_PIN_FINAL_TRY,
-    CKF_TOKEN_INITIALIZED,
-    CKF_USER_PIN_FINAL_TRY,
-    CKF_USER_PIN_INITIALIZED,
-    CKM_AES_KEY_WRAP_KWP,
-    CKR_PIN_INCORRECT,
-    CKR_PIN_LOCKED,
-    CKU_SO,
-    CKU_USER,
-)
 from keycluster.node.hsm.token.pkcs11.messages import CheckPins, MakeToken, Open, PinRefused
 from keycluster.node.hsm.token.pkcs11.module import Module, Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template, Value, encoded_value
@@ -83,14 +67,14 @@ class OpenToken:
 
     def _log_in(self) -> int:
         opening, session = self._opening, self.module.open_session(self.slot)
-        is_new = not self.module.token_info(self.slot).flags & CKF_USER_PIN_INITIALIZED
+        is_new = not self.module.token_info(self.slot).flags & TokenFlag.USER_PIN_INITIALIZED
         if opening.officer_pin and is_new:
             with self._files.turn():
-                _log_in(self.module, self.slot, session, CKU_SO, opening.officer_pin)
+                _log_in(self.module, self.slot, session, CKU.SO, opening.officer_pin)
                 self.module.init_pin(session, opening.user_pin)
                 self.module.logout(session)
         with self._files.turn():
-            _log_in(self.module, self.slot, session, CKU_USER, opening.user_pin)
+            _log_in(self.module, self.slot, session, CKU.USER, opening.user_pin)
         return session
 
     @contextmanager
@@ -99,11 +83,11 @@ class OpenToken:
         self._forget_all()
         self.module.logout(self.session)
         with self._files.turn():
-            _log_in(self.module, self.slot, self.session, CKU_SO, self._opening.officer_pin)
+            _log_in(self.module, self.slot, self.session, CKU.SO, self._opening.officer_pin)
         yield  # After an error the process exits, so the user needn't be logged in again.
         self.module.logout(self.session)
         with self._files.turn():
-            _log_in(self.module, self.slot, self.session, CKU_USER, self._opening.user_pin)
+            _log_in(self.module, self.slot, self.session, CKU.USER, self._opening.user_pin)
 
     def wipe(self) -> None:
         """Destroys all objects in the token."""
@@ -118,7 +102,7 @@ class OpenToken:
     @cached_property
     def padded_key_wrap(self) -> Mechanism:
         """AES key wrap with padding (RFC 5649). Before PKCS #11 3.0 named it KWP, many modules offered it as PAD."""
-        has_kwp = CKM_AES_KEY_WRAP_KWP in self.module.mechanisms(self.slot)
+        has_kwp = CKM.AES_KEY_WRAP_KWP in self.module.mechanisms(self.slot)
         return Mechanisms.AES_KEY_WRAP_KWP if has_kwp else Mechanisms.AES_KEY_WRAP_PAD
 
     def _forget_all(self) -> None:
@@ -197,9 +181,9 @@ class OpenToken:
 
     def look(self) -> None:
         """Caches the label and ID of each new key. A search by label would read the label of every key."""
-        handles = set(self.module.find_objects(self.session, ((CKA_TOKEN, True),)))
+        handles = set(self.module.find_objects(self.session, ((CKA.TOKEN, True),)))
         for handle in handles - self._handles:
-            label, id_ = self.module.attributes(self.session, handle, (CKA_LABEL, CKA_ID))
+            label, id_ = self.module.attributes(self.session, handle, (CKA.LABEL, CKA.ID))
             found = self._found.setdefault((label or b"").decode(errors="replace"), [])
             found.append(FoundKey(handle, id_ or b""))
         self._handles = handles
@@ -255,13 +239,13 @@ class OpenToken:
         wanted = {
             type_: encoded_value(value)
             for type_, value in template
-            if type_ != CKA_VALUE_LEN and not isinstance(value, tuple)
+            if type_ != CKA.VALUE_LEN and not isinstance(value, tuple)
         }
         return self.module.attributes(self.session, object_, wanted) == list(wanted.values())
 
     def unwrap_bypass(self, wrapped: bytes, required: Template, *, under: int, mechanism: Mechanism) -> str:
         """Tries to unwrap a key with weaker attributes than its template requires. Returns how it worked, or ""."""
-        weak: dict[int, Value] = {CKA_SENSITIVE: False, CKA_EXTRACTABLE: True}
+        weak: dict[int, Value] = {CKA.SENSITIVE: False, CKA.EXTRACTABLE: True}
         attempts = {
             "requesting them": changed(required, weak),
             "omitting attributes": tuple(each for each in required if each[0] not in weak),
@@ -292,10 +276,10 @@ def make_token(module: Module, call: MakeToken) -> None:
     """
     for slot in module.slots():
         if module.token_info(slot).label == call.label:
-            _log_in(module, slot, module.open_session(slot), CKU_SO, call.officer_pin)
+            _log_in(module, slot, module.open_session(slot), CKU.SO, call.officer_pin)
             return
     for slot in module.slots():
-        if not module.token_info(slot).flags & CKF_TOKEN_INITIALIZED:
+        if not module.token_info(slot).flags & TokenFlag.TOKEN_INITIALIZED:
             module.init_token(slot, officer_pin=call.officer_pin, label=call.label)
             return
     raise TokenFailed("the module has no uninitialised token")
@@ -305,10 +289,10 @@ def check_pins(module: Module, call: CheckPins) -> None:
     """Handles `CheckPins`. Raises `PinRefused` at the first wrong PIN."""
     slot = find_slot(module, call.label)
     session = module.open_session(slot)
-    if module.token_info(slot).flags & CKF_USER_PIN_INITIALIZED:  # User first: the officer has fewer attempts.
-        _log_in(module, slot, session, CKU_USER, call.user_pin)
+    if module.token_info(slot).flags & TokenFlag.USER_PIN_INITIALIZED:  # User first: the officer has fewer attempts.
+        _log_in(module, slot, session, CKU.USER, call.user_pin)
         module.logout(session)
-    _log_in(module, slot, session, CKU_SO, call.officer_pin)
+    _log_in(module, slot, session, CKU.SO, call.officer_pin)
     module.logout(session)
 
 
@@ -325,14 +309,16 @@ def find_slot(module: Module, label: str) -> int:
 
 def _log_in(module: Module, slot: int, session: int, user: int, pin: bytes) -> None:
     """Logs in, or raises `PinRefused`. Doesn't try the PIN if one more failure would lock or erase the token."""
-    who, final_try = ("officer", CKF_SO_PIN_FINAL_TRY) if user == CKU_SO else ("user", CKF_USER_PIN_FINAL_TRY)
+    who, final_try = (
+        ("officer", TokenFlag.SO_PIN_FINAL_TRY) if user == CKU.SO else ("user", TokenFlag.USER_PIN_FINAL_TRY)
+    )
     if module.token_info(slot).flags & final_try:
         raise PinRefused(f"the next wrong PIN locks the token's {who}, so none is tried: log in with another program")
     try:
         module.login(session, user, pin)
     except Pkcs11Error as error:
-        if error.code in (CKR_PIN_INCORRECT, CKR_PIN_LOCKED):
-            why = "is locked" if error.code == CKR_PIN_LOCKED else "rejected the PIN"
+        if error.code in (CKR.PIN_INCORRECT, CKR.PIN_LOCKED):
+            why = "is locked" if error.code == CKR.PIN_LOCKED else "rejected the PIN"
             raise PinRefused(f"the token's {who} {why}") from None
         raise
 

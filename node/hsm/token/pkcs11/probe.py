@@ -10,8 +10,8 @@ from dataclasses import dataclass
 from enum import StrEnum
 from typing import Final
 
+from keycluster.cluster.wire.pkcs11 import CKM
 from keycluster.node.hsm.token.interface import TokenFailed
-from keycluster.node.hsm.token.pkcs11 import constants
 from keycluster.node.hsm.token.pkcs11.messages import DescribeToken, EndProbe, Probe, values
 from keycluster.node.hsm.token.pkcs11.process import ProcessEnded, worker_process
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, ask_once
@@ -127,4 +127,4 @@ async def probe(
 
 
 def _is_listed(choice: str, listed: set[int]) -> bool:
-    return any(getattr(constants, name) in listed for name in choice.split("|"))
+    return any(CKM[name.removeprefix("CKM_")] in listed for name in choice.split("|"))

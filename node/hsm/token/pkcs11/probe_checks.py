@@ -18,27 +18,12 @@ from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
 from keycluster.cluster.wire.hsm_mechanisms import GCM_NONCE_BYTES, Hash, KeyType, Mechanism, Operation
+from keycluster.cluster.wire.pkcs11 import CKA, TokenFlag
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
 from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys
 from keycluster.node.hsm.token.pkcs11.application_operations import operate
 from keycluster.node.hsm.token.pkcs11.application_templates import Family
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_COPYABLE,
-    CKA_DECRYPT,
-    CKA_EXTRACTABLE,
-    CKA_ID,
-    CKA_LABEL,
-    CKA_MODIFIABLE,
-    CKA_MODULUS,
-    CKA_PUBLIC_EXPONENT,
-    CKA_TRUSTED,
-    CKA_UNWRAP_TEMPLATE,
-    CKA_VALUE,
-    CKA_VALUE_LEN,
-    CKA_WRAP_WITH_TRUSTED,
-    CKF_USER_PIN_INITIALIZED,
-)
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
     DescribeToken,
@@ -73,8 +58,8 @@ from keycluster.node.hsm.token.public_keys import CURVES, PublicKey, load_public
 ID_BYTES: Final = 84
 LABEL_BYTES: Final = 41
 
-_GUARDS: Final = (CKA_COPYABLE, CKA_MODIFIABLE, CKA_UNWRAP_TEMPLATE, CKA_WRAP_WITH_TRUSTED)
-_WRAPPING_KEY: Final = ((CKA_VALUE_LEN, KEY_BYTES), *temporary(MASKING_KEY))
+_GUARDS: Final = (CKA.COPYABLE, CKA.MODIFIABLE, CKA.UNWRAP_TEMPLATE, CKA.WRAP_WITH_TRUSTED)
+_WRAPPING_KEY: Final = ((CKA.VALUE_LEN, KEY_BYTES), *temporary(MASKING_KEY))
 _MESSAGE: Final = b"keycluster"
 
 
@@ -97,7 +82,7 @@ class Checks:
     def __init__(self, call: Probe) -> None:
         """Logs in as the user. Raises `TokenFailed`."""
         self._module = module = Module(call.module)
-        if not module.token_info(find_slot(module, call.label)).flags & CKF_USER_PIN_INITIALIZED:
+        if not module.token_info(find_slot(module, call.label)).flags & TokenFlag.USER_PIN_INITIALIZED:
             raise TokenFailed("the token has no user PIN: set one with the vendor's tool")
         opening = Open(call.module, call.label, call.user_pin, os.urandom(KEY_BYTES), call.officer_pin)
         # Without its variables, `TokenFiles` leaves no lock file or backup in a SoftHSM directory.
@@ -125,7 +110,7 @@ class Checks:
         _expect(first != second, "C_GenerateRandom repeats its output")
 
     def aes_gcm(self) -> None:
-        session, key = self._token.session, self._key(changed(NEW_TENANT_KEY, {CKA_DECRYPT: True}))
+        session, key = self._token.session, self._key(changed(NEW_TENANT_KEY, {CKA.DECRYPT: True}))
         for plaintext in (_MESSAGE, b""):
             nonce, sealed = self._module.encrypt(session, key, os.urandom(GCM_NONCE_BYTES), plaintext, _MESSAGE)
             decrypt = partial(self._module.decrypt, session, key, nonce, sealed)
@@ -148,15 +133,15 @@ class Checks:
         _expect(self._token.is_proved(copy, self._token.prove(key)), "the unwrapped key differs")
 
     def long_ids(self) -> None:
-        names: Template = ((CKA_ID, os.urandom(ID_BYTES)), (CKA_LABEL, b"k" * LABEL_BYTES))
+        names: Template = ((CKA.ID, os.urandom(ID_BYTES)), (CKA.LABEL, b"k" * LABEL_BYTES))
         _expect(self._token.has_attributes(self._key((*names, *NEW_TENANT_KEY)), names), "they are truncated")
 
     def sensitive_keys(self) -> None:
-        [value] = self._module.attributes(self._token.session, self._key(NEW_TENANT_KEY), (CKA_VALUE,))
+        [value] = self._module.attributes(self._token.session, self._key(NEW_TENANT_KEY), (CKA.VALUE,))
         _expect(not value, "a sensitive key's value can be read")
 
     def unextractable_keys(self) -> None:
-        under, key = self._key(_WRAPPING_KEY), self._key(changed(NEW_TENANT_KEY, {CKA_EXTRACTABLE: False}))
+        under, key = self._key(_WRAPPING_KEY), self._key(changed(NEW_TENANT_KEY, {CKA.EXTRACTABLE: False}))
         self._wrap(self._key(NEW_TENANT_KEY), under)
         _expect(_fails(partial(self._wrap, key, under)), "an unextractable key can be wrapped")
 
@@ -167,8 +152,8 @@ class Checks:
         _expect(_fails(decrypt), "a key without CKA_DECRYPT decrypts")
 
     def fixed_attributes(self) -> None:
-        session, key = self._token.session, self._key(NEW_TENANT_KEY, CKA_COPYABLE, CKA_MODIFIABLE)
-        for change in (((CKA_DECRYPT, True),), ((CKA_MODIFIABLE, True),)):
+        session, key = self._token.session, self._key(NEW_TENANT_KEY, CKA.COPYABLE, CKA.MODIFIABLE)
+        for change in (((CKA.DECRYPT, True),), ((CKA.MODIFIABLE, True),)):
             _expect(_fails(partial(self._module.set_attributes, session, key, change)), "a key can be modified")
             _expect(_fails(partial(self._module.copy_object, session, key, change)), "a key can be copied")
 
@@ -181,14 +166,14 @@ class Checks:
         _expect(not bypass, f"a key can be unwrapped with other attributes, by {bypass}")
 
     def trusted_wrapping(self) -> None:
-        under, key = self._key(_WRAPPING_KEY), self._key(_WRAPPING_KEY, CKA_WRAP_WITH_TRUSTED)
+        under, key = self._key(_WRAPPING_KEY), self._key(_WRAPPING_KEY, CKA.WRAP_WITH_TRUSTED)
         self._wrap(self._key(NEW_TENANT_KEY), under)
         _expect(_fails(partial(self._wrap, key, under)), "an untrusted key wraps a key with CKA_WRAP_WITH_TRUSTED")
         for mark in (
-            partial(self._key, ((CKA_TRUSTED, True), *_WRAPPING_KEY)),
+            partial(self._key, ((CKA.TRUSTED, True), *_WRAPPING_KEY)),
             partial(self._module.create_object, self._token.session, _trusted_key()),
-            partial(self._module.set_attributes, self._token.session, under, ((CKA_TRUSTED, True),)),
-            partial(self._module.copy_object, self._token.session, under, ((CKA_TRUSTED, True),)),
+            partial(self._module.set_attributes, self._token.session, under, ((CKA.TRUSTED, True),)),
+            partial(self._module.copy_object, self._token.session, under, ((CKA.TRUSTED, True),)),
         ):
             _expect(_fails(mark), "the user can mark a key as trusted")
 
@@ -203,7 +188,7 @@ class Checks:
     def officer_trust(self) -> None:
         with self._token.officer():
             trusted = self._module.create_object(self._token.session, _trusted_key())
-        key = self._key(_WRAPPING_KEY, CKA_WRAP_WITH_TRUSTED)
+        key = self._key(_WRAPPING_KEY, CKA.WRAP_WITH_TRUSTED)
         self._module.wrap_key(self._token.session, key, under=trusted, mechanism=Mechanisms.RSA_OAEP)
 
     # Features that application keys need.
@@ -281,7 +266,7 @@ class Checks:
         try:
             return self._unwrapped(template)
         except Pkcs11Error:  # `extractable_unwrap` reports this.
-            return self._key(((CKA_VALUE_LEN, KEY_BYTES), *temporary(template)), *_GUARDS)
+            return self._key(((CKA.VALUE_LEN, KEY_BYTES), *temporary(template)), *_GUARDS)
 
     def _unwrapped(self, template: Template) -> int:
         carrier = self._key(CARRIER_KEY, *_GUARDS)
@@ -322,7 +307,7 @@ def _plain(template: Template, *guards: int) -> Template:
 def _trusted_key() -> Template:
     key = rsa.generate_private_key(TRANSPORT_KEY_EXPONENT, TRANSPORT_KEY_BITS).public_key().public_numbers()
     modulus = key.n.to_bytes(TRANSPORT_KEY_BITS // 8)
-    return (*TRUSTED_PUBLIC_KEY, (CKA_MODULUS, modulus), (CKA_PUBLIC_EXPONENT, key.e.to_bytes(3)))
+    return (*TRUSTED_PUBLIC_KEY, (CKA.MODULUS, modulus), (CKA.PUBLIC_EXPONENT, key.e.to_bytes(3)))
 
 
 def _oaep(hash_: Hash, label: bytes) -> padding.OAEP:

@@ -7,21 +7,8 @@ import os
 from collections.abc import Sequence
 from typing import Final
 
+from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR, CKU, TokenFlag
 from keycluster.node.hsm.token.interface import NONCE_BYTES
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_CLASS,
-    CKA_KEY_TYPE,
-    CKA_LABEL,
-    CKA_SENSITIVE,
-    CKA_TOKEN,
-    CKA_VALUE_LEN,
-    CKF_USER_PIN_FINAL_TRY,
-    CKK_AES,
-    CKO_SECRET_KEY,
-    CKR_PIN_INCORRECT,
-    CKR_PIN_LOCKED,
-    CKU_USER,
-)
 from keycluster.node.hsm.token.pkcs11.module import Module, ModuleUnfit, Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import labelled_slots
 from keycluster.node.hsm.token.pkcs11.structures import Template
@@ -33,7 +20,7 @@ from keycluster.node.system.hardening import harden
 
 AAD: Final = b"keycluster/seal/pkcs11/1"
 PIN_BYTES_MAX: Final = 1_024
-_PIN_ERRORS: Final = (CKR_PIN_INCORRECT, 0xA1, 0xA2)  # Also CKR_PIN_INVALID and CKR_PIN_LEN_RANGE.
+_PIN_ERRORS: Final = (CKR.PIN_INCORRECT, CKR.PIN_INVALID, CKR.PIN_LEN_RANGE)
 
 
 def handle(request: HelperRequest) -> HelperResponse:
@@ -42,13 +29,13 @@ def handle(request: HelperRequest) -> HelperResponse:
         with TokenFiles(request.token).turn():
             module = Module(request.module)
             session = _log_in(module, request.token, pin)
-        label = (CKA_LABEL, request.key.encode())
-        keys = module.find_objects(session, ((CKA_CLASS, CKO_SECRET_KEY), (CKA_KEY_TYPE, CKK_AES), label))
+        label = (CKA.LABEL, request.key.encode())
+        keys = module.find_objects(session, ((CKA.CLASS, CKO.SECRET_KEY), (CKA.KEY_TYPE, CKK.AES), label))
         if not request.encrypts:
             return HelperResponse(content=_decrypt(module, session, keys, request))
-        template: Template = ((CKA_TOKEN, True), label, (CKA_VALUE_LEN, KEY_BYTES), *TENANT_KEY)
+        template: Template = ((CKA.TOKEN, True), label, (CKA.VALUE_LEN, KEY_BYTES), *TENANT_KEY)
         key = keys[0] if keys else module.generate_key(session, template)
-        [is_sensitive] = module.attributes(session, key, [CKA_SENSITIVE])
+        [is_sensitive] = module.attributes(session, key, [CKA.SENSITIVE])
         if not any(is_sensitive or b""):
             raise SealError(f"key {request.key!r} can be read from the token: name a sensitive key, or a new label")
         nonce, ciphertext = module.encrypt(session, key, os.urandom(NONCE_BYTES), request.content, AAD)
@@ -77,15 +64,15 @@ def _log_in(module: Module, token: str, pin: bytes) -> int:
     slots = labelled_slots(module, token)
     if len(slots) != 1:
         raise SealUnavailable(f"the module has {len(slots) or 'no'} tokens labelled {token!r}")
-    if module.token_info(slots[0]).flags & CKF_USER_PIN_FINAL_TRY:
+    if module.token_info(slots[0]).flags & TokenFlag.USER_PIN_FINAL_TRY:
         raise SealUnavailable(f"one more wrong PIN locks token {token!r}, so none is tried: log in with another tool")
     session = module.open_session(slots[0])
     try:
-        module.login(session, CKU_USER, pin)
+        module.login(session, CKU.USER, pin)
     except Pkcs11Error as error:
         if error.code in _PIN_ERRORS:
             raise PinRejected from None
-        if error.code == CKR_PIN_LOCKED:
+        if error.code == CKR.PIN_LOCKED:
             raise SealUnavailable(f"token {token!r} is locked: its security officer must reset the PIN") from None
         raise
     return session

@@ -5,35 +5,8 @@ from ctypes import byref, c_char, c_char_p, c_ubyte, c_ulong, c_void_p
 from typing import Any, Final, TypeAlias, Union
 
 from keycluster.cluster.wire.hsm_mechanisms import Hash
+from keycluster.cluster.wire.pkcs11 import CKD, CKG, CKM, CKZ, FUNCTIONS
 from keycluster.node.hsm.token.interface import NONCE_BYTES, TAG_BYTES
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKD_NULL,
-    CKG_MGF1_SHA1,
-    CKG_MGF1_SHA224,
-    CKG_MGF1_SHA256,
-    CKG_MGF1_SHA384,
-    CKG_MGF1_SHA512,
-    CKM_AES_GCM,
-    CKM_AES_KEY_GEN,
-    CKM_AES_KEY_WRAP,
-    CKM_AES_KEY_WRAP_KWP,
-    CKM_AES_KEY_WRAP_PAD,
-    CKM_EC_KEY_PAIR_GEN,
-    CKM_ECDH1_DERIVE,
-    CKM_ECDSA,
-    CKM_RSA_PKCS,
-    CKM_RSA_PKCS_KEY_PAIR_GEN,
-    CKM_RSA_PKCS_OAEP,
-    CKM_RSA_PKCS_PSS,
-    CKM_RSA_X_509,
-    CKM_SHA224,
-    CKM_SHA256,
-    CKM_SHA384,
-    CKM_SHA512,
-    CKM_SHA_1,
-    CKZ_DATA_SPECIFIED,
-    FUNCTIONS,
-)
 
 LABEL_BYTES: Final = 32
 OUTPUT_BYTES: Final = 16 << 10
@@ -110,11 +83,11 @@ class _EcdhParameters(ctypes.Structure):
 
 
 _HASHES: Final = {
-    Hash.SHA1: (CKM_SHA_1, CKG_MGF1_SHA1),
-    Hash.SHA224: (CKM_SHA224, CKG_MGF1_SHA224),
-    Hash.SHA256: (CKM_SHA256, CKG_MGF1_SHA256),
-    Hash.SHA384: (CKM_SHA384, CKG_MGF1_SHA384),
-    Hash.SHA512: (CKM_SHA512, CKG_MGF1_SHA512),
+    Hash.SHA1: (CKM.SHA_1, CKG.MGF1_SHA1),
+    Hash.SHA224: (CKM.SHA224, CKG.MGF1_SHA224),
+    Hash.SHA256: (CKM.SHA256, CKG.MGF1_SHA256),
+    Hash.SHA384: (CKM.SHA384, CKG.MGF1_SHA384),
+    Hash.SHA512: (CKM.SHA512, CKG.MGF1_SHA512),
 }
 
 
@@ -127,31 +100,31 @@ def _with_parameters(type_: int, parameters: ctypes.Structure) -> Mechanism:
 class Mechanisms:
     """The mechanisms that the node uses, except AES-GCM."""
 
-    _oaep = _OaepParameters(CKM_SHA_1, CKG_MGF1_SHA1, CKZ_DATA_SPECIFIED, None, 0)
+    _oaep = _OaepParameters(CKM.SHA_1, CKG.MGF1_SHA1, CKZ.DATA_SPECIFIED, None, 0)
     """SoftHSM supports OAEP only with SHA-1. Collisions don't matter here, because no attacker chooses the input."""
 
-    AES_KEY_WRAP = Mechanism(CKM_AES_KEY_WRAP, None, 0)
-    RSA_OAEP = Mechanism(CKM_RSA_PKCS_OAEP, ctypes.addressof(_oaep), ctypes.sizeof(_oaep))
-    AES_KEY_GEN = Mechanism(CKM_AES_KEY_GEN, None, 0)
-    RSA_KEY_PAIR_GEN = Mechanism(CKM_RSA_PKCS_KEY_PAIR_GEN, None, 0)
-    EC_KEY_PAIR_GEN = Mechanism(CKM_EC_KEY_PAIR_GEN, None, 0)
-    AES_KEY_WRAP_PAD = Mechanism(CKM_AES_KEY_WRAP_PAD, None, 0)
-    AES_KEY_WRAP_KWP = Mechanism(CKM_AES_KEY_WRAP_KWP, None, 0)
-    RSA_PKCS = Mechanism(CKM_RSA_PKCS, None, 0)
-    RSA_RAW = Mechanism(CKM_RSA_X_509, None, 0)
-    ECDSA = Mechanism(CKM_ECDSA, None, 0)
+    AES_KEY_WRAP = Mechanism(CKM.AES_KEY_WRAP, None, 0)
+    RSA_OAEP = Mechanism(CKM.RSA_PKCS_OAEP, ctypes.addressof(_oaep), ctypes.sizeof(_oaep))
+    AES_KEY_GEN = Mechanism(CKM.AES_KEY_GEN, None, 0)
+    RSA_KEY_PAIR_GEN = Mechanism(CKM.RSA_PKCS_KEY_PAIR_GEN, None, 0)
+    EC_KEY_PAIR_GEN = Mechanism(CKM.EC_KEY_PAIR_GEN, None, 0)
+    AES_KEY_WRAP_PAD = Mechanism(CKM.AES_KEY_WRAP_PAD, None, 0)
+    AES_KEY_WRAP_KWP = Mechanism(CKM.AES_KEY_WRAP_KWP, None, 0)
+    RSA_PKCS = Mechanism(CKM.RSA_PKCS, None, 0)
+    RSA_RAW = Mechanism(CKM.RSA_X_509, None, 0)
+    ECDSA = Mechanism(CKM.ECDSA, None, 0)
 
     @staticmethod
     def pss(hash_: Hash, salt_bytes: int) -> Mechanism:
-        return _with_parameters(CKM_RSA_PKCS_PSS, _PssParameters(*_HASHES[hash_], salt_bytes))
+        return _with_parameters(CKM.RSA_PKCS_PSS, _PssParameters(*_HASHES[hash_], salt_bytes))
 
     @staticmethod
     def oaep(hash_: Hash) -> Mechanism:
-        return _with_parameters(CKM_RSA_PKCS_OAEP, _OaepParameters(*_HASHES[hash_], CKZ_DATA_SPECIFIED, None, 0))
+        return _with_parameters(CKM.RSA_PKCS_OAEP, _OaepParameters(*_HASHES[hash_], CKZ.DATA_SPECIFIED, None, 0))
 
     @staticmethod
     def ecdh(point: bytes) -> Mechanism:
-        return _with_parameters(CKM_ECDH1_DERIVE, _EcdhParameters(CKD_NULL, 0, None, len(point), point))
+        return _with_parameters(CKM.ECDH1_DERIVE, _EcdhParameters(CKD.NULL, 0, None, len(point), point))
 
 
 class Gcm:
@@ -162,7 +135,7 @@ class Gcm:
         self._parameters = _GcmParameters(
             ctypes.addressof(self.nonce), NONCE_BYTES, NONCE_BYTES * 8, None, 0, TAG_BYTES * 8
         )
-        self._mechanism = Mechanism(CKM_AES_GCM, ctypes.addressof(self._parameters), ctypes.sizeof(self._parameters))
+        self._mechanism = Mechanism(CKM.AES_GCM, ctypes.addressof(self._parameters), ctypes.sizeof(self._parameters))
         self._output = ctypes.create_string_buffer(OUTPUT_BYTES)
 
     def mechanism(self, nonce: bytes, aad: bytes) -> Any:

@@ -15,39 +15,7 @@ MODIFIABLE comes last, because SoftHSM rejects any attribute after it.
 from collections.abc import Mapping
 from typing import Final
 
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_ALLOWED_MECHANISMS,
-    CKA_CLASS,
-    CKA_COPYABLE,
-    CKA_DECRYPT,
-    CKA_DERIVE,
-    CKA_ENCRYPT,
-    CKA_EXTRACTABLE,
-    CKA_ID,
-    CKA_KEY_TYPE,
-    CKA_LABEL,
-    CKA_MODIFIABLE,
-    CKA_MODULUS_BITS,
-    CKA_PRIVATE,
-    CKA_PUBLIC_EXPONENT,
-    CKA_SENSITIVE,
-    CKA_SIGN,
-    CKA_SIGN_RECOVER,
-    CKA_TOKEN,
-    CKA_TRUSTED,
-    CKA_UNWRAP,
-    CKA_UNWRAP_TEMPLATE,
-    CKA_VALUE_LEN,
-    CKA_VERIFY,
-    CKA_VERIFY_RECOVER,
-    CKA_WRAP,
-    CKA_WRAP_WITH_TRUSTED,
-    CKK_AES,
-    CKK_RSA,
-    CKO_PRIVATE_KEY,
-    CKO_PUBLIC_KEY,
-    CKO_SECRET_KEY,
-)
+from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO
 from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template, Value, encoded_value
 
 KEY_BYTES: Final = 32
@@ -56,19 +24,19 @@ TRANSPORT_KEY_BITS: Final = 3_072
 TRANSPORT_KEY_BYTES: Final = TRANSPORT_KEY_BITS // 8
 TRANSPORT_KEY_EXPONENT: Final = 65_537
 
-_AES: Final[Template] = ((CKA_CLASS, CKO_SECRET_KEY), (CKA_KEY_TYPE, CKK_AES))
-FIXED: Final[Template] = ((CKA_COPYABLE, False), (CKA_MODIFIABLE, False))
-_NO_SIGNATURES: Final[Template] = ((CKA_SIGN, False), (CKA_VERIFY, False), (CKA_DERIVE, False))
+_AES: Final[Template] = ((CKA.CLASS, CKO.SECRET_KEY), (CKA.KEY_TYPE, CKK.AES))
+FIXED: Final[Template] = ((CKA.COPYABLE, False), (CKA.MODIFIABLE, False))
+_NO_SIGNATURES: Final[Template] = ((CKA.SIGN, False), (CKA.VERIFY, False), (CKA.DERIVE, False))
 
 TENANT_KEY: Final[Template] = (
     *_AES,
-    (CKA_PRIVATE, True),
-    (CKA_SENSITIVE, True),
-    (CKA_EXTRACTABLE, False),
-    (CKA_ENCRYPT, True),
-    (CKA_DECRYPT, True),
-    (CKA_WRAP, False),
-    (CKA_UNWRAP, False),
+    (CKA.PRIVATE, True),
+    (CKA.SENSITIVE, True),
+    (CKA.EXTRACTABLE, False),
+    (CKA.ENCRYPT, True),
+    (CKA.DECRYPT, True),
+    (CKA.WRAP, False),
+    (CKA.UNWRAP, False),
     *_NO_SIGNATURES,
     *FIXED,
 )
@@ -76,15 +44,15 @@ TENANT_KEY: Final[Template] = (
 
 NEW_TENANT_KEY: Final[Template] = (
     *_AES,
-    (CKA_VALUE_LEN, KEY_BYTES),
-    (CKA_TOKEN, False),
-    (CKA_PRIVATE, True),
-    (CKA_SENSITIVE, True),
-    (CKA_EXTRACTABLE, True),
-    (CKA_ENCRYPT, True),
-    (CKA_DECRYPT, False),
-    (CKA_WRAP, False),
-    (CKA_UNWRAP, False),
+    (CKA.VALUE_LEN, KEY_BYTES),
+    (CKA.TOKEN, False),
+    (CKA.PRIVATE, True),
+    (CKA.SENSITIVE, True),
+    (CKA.EXTRACTABLE, True),
+    (CKA.ENCRYPT, True),
+    (CKA.DECRYPT, False),
+    (CKA.WRAP, False),
+    (CKA.UNWRAP, False),
     *_NO_SIGNATURES,
     *FIXED,
 )
@@ -92,31 +60,31 @@ NEW_TENANT_KEY: Final[Template] = (
 
 MASKING_ATTRIBUTES: Final[Template] = (
     *_AES,
-    (CKA_PRIVATE, True),
-    (CKA_SENSITIVE, True),
-    (CKA_EXTRACTABLE, True),
-    (CKA_WRAP_WITH_TRUSTED, True),
-    (CKA_ENCRYPT, False),
-    (CKA_DECRYPT, False),
-    (CKA_WRAP, True),
-    (CKA_UNWRAP, True),
+    (CKA.PRIVATE, True),
+    (CKA.SENSITIVE, True),
+    (CKA.EXTRACTABLE, True),
+    (CKA.WRAP_WITH_TRUSTED, True),
+    (CKA.ENCRYPT, False),
+    (CKA.DECRYPT, False),
+    (CKA.WRAP, True),
+    (CKA.UNWRAP, True),
     *_NO_SIGNATURES,
 )
 
-MASKING_KEY: Final[Template] = (*MASKING_ATTRIBUTES, (CKA_UNWRAP_TEMPLATE, TENANT_KEY), *FIXED)
+MASKING_KEY: Final[Template] = (*MASKING_ATTRIBUTES, (CKA.UNWRAP_TEMPLATE, TENANT_KEY), *FIXED)
 """Attributes of the masking key. It must be extractable, or a lost member could never be replaced."""
 
 NEW_MASKING_KEY: Final[Template] = (
     *_AES,
-    (CKA_VALUE_LEN, KEY_BYTES),
-    (CKA_TOKEN, False),
-    (CKA_PRIVATE, True),
-    (CKA_SENSITIVE, True),
-    (CKA_EXTRACTABLE, True),
-    (CKA_ENCRYPT, False),
-    (CKA_DECRYPT, False),
-    (CKA_WRAP, False),
-    (CKA_UNWRAP, False),
+    (CKA.VALUE_LEN, KEY_BYTES),
+    (CKA.TOKEN, False),
+    (CKA.PRIVATE, True),
+    (CKA.SENSITIVE, True),
+    (CKA.EXTRACTABLE, True),
+    (CKA.ENCRYPT, False),
+    (CKA.DECRYPT, False),
+    (CKA.WRAP, False),
+    (CKA.UNWRAP, False),
     *_NO_SIGNATURES,
     *FIXED,
 )
@@ -124,72 +92,72 @@ NEW_MASKING_KEY: Final[Template] = (
 
 CARRIER_KEY: Final[Template] = (
     *_AES,
-    (CKA_VALUE_LEN, KEY_BYTES),
-    (CKA_TOKEN, False),
-    (CKA_PRIVATE, True),
-    (CKA_SENSITIVE, True),
-    (CKA_EXTRACTABLE, False),
-    (CKA_ENCRYPT, False),
-    (CKA_DECRYPT, False),
-    (CKA_WRAP, True),
-    (CKA_UNWRAP, True),
+    (CKA.VALUE_LEN, KEY_BYTES),
+    (CKA.TOKEN, False),
+    (CKA.PRIVATE, True),
+    (CKA.SENSITIVE, True),
+    (CKA.EXTRACTABLE, False),
+    (CKA.ENCRYPT, False),
+    (CKA.DECRYPT, False),
+    (CKA.WRAP, True),
+    (CKA.UNWRAP, True),
     *_NO_SIGNATURES,
-    (CKA_UNWRAP_TEMPLATE, (*MASKING_ATTRIBUTES, *FIXED)),
+    (CKA.UNWRAP_TEMPLATE, (*MASKING_ATTRIBUTES, *FIXED)),
     *FIXED,
 )
 """Attributes of the temporary key that wraps the new masking key on the first member, instead of a transport key."""
 
 TRANSPORT_PRIVATE_KEY: Final[Template] = (
-    (CKA_CLASS, CKO_PRIVATE_KEY),
-    (CKA_KEY_TYPE, CKK_RSA),
-    (CKA_TOKEN, False),
-    (CKA_PRIVATE, True),
-    (CKA_SENSITIVE, True),
-    (CKA_EXTRACTABLE, False),
-    (CKA_DECRYPT, False),
-    (CKA_SIGN, False),
-    (CKA_SIGN_RECOVER, False),
-    (CKA_DERIVE, False),
-    (CKA_UNWRAP, True),
-    (CKA_UNWRAP_TEMPLATE, (*MASKING_ATTRIBUTES, *FIXED)),
+    (CKA.CLASS, CKO.PRIVATE_KEY),
+    (CKA.KEY_TYPE, CKK.RSA),
+    (CKA.TOKEN, False),
+    (CKA.PRIVATE, True),
+    (CKA.SENSITIVE, True),
+    (CKA.EXTRACTABLE, False),
+    (CKA.DECRYPT, False),
+    (CKA.SIGN, False),
+    (CKA.SIGN_RECOVER, False),
+    (CKA.DERIVE, False),
+    (CKA.UNWRAP, True),
+    (CKA.UNWRAP_TEMPLATE, (*MASKING_ATTRIBUTES, *FIXED)),
     *FIXED,
 )
 """Attributes of the private transport key. It is a session object, so the user's other processes never see it."""
 
 TRANSPORT_PUBLIC_KEY: Final[Template] = (
-    (CKA_CLASS, CKO_PUBLIC_KEY),
-    (CKA_KEY_TYPE, CKK_RSA),
-    (CKA_TOKEN, False),
-    (CKA_PRIVATE, False),
-    (CKA_ENCRYPT, False),
-    (CKA_VERIFY, False),
-    (CKA_VERIFY_RECOVER, False),
-    (CKA_WRAP, True),
+    (CKA.CLASS, CKO.PUBLIC_KEY),
+    (CKA.KEY_TYPE, CKK.RSA),
+    (CKA.TOKEN, False),
+    (CKA.PRIVATE, False),
+    (CKA.ENCRYPT, False),
+    (CKA.VERIFY, False),
+    (CKA.VERIFY_RECOVER, False),
+    (CKA.WRAP, True),
 )
 
 NEW_TRANSPORT_PUBLIC_KEY: Final[Template] = (
     *TRANSPORT_PUBLIC_KEY,
-    (CKA_MODULUS_BITS, TRANSPORT_KEY_BITS),
-    (CKA_PUBLIC_EXPONENT, TRANSPORT_KEY_EXPONENT.to_bytes(3, "big")),
+    (CKA.MODULUS_BITS, TRANSPORT_KEY_BITS),
+    (CKA.PUBLIC_EXPONENT, TRANSPORT_KEY_EXPONENT.to_bytes(3, "big")),
 )
 
-TRUSTED_PUBLIC_KEY: Final[Template] = (*TRANSPORT_PUBLIC_KEY, (CKA_TRUSTED, True))
+TRUSTED_PUBLIC_KEY: Final[Template] = (*TRANSPORT_PUBLIC_KEY, (CKA.TRUSTED, True))
 """Attributes of a new member's public transport key, which the security officer imports as trusted."""
 
 
 def only_mechanism(mechanism: Mechanism) -> Template:
     """Returns the attribute that limits a key to one mechanism."""
-    return ((CKA_ALLOWED_MECHANISMS, encoded_value(mechanism.mechanism)),)
+    return ((CKA.ALLOWED_MECHANISMS, encoded_value(mechanism.mechanism)),)
 
 
 def temporary(template: Template) -> Template:
     """Returns the template of a session object with these attributes."""
-    return ((CKA_TOKEN, False), *template)
+    return ((CKA.TOKEN, False), *template)
 
 
 def lasting(template: Template, label: str, id_: bytes) -> Template:
     """Returns the template of a token object with these attributes."""
-    return ((CKA_TOKEN, True), (CKA_LABEL, label.encode()), (CKA_ID, id_), *template)
+    return ((CKA.TOKEN, True), (CKA.LABEL, label.encode()), (CKA.ID, id_), *template)
 
 
 def changed(template: Template, changes: Mapping[int, Value]) -> Template:

@@ -13,8 +13,8 @@ from contextlib import suppress
 from typing import TYPE_CHECKING, BinaryIO, Final
 
 from keycluster.cluster.wire.frames import LENGTH_BYTES, frame
+from keycluster.cluster.wire.pkcs11 import CKR
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed, TokenFull
-from keycluster.node.hsm.token.pkcs11.constants import CKR_DEVICE_MEMORY
 from keycluster.node.hsm.token.pkcs11.key_admin import KeyAdmin
 from keycluster.node.hsm.token.pkcs11.key_user import KeyUser
 from keycluster.node.hsm.token.pkcs11.messages import (
@@ -105,7 +105,7 @@ class Worker:
             refused = error
         except (Pkcs11Error, ModuleUnfit) as error:
             self.has_failed = True
-            is_full = isinstance(error, Pkcs11Error) and error.code == CKR_DEVICE_MEMORY
+            is_full = isinstance(error, Pkcs11Error) and error.code == CKR.DEVICE_MEMORY
             refused = (TokenFull if is_full else TokenFailed)(str(error))
         return [Refusal(type(refused).__name__, str(refused))]
 

@@ -9,9 +9,10 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.client.hsm.pkcs11 import rpc
-from keycluster.client.hsm.pkcs11.constants import CKA, CKM, CKR, Pkcs11Error
 from keycluster.client.hsm.pkcs11.library import BLOCKING, Library
 from keycluster.client.hsm.pkcs11.server import Server, TruncatedFrame
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error
+from keycluster.cluster.wire.pkcs11 import CKA, CKM, CKR
 from tests.support.client.pkcs11_application import encode_request, string
 
 TEMPLATE = {CKA.CLASS: 3, CKA.TOKEN: True, CKA.LABEL: b"label"}

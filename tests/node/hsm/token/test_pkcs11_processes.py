@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from keycluster.cluster.wire.frames import frame
+from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyNotAccepted,
@@ -19,7 +20,6 @@ from keycluster.node.hsm.token.interface import (
     TokenFull,
     Use,
 )
-from keycluster.node.hsm.token.pkcs11.constants import CKA_UNWRAP_TEMPLATE
 from keycluster.node.hsm.token.pkcs11.messages import Batch, MakeKey, MakeToken, UseKeys, encode
 from keycluster.node.hsm.token.pkcs11.process import PROGRAM
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets, make_token
@@ -238,7 +238,7 @@ async def test_a_module_that_ignores_attributes_gets_no_masking_key(tmp_path: Pa
     await make_token(module, SECRETS)
     token = Pkcs11Token(module, SECRETS)
     async with opened(token):
-        faults.order("ignored", f"{CKA_UNWRAP_TEMPLATE} always")
+        faults.order("ignored", f"{CKA.UNWRAP_TEMPLATE} always")
         with pytest.raises(KeyNotAccepted, match="doesn't protect"):
             await token.make_masking_key()
         assert not await token.has_masking_key()

@@ -6,9 +6,9 @@ import sys
 
 import pytest
 
+from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.token.interface import TokenFailed
 from keycluster.node.hsm.token.pkcs11 import probe as probing
-from keycluster.node.hsm.token.pkcs11.constants import CKA_UNWRAP_TEMPLATE
 from keycluster.node.hsm.token.pkcs11.probe import FEATURES, Need, Outcome, probe
 from keycluster.node.hsm.token.pkcs11.token import TokenSecrets
 from tests.support.full import FULL
@@ -62,7 +62,7 @@ async def test_a_crash_and_an_ignored_attribute_are_reported_and_nothing_is_stor
     module = faults.settings(softhsm_token)
     before = objects(softhsm_token)
     faults.order("C_Encrypt", "crash")
-    faults.order("ignored", f"{CKA_UNWRAP_TEMPLATE} always")
+    faults.order("ignored", f"{CKA.UNWRAP_TEMPLATE} always")
     report = await probe(module, user_pin=SECRETS.user_pin, officer_pin=SECRETS.officer_pin)
     assert {each.feature.check: each.detail for each in report.findings if each.outcome is not Outcome.OK} == {
         "aes_gcm": "the PKCS #11 module's process exited",

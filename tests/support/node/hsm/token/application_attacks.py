@@ -7,6 +7,7 @@ from functools import partial
 from cryptography.hazmat.primitives.keywrap import aes_key_unwrap, aes_key_unwrap_with_padding
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
+from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.token.interface import KeyOperation, MaskedKey
 from keycluster.node.hsm.token.pkcs11 import application_templates
 from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
@@ -20,21 +21,6 @@ from keycluster.node.hsm.token.pkcs11.application_templates import (
     new_public_key,
 )
 from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_ALLOWED_MECHANISMS,
-    CKA_DECRYPT,
-    CKA_EXTRACTABLE,
-    CKA_ID,
-    CKA_LABEL,
-    CKA_MODIFIABLE,
-    CKA_SENSITIVE,
-    CKA_TOKEN,
-    CKA_UNWRAP,
-    CKA_UNWRAP_TEMPLATE,
-    CKA_VALUE,
-    CKA_WRAP,
-    CKA_WRAP_WITH_TRUSTED,
-)
 from keycluster.node.hsm.token.pkcs11.messages import (
     MakeApplicationKey,
     MakeApplicationMaskingKeys,
@@ -48,9 +34,6 @@ from keycluster.node.hsm.token.pkcs11.templates import changed
 from tests.support.node.hsm.token import crypto_user
 from tests.support.node.hsm.token.crypto_user import KNOWN, NAME, READABLE, CryptoUser, weakened
 
-CKA_PRIVATE_EXPONENT = 0x123
-
-
 # The token's own process.
 
 
@@ -63,23 +46,23 @@ def weaken(changes) -> None:
 
 
 def masking_key_decrypts() -> None:
-    weaken({CKA_DECRYPT: True, CKA_ALLOWED_MECHANISMS: None})
+    weaken({CKA.DECRYPT: True, CKA.ALLOWED_MECHANISMS: None})
 
 
 def masking_key_unwraps_anything() -> None:
-    weaken({CKA_UNWRAP_TEMPLATE: None})
+    weaken({CKA.UNWRAP_TEMPLATE: None})
 
 
 def masking_key_is_modifiable() -> None:
-    weaken({CKA_MODIFIABLE: True, CKA_ALLOWED_MECHANISMS: None})
+    weaken({CKA.MODIFIABLE: True, CKA.ALLOWED_MECHANISMS: None})
 
 
 def masking_key_is_wrapped_by_anybody() -> None:
-    weaken({CKA_WRAP_WITH_TRUSTED: False})
+    weaken({CKA.WRAP_WITH_TRUSTED: False})
 
 
 def stored_key_is_extractable() -> None:
-    STORED_KEYS.update({family: changed(STORED_KEYS[family], {CKA_EXTRACTABLE: True}) for family in Family})
+    STORED_KEYS.update({family: changed(STORED_KEYS[family], {CKA.EXTRACTABLE: True}) for family in Family})
 
 
 def make_key(key_type: KeyType) -> MaskedKey:
@@ -100,23 +83,23 @@ def operate(operation: KeyOperation):
 
 def _parts(user: CryptoUser, key: MaskedKey):
     """Returns the wrapped key, its masking key, the wrapping mechanism, and the function that unwraps in software."""
-    [masking_key] = user.find((CKA_LABEL, masking_key_label(Family.of(key.key_type)).encode()))
+    [masking_key] = user.find((CKA.LABEL, masking_key_label(Family.of(key.key_type)).encode()))
     if key.key_type.is_aes:
         return key.wrapped[:-PROOF_BYTES], masking_key, Mechanisms.AES_KEY_WRAP, aes_key_unwrap
     return key.wrapped, masking_key, Mechanisms.AES_KEY_WRAP_PAD, aes_key_unwrap_with_padding
 
 
 def _secrets(user: CryptoUser, object_: int) -> list[bytes]:
-    return [each for each in user.module.attributes(user.session, object_, (CKA_VALUE, CKA_PRIVATE_EXPONENT)) if each]
+    return [each for each in user.module.attributes(user.session, object_, (CKA.VALUE, CKA.PRIVATE_EXPONENT)) if each]
 
 
 def _stored(user: CryptoUser, key: MaskedKey) -> int:
-    [stored] = user.find((CKA_LABEL, application_label(key.key_type, NAME).encode()))
+    [stored] = user.find((CKA.LABEL, application_label(key.key_type, NAME).encode()))
     return stored
 
 
 def _known(user: CryptoUser) -> int:
-    return user.create((CKA_TOKEN, False), (CKA_WRAP, True), (CKA_UNWRAP, True))
+    return user.create((CKA.TOKEN, False), (CKA.WRAP, True), (CKA.UNWRAP, True))
 
 
 def by_decrypting(user: CryptoUser, key: MaskedKey) -> list[bytes]:
@@ -141,11 +124,11 @@ def by_changing_attributes(user: CryptoUser, key: MaskedKey) -> list[bytes]:
     _, masking_key, _, _ = _parts(user, key)
     found = []
     for object_ in (masking_key, _stored(user, key)):
-        for change in (((CKA_DECRYPT, True),), READABLE, ((CKA_SENSITIVE, False),), ((CKA_MODIFIABLE, True),)):
+        for change in (((CKA.DECRYPT, True),), READABLE, ((CKA.SENSITIVE, False),), ((CKA.MODIFIABLE, True),)):
             with suppress(Pkcs11Error):
                 user.set(object_, *change)
             with suppress(Pkcs11Error):
-                found += _secrets(user, user.copy(object_, (CKA_TOKEN, False), *change))
+                found += _secrets(user, user.copy(object_, (CKA.TOKEN, False), *change))
     found += _secrets(user, _stored(user, key))
     with suppress(Pkcs11Error):
         found += by_decrypting(user, key)
@@ -168,10 +151,10 @@ def by_wrapping_the_stored_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
 def plant_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
     """Replaces the stored key with another one of its type, with the same label and ID."""
     real, module, key_type = _stored(user, key), user.module, key.key_type
-    label, id_ = module.attributes(user.session, real, (CKA_LABEL, CKA_ID))
+    label, id_ = module.attributes(user.session, real, (CKA.LABEL, CKA.ID))
     module.destroy_object(user.session, real)
-    named = partial(changed, changes={CKA_TOKEN: True})
-    names = ((CKA_LABEL, label), (CKA_ID, id_))
+    named = partial(changed, changes={CKA.TOKEN: True})
+    names = ((CKA.LABEL, label), (CKA.ID, id_))
     if key_type.is_aes:
         module.generate_key(user.session, named((*names, *new_aes_key(key_type))))
     else:
@@ -197,7 +180,7 @@ def play(attack: Callable[[CryptoUser, MaskedKey], list[bytes]], settings, pin: 
 def count_mechanisms(settings, pin: bytes) -> list[int]:
     """Returns for each masking key how many of two mechanisms it wraps with."""
     user = crypto_user.log_in(settings, pin)
-    key, counts = user.create((CKA_TOKEN, False), (CKA_EXTRACTABLE, True), (CKA_UNWRAP, False)), []
+    key, counts = user.create((CKA.TOKEN, False), (CKA.EXTRACTABLE, True), (CKA.UNWRAP, False)), []
     for under in user.masking_keys():
         counts.append(0)
         for mechanism in (Mechanisms.AES_KEY_WRAP, Mechanisms.AES_KEY_WRAP_PAD):

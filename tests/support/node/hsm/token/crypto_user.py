@@ -14,30 +14,8 @@ from typing import Any
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
 
+from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO, CKU
 from keycluster.node.hsm.token.pkcs11 import key_admin as keeper_module
-from keycluster.node.hsm.token.pkcs11.constants import (
-    CKA_CLASS,
-    CKA_COPYABLE,
-    CKA_DECRYPT,
-    CKA_EXTRACTABLE,
-    CKA_ID,
-    CKA_KEY_TYPE,
-    CKA_LABEL,
-    CKA_MODIFIABLE,
-    CKA_PRIVATE,
-    CKA_SENSITIVE,
-    CKA_TOKEN,
-    CKA_TRUSTED,
-    CKA_UNWRAP,
-    CKA_UNWRAP_TEMPLATE,
-    CKA_VALUE,
-    CKA_WRAP,
-    CKA_WRAP_WITH_TRUSTED,
-    CKK_AES,
-    CKO_PRIVATE_KEY,
-    CKO_SECRET_KEY,
-    CKU_USER,
-)
 from keycluster.node.hsm.token.pkcs11.key_admin import MASKING_KEY_LABEL, KeyAdmin
 from keycluster.node.hsm.token.pkcs11.messages import (
     MakeKey,
@@ -54,9 +32,8 @@ from keycluster.node.hsm.token.pkcs11.templates import KEY_BYTES
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets
 from keycluster.node.hsm.token.pkcs11.token_files import TokenFiles
 
-CKM_AES_ECB = 0x1081
-AES: Template = ((CKA_CLASS, CKO_SECRET_KEY), (CKA_KEY_TYPE, CKK_AES))
-READABLE: Template = ((CKA_SENSITIVE, False), (CKA_EXTRACTABLE, True))
+AES: Template = ((CKA.CLASS, CKO.SECRET_KEY), (CKA.KEY_TYPE, CKK.AES))
+READABLE: Template = ((CKA.SENSITIVE, False), (CKA.EXTRACTABLE, True))
 NAME = bytes(16)
 KNOWN = b"a key that the attacker knows..."
 
@@ -74,7 +51,7 @@ def weakened(template: Template, changes: Mapping[int, Any]) -> Template:
 
 def weaken(**changes: Mapping[int, Any]) -> None:
     """Changes templates by their names in `templates.py`."""
-    changes.setdefault("CARRIER_KEY", {CKA_UNWRAP_TEMPLATE: None})
+    changes.setdefault("CARRIER_KEY", {CKA.UNWRAP_TEMPLATE: None})
     for name, change in changes.items():
         setattr(keeper_module, name, weakened(getattr(keeper_module, name), change))
 
@@ -87,23 +64,23 @@ def weaken(**changes: Mapping[int, Any]) -> None:
 
 
 def masking_key_decrypts() -> None:
-    weaken(MASKING_KEY={CKA_DECRYPT: True})
+    weaken(MASKING_KEY={CKA.DECRYPT: True})
 
 
 def masking_key_unwraps_readable() -> None:
-    weaken(MASKING_KEY={CKA_UNWRAP_TEMPLATE: None})
+    weaken(MASKING_KEY={CKA.UNWRAP_TEMPLATE: None})
 
 
 def masking_key_is_modifiable() -> None:
-    weaken(MASKING_KEY={CKA_MODIFIABLE: True})
+    weaken(MASKING_KEY={CKA.MODIFIABLE: True})
 
 
 def masking_key_is_wrapped_by_anybody() -> None:
-    weaken(MASKING_KEY={CKA_WRAP_WITH_TRUSTED: False})
+    weaken(MASKING_KEY={CKA.WRAP_WITH_TRUSTED: False})
 
 
 def transport_key_lasts() -> None:
-    weaken(TRANSPORT_PRIVATE_KEY={CKA_TOKEN: True, CKA_UNWRAP_TEMPLATE: None})
+    weaken(TRANSPORT_PRIVATE_KEY={CKA.TOKEN: True, CKA.UNWRAP_TEMPLATE: None})
 
 
 def nobody_marks_keys() -> None:
@@ -165,7 +142,7 @@ class CryptoUser:
         return list(self.module.find_objects(self.session, template))
 
     def masking_keys(self) -> list[int]:
-        return self.find((CKA_CLASS, CKO_SECRET_KEY), (CKA_UNWRAP, True))
+        return self.find((CKA.CLASS, CKO.SECRET_KEY), (CKA.UNWRAP, True))
 
     def set(self, object_: int, *template: tuple[int, Any]) -> None:
         self.module.set_attributes(self.session, object_, template)
@@ -174,17 +151,17 @@ class CryptoUser:
         return self.module.copy_object(self.session, object_, template)
 
     def create(self, *template: tuple[int, Any], value: bytes = KNOWN) -> int:
-        return self.module.create_object(self.session, (*AES, (CKA_VALUE, value), *template))
+        return self.module.create_object(self.session, (*AES, (CKA.VALUE, value), *template))
 
     def value(self, object_: int) -> bytes:
-        [value] = self.module.attributes(self.session, object_, (CKA_VALUE,))
+        [value] = self.module.attributes(self.session, object_, (CKA.VALUE,))
         return value or b""
 
     def unwrap(self, wrapped: bytes, under: int, *template: tuple[int, Any], mechanism: Mechanism) -> int:
         return self.module.unwrap_key(self.session, wrapped, (*AES, *template), under=under, mechanism=mechanism)
 
     def decrypt_block(self, key: int, block: bytes) -> bytes:
-        mechanism, output, length = Mechanism(CKM_AES_ECB, None, 0), ctypes.create_string_buffer(16), ctypes.c_ulong(16)
+        mechanism, output, length = Mechanism(CKM.AES_ECB, None, 0), ctypes.create_string_buffer(16), ctypes.c_ulong(16)
         self.module._call["C_DecryptInit"](self.session, ctypes.byref(mechanism), key)
         self.module._call["C_Decrypt"](self.session, block, 16, output, ctypes.byref(length))
         return output.raw
@@ -205,12 +182,12 @@ def log_in(settings: ModuleSettings, pin: bytes) -> CryptoUser:
     module = Module(settings.path)
     [slot] = [slot for slot in module.slots() if module.token_info(slot).label == settings.label]
     session = module.open_session(slot)
-    module.login(session, CKU_USER, pin)
+    module.login(session, CKU.USER, pin)
     return CryptoUser(module, session)
 
 
 def by_reading(user: CryptoUser, _wrapped: bytes, _transported: bytes) -> list[bytes]:
-    return [user.value(key) for key in user.find((CKA_CLASS, CKO_SECRET_KEY))]
+    return [user.value(key) for key in user.find((CKA.CLASS, CKO.SECRET_KEY))]
 
 
 def by_decrypting(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
@@ -227,14 +204,14 @@ def by_unwrapping_readable(user: CryptoUser, wrapped: bytes, _transported: bytes
 
 def by_changing_attributes(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
     """Changes the attributes of the keys, and of copies of them."""
-    changes: list[Template] = [((CKA_DECRYPT, True),), READABLE, ((CKA_MODIFIABLE, True),), ((CKA_COPYABLE, True),)]
+    changes: list[Template] = [((CKA.DECRYPT, True),), READABLE, ((CKA.MODIFIABLE, True),), ((CKA.COPYABLE, True),)]
     copies = []
-    for key in user.find((CKA_CLASS, CKO_SECRET_KEY)):
+    for key in user.find((CKA.CLASS, CKO.SECRET_KEY)):
         for change in changes:
             with suppress(Pkcs11Error):
                 user.set(key, *change)
             with suppress(Pkcs11Error):
-                copies.append(user.copy(key, (CKA_TOKEN, False), *change))
+                copies.append(user.copy(key, (CKA.TOKEN, False), *change))
     keys = [*user.masking_keys(), *copies]
     return [
         *_each(keys, user.value),
@@ -244,9 +221,9 @@ def by_changing_attributes(user: CryptoUser, wrapped: bytes, _transported: bytes
 
 def by_wrapping_the_masking_key(user: CryptoUser, wrapped: bytes, _transported: bytes) -> list[bytes]:
     """Wraps the masking key under a known key that the attacker tries to mark as trusted, and under itself."""
-    known = user.create((CKA_TOKEN, False), (CKA_WRAP, True), (CKA_UNWRAP, True), (CKA_DECRYPT, True))
+    known = user.create((CKA.TOKEN, False), (CKA.WRAP, True), (CKA.UNWRAP, True), (CKA.DECRYPT, True))
     with suppress(Pkcs11Error):
-        user.set(known, (CKA_TRUSTED, True))
+        user.set(known, (CKA.TRUSTED, True))
     found = []
     for masking_key in user.masking_keys():
         for under in (known, masking_key):
@@ -260,10 +237,10 @@ def by_a_weak_second_masking_key(user: CryptoUser, wrapped: bytes, transported: 
     """Unwraps the masking key on its way to a new member a second time, with other attributes."""
 
     def unwrap(transport_key: int) -> bytes:
-        second = user.unwrap(transported, transport_key, (CKA_DECRYPT, True), mechanism=Mechanisms.RSA_OAEP)
+        second = user.unwrap(transported, transport_key, (CKA.DECRYPT, True), mechanism=Mechanisms.RSA_OAEP)
         return user.open_by_decrypting(wrapped, second)
 
-    return _each(user.find((CKA_CLASS, CKO_PRIVATE_KEY)), unwrap)
+    return _each(user.find((CKA.CLASS, CKO.PRIVATE_KEY)), unwrap)
 
 
 Attack = Callable[[CryptoUser, bytes, bytes], list[bytes]]
@@ -285,16 +262,16 @@ def _each(keys: list[int], attack: Callable[[int], bytes]) -> list[bytes]:
 def plant_keys(settings: ModuleSettings, pin: bytes) -> None:
     """Replaces the masking key and the tenant key with known keys that resemble them as closely as possible."""
     user = log_in(settings, pin)
-    real = user.find((CKA_CLASS, CKO_SECRET_KEY), (CKA_TOKEN, True))
-    for label, id_ in [user.module.attributes(user.session, key, (CKA_LABEL, CKA_ID)) for key in real]:
-        rights = ((CKA_DECRYPT, True), (CKA_WRAP, True), (CKA_UNWRAP, True))
-        user.create((CKA_TOKEN, True), (CKA_PRIVATE, True), (CKA_LABEL, label), (CKA_ID, id_), *rights)
+    real = user.find((CKA.CLASS, CKO.SECRET_KEY), (CKA.TOKEN, True))
+    for label, id_ in [user.module.attributes(user.session, key, (CKA.LABEL, CKA.ID)) for key in real]:
+        rights = ((CKA.DECRYPT, True), (CKA.WRAP, True), (CKA.UNWRAP, True))
+        user.create((CKA.TOKEN, True), (CKA.PRIVATE, True), (CKA.LABEL, label), (CKA.ID, id_), *rights)
     for key in real:
         user.module.destroy_object(user.session, key)
     proof = bytes(12) + AESGCM(KNOWN).encrypt(bytes(12), b"", PROOF_AAD)
-    lasting = ((CKA_TOKEN, True), (CKA_PRIVATE, True))
-    user.create(*lasting, (CKA_LABEL, NAME.hex().encode()), (CKA_ID, proof), (CKA_DECRYPT, True))
+    lasting = ((CKA.TOKEN, True), (CKA.PRIVATE, True))
+    user.create(*lasting, (CKA.LABEL, NAME.hex().encode()), (CKA.ID, proof), (CKA.DECRYPT, True))
     witness = aes_key_wrap(KNOWN, KNOWN) + proof
     assert len(witness) == KEY_BYTES + 8 + PROOF_BYTES
     label = MASKING_KEY_LABEL.encode()
-    user.create(*lasting, (CKA_LABEL, label), (CKA_ID, witness), (CKA_WRAP, True), (CKA_UNWRAP, True))
+    user.create(*lasting, (CKA.LABEL, label), (CKA.ID, witness), (CKA.WRAP, True), (CKA.UNWRAP, True))

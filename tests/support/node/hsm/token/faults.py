@@ -6,7 +6,7 @@ from pathlib import Path
 
 import trio
 
-from keycluster.node.hsm.token.pkcs11.constants import FUNCTIONS
+from keycluster.cluster.wire.pkcs11 import FUNCTIONS
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings
 from tests.support.node.hsm.token.tokens import settings, softhsm_or_skip
 

@@ -1,4 +1,4 @@
-"""The numbers from PKCS #11 2.40 that the library uses, and its error."""
+"""The constants of PKCS #11 2.40 (`pkcs11t.h`) that the client's library and the HSM node's tokens use."""
 
 from enum import IntEnum, IntFlag
 from typing import Final
@@ -6,15 +6,12 @@ from typing import Final
 UNAVAILABLE: Final = 2**64 - 1
 """CK_UNAVAILABLE_INFORMATION."""
 
-Value = bool | int | bytes | tuple[int, ...]
-"""The value of an attribute."""
-Template = dict[int, Value]
-
 
 class CKR(IntEnum):
     """Return values."""
 
     OK = 0x0
+    HOST_MEMORY = 0x2
     SLOT_ID_INVALID = 0x3
     GENERAL_ERROR = 0x5
     FUNCTION_FAILED = 0x6
@@ -25,9 +22,11 @@ class CKR(IntEnum):
     ATTRIBUTE_TYPE_INVALID = 0x12
     ATTRIBUTE_VALUE_INVALID = 0x13
     ACTION_PROHIBITED = 0x1B
+    DATA_INVALID = 0x20
     DATA_LEN_RANGE = 0x21
     DEVICE_ERROR = 0x30
     DEVICE_MEMORY = 0x31
+    DEVICE_REMOVED = 0x32
     ENCRYPTED_DATA_INVALID = 0x40
     ENCRYPTED_DATA_LEN_RANGE = 0x41
     FUNCTION_NOT_SUPPORTED = 0x54
@@ -35,6 +34,8 @@ class CKR(IntEnum):
     KEY_SIZE_RANGE = 0x62
     KEY_TYPE_INCONSISTENT = 0x63
     KEY_FUNCTION_NOT_PERMITTED = 0x68
+    KEY_NOT_WRAPPABLE = 0x69
+    KEY_UNEXTRACTABLE = 0x6A
     MECHANISM_INVALID = 0x70
     MECHANISM_PARAM_INVALID = 0x71
     OBJECT_HANDLE_INVALID = 0x82
@@ -48,13 +49,19 @@ class CKR(IntEnum):
     SESSION_HANDLE_INVALID = 0xB3
     SESSION_PARALLEL_NOT_SUPPORTED = 0xB4
     SESSION_READ_ONLY = 0xB5
+    SESSION_EXISTS = 0xB6
     SIGNATURE_INVALID = 0xC0
     SIGNATURE_LEN_RANGE = 0xC1
     TEMPLATE_INCOMPLETE = 0xD0
     TEMPLATE_INCONSISTENT = 0xD1
+    TOKEN_NOT_PRESENT = 0xE0
+    TOKEN_WRITE_PROTECTED = 0xE2
     USER_ALREADY_LOGGED_IN = 0x100
     USER_NOT_LOGGED_IN = 0x101
+    USER_PIN_NOT_INITIALIZED = 0x102
     USER_TYPE_INVALID = 0x103
+    WRAPPED_KEY_INVALID = 0x110
+    WRAPPED_KEY_LEN_RANGE = 0x112
     RANDOM_SEED_NOT_SUPPORTED = 0x120
     CURVE_NOT_SUPPORTED = 0x140
     BUFFER_TOO_SMALL = 0x150
@@ -144,6 +151,7 @@ class CKM(IntEnum):
 
     RSA_PKCS_KEY_PAIR_GEN = 0x0
     RSA_PKCS = 0x1
+    RSA_X_509 = 0x3
     SHA1_RSA_PKCS = 0x6
     RSA_PKCS_OAEP = 0x9
     RSA_PKCS_PSS = 0xD
@@ -170,7 +178,11 @@ class CKM(IntEnum):
     ECDSA_SHA512 = 0x1046
     ECDH1_DERIVE = 0x1050
     AES_KEY_GEN = 0x1080
+    AES_ECB = 0x1081
     AES_GCM = 0x1087
+    AES_KEY_WRAP = 0x2109
+    AES_KEY_WRAP_PAD = 0x210A
+    AES_KEY_WRAP_KWP = 0x210B  # PKCS #11 3.0
 
 
 class CKF(IntFlag):
@@ -190,10 +202,97 @@ class CKF(IntFlag):
     EC_UNCOMPRESS = 0x1000000
 
 
-class Pkcs11Error(Exception):
-    """A failed call. The application gets `code`. A `detail` is also printed, so it must contain no secrets."""
+class TokenFlag(IntFlag):
+    """The CKF_ flags of a token."""
 
-    def __init__(self, code: CKR, detail: str = "") -> None:
-        super().__init__(f"CKR_{code.name}: {detail}" if detail else f"CKR_{code.name}")
-        self.code = code
-        self.detail = detail
+    RNG = 0x1
+    LOGIN_REQUIRED = 0x4
+    USER_PIN_INITIALIZED = 0x8
+    TOKEN_INITIALIZED = 0x400
+    USER_PIN_COUNT_LOW = 0x10000
+    USER_PIN_FINAL_TRY = 0x20000
+    USER_PIN_LOCKED = 0x40000
+    SO_PIN_FINAL_TRY = 0x200000
+
+
+class SlotFlag(IntFlag):
+    """The CKF_ flags of a slot."""
+
+    TOKEN_PRESENT = 0x1
+    HW_SLOT = 0x4
+
+
+class SessionFlag(IntFlag):
+    """The CKF_ flags of a session."""
+
+    RW_SESSION = 0x2
+    SERIAL_SESSION = 0x4
+
+
+class CKU(IntEnum):
+    """User types."""
+
+    SO = 0x0
+    USER = 0x1
+    CONTEXT_SPECIFIC = 0x2
+
+
+class CKG(IntEnum):
+    """Mask generation functions."""
+
+    MGF1_SHA1 = 0x1
+    MGF1_SHA256 = 0x2
+    MGF1_SHA384 = 0x3
+    MGF1_SHA512 = 0x4
+    MGF1_SHA224 = 0x5
+
+
+class CKD(IntEnum):
+    """Key derivation functions."""
+
+    NULL = 0x1
+
+
+class CKZ(IntEnum):
+    """Sources of OAEP's label."""
+
+    DATA_SPECIFIED = 0x1
+
+
+UNSUPPORTED: Final = frozenset(
+    {
+        CKR.ARGUMENTS_BAD,
+        CKR.CURVE_NOT_SUPPORTED,
+        CKR.DATA_LEN_RANGE,
+        CKR.KEY_SIZE_RANGE,
+        CKR.MECHANISM_INVALID,
+        CKR.MECHANISM_PARAM_INVALID,
+    }
+)
+"""The errors with which modules reject a mechanism, size or parameter that they don't implement."""
+DEVICE_FAULTS: Final = frozenset(
+    {
+        CKR.DEVICE_ERROR,
+        CKR.DEVICE_MEMORY,
+        CKR.DEVICE_REMOVED,
+        CKR.HOST_MEMORY,
+        CKR.SESSION_HANDLE_INVALID,
+        CKR.TOKEN_NOT_PRESENT,
+    }
+)
+"""Errors that are never caused by bad input."""
+
+FUNCTIONS: Final = (
+    "C_Initialize", "C_Finalize", "C_GetInfo", "C_GetFunctionList", "C_GetSlotList", "C_GetSlotInfo", "C_GetTokenInfo",
+    "C_GetMechanismList", "C_GetMechanismInfo", "C_InitToken", "C_InitPIN", "C_SetPIN", "C_OpenSession",
+    "C_CloseSession", "C_CloseAllSessions", "C_GetSessionInfo", "C_GetOperationState", "C_SetOperationState", "C_Login",
+    "C_Logout", "C_CreateObject", "C_CopyObject", "C_DestroyObject", "C_GetObjectSize", "C_GetAttributeValue",
+    "C_SetAttributeValue", "C_FindObjectsInit", "C_FindObjects", "C_FindObjectsFinal", "C_EncryptInit", "C_Encrypt",
+    "C_EncryptUpdate", "C_EncryptFinal", "C_DecryptInit", "C_Decrypt", "C_DecryptUpdate", "C_DecryptFinal",
+    "C_DigestInit", "C_Digest", "C_DigestUpdate", "C_DigestKey", "C_DigestFinal", "C_SignInit", "C_Sign",
+    "C_SignUpdate", "C_SignFinal", "C_SignRecoverInit", "C_SignRecover", "C_VerifyInit", "C_Verify", "C_VerifyUpdate",
+    "C_VerifyFinal", "C_VerifyRecoverInit", "C_VerifyRecover", "C_DigestEncryptUpdate", "C_DecryptDigestUpdate",
+    "C_SignEncryptUpdate", "C_DecryptVerifyUpdate", "C_GenerateKey", "C_GenerateKeyPair", "C_WrapKey", "C_UnwrapKey",
+    "C_DeriveKey", "C_SeedRandom", "C_GenerateRandom", "C_GetFunctionStatus", "C_CancelFunction", "C_WaitForSlotEvent",
+)  # fmt: skip
+"""The fields of CK_FUNCTION_LIST, in order (`pkcs11f.h`)."""
