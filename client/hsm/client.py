@@ -167,7 +167,7 @@ class HsmClient:
         public_key: bytes,
         wrap: Callable[[ImportKey], bytes],
     ) -> ObjectInfo:
-        """Imports a key. `wrap` wraps it for a member's token, for example with `wrapping.wrap_key`."""
+        """Imports a key. `wrap` wraps it for a member's token, for example with `wrap_key`."""
 
         def request(connection: Connection, creation: Creation) -> HsmRequest:
             wrapped = wrap(connection.call(ReadImportKey(), timeout_s=GENERATE_S_MAX).key)

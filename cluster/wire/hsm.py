@@ -86,7 +86,7 @@ class HsmCode(StrEnum):
 
 
 class HsmRefusal(Exception):
-    """An error response from an HSM node. It is raised on both sides of the link."""
+    """An error response from an HSM node, with a `code` (`HsmCode`) and a `message`. Both sides raise it."""
 
     def __init__(self, code: HsmCode, message: str = "") -> None:
         super().__init__(message or code)

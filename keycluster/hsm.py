@@ -1,0 +1,55 @@
+"""The public interface for applications that use their keys in an HSM cluster (docs/hsm/applications.md).
+
+    from keycluster.hsm import HsmClient, read_credentials
+
+Only `sign_digest`, `sign_request` and `wrap_key` need `cryptography`, which is slow to import. They load on first use.
+"""
+
+from importlib import import_module
+from typing import TYPE_CHECKING, Final
+
+from keycluster.client.hsm.client import HsmClient, HsmUnavailable
+from keycluster.client.hsm.credentials import CredentialsError, HsmCredentials, MemberAddress, read_credentials
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
+from keycluster.cluster.wire.hsm_applications import Attributes, ObjectInfo, UseKey
+from keycluster.cluster.wire.hsm_mechanisms import Hash, ImportKey, KeyType, Mechanism, Operation, Usage
+
+if TYPE_CHECKING:
+    from keycluster.client.hsm.signing import sign_digest, sign_request
+    from keycluster.client.hsm.wrapping import wrap_key
+
+__all__ = [
+    "Attributes",
+    "CredentialsError",
+    "Hash",
+    "HsmClient",
+    "HsmCode",
+    "HsmCredentials",
+    "HsmRefusal",
+    "HsmUnavailable",
+    "ImportKey",
+    "KeyType",
+    "Mechanism",
+    "MemberAddress",
+    "ObjectInfo",
+    "Operation",
+    "Spread",
+    "Usage",
+    "UseKey",
+    "read_credentials",
+    "sign_digest",
+    "sign_request",
+    "wrap_key",
+]
+
+_MODULES: Final = {"sign_digest": "signing", "sign_request": "signing", "wrap_key": "wrapping"}
+
+
+def __getattr__(name: str) -> object:
+    if name in _MODULES:
+        return getattr(import_module(f"keycluster.client.hsm.{_MODULES[name]}"), name)
+    raise AttributeError(f"module {__name__!r} has no attribute {name!r}")
+
+
+def __dir__() -> list[str]:
+    return sorted({*globals(), *__all__})
