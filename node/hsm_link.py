@@ -80,12 +80,12 @@ class HsmLink:
         self.lost = trio.Event()
         """Set when the connection becomes unusable."""
 
-    async def ask(self, request: HsmRequest, answer: type[M], *, deadline: float | None = None) -> M:
+    async def ask(self, request: HsmRequest, response_type: type[M], *, deadline: float | None = None) -> M:
         """Sends one request and returns its response. Raises `HsmRefusal` or `LinkLost`."""
         [given] = await self.ask_all([request], deadline=deadline)
         if isinstance(given, HsmRefusal):
             raise given
-        if not isinstance(given, answer):
+        if not isinstance(given, response_type):
             raise TypeError(f"{type(request).__name__} got an unexpected response: {type(given).__name__}")
         return given
 

@@ -58,12 +58,12 @@ from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
 from keycluster.node.hsm.facts import FactRefused
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
-from keycluster.node.hsm.kmip.certificates import ClientCertificate
 from keycluster.node.hsm.kmip.client_access import ClientAccess
-from keycluster.node.hsm.log import HsmLog, NotLogged
-from keycluster.node.hsm.log_files import LogEntry
 from keycluster.node.hsm.membership import MembershipCommands
 from keycluster.node.hsm.rate_limit import KeyUseLimiter
+from keycluster.node.hsm.state.certificates import ClientCertificate
+from keycluster.node.hsm.state.log import HsmLog, NotLogged
+from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.tenant import KMIP_CLIENT, certified_name
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm.users import Users

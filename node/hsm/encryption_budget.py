@@ -1,8 +1,8 @@
 """This node's budget of encryptions for each key.
 
 AES-GCM with random nonces allows 2^32 encryptions per key. When a key is created, each member gets an equal share. A
-new member gets half of another member's share of each existing key before it serves (`peer_connections.py`), and a
-member that runs low asks the others for half of theirs. So the cluster never exceeds the limit, even during a
+new member gets half of another member's share of each existing key before it serves (`state/peer_connections.py`), and
+a member that runs low asks the others for half of theirs. So the cluster never exceeds the limit, even during a
 partition. A lost member's share is lost with it.
 
 Encryptions are reserved on disk in blocks before they are used. A restart forfeits the unused part of a block.
@@ -17,10 +17,10 @@ from msgspec.structs import replace
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_officer import EncryptionsShared, ShareEncryptions
-from keycluster.node.hsm.fact_store import LocalKeyState
 from keycluster.node.hsm.facts import material_name
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.fact_store import LocalKeyState
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 BLOCK: Final = 65_536
 ASK_AGAIN_S: Final = 10.0

@@ -23,8 +23,8 @@ from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import (
     CiphertextRefused,
     KeyMissing,

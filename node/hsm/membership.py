@@ -29,9 +29,9 @@ from keycluster.cluster.wire.hsm_officer import (
     UserStatus,
 )
 from keycluster.node.hsm.facts import content_of, is_kmip_object
-from keycluster.node.hsm.log import HsmLog
-from keycluster.node.hsm.peer_connections import OUTDATED_TEXT, PeerConnections
-from keycluster.node.hsm.replicated_state import MemberIdentity, ReplicatedState
+from keycluster.node.hsm.state.log import HsmLog
+from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
+from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.token.interface import Token
 
 FACT_OVERHEAD_BYTES: Final = 512

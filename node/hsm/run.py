@@ -12,7 +12,7 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.environment import Disk, Entropy, Environment, ServeLimits
+from keycluster.cluster.environment import Environment, ServeLimits
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
@@ -21,12 +21,10 @@ from keycluster.node.config import ListenerConfig
 from keycluster.node.hsm.applications.commands import ApplicationCommands
 from keycluster.node.hsm.applications.crypto_users import CryptoUsers
 from keycluster.node.hsm.applications.keys import ApplicationKeys
-from keycluster.node.hsm.applications.masking_keys import MaskingKeys
 from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget
-from keycluster.node.hsm.fact_store import FactStore
 from keycluster.node.hsm.facts import FactSigner
 from keycluster.node.hsm.keys import TenantKeys
 from keycluster.node.hsm.kmip.client_access import ClientAccess
@@ -34,14 +32,16 @@ from keycluster.node.hsm.kmip.host import KmipHost
 from keycluster.node.hsm.kmip.operations import KmipOperations
 from keycluster.node.hsm.kmip.server import KmipServer
 from keycluster.node.hsm.kmip.shared_objects import SharedObjects
-from keycluster.node.hsm.log import HsmLog
-from keycluster.node.hsm.member_reports import reported_version, write_report
 from keycluster.node.hsm.membership import MembershipCommands
-from keycluster.node.hsm.peer_connections import PeerConnections
 from keycluster.node.hsm.rate_limit import KeyUseLimiter
-from keycluster.node.hsm.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
-from keycluster.node.hsm.secrets import FACTS_FOLDER, LOG_FOLDER, HsmSecrets
 from keycluster.node.hsm.server import HsmServer
+from keycluster.node.hsm.state.fact_store import FactStore
+from keycluster.node.hsm.state.log import HsmLog
+from keycluster.node.hsm.state.masking_keys import MaskingKeys
+from keycluster.node.hsm.state.member_reports import reported_version, write_report
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
+from keycluster.node.hsm.state.secrets import LOG_FOLDER, HsmSecrets
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
@@ -50,11 +50,6 @@ FATAL: Final = (StoreError, InvariantBroken, TokenError)
 """Exceptions that stop the node if any component raises them. Token failures during requests become error responses."""
 
 log = structlog.get_logger(__name__)
-
-
-def open_facts(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: Entropy) -> FactStore:
-    """Opens the node's record store. Blocking. Raises `StoreError`."""
-    return FactStore.open(config.data / FACTS_FOLDER, key=secrets.store_key, disk=disk, entropy=entropy)
 
 
 class HsmNode:

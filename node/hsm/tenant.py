@@ -3,7 +3,7 @@
     ca.pem            the tenant's CA certificate, which KMS regions use as the trust anchor
     officer.sealed    the CA's private key, encrypted under the officer's passphrase
     members.json      a cache of the members' addresses and log checkpoints, rewritten by each command
-    journal.jsonl     the backups, revocations and deletions that were made from here (`custody/journal.py`)
+    journal.jsonl     the backups, revocations and deletions that were made from here (`officer/journal.py`)
     kmip-clients/     a copy of each KMIP client certificate that was issued from here, as SERIAL.pem
 
 The CA certifies the cluster's members, the officer's CLI, and one client key for each region that uses the cluster. A

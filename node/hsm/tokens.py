@@ -7,7 +7,7 @@ import msgspec
 
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
-from keycluster.node.hsm.secrets import TOKEN_FOLDER, HsmSecrets, TokenPins
+from keycluster.node.hsm.state.secrets import TOKEN_FOLDER, HsmSecrets, TokenPins
 from keycluster.node.hsm.token.interface import Token, TokenFailed
 from keycluster.node.hsm.token.pkcs11.token import (
     ModuleSettings,

@@ -24,8 +24,8 @@ from keycluster.cluster.wire.hsm_officer import USERS_MAX, LoggedIn, UserStatus,
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.passwords import Passwords
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 FAILURES_MAX: Final = 5

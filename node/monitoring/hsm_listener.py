@@ -16,7 +16,7 @@ from keycluster.node.config import MetricsConfig
 from keycluster.node.hsm.custody.recovery_key import last_backup_s, stored_recovery_key
 from keycluster.node.hsm.keys import AZS_MIN
 from keycluster.node.hsm.run import HsmNode
-from keycluster.node.hsm.secrets import HsmSecrets
+from keycluster.node.hsm.state.secrets import HsmSecrets
 from keycluster.node.monitoring.families import NO_CHILDREN, family
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS, HsmSnapshot
 from keycluster.node.monitoring.listener import MetricsListener

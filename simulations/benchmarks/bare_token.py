@@ -16,7 +16,7 @@ from typing import Final
 import trio
 
 from keycluster.node.hsm.config import load_hsm_config
-from keycluster.node.hsm.secrets import open_hsm_secrets
+from keycluster.node.hsm.state.secrets import open_hsm_secrets
 from keycluster.node.hsm.token.interface import NONCE_BYTES, Use
 from keycluster.node.hsm.token.pkcs11.messages import Open
 from keycluster.node.hsm.token.pkcs11.module import Module

@@ -23,9 +23,9 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal, HsmRequest
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
-from keycluster.node.hsm.custody.journal import JournalEntry, append_entry, entry_for
-from keycluster.node.hsm.custody.officer_link import OfficerHooks
 from keycluster.node.hsm.officer import Officer, OfficerFailed
+from keycluster.node.hsm.officer.journal import JournalEntry, append_entry, entry_for
+from keycluster.node.hsm.officer.link import OfficerHooks
 from keycluster.node.hsm.tenant import KnownCluster, Tenant, TenantMissing, open_tenant, read_known, write_known
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm_link import LinkLost

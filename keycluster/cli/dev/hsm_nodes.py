@@ -26,7 +26,6 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_officer import HsmStatus
 from keycluster.node.config import ListenerConfig, SealConfig, SealKind
-from keycluster.node.hsm.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.config import (
     KMIP_CONNECTIONS_MAX,
     LINK_CONNECTIONS_MAX,
@@ -35,7 +34,8 @@ from keycluster.node.hsm.config import (
     write_hsm_config,
 )
 from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.secrets import open_hsm_secrets
+from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
+from keycluster.node.hsm.state.secrets import open_hsm_secrets
 from keycluster.node.hsm.tenant import (
     CA_NAME,
     KMIP_CLIENT,

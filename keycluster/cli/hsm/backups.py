@@ -34,7 +34,6 @@ from keycluster.cluster.wire.hsm import KMS_USER, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.node.hsm.custody.approvals import fingerprint
-from keycluster.node.hsm.custody.backup_client import FetchedBackup, fetch_backup, read_custody, upgraded_link
 from keycluster.node.hsm.custody.backup_format import (
     MAGIC,
     BackupFile,
@@ -43,16 +42,17 @@ from keycluster.node.hsm.custody.backup_format import (
     open_backup,
     read_backup,
 )
-from keycluster.node.hsm.custody.journal import JOURNAL_NAME, Event, JournalEntry, entries_after, read_journal
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key, last_backup_s, stored_recovery_key
-from keycluster.node.hsm.custody.restore import (
+from keycluster.node.hsm.officer import Officer
+from keycluster.node.hsm.officer.backup_client import FetchedBackup, fetch_backup, read_custody, upgraded_link
+from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntry, entries_after, read_journal
+from keycluster.node.hsm.officer.restore import (
     RestorePlan,
     RestoreReport,
     check_cluster_is_lost,
     check_token_kind,
     restore_cluster,
 )
-from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.tenant import KnownCluster, has_tenant, read_known, write_ca, write_known, write_tenant
 from keycluster.node.hsm_link import LinkLost
 from keycluster.node.system.environment import real_environment

@@ -18,10 +18,10 @@ from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_d
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.node.config import ConfigError
-from keycluster.node.hsm.ceremony import Renewal, found_cluster, join_cluster, renew_member
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.secrets import TokenPins
+from keycluster.node.hsm.officer.ceremony import Renewal, found_cluster, join_cluster, renew_member
+from keycluster.node.hsm.state.secrets import TokenPins
 from keycluster.node.hsm.tenant import (
     KnownCluster,
     Tenant,

@@ -45,9 +45,9 @@ from keycluster.cluster.wire.hsm_applications import (
     certificate_name,
 )
 from keycluster.cluster.wire.hsm_officer import RecordCertificate, RevokeCertificate
-from keycluster.node.hsm.applications.masking_keys import TRANSFER_S_MAX
-from keycluster.node.hsm.kmip.certificates import ClientCertificate, is_revoked, issue, recorded_certificate
 from keycluster.node.hsm.officer import Officer, Responses, read_status
+from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, issue, recorded_certificate
+from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
 from keycluster.node.hsm.tenant import KnownCluster
 from keycluster.node.hsm_link import HsmLink
 from keycluster.node.identity.pki import new_private_key, public_key_of_private

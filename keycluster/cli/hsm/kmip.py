@@ -18,9 +18,12 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RecordCertificate, RevokeCertificate
-from keycluster.node.hsm.custody.quorum import stored_quorum
+from keycluster.node.hsm.custody.approvals import stored_quorum
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.kmip.certificates import (
+from keycluster.node.hsm.kmip.clients import OPERATION_NAMES, NoKmipClient, owner_of
+from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status
+from keycluster.node.hsm.officer.member_records import MemberRecords
+from keycluster.node.hsm.state.certificates import (
     LIMITED,
     ClientCertificate,
     is_revoked,
@@ -29,9 +32,6 @@ from keycluster.node.hsm.kmip.certificates import (
     requested_key,
     revocation_of,
 )
-from keycluster.node.hsm.kmip.clients import OPERATION_NAMES, NoKmipClient, owner_of
-from keycluster.node.hsm.member_records import MemberRecords
-from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status
 from keycluster.node.hsm.tenant import CLIENTS_NAME, KMIP_CLIENT, KnownCluster
 from keycluster.node.hsm_link import HsmLink, LinkLost
 from keycluster.node.identity.pki import CertificateRefused, from_pem, new_private_key, public_key_of_private, to_pem

@@ -17,8 +17,8 @@ from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.node.actors import describe
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
-from keycluster.node.hsm.run import HsmNode, open_facts
-from keycluster.node.hsm.secrets import LOCK_NAME, open_hsm_secrets
+from keycluster.node.hsm.run import HsmNode
+from keycluster.node.hsm.state.secrets import LOCK_NAME, open_facts, open_hsm_secrets
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.monitoring.sealed import SealedListener

@@ -50,10 +50,10 @@ from keycluster.node.hsm.custody.approvals import (
     officer_name,
     public_der,
     sign_approval,
+    stored_quorum,
 )
-from keycluster.node.hsm.custody.backup_client import read_custody, upgraded_link
-from keycluster.node.hsm.custody.quorum import stored_quorum
 from keycluster.node.hsm.officer import Officer
+from keycluster.node.hsm.officer.backup_client import read_custody, upgraded_link
 from keycluster.node.hsm.tenant import KnownCluster
 from keycluster.node.identity.pki import new_private_key
 from keycluster.node.seals.sealing import SealError, new_passphrase_seal, open_bytes, open_passphrase_seal, seal_bytes

@@ -38,7 +38,7 @@ from keycluster.node.config import (
 from keycluster.node.consensus.store_executor import LOW_BYTES
 from keycluster.node.data_directory import LOCK_NAME, is_unfinished
 from keycluster.node.hsm.config import HSM_TABLES, HsmConfig, hsm_config_of, is_hsm_config
-from keycluster.node.hsm.secrets import open_hsm_secrets
+from keycluster.node.hsm.state.secrets import open_hsm_secrets
 from keycluster.node.seals.sealing import (
     RESEALED_NAME,
     SEALED_NAME,

@@ -44,11 +44,11 @@ from keycluster.cluster.wire.hsm_applications import (
 )
 from keycluster.node.hsm.applications.crypto_users import CryptoUsers
 from keycluster.node.hsm.applications.keys import ApplicationKeys
-from keycluster.node.hsm.applications.masking_keys import MaskingKeys
-from keycluster.node.hsm.applications.objects import Account
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.rate_limit import KeyUseLimiter
-from keycluster.node.hsm.replicated_state import MemberIdentity
+from keycluster.node.hsm.state.masking_keys import MaskingKeys
+from keycluster.node.hsm.state.objects import Account
+from keycluster.node.hsm.state.replicated_state import MemberIdentity
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 WRITES_PER_SECOND: Final = 100

@@ -19,11 +19,11 @@ from keycluster.cluster.wire.hsm_applications import (
     certificate_name,
 )
 from keycluster.cluster.wire.hsm_facts import OFFICER, CryptoUserFact, FactKind
-from keycluster.node.hsm.applications.objects import Account
 from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.kmip.certificates import SERIAL_PREFIX
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.certificates import SERIAL_PREFIX
+from keycluster.node.hsm.state.objects import Account
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.users import PasswordLogins
 
 RESERVED_NAMES: Final = (OFFICER, KMS_USER)

@@ -38,11 +38,11 @@ from keycluster.node.hsm.applications.checks import (
     check_operation,
     check_usage,
 )
-from keycluster.node.hsm.applications.masking_keys import MaskingKeys
-from keycluster.node.hsm.applications.objects import Account, StoredObject, owner_of
 from keycluster.node.hsm.keys import refusal_of
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.masking_keys import MaskingKeys
+from keycluster.node.hsm.state.objects import Account, StoredObject, owner_of
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.token.interface import KeyNotAccepted, KeyOperation, MaskedKey, Token, TokenError
 

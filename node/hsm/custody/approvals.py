@@ -10,7 +10,10 @@ from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 
-from keycluster.cluster.wire.hsm_custody import Approval, ApprovalRequest, Quorum
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Approval, ApprovalRequest, Quorum
+from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.state.certificates import Lookup
 
 SIGNED_LABEL: Final = b"keycluster/hsm/approval/1"
 FINGERPRINT_BYTES: Final = 16
@@ -101,3 +104,8 @@ def _load(public_key: bytes) -> ec.EllipticCurvePublicKey:
     if not isinstance(key, ec.EllipticCurvePublicKey) or not isinstance(key.curve, ec.SECP256R1):
         raise ApprovalFailed("an officer's key must be an EC P-256 key")
     return key
+
+
+def stored_quorum(lookup: Lookup) -> Quorum:
+    fact = lookup(FactKind.QUORUM, RECORD_NAME)
+    return Quorum() if fact is None else content_of(fact, Quorum)

@@ -28,7 +28,7 @@ from keycluster.cluster.wire.hsm_custody import NONCE_BYTES, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key
 from keycluster.node.hsm.facts import FactRefused, check_fact, content_of, is_kmip_object
-from keycluster.node.hsm.secrets import HsmSecrets
+from keycluster.node.hsm.state.secrets import HsmSecrets
 from keycluster.node.identity.pki import CertificateRefused, public_key_of
 from keycluster.node.identity.recovery_key import OpenRecoveryKey
 

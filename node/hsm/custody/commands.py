@@ -29,17 +29,16 @@ from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.backup_format import new_header, write_backup
 from keycluster.node.hsm.custody.quorum import QuorumGate
-from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP, stored_recovery_key
+from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP, NO_RECOVERY_KEY, stored_recovery_key
 from keycluster.node.hsm.facts import content_of, supersedes
-from keycluster.node.hsm.member_reports import require_version
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
-from keycluster.node.hsm.secrets import HsmSecrets
+from keycluster.node.hsm.state.member_reports import require_version
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.secrets import HsmSecrets
 from keycluster.node.hsm.token.interface import Token
 
 BACKUPS_MAX: Final = 4
 """The number of backups that can be read concurrently. A further one cancels the oldest."""
-NO_RECOVERY_KEY: Final = "the cluster has no recovery key: `keycluster hsm backup new-key` creates one"
 
 
 class CustodyCommands:

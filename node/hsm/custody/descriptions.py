@@ -14,8 +14,8 @@ from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, Record
 from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.kmip.certificates import ClientCertificate
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.certificates import ClientCertificate
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 
 def describe(request: HsmRequest, state: ReplicatedState) -> str:

@@ -22,7 +22,6 @@ from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, H
 from keycluster.cluster.wire.hsm_applications import ListCryptoUsers, ListObjects
 from keycluster.cluster.wire.hsm_custody import (
     NONCE_BYTES,
-    RECORD_NAME,
     BeginBackup,
     Challenge,
     Challenges,
@@ -45,11 +44,11 @@ from keycluster.cluster.wire.hsm_officer import (
     WrapMaskingKey,
 )
 from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.custody.approvals import ApprovalFailed, check_approval, check_quorum, shortfall
+from keycluster.node.hsm.custody.approvals import ApprovalFailed, check_approval, check_quorum, shortfall, stored_quorum
 from keycluster.node.hsm.custody.descriptions import describe
 from keycluster.node.hsm.facts import content_of, supersedes
-from keycluster.node.hsm.kmip.certificates import ClientCertificate, Lookup
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.certificates import ClientCertificate, Lookup
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 EXEMPT: Final = (
     ReadStatus, ReadLog, ReadFacts, DescribeKeys, ListKeys, ListObjects, ListCryptoUsers, ReadCustody, RequestChallenge,
@@ -71,11 +70,6 @@ class _PendingCommand:
     request_digest: bytes
     deadline: float
     is_approved: bool = False
-
-
-def stored_quorum(lookup: Lookup) -> Quorum:
-    fact = lookup(FactKind.QUORUM, RECORD_NAME)
-    return Quorum() if fact is None else content_of(fact, Quorum)
 
 
 class QuorumGate:

@@ -23,13 +23,14 @@ from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.node.hsm.facts import FactRefused, content_of
-from keycluster.node.hsm.kmip.certificates import Lookup
+from keycluster.node.hsm.state.certificates import Lookup
 from keycluster.node.hsm.tenant import Tenant
 from keycluster.node.hsm.token.recovery import RECOVERY_KEY_EXPONENT, RECOVERY_KEY_TYPE
 from keycluster.node.identity.pki import Authority, AuthorityName
 from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
 
 LABEL: Final = b"keycluster/hsm/recovery-key/1"
+NO_RECOVERY_KEY: Final = "the cluster has no recovery key: `keycluster hsm backup new-key` creates one"
 LAST_BACKUP: Final = b"backup/last"
 """The name of the `OBJECT` record that holds the last backup's id. Its version is the time in seconds."""
 

@@ -15,17 +15,17 @@ from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, Fact, FactKind, RevocationFact
 from keycluster.node.hsm.custody.quorum import check_certificate
-from keycluster.node.hsm.kmip.certificates import (
+from keycluster.node.hsm.kmip.clients import KmipClient
+from keycluster.node.hsm.state.certificates import (
     SERIAL_PREFIX,
     ClientCertificate,
     is_revoked,
     recorded_certificate,
     revocation_of,
 )
-from keycluster.node.hsm.kmip.clients import KmipClient
-from keycluster.node.hsm.member_reports import upgrade_advice
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.member_reports import upgrade_advice
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.users import Users
 

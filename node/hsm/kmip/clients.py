@@ -13,8 +13,8 @@ import re
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.node.hsm.kmip.certificates import ClientCertificate
 from keycluster.node.hsm.kmip.spec import Operation
+from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 _NAME: Final = re.compile(KMIP_CLIENT + r"([A-Za-z0-9._-]+)(/[A-Za-z0-9._-]+)?")

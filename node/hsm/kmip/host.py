@@ -8,10 +8,10 @@ from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmR
 from keycluster.node.hsm.keys import KMIP_KEY, TenantKeys, refusal_of
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.clients import KmipClient
-from keycluster.node.hsm.log import HsmLog, NotLogged
-from keycluster.node.hsm.log_files import LogEntry
 from keycluster.node.hsm.membership import MembershipCommands
 from keycluster.node.hsm.rate_limit import KeyUseLimiter
+from keycluster.node.hsm.state.log import HsmLog, NotLogged
+from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.token.interface import Token, TokenError
 
 T = TypeVar("T")

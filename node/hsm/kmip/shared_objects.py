@@ -1,4 +1,4 @@
-"""Stores and indexes KMIP objects as signed records that the cluster replicates (`node/hsm/replicated_state.py`).
+"""Stores and indexes KMIP objects as signed records that the cluster replicates (`node/hsm/state/replicated_state.py`).
 
 The record with the highest version wins, whichever member wrote it. Revocation and destruction raise the version by far
 more than other updates do, so they win over concurrent updates on other members.
@@ -23,9 +23,9 @@ from keycluster.node.hsm.keys import KMIP_KEY, refusal_of
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import ManagedObject, marks
 from keycluster.node.hsm.kmip.spec import ResultReason
-from keycluster.node.hsm.member_reports import write_report
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.member_reports import write_report
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import TokenError
 
 OVERTAKEN_TEXT: Final = "another member has just changed the object: try again"

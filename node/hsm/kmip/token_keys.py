@@ -14,7 +14,6 @@ from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER, Attributes, Creation, GenerateKey, ObjectInfo, UseKey
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Operation, Usage
 from keycluster.node.hsm.applications.keys import ApplicationKeys
-from keycluster.node.hsm.applications.objects import Account
 from keycluster.node.hsm.keys import refusal_of
 from keycluster.node.hsm.kmip.attributes import Attribute, Name, attribute, link
 from keycluster.node.hsm.kmip.fields import KmipRefusal
@@ -31,6 +30,7 @@ from keycluster.node.hsm.kmip.spec import (
     UsageMask,
 )
 from keycluster.node.hsm.kmip.ttlv import boolean, date, enumeration, integer, structure, text
+from keycluster.node.hsm.state.objects import Account
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.token.interface import TokenError
 

@@ -17,10 +17,10 @@ from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_facts import FactKind, KeyFact
 from keycluster.node.actors import describe
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.fact_store import FactStore, StoreUpdate
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.run import HsmNode
-from keycluster.node.hsm.secrets import FACTS_FOLDER, LOCK_NAME, open_hsm_secrets
+from keycluster.node.hsm.state.fact_store import FactStore, StoreUpdate
+from keycluster.node.hsm.state.secrets import FACTS_FOLDER, LOCK_NAME, open_hsm_secrets
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.seals.source import open_seal
 from keycluster.simulations.disk import CrashDisk

@@ -21,8 +21,8 @@ from keycluster.cluster.wire.operations import (
     ReEncryptResponse,
 )
 from keycluster.node.audit.spool import Judged
-from keycluster.node.hsm.log_files import read_frames
-from keycluster.node.hsm.secrets import LOG_FOLDER
+from keycluster.node.hsm.state.log_files import read_frames
+from keycluster.node.hsm.state.secrets import LOG_FOLDER
 from keycluster.node.key_stores.refusals import UNREACHABLE_TEXT
 from tests.support.node.api.aws_clients import boto, real_time, served
 from tests.support.node.api.region import Client

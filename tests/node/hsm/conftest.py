@@ -11,9 +11,9 @@ NEED_SOFTHSM = {"softhsm_cluster", "softhsm_token", "empty_token", "faults"}
 @pytest.fixture
 def quick_polls(monkeypatch: pytest.MonkeyPatch) -> None:
     """Makes members poll and dial each other within a fraction of a second."""
-    monkeypatch.setattr("keycluster.node.hsm.peer_connections.ASK_AGAIN_S", 0.1)
-    monkeypatch.setattr("keycluster.node.hsm.peer_connections.DIAL_AGAIN_LONGEST_S", 0.1)
-    monkeypatch.setattr("keycluster.node.hsm.officer.POLL_S", 0.05)
+    monkeypatch.setattr("keycluster.node.hsm.state.peer_connections.ASK_AGAIN_S", 0.1)
+    monkeypatch.setattr("keycluster.node.hsm.state.peer_connections.DIAL_AGAIN_LONGEST_S", 0.1)
+    monkeypatch.setattr("keycluster.node.hsm.officer.client.POLL_S", 0.05)
 
 
 def pytest_runtest_setup(item: pytest.Item) -> None:

@@ -29,15 +29,15 @@ from keycluster.cluster.wire.hsm_applications import Attributes, Creation, Enabl
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
-from keycluster.node.hsm.applications.objects import Account
-from keycluster.node.hsm.ceremony import join_cluster
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import KMIP_OBJECT
 from keycluster.node.hsm.kmip.shared_objects import VersionStep
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason
-from keycluster.node.hsm.member_reports import reported_version
 from keycluster.node.hsm.officer import OfficerFailed
+from keycluster.node.hsm.officer.ceremony import join_cluster
 from keycluster.node.hsm.run import HsmNode
+from keycluster.node.hsm.state.member_reports import reported_version
+from keycluster.node.hsm.state.objects import Account
 from tests.support.full import FULL
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, name, named

@@ -14,7 +14,7 @@ from keycluster.cli.region.config_check import check_config
 from keycluster.cluster.wire.hsm import HsmRefusal, KeyMade, MakeKey
 from keycluster.node.config import ConfigError, MetricsConfig
 from keycluster.node.hsm.config import parse_hsm_config, write_hsm_config
-from keycluster.node.hsm.custody.backup_client import fetch_backup
+from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.token.interface import TokenFailed
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS
 from tests.support.node.hsm.cluster_in_process import hsm_cluster

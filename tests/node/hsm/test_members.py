@@ -24,11 +24,11 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_applications import EnableApplications
 from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, HsmStatus, ReadFacts, ReadStatus, TakeFacts, Taken
-from keycluster.node.hsm.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.fact_store import StoreUpdate
 from keycluster.node.hsm.facts import FactSigner
 from keycluster.node.hsm.officer import OfficerFailed
+from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
+from keycluster.node.hsm.state.fact_store import StoreUpdate
 from keycluster.node.hsm_link import LinkLost, connected
 from keycluster.node.identity.pki import new_private_key
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster

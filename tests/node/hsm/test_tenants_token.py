@@ -7,9 +7,9 @@ import pytest
 import trio
 
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, KeyMade, MakeKey
-from keycluster.node.hsm.ceremony import found_cluster, join_cluster, renew_member
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.secrets import TokenPins
+from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster, renew_member
+from keycluster.node.hsm.state.secrets import TokenPins
 from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets, make_token
 from tests.support.node.hsm.cluster_in_process import hsm_cluster

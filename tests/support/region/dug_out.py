@@ -27,7 +27,7 @@ from keycluster.cluster.state_machine.sealed_rows import import_meta, token_meta
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.wire.frames import session_key
 from keycluster.node.hsm.config import load_hsm_config
-from keycluster.node.hsm.secrets import TOKEN_FOLDER, open_hsm_secrets
+from keycluster.node.hsm.state.secrets import TOKEN_FOLDER, open_hsm_secrets
 from keycluster.node.seals.sealing import Seal, SealTag, open_bytes
 from keycluster.node.seals.source import open_seal
 from keycluster.node.system.environment import real_environment

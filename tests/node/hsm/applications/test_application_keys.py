@@ -44,8 +44,8 @@ from keycluster.cluster.wire.hsm_applications import (
     UseKey,
 )
 from keycluster.cluster.wire.hsm_mechanisms import Hash, KeyType, Mechanism, Operation, Usage
-from keycluster.node.hsm.applications.objects import Account
-from keycluster.node.hsm.log_files import read_frames
+from keycluster.node.hsm.state.log_files import read_frames
+from keycluster.node.hsm.state.objects import Account
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
 

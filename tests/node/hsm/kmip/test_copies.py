@@ -99,7 +99,7 @@ async def test_objects_are_created_after_the_keys_encryptions_are_used_up(tmp_pa
 
 async def test_a_copy_comes_with_the_key_that_opens_it(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> None:
     """c is connected but hasn't polled since the first object, for which the cluster generated that key."""
-    monkeypatch.setattr("keycluster.node.hsm.peer_connections.ASK_AGAIN_S", 600)
+    monkeypatch.setattr("keycluster.node.hsm.state.peer_connections.ASK_AGAIN_S", 600)
     async with kmip_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
         a, _, c = cluster.hsm.running.values()
         with pytest.MonkeyPatch.context() as patch:

@@ -14,12 +14,12 @@ from keycluster.cluster.wire.hsm import HsmCode
 from keycluster.cluster.wire.hsm_applications import Attributes, DeleteObject
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
-from keycluster.node.hsm.custody.backup_client import fetch_backup
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import key_item, key_material
 from keycluster.node.hsm.kmip.public_keys import load_private_key
 from keycluster.node.hsm.kmip.spec import KeyFormat, KeyPairAlgorithm, Operation, ResultReason, SignatureAlgorithm, Tag
 from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, integer, octets, structure
+from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
 from tests.support.node.hsm.applications import code_of
 from tests.support.node.hsm.custody import lose_and_restore, set_recovery_key

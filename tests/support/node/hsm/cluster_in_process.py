@@ -21,12 +21,12 @@ from keycluster.cluster.environment import DialError, Environment, TlsIdentity
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KMS_USER
 from keycluster.node.config import ListenerConfig, SealConfig, SealKind
-from keycluster.node.hsm.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.config import HsmConfig, TokenConfig
 from keycluster.node.hsm.officer import Officer
-from keycluster.node.hsm.replicated_state import ENCRYPTIONS_MAX
-from keycluster.node.hsm.run import HsmNode, open_facts
-from keycluster.node.hsm.secrets import open_hsm_secrets
+from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
+from keycluster.node.hsm.run import HsmNode
+from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX
+from keycluster.node.hsm.state.secrets import open_facts, open_hsm_secrets
 from keycluster.node.hsm.tenant import Tenant, new_client, new_tenant
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm_link import HsmLink, HsmMember, connected

@@ -10,10 +10,10 @@ from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 from keycluster.node.hsm.custody.approvals import public_der, sign_approval
 from keycluster.node.hsm.custody.backup_format import open_backup, read_backup
-from keycluster.node.hsm.custody.officer_link import OfficerHooks
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
-from keycluster.node.hsm.custody.restore import RestorePlan, restore_cluster
 from keycluster.node.hsm.officer import Officer
+from keycluster.node.hsm.officer.link import OfficerHooks
+from keycluster.node.hsm.officer.restore import RestorePlan, restore_cluster
 from keycluster.node.identity.recovery_key import derive_recovery_key
 
 SHARED_KEY = derive_recovery_key(bytes(range(32)))

@@ -35,8 +35,8 @@ from keycluster.node.hsm.kmip.ttlv import (
     structure,
     text,
 )
-from keycluster.node.hsm.log_files import LogEntry, read_frames
 from keycluster.node.hsm.run import HsmNode
+from keycluster.node.hsm.state.log_files import LogEntry, read_frames
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import to_pem
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster

@@ -89,7 +89,7 @@ class FactStore:
         self._database = database
         self._cipher = AESGCM(key)
         self._entropy = entropy
-        self._facts: dict[FactId, tuple[int, Fact]] = {}
+        self._records: dict[FactId, tuple[int, Fact]] = {}
         self._order: list[tuple[int, FactId]] = []
         """Each local sequence number assigned so far, with its record's id, in ascending order. A rewritten record gets
         a new number, and readers skip its old entry."""
@@ -98,7 +98,7 @@ class FactStore:
         self.withheld: set[bytes] = set()
         self._load()
         self.has_revocations = any(self.of(FactKind.REVOCATION))
-        self.needs_version_2 = any(kind >= FactKind.REVOCATION for kind, _ in self._facts)
+        self.needs_version_2 = any(kind >= FactKind.REVOCATION for kind, _ in self._records)
         """Whether there is a record that a member of link version 1 can't decode."""
 
     @classmethod
@@ -120,14 +120,14 @@ class FactStore:
     # Reads, on the event loop.
 
     def get(self, kind: FactKind, name: bytes) -> Fact | None:
-        known = self._facts.get((kind, name))
+        known = self._records.get((kind, name))
         return None if known is None else known[1]
 
     def of(self, kind: FactKind) -> Iterator[Fact]:
-        return (fact for (of, _), (_, fact) in self._facts.items() if of is kind)
+        return (record for (of, _), (_, record) in self._records.items() if of is kind)
 
-    def is_withheld(self, fact: Fact) -> bool:
-        return fact.kind is FactKind.OBJECT and fact.name in self.withheld
+    def is_withheld(self, record: Fact) -> bool:
+        return record.kind is FactKind.OBJECT and record.name in self.withheld
 
     @property
     def last_place(self) -> int:
@@ -137,7 +137,7 @@ class FactStore:
         """Yields each record whose local sequence number is above `place`, with that number, in order."""
         for position in range(bisect_right(self._order, place, key=lambda entry: entry[0]), len(self._order)):
             came, name = self._order[position]
-            known = self._facts.get(name)
+            known = self._records.get(name)
             if known is not None and known[0] == came:
                 yield came, known[1]
 
@@ -146,8 +146,8 @@ class FactStore:
     def write(self, change: StoreUpdate) -> None:
         """Commits the change to disk. Blocking. Raises `StoreError`."""
         with self._database.transaction() as connection:
-            for place, fact in enumerate(change.facts, self.last_place + 1):
-                self._put(connection, _Table.FACTS, _row_name((fact.kind, fact.name)), (place, fact))
+            for place, record in enumerate(change.facts, self.last_place + 1):
+                self._put(connection, _Table.FACTS, _row_name((record.kind, record.name)), (place, record))
             for name in change.erased:
                 _delete(connection, _Table.FACTS, _row_name(name))
             for material, state in change.keys.items():
@@ -165,32 +165,32 @@ class FactStore:
 
     def remember(self, change: StoreUpdate) -> None:
         """Applies a change that `write` has committed to the in-memory copy."""
-        for place, fact in enumerate(change.facts, self.last_place + 1):
-            self._facts[fact.kind, fact.name] = place, fact
-            self._order.append((place, (fact.kind, fact.name)))
+        for place, record in enumerate(change.facts, self.last_place + 1):
+            self._records[record.kind, record.name] = place, record
+            self._order.append((place, (record.kind, record.name)))
         for name in change.erased:
-            self._facts.pop(name, None)
+            self._records.pop(name, None)
         self.keys.update(change.keys)
         for material in change.forgotten:
             self.keys.pop(material, None)
         self.places.update(change.places)
         self.withheld.difference_update(self._released(change))
         self.withheld.update(change.withheld)
-        self.has_revocations |= any(fact.kind is FactKind.REVOCATION for fact in change.facts)
-        self.needs_version_2 |= any(fact.kind >= FactKind.REVOCATION for fact in change.facts)
+        self.has_revocations |= any(record.kind is FactKind.REVOCATION for record in change.facts)
+        self.needs_version_2 |= any(record.kind >= FactKind.REVOCATION for record in change.facts)
 
     def _released(self, change: StoreUpdate) -> list[bytes]:
-        return [fact.name for fact in change.facts if self.is_withheld(fact)]
+        return [record.name for record in change.facts if self.is_withheld(record)]
 
     def _load(self) -> None:
         with store_errors(self._database.path):
             rows: list[Any] = self._database.writer.execute("SELECT tab, key, record FROM rows").fetchall()
-        for table, key, record in rows:
-            content = self._open(table, key, record)
+        for table, key, sealed in rows:
+            content = self._open(table, key, sealed)
             if table == _Table.FACTS:
-                place, fact = msgspec.msgpack.decode(content, type=tuple[int, Fact])
-                self._facts[fact.kind, fact.name] = place, fact
-                self._order.append((place, (fact.kind, fact.name)))
+                place, record = msgspec.msgpack.decode(content, type=tuple[int, Fact])
+                self._records[record.kind, record.name] = place, record
+                self._order.append((place, (record.kind, record.name)))
             elif table == _Table.KEYS:
                 self.keys[key] = msgspec.msgpack.decode(content, type=LocalKeyState)
             elif table == _Table.WITHHELD:

@@ -16,8 +16,8 @@ import trio
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, ShareFact
-from keycluster.node.hsm.fact_store import FactStore, StoreUpdate
 from keycluster.node.hsm.facts import FactId, content_of, is_news, merge
+from keycluster.node.hsm.state.fact_store import FactStore, StoreUpdate
 from keycluster.node.hsm.token.interface import MaskedKey, Token, TokenError
 
 OBJECT_KINDS: Final = (
@@ -69,8 +69,8 @@ class ApplicationObjects:
         self._deleted_keys: set[bytes] = set()
         """Deleted keys that the token may still have."""
         for kind in OBJECT_KINDS:
-            for fact in store.of(kind):
-                self._index(fact)
+            for record in store.of(kind):
+                self._index(record)
 
     async def begin(self) -> None:
         """Reconciles the token's keys with the records on disk. Raises `TokenError`."""
@@ -85,19 +85,19 @@ class ApplicationObjects:
             if self._store.get(FactKind.OBJECT_DELETED, name) is not None:
                 await self._token.delete_application_key(name)
 
-    async def merge(self, facts: Sequence[Fact]) -> list[TokenError]:
+    async def merge(self, records: Sequence[Fact]) -> list[TokenError]:
         """Stores verified records. Returns the error for each key that the token can't import or delete now."""
         postponed: list[TokenError] = []
-        if not facts and not self._deleted_keys:
+        if not records and not self._deleted_keys:
             return postponed
         async with self._merging:
-            await self._commit([fact for fact in facts if fact.kind is FactKind.OBJECT_DELETED])
+            await self._commit([record for record in records if record.kind is FactKind.OBJECT_DELETED])
             accepted = []
-            for fact in facts:
+            for record in records:
                 try:
-                    if fact.kind is FactKind.APPLICATION_OBJECT and is_news(fact, self._store.get):
-                        await self._import(fact.name, content_of(fact, ObjectFact))
-                    accepted.append(fact)
+                    if record.kind is FactKind.APPLICATION_OBJECT and is_news(record, self._store.get):
+                        await self._import(record.name, content_of(record, ObjectFact))
+                    accepted.append(record)
                 except TokenError as error:
                     postponed.append(error)
             await self._commit(accepted)
@@ -114,35 +114,35 @@ class ApplicationObjects:
             self._in_token.add(name)
             await self._token.take_application_key(name, MaskedKey(content.key_type, content.wrapped, content.public))
 
-    async def _commit(self, facts: Sequence[Fact]) -> None:
+    async def _commit(self, records: Sequence[Fact]) -> None:
         news: dict[FactId, Fact] = {}
-        merge(news, (fact for fact in facts if is_news(fact, self._store.get)))
+        merge(news, (record for record in records if is_news(record, self._store.get)))
         if not news:
             return
         deleted = [name for kind, name in news if kind is FactKind.OBJECT_DELETED]
         await self._write(StoreUpdate(list(news.values()), [each for name in deleted for each in self._records(name)]))
-        for fact in news.values():
-            self._index(fact)
+        for record in news.values():
+            self._index(record)
 
     def _records(self, name: bytes) -> list[FactId]:
         users = self.by_name[name].shares if name in self.by_name else ()
         shares = [(FactKind.KEY_SHARE, name + user.encode()) for user in users]
         return [(FactKind.APPLICATION_OBJECT, name), (FactKind.OBJECT_ATTRIBUTES, name), *shares]
 
-    def _index(self, fact: Fact) -> None:
-        name = fact.name[:KEY_NAME_BYTES]
-        if fact.kind is FactKind.OBJECT_DELETED:
+    def _index(self, record: Fact) -> None:
+        name = record.name[:KEY_NAME_BYTES]
+        if record.kind is FactKind.OBJECT_DELETED:
             self._forget(name)
             return
         stored = self.by_name.setdefault(name, StoredObject())
-        if fact.kind is FactKind.APPLICATION_OBJECT:
-            stored.content = content_of(fact, ObjectFact)
+        if record.kind is FactKind.APPLICATION_OBJECT:
+            stored.content = content_of(record, ObjectFact)
             self.owned[owner_of(stored.content)].add(name)
-        elif fact.kind is FactKind.OBJECT_ATTRIBUTES:
-            stored.attributes = content_of(fact, Attributes)
+        elif record.kind is FactKind.OBJECT_ATTRIBUTES:
+            stored.attributes = content_of(record, Attributes)
         else:
-            user = fact.name[KEY_NAME_BYTES:].decode()
-            stored.shares[user] = content_of(fact, ShareFact)
+            user = record.name[KEY_NAME_BYTES:].decode()
+            stored.shares[user] = content_of(record, ShareFact)
             self.shared[user].add(name)
 
     def _forget(self, name: bytes) -> None:

@@ -25,8 +25,6 @@ from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import OFFICER, CryptoUserFact, Fact, FactKind, KeyFact, MemberFact
-from keycluster.node.hsm.applications.objects import OBJECT_KINDS, Account, ApplicationObjects
-from keycluster.node.hsm.fact_store import FactStore, LocalKeyState, StoreUpdate
 from keycluster.node.hsm.facts import (
     FactRefused,
     FactSigner,
@@ -36,7 +34,9 @@ from keycluster.node.hsm.facts import (
     key_fact_name,
     material_name,
 )
-from keycluster.node.hsm.key_material import KeyMaterialStore
+from keycluster.node.hsm.state.fact_store import FactStore, LocalKeyState, StoreUpdate
+from keycluster.node.hsm.state.key_material import KeyMaterialStore
+from keycluster.node.hsm.state.objects import OBJECT_KINDS, Account, ApplicationObjects
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm_link import HsmMember
 
@@ -96,8 +96,8 @@ class ReplicatedState:
         self._members = self._read_members()
         self._decrypt_only: set[bytes] = set()
         """The names of the materials from a backup. No member has an encryption budget for them."""
-        for fact in store.of(FactKind.KEY):
-            self._note_key(fact)
+        for record in store.of(FactKind.KEY):
+            self._note_key(record)
         kept = {material for materials in self.keys.values() for material in materials}
         self._ended = set(store.keys) - kept
         """Names of the key materials that belong to deleted keys but haven't been removed from the token yet."""
@@ -109,9 +109,9 @@ class ReplicatedState:
             return
         async with self._changing_keys:
             await self.materials.begin()
-            for fact in list(self.store.of(FactKind.KEY)):
-                if not self.materials.has(material_name(fact)):
-                    await self.materials.take(fact)
+            for record in list(self.store.of(FactKind.KEY)):
+                if not self.materials.has(material_name(record)):
+                    await self.materials.take(record)
             await self._take_out_deleted()
         await self.objects.begin()
 
@@ -122,8 +122,8 @@ class ReplicatedState:
         return self._members
 
     def _read_members(self) -> dict[NodeId, tuple[Fact, MemberFact]]:
-        facts = sorted(self.store.of(FactKind.MEMBER), key=lambda fact: fact.name)
-        return {NodeId(fact.name.decode()): (fact, content_of(fact, MemberFact)) for fact in facts}
+        records = sorted(self.store.of(FactKind.MEMBER), key=lambda record: record.name)
+        return {NodeId(record.name.decode()): (record, content_of(record, MemberFact)) for record in records}
 
     def others(self) -> dict[NodeId, HsmMember]:
         """Returns the other current members."""
@@ -140,37 +140,39 @@ class ReplicatedState:
 
     def crypto_account(self, name: str) -> Account | None:
         """Returns the account of the crypto user that has this name now."""
-        fact = self.store.get(FactKind.CRYPTO_USER, name.encode())
-        user = None if fact is None else content_of(fact, CryptoUserFact)
+        record = self.store.get(FactKind.CRYPTO_USER, name.encode())
+        user = None if record is None else content_of(record, CryptoUserFact)
         return None if user is None or user.is_deleted else Account(name, user.generation)
 
     # Merging records.
 
-    async def learn(self, facts: Sequence[Fact]) -> MergeResult:
+    async def learn(self, records: Sequence[Fact]) -> MergeResult:
         """Verifies and stores new records. Member records go first, because the others are verified against them.
 
         A member that learns of its own removal destroys all its keys, or raises `TokenError` if it can't.
         """
         learnt = MergeResult()
-        await self._keep(self._checked([fact for fact in facts if fact.kind is FactKind.MEMBER], learnt))
+        await self._keep(self._checked([record for record in records if record.kind is FactKind.MEMBER], learnt))
         if self.is_removed:
             with trio.CancelScope(shield=True):  # Removal closes the connection that delivered this record.
                 await self.materials.zeroise()
             return learnt
-        others = self._checked([fact for fact in facts if fact.kind is not FactKind.MEMBER], learnt)
-        await self._keep([fact for fact in others if fact.kind not in _KEYS and fact.kind not in OBJECT_KINDS])
-        deleted = {fact.name for fact in others if fact.kind is FactKind.KEY_DELETED}
+        others = self._checked([record for record in records if record.kind is not FactKind.MEMBER], learnt)
+        await self._keep([record for record in others if record.kind not in _KEYS and record.kind not in OBJECT_KINDS])
+        deleted = {record.name for record in others if record.kind is FactKind.KEY_DELETED}
         keys = [
-            fact
-            for fact in others
-            if fact.kind is FactKind.KEY_DELETED
-            or (fact.kind is FactKind.KEY and fact.name[:KEY_NAME_BYTES] not in deleted)
+            record
+            for record in others
+            if record.kind is FactKind.KEY_DELETED
+            or (record.kind is FactKind.KEY and record.name[:KEY_NAME_BYTES] not in deleted)
         ]
         if keys or self._ended:
             async with self._changing_keys:
-                await self._keep([fact for fact in keys if await self._is_taken(fact, learnt)])
+                await self._keep([record for record in keys if await self._is_taken(record, learnt)])
                 await self._take_out_deleted(learnt)
-        learnt.postponed += map(str, await self.objects.merge([fact for fact in others if fact.kind in OBJECT_KINDS]))
+        learnt.postponed += map(
+            str, await self.objects.merge([record for record in others if record.kind in OBJECT_KINDS])
+        )
         return learnt
 
     def sign(self, kind: FactKind, name: bytes, content: Struct | bytes = b"", *, version: int = 1) -> Fact:
@@ -183,44 +185,44 @@ class ReplicatedState:
         `leap` is the version increment. The record supersedes concurrent updates that have a smaller one.
         """
         known = self.store.get(kind, name)
-        fact = self._signer.say(kind, name, content, version=leap if known is None else known.version + leap)
-        learnt = await self.learn([fact])
+        record = self._signer.say(kind, name, content, version=leap if known is None else known.version + leap)
+        learnt = await self.learn([record])
         if learnt.refused:
             raise FactRefused(learnt.refused[0])
-        return fact
+        return record
 
     async def say_withheld(self, name: bytes, content: bytes) -> Fact:
         """Signs and stores a new KMIP object's record. Clients can't see the object until `release` is called."""
-        fact = self._signer.say(FactKind.OBJECT, name, content)
+        record = self._signer.say(FactKind.OBJECT, name, content)
         async with self._writing:
-            await self._write(StoreUpdate([fact], withheld=[name]))
-        return fact
+            await self._write(StoreUpdate([record], withheld=[name]))
+        return record
 
-    async def release(self, facts: Iterable[Fact]) -> None:
-        """Makes the hidden (withheld) KMIP objects among `facts` visible. Call it once another member has them.
+    async def release(self, records: Iterable[Fact]) -> None:
+        """Makes the hidden (withheld) KMIP objects among `records` visible. Call it once another member has them.
 
         Their records get new sequence numbers, because the replication cursors of members in this AZ have passed the
         old ones.
         """
-        withheld = [fact for fact in facts if self.store.is_withheld(fact)]
+        withheld = [record for record in records if self.store.is_withheld(record)]
         if not withheld:
             return
         async with self._writing:
-            own = [self.store.get(fact.kind, fact.name) for fact in withheld if self.store.is_withheld(fact)]
-            await self._write(StoreUpdate([fact for fact in own if fact is not None]))
+            own = [self.store.get(record.kind, record.name) for record in withheld if self.store.is_withheld(record)]
+            await self._write(StoreUpdate([record for record in own if record is not None]))
 
-    def _checked(self, facts: Sequence[Fact], learnt: MergeResult) -> list[Fact]:
+    def _checked(self, records: Sequence[Fact], learnt: MergeResult) -> list[Fact]:
         checked = []
-        for fact in facts:
-            if not self._is_news(fact):
+        for record in records:
+            if not self._is_news(record):
                 continue
             try:
-                check_fact(fact, cluster_id=self.me.cluster_id, key_of=self._key_of)
+                check_fact(record, cluster_id=self.me.cluster_id, key_of=self._key_of)
             except FactRefused as refusal:
-                log.warning("rejected an invalid signed record", fact=repr(fact), reason=str(refusal))
+                log.warning("rejected an invalid signed record", fact=repr(record), reason=str(refusal))
                 learnt.refused.append(str(refusal))
             else:
-                checked.append(fact)
+                checked.append(record)
         return checked
 
     def _key_of(self, origin: str) -> bytes | None:
@@ -229,30 +231,30 @@ class ReplicatedState:
         known = self.store.get(FactKind.MEMBER, origin.encode())
         return None if known is None else content_of(known, MemberFact).identity_key
 
-    def _is_news(self, fact: Fact) -> bool:
-        return is_news(fact, self.store.get)
+    def _is_news(self, record: Fact) -> bool:
+        return is_news(record, self.store.get)
 
-    async def _keep(self, facts: Sequence[Fact]) -> None:
+    async def _keep(self, records: Sequence[Fact]) -> None:
         """Writes records to disk. A key and its deletion must not be in the same call."""
         async with self._writing:
-            news = [fact for fact in facts if self._is_news(fact)]  # Newer ones may have arrived while waiting.
+            news = [record for record in records if self._is_news(record)]  # Newer ones may have arrived while waiting.
             if not news:
                 return
-            deleted = [fact.name for fact in news if fact.kind is FactKind.KEY_DELETED]
-            made = {material_name(fact): fact for fact in news if fact.kind is FactKind.KEY}
-            ended = {material: fact for name in deleted for material, fact in self.keys.get(name, {}).items()}
+            deleted = [record.name for record in news if record.kind is FactKind.KEY_DELETED]
+            made = {material_name(record): record for record in news if record.kind is FactKind.KEY}
+            ended = {material: record for name in deleted for material, record in self.keys.get(name, {}).items()}
             await self._write(
                 StoreUpdate(
                     news,
-                    erased=[(fact.kind, fact.name) for fact in ended.values()],
-                    keys={material: self._first_state(fact) for material, fact in made.items()},
+                    erased=[(record.kind, record.name) for record in ended.values()],
+                    keys={material: self._first_state(record) for material, record in made.items()},
                 )
             )
-        for fact in made.values():
-            self._note_key(fact)
+        for record in made.values():
+            self._note_key(record)
         for name in deleted:
             self._ended |= self.keys.pop(name, {}).keys()
-        if any(fact.kind is FactKind.MEMBER for fact in news):
+        if any(record.kind is FactKind.MEMBER for record in news):
             self._members = self._read_members()
             self.members_changed.set()
             self.members_changed = trio.Event()
@@ -307,9 +309,9 @@ class ReplicatedState:
         state = self.store.keys.get(material)
         return () if state is None else state.azs
 
-    async def note_copies(self, facts: Iterable[Fact], az: str) -> None:
+    async def note_copies(self, records: Iterable[Fact], az: str) -> None:
         """Records that a member in `az` has these keys on disk. The member that created them may be lost."""
-        materials = [material_name(fact) for fact in facts if fact.kind is FactKind.KEY]
+        materials = [material_name(record) for record in records if record.kind is FactKind.KEY]
         await self.change_keys(materials, lambda _, old: replace(old, azs=tuple(sorted({*old.azs, az}))))
 
     def without_encryptions(self) -> list[bytes]:
@@ -317,27 +319,27 @@ class ReplicatedState:
         spent = [material for material, state in self.store.keys.items() if not state.left and not state.used]
         return [material for material in spent if material not in self._decrypt_only]
 
-    def _note_key(self, fact: Fact) -> None:
-        materials = self.keys.setdefault(fact.name[:KEY_NAME_BYTES], {})
-        materials[material_name(fact)] = fact
-        maker = self._members.get(NodeId(fact.origin))
+    def _note_key(self, record: Fact) -> None:
+        materials = self.keys.setdefault(record.name[:KEY_NAME_BYTES], {})
+        materials[material_name(record)] = record
+        maker = self._members.get(NodeId(record.origin))
         if maker is not None and maker[1].is_lost:
-            self._decrypt_only.add(material_name(fact))
+            self._decrypt_only.add(material_name(record))
         for material in [each for each in materials if each in self._decrypt_only]:
             materials[material] = materials.pop(material)  # Last, because materials are tried in order.
 
-    def _first_state(self, fact: Fact) -> LocalKeyState:
-        content = content_of(fact, KeyFact)
+    def _first_state(self, record: Fact) -> LocalKeyState:
+        content = content_of(record, KeyFact)
         left = self._encryptions_max // len(content.members) if self.me.node in content.members else 0
-        maker = self.store.get(FactKind.MEMBER, fact.origin.encode())
+        maker = self.store.get(FactKind.MEMBER, record.origin.encode())
         azs = {self.me.az} if maker is None else {self.me.az, content_of(maker, MemberFact).az}
         return LocalKeyState(left, tuple(sorted(azs)))
 
-    async def _is_taken(self, fact: Fact, learnt: MergeResult) -> bool:
+    async def _is_taken(self, record: Fact, learnt: MergeResult) -> bool:
         """Imports a record's key, if it has one, into the token. Returns whether the record may be stored."""
-        if fact.kind is FactKind.KEY and self._is_news(fact):
+        if record.kind is FactKind.KEY and self._is_news(record):
             try:
-                await self.materials.take(fact)
+                await self.materials.take(record)
             except TokenError as error:
                 learnt.postponed.append(str(error))
                 return False

@@ -16,7 +16,7 @@ import structlog
 import trio
 
 from keycluster.cluster.environment import Disk
-from keycluster.node.hsm.log_files import (
+from keycluster.node.hsm.state.log_files import (
     BEGINNING,
     LogEntry,
     LogFrame,

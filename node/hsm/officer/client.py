@@ -25,9 +25,9 @@ from keycluster.cluster.wire.hsm_officer import (
     ReadStatus,
 )
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
-from keycluster.node.hsm.custody.officer_link import OfficerHooks, OfficerLink, request_challenge
 from keycluster.node.hsm.facts import FactRefused, check_fact, content_of, supersedes
-from keycluster.node.hsm.member_records import MemberRecords, summary
+from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink, request_challenge
+from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm.tenant import Tenant, new_client
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.identity.pki import public_key_of
@@ -94,7 +94,7 @@ class Officer:
         statuses = await self.ask_each(read_status, [member for member in self.members if member.node != besides])
         reached = [member for member in self.members if member.node in statuses.answers]
         if not reached:
-            raise _nobody_answers(statuses.missing)
+            raise _no_member_responds(statuses.missing)
 
         def rank(member: HsmMember) -> tuple[bool, bool, int]:
             status = statuses.answers[member.node]
@@ -108,21 +108,21 @@ class Officer:
         self, ask: Callable[[HsmLink], Awaitable[T]], members: Sequence[HsmMember] | None = None
     ) -> Responses[T]:
         """Runs `ask` concurrently against `members`, by default all. Get approvals first, with `have_approved`."""
-        answers: dict[NodeId, T] = {}
+        responses: dict[NodeId, T] = {}
         missing: dict[NodeId, str] = {}
 
         async def ask_one(member: HsmMember) -> None:
             try:
                 async with self.link(member) as link:
                     link.collects_approvals = False
-                    answers[member.node] = await ask(link)
+                    responses[member.node] = await ask(link)
             except (LinkLost, HsmRefusal) as error:
                 missing[member.node] = str(error)
 
         async with trio.open_nursery() as nursery:
             for member in self.members if members is None else members:
                 nursery.start_soon(ask_one, member)
-        return Responses(dict(sorted(answers.items())), dict(sorted(missing.items())))
+        return Responses(dict(sorted(responses.items())), dict(sorted(missing.items())))
 
     async def ask_living(self, ask: Callable[[HsmLink], Awaitable[T]]) -> Responses[T]:
         """Refreshes `members`, and runs `ask` against all that respond. Raises `OfficerFailed` if none does."""
@@ -130,7 +130,7 @@ class Officer:
         responses = await self.ask_each(ask, [member for member in self.members if member.node not in silent])
         missing = dict(sorted((silent | responses.missing).items()))
         if not responses.answers:
-            raise _nobody_answers(missing)
+            raise _no_member_responds(missing)
         return Responses(responses.answers, missing)
 
     async def have_approved(self, requests: Mapping[HsmMember, HsmRequest]) -> None:
@@ -179,8 +179,8 @@ class Officer:
             return replica
 
         responses = await self.ask_living(read)
-        facts = (fact for replica in responses.answers.values() for fact in replica.facts.values())
-        return MemberRecords(facts), responses.missing
+        records = (record for replica in responses.answers.values() for record in replica.facts.values())
+        return MemberRecords(records), responses.missing
 
     async def keys(self, link: HsmLink) -> list[KeyDescribed]:
         """Lists all keys on a member."""
@@ -197,27 +197,27 @@ class Officer:
         Returns the members that didn't respond, each with the reason. Raises `OfficerFailed` if none did.
         """
         asked: set[HsmMember] = set()
-        answered: set[NodeId] = set()
+        responded: set[NodeId] = set()
         silent: dict[NodeId, str] = {}
         while new := [member for member in self.members if member not in asked]:
             asked.update(new)
             responses = await self.ask_each(_member_records, new)
-            answered.update(responses.answers)
+            responded.update(responses.answers)
             silent |= responses.missing
-            self.note_members([fact for facts in responses.answers.values() for fact in facts])
-        if not answered:
-            raise _nobody_answers(silent)
-        return {member.node: silent[member.node] for member in self.members if member.node not in answered}
+            self.note_members([record for records in responses.answers.values() for record in records])
+        if not responded:
+            raise _no_member_responds(silent)
+        return {member.node: silent[member.node] for member in self.members if member.node not in responded}
 
-    def note_members(self, facts: Sequence[Fact]) -> None:
+    def note_members(self, records: Sequence[Fact]) -> None:
         """Updates `members` from the records that are new and signed by the officer."""
         keys = {OFFICER: public_key_of(self.tenant.ca)}
-        for fact in facts:
-            node = NodeId(fact.name.decode(errors="replace"))
-            if fact.kind is FactKind.MEMBER and supersedes(fact, self.member_records.get(node)):
+        for record in records:
+            node = NodeId(record.name.decode(errors="replace"))
+            if record.kind is FactKind.MEMBER and supersedes(record, self.member_records.get(node)):
                 with suppress(FactRefused):
-                    check_fact(fact, cluster_id=self.tenant.cluster_id, key_of=keys.get)
-                    self.member_records[node] = fact
+                    check_fact(record, cluster_id=self.tenant.cluster_id, key_of=keys.get)
+                    self.member_records[node] = record
         unrecorded = [member for member in self.members if member.node not in self.member_records]
         living = [*living_members(list(self.member_records.values())), *unrecorded]
         # After `zeroise` all members are removed. Keep the last list, so that `status` can still show them.
@@ -245,17 +245,17 @@ class Officer:
             raise OfficerFailed(f"{node} is the last member: `keycluster hsm zeroise` destroys the cluster's keys")
         survivors = [member for member in self.members if member.node != node and member.node not in silent]
         if not survivors:
-            raise _nobody_answers({other: reason for other, reason in silent.items() if other != node})
+            raise _no_member_responds({other: reason for other, reason in silent.items() if other != node})
         if not force and (node not in silent or await self._comes_back(removed, survivors, patience_s)):
             await self._until_copied(removed, survivors, patience_s, progress)
-        fact = self._removal(removed)
-        await self.have_approved({member: ChangeMember(fact) for member in self.members if member.node not in silent})
-        told = await self.ask_each(lambda link: link.ask(ChangeMember(fact), Spread), survivors)
+        record = self._removal(removed)
+        await self.have_approved({member: ChangeMember(record) for member in self.members if member.node not in silent})
+        told = await self.ask_each(lambda link: link.ask(ChangeMember(record), Spread), survivors)
         if not told.answers:
-            raise _nobody_answers(told.missing)
-        self.note_members([fact])
+            raise _no_member_responds(told.missing)
+        self.note_members([record])
         missing = set.intersection(*(set(spread.missing) for spread in told.answers.values())) - told.answers.keys()
-        if not await self._tell_removed(removed, fact):
+        if not await self._tell_removed(removed, record):
             missing.add(node)
         return Spread(tuple(sorted(missing)))
 
@@ -263,8 +263,8 @@ class Officer:
         """Destroys all keys in the cluster. Returns for each member whether it confirmed that."""
         silent = await self.learn_members()
         removals = {member: self._removal(member) for member in self.members}
-        await self.have_approved({m: ChangeMember(fact) for m, fact in removals.items() if m.node not in silent})
-        return {member.node: await self._tell_removed(member, fact) for member, fact in removals.items()}
+        await self.have_approved({m: ChangeMember(record) for m, record in removals.items() if m.node not in silent})
+        return {member.node: await self._tell_removed(member, record) for member, record in removals.items()}
 
     async def _comes_back(self, removed: HsmMember, survivors: Sequence[HsmMember], patience_s: float) -> bool:
         """Waits until `removed` responds to the officer (returns True), or no survivor reaches it either (False).
@@ -328,12 +328,12 @@ class Officer:
         version = REMOVAL_LEAP + (0 if known is None else known.version)
         return self.tenant.signer.say(FactKind.MEMBER, member.node.encode(), removed, version=version)
 
-    async def _tell_removed(self, member: HsmMember, fact: Fact) -> bool:
+    async def _tell_removed(self, member: HsmMember, record: Fact) -> bool:
         """Sends a member its removal record. Returns whether it has destroyed its keys."""
         try:
             async with self.link(member) as link:
                 link.collects_approvals = False
-                await link.ask(ChangeMember(fact), Spread)
+                await link.ask(ChangeMember(record), Spread)
         except (LinkLost, HsmRefusal):
             return False
         return True
@@ -357,16 +357,16 @@ async def _member_records(link: HsmLink) -> tuple[Fact, ...]:
     return (await link.ask(ReadFacts(2**63 - 1), Facts)).members
 
 
-async def lacking_after_wait(link: HsmLink, facts: Sequence[Fact], patience_s: float) -> Sequence[Fact]:
+async def lacking_after_wait(link: HsmLink, records: Sequence[Fact], patience_s: float) -> Sequence[Fact]:
     """Waits while the member catches up on these records. Returns those that it still lacks."""
     replica, until = MemberRecords(), None
     while True:
         await replica.read(link)
-        left = [fact for fact in facts if replica.lacks(fact)]
-        if until is None or len(left) < len(facts):
-            facts, until = left, trio.current_time() + patience_s
-        if not facts or trio.current_time() >= until:
-            return facts
+        left = [record for record in records if replica.lacks(record)]
+        if until is None or len(left) < len(records):
+            records, until = left, trio.current_time() + patience_s
+        if not records or trio.current_time() >= until:
+            return records
         await trio.sleep(POLL_S)
 
 
@@ -378,11 +378,11 @@ async def _until_budgeted(link: HsmLink, patience_s: float) -> None:
         await trio.sleep(POLL_S)
 
 
-def _nobody_answers(reasons: Mapping[NodeId, str]) -> OfficerFailed:
+def _no_member_responds(reasons: Mapping[NodeId, str]) -> OfficerFailed:
     troubles = "; ".join(f"{node}: {reason}" for node, reason in reasons.items())
     return OfficerFailed(f"no member responds ({troubles or 'none is known'})")
 
 
-def living_members(facts: Sequence[Fact]) -> list[HsmMember]:
-    members = [(NodeId(fact.name.decode()), content_of(fact, MemberFact)) for fact in facts]
+def living_members(records: Sequence[Fact]) -> list[HsmMember]:
+    members = [(NodeId(record.name.decode()), content_of(record, MemberFact)) for record in records]
     return [HsmMember(node, m.az, m.address, m.identity_key) for node, m in members if not m.is_removed]

@@ -30,14 +30,14 @@ from keycluster.cluster.wire.hsm_officer import (
     TakeFacts,
     Taken,
 )
-from keycluster.node.hsm.fact_store import LocalKeyState
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.fact_store import LocalKeyState
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 
 ASK_AGAIN_S: Final = 5.0
 LACKING_AGAIN_S: Final = 60.0
 """Polling interval while the token can't import some keys. Each attempt may take as long as generating one."""
-ANSWER_S_MAX: Final = 5.0
+RESPONSE_S_MAX: Final = 5.0
 """Timeout for requests to a member. One that takes longer is disconnected, and skipped until it responds again."""
 DIAL_AGAIN_FIRST_S: Final = 0.05
 DIAL_AGAIN_LONGEST_S: Final = 2.0
@@ -111,30 +111,30 @@ class PeerConnections:
 
     # Requests to the other members.
 
-    async def tell(self, facts: Sequence[Fact], *, only: Collection[NodeId] | None = None) -> set[NodeId]:
+    async def tell(self, records: Sequence[Fact], *, only: Collection[NodeId] | None = None) -> set[NodeId]:
         """Sends the records to the other members, or to those in `only`. Returns the members that have them on disk."""
-        told = await self.ask(TakeFacts(tuple(facts)), Taken, only=only)
+        told = await self.ask(TakeFacts(tuple(records)), Taken, only=only)
         return {node for node, taken in told.items() if not taken.refused}
 
-    async def spread(self, fact: Fact) -> Spread:
+    async def spread(self, record: Fact) -> Spread:
         """Sends a record to all other members. The result lists those that haven't acknowledged it."""
-        return Spread(tuple(sorted(self._sharing.others().keys() - await self.tell([fact]))))
+        return Spread(tuple(sorted(self._sharing.others().keys() - await self.tell([record]))))
 
     async def ask(
         self,
         request: HsmRequest,
-        answer: type[M],
+        response: type[M],
         *,
         only: Collection[NodeId] | None = None,
         timeout_s: float | None = None,
     ) -> dict[NodeId, M]:
         """Sends a request to the connected members concurrently, and returns the successful responses."""
-        answers: dict[NodeId, M] = {}
-        deadline = trio.current_time() + (ANSWER_S_MAX if timeout_s is None else timeout_s)
+        responses: dict[NodeId, M] = {}
+        deadline = trio.current_time() + (RESPONSE_S_MAX if timeout_s is None else timeout_s)
 
         async def ask_one(node: NodeId, link: HsmLink) -> None:
             try:
-                answers[node] = await link.ask(request, answer, deadline=deadline)
+                responses[node] = await link.ask(request, response, deadline=deadline)
             except LinkLost as error:
                 link.lose(str(error))
             except HsmRefusal as refusal:
@@ -146,7 +146,7 @@ class PeerConnections:
             for node, link in list(self._links.items()):
                 if only is None or node in only:
                     nursery.start_soon(ask_one, node, link)
-        return answers
+        return responses
 
     # One connection.
 
@@ -196,18 +196,18 @@ class PeerConnections:
         """Fetches all of a member's new records. Keys that the token can't import now are fetched again later."""
         after, lacking = self._sharing.store.places.get(node, 0), ""
         while True:
-            answer = await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION), Facts)
+            response = await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION), Facts)
             with trio.CancelScope(shield=True):  # Learning of the member's removal cancels this task.
-                learnt = await self._sharing.learn([*answer.members, *answer.facts])
+                learnt = await self._sharing.learn([*response.members, *response.facts])
             if node in (others := self._sharing.others()):
-                await self._sharing.note_copies(answer.facts, others[node].az)
-                await self._sharing.release(answer.facts)
+                await self._sharing.note_copies(response.facts, others[node].az)
+                await self._sharing.release(response.facts)
             if learnt.postponed and not lacking:
                 lacking = learnt.postponed[0]
                 log.warning("the token can't import a key from another member", member=node, reason=lacking)
-            if answer.last == after:
+            if response.last == after:
                 break
-            after = answer.last
+            after = response.last
             if not lacking:
                 await self._sharing.note_place(node, after)
         self._lacking.pop(node, None)
@@ -221,8 +221,8 @@ class PeerConnections:
         missing = self._sharing.without_encryptions()
         for start in range(0, len(missing), MATERIALS_MAX):
             materials = tuple(missing[start : start + MATERIALS_MAX])
-            answer = await link.ask(ShareEncryptions(materials), EncryptionsShared)
-            shared = dict(zip(materials, answer.counts, strict=True))
+            response = await link.ask(ShareEncryptions(materials), EncryptionsShared)
+            shared = dict(zip(materials, response.counts, strict=True))
 
             def add(material: bytes, state: LocalKeyState, shared: dict[bytes, int] = shared) -> LocalKeyState:
                 return replace(state, left=state.left + shared[material])

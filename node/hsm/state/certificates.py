@@ -68,20 +68,20 @@ class ClientCertificate:
         return RECORD_PREFIX + self.serial.encode()
 
 
-def recorded_certificate(fact: Fact) -> ClientCertificate | None:
+def recorded_certificate(record: Fact) -> ClientCertificate | None:
     """Returns the certificate in a record, or None if the record holds something else."""
-    if fact.kind is not FactKind.OBJECT or not fact.name.startswith(RECORD_PREFIX):
+    if record.kind is not FactKind.OBJECT or not record.name.startswith(RECORD_PREFIX):
         return None
     try:
-        return ClientCertificate.read(fact.content)
+        return ClientCertificate.read(record.content)
     except ValueError:
         return None
 
 
 def revocation_of(name: str, lookup: Lookup) -> RevocationFact:
     """Returns the revocation of a client's older certificates. Its fields are 0 if there is none."""
-    fact = lookup(FactKind.REVOCATION, name.encode())
-    return RevocationFact(0) if fact is None else content_of(fact, RevocationFact)
+    record = lookup(FactKind.REVOCATION, name.encode())
+    return RevocationFact(0) if record is None else content_of(record, RevocationFact)
 
 
 def is_revoked(certificate: ClientCertificate, lookup: Lookup) -> bool:

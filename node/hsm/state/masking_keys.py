@@ -12,9 +12,9 @@ import trio
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import Content, Done, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_applications import MaskingState, OfferMaskingKeys, ReadMaskingState, TakeMaskingKeys
-from keycluster.node.hsm.member_reports import require_version
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.member_reports import require_version
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import Token
 
 TRANSFER_S_MAX: Final = 120.0

@@ -27,17 +27,17 @@ from keycluster.cluster.wire.hsm_facts import (
     UserFact,
 )
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX
-from keycluster.node.hsm import ceremony
 from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.custody.approvals import stored_quorum
 from keycluster.node.hsm.custody.backup_format import BackupFile, OpenBackup
-from keycluster.node.hsm.custody.journal import Event, JournalEntry
-from keycluster.node.hsm.custody.quorum import stored_quorum
 from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.kmip.certificates import SERIAL_PREFIX, revocation_of
-from keycluster.node.hsm.officer import REMOVAL_LEAP, Officer, OfficerFailed, living_members, read_status
-from keycluster.node.hsm.replicated_state import ReplicatedState
-from keycluster.node.hsm.secrets import TokenPins
+from keycluster.node.hsm.officer import ceremony
+from keycluster.node.hsm.officer.client import REMOVAL_LEAP, Officer, OfficerFailed, living_members, read_status
+from keycluster.node.hsm.officer.journal import Event, JournalEntry
+from keycluster.node.hsm.state.certificates import SERIAL_PREFIX, revocation_of
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.secrets import TokenPins
 from keycluster.node.hsm.tenant import KMIP_CLIENT, Tenant
 from keycluster.node.hsm.token.interface import TokenFull
 from keycluster.node.hsm.token.recovery import rewrap_masking_keys
@@ -77,8 +77,8 @@ async def check_cluster_is_lost(
     config: HsmConfig, backup: OpenBackup, known: Sequence[HsmMember], *, environment: Environment
 ) -> None:
     """Raises `OfficerFailed` if the node's name is taken, or a member in the backup or in `known` has its keys."""
-    records = [fact for fact in backup.records if fact.kind is FactKind.MEMBER]
-    if config.node in {*(fact.name.decode() for fact in records), *(member.node for member in known)}:
+    records = [record for record in backup.records if record.kind is FactKind.MEMBER]
+    if config.node in {*(record.name.decode() for record in records), *(member.node for member in known)}:
         raise OfficerFailed(f"the member name {config.node} has been used before: choose another name")
     members = {member.node: member for member in (*living_members(records), *known)}
     officer = Officer(backup.secrets.tenant, list(members.values()), environment=environment)
@@ -110,7 +110,7 @@ async def restore_cluster(
         secrets = await ceremony.prepare_member_token(config, seal, secrets, pins, environment)
         report = RestoreReport(ceremony.as_member(config, secrets))
         async with ceremony.member_parts(config, secrets, environment) as (token, state):
-            await _claim(state, config, backup, ceremony.member_fact(config, secrets, tenant, b"", version=1))
+            await _claim(state, config, backup, ceremony.member_record(config, secrets, tenant, b"", version=1))
             wrapped = rewrap_masking_keys(
                 backup.masking_keys,
                 backup.secrets.rsa_private_key,
@@ -145,9 +145,12 @@ async def _claim(state: ReplicatedState, config: HsmConfig, backup: OpenBackup, 
 async def _import_records(
     state: ReplicatedState, records: Sequence[Fact], tenant: Tenant, progress: Callable[[str], None]
 ) -> None:
-    lost = [_as_lost(fact, tenant) for fact in records if fact.kind is FactKind.MEMBER]
+    lost = [_as_lost(record, tenant) for record in records if record.kind is FactKind.MEMBER]
     # Without the time of the last backup: that backup lacks the new materials.
-    ordered = [*lost, *(fact for fact in records if fact.kind is not FactKind.MEMBER and fact.name != LAST_BACKUP)]
+    ordered = [
+        *lost,
+        *(record for record in records if record.kind is not FactKind.MEMBER and record.name != LAST_BACKUP),
+    ]
     for start in range(0, len(ordered), FACTS_MAX):
         progress(f"restoring records: {start:,} of {len(ordered):,}")
         result = await state.learn(ordered[start : start + FACTS_MAX])
@@ -195,13 +198,13 @@ async def _repeat_revocations(state: ReplicatedState, entries: Sequence[JournalE
 async def _disable_user(state: ReplicatedState, entry: JournalEntry) -> str:
     """Locks a user whose password was reset, or who was deleted. Deleting a crypto user would orphan its keys."""
     is_crypto_user = entry.event in (Event.CRYPTO_USER_RESET, Event.CRYPTO_USER_DELETED)
-    fact = state.store.get(FactKind.CRYPTO_USER if is_crypto_user else FactKind.USER, entry.subject.encode())
-    if fact is None:
+    record = state.store.get(FactKind.CRYPTO_USER if is_crypto_user else FactKind.USER, entry.subject.encode())
+    if record is None:
         return ""
-    user = content_of(fact, CryptoUserFact) if is_crypto_user else content_of(fact, UserFact)
+    user = content_of(record, CryptoUserFact) if is_crypto_user else content_of(record, UserFact)
     if user.is_deleted:
         return ""
-    await _say(state, fact.kind, fact.name, replace(user, is_locked=True))
+    await _say(state, record.kind, record.name, replace(user, is_locked=True))
     cause = "it was deleted" if entry.event in (Event.USER_DELETED, Event.CRYPTO_USER_DELETED) else "it was reset"
     return f"the {'crypto user' if is_crypto_user else 'user'} {entry.subject} is locked, because {cause}"
 

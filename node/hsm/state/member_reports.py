@@ -14,8 +14,8 @@ from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.peer_connections import PeerConnections
-from keycluster.node.hsm.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 PREFIX: Final = b"member/"
 
@@ -31,8 +31,8 @@ async def write_report(sharing: ReplicatedState) -> Fact:
 
 
 def reported_version(sharing: ReplicatedState, node: NodeId) -> int:
-    fact = sharing.store.get(FactKind.OBJECT, PREFIX + node.encode())
-    return 1 if fact is None else content_of(fact, MemberReport).link_version
+    record = sharing.store.get(FactKind.OBJECT, PREFIX + node.encode())
+    return 1 if record is None else content_of(record, MemberReport).link_version
 
 
 async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerConnections) -> str:

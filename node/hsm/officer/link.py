@@ -44,17 +44,17 @@ class OfficerLink(HsmLink):
         self.collects_approvals = True
         """If false, a request that needs approval raises `HsmRefusal`."""
 
-    async def ask(self, request: HsmRequest, answer: type[M], *, deadline: float | None = None) -> M:
+    async def ask(self, request: HsmRequest, response_type: type[M], *, deadline: float | None = None) -> M:
         """Also raises `ApprovalFailed`. The wait for approvals doesn't count against the deadline."""
         started = trio.current_time()
         try:
-            response = await super().ask(request, answer, deadline=deadline)
+            response = await super().ask(request, response_type, deadline=deadline)
         except HsmRefusal as refusal:
             if refusal.code is not HsmCode.APPROVAL_REQUIRED or not self.collects_approvals:
                 raise
             await self.have_approved(request)
             later = None if deadline is None else deadline + trio.current_time() - started
-            response = await super().ask(request, answer, deadline=later)
+            response = await super().ask(request, response_type, deadline=later)
         self._hooks.note_success(request)
         return response
 

@@ -25,17 +25,17 @@ from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact, UserFa
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, ReadFacts, WrapMaskingKey
 from keycluster.node.addresses import split_address
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.fact_store import StoreUpdate
 from keycluster.node.hsm.facts import FactSigner, content_of, supersedes
-from keycluster.node.hsm.officer import Officer, OfficerFailed, custody_records
+from keycluster.node.hsm.officer.client import Officer, OfficerFailed, custody_records
 from keycluster.node.hsm.passwords import Passwords
-from keycluster.node.hsm.replicated_state import ReplicatedState
-from keycluster.node.hsm.run import open_facts
-from keycluster.node.hsm.secrets import (
+from keycluster.node.hsm.state.fact_store import StoreUpdate
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.secrets import (
     LOCK_NAME,
     HsmSecrets,
     TokenPins,
     new_secrets,
+    open_facts,
     open_hsm_secrets,
     write_hsm_secrets,
 )
@@ -64,7 +64,7 @@ async def found_cluster(
         secrets = await prepare_member_token(config, seal, secrets, pins, environment)
         async with member_parts(config, secrets, environment) as (token, sharing):
             await token.make_masking_key()
-            await sharing.learn([member_fact(config, secrets, tenant, b"", version=1)])
+            await sharing.learn([member_record(config, secrets, tenant, b"", version=1)])
             hashed = await Passwords(environment.entropy, environment.helpers).hash(password)
             await sharing.say(FactKind.USER, KMS_USER.encode(), msgspec.msgpack.encode(UserFact(hashed, epoch=1)))
         await environment.disk.run(partial(finish_member, config, seal, secrets, environment))
@@ -85,22 +85,22 @@ async def join_cluster(
             version = _next_version(config, secrets, known)
             try:
                 if secrets.is_joined:
-                    fact = member_fact(config, secrets, officer.tenant, b"", version=version)
-                    await link.ask(ChangeMember(fact), Spread)
+                    record = member_record(config, secrets, officer.tenant, b"", version=version)
+                    await link.ask(ChangeMember(record), Spread)
                 else:
                     secrets = await prepare_member_token(config, seal, secrets, pins, environment)
                     async with member_parts(config, secrets, environment) as (token, sharing):
                         transport_key = await token.make_transport_key()
-                        fact = member_fact(config, secrets, officer.tenant, transport_key, version=version)
-                        await link.ask(ChangeMember(fact), Spread)
+                        record = member_record(config, secrets, officer.tenant, transport_key, version=version)
+                        await link.ask(ChangeMember(record), Spread)
                         deadline = trio.current_time() + WRAP_S_MAX
                         wrapped = await link.ask(WrapMaskingKey(config.node), Content, deadline=deadline)
                         await token.take_masking_key(wrapped.content)
                         # With the quorum, or the member would accept unapproved commands until it has caught up.
-                        await sharing.learn([*known, fact, *await custody_records(link)])
+                        await sharing.learn([*known, record, *await custody_records(link)])
             except HsmRefusal as refusal:
                 raise OfficerFailed(f"the cluster rejected the new member: {refusal}") from None
-            officer.note_members([*known, fact])
+            officer.note_members([*known, record])
         await environment.disk.run(partial(finish_member, config, seal, secrets, environment))
     return as_member(config, secrets)
 
@@ -137,9 +137,9 @@ async def renew_member(
             with suppress(OfficerFailed):  # No other member responds.
                 silent = await officer.learn_members()
                 responding = [member for member in officer.members if member.node not in silent]
-            fact = _current_record(config, secrets, officer)
-            await officer.have_approved(dict.fromkeys(responding, ChangeMember(fact)))
-            officer.note_members([fact])
+            record = _current_record(config, secrets, officer)
+            await officer.have_approved(dict.fromkeys(responding, ChangeMember(record)))
+            officer.note_members([record])
             # The others may have moved too. Removals are left to the running node, which acts on them.
             living = [officer.member_records.get(member.node) for member in officer.members]
             news = [new for new in living if new is not None and supersedes(new, store.get(new.kind, new.name))]
@@ -148,8 +148,8 @@ async def renew_member(
             store.close()
         await disk.run(partial(finish_member, config, seal, secrets, environment))
     others = [member for member in officer.members if member.node != config.node]
-    told = await officer.ask_each(lambda link: link.ask(ChangeMember(fact), Spread), others)
-    return Renewal(secrets.certificate, tuple(told.missing) if fact.version > 1 else ())
+    told = await officer.ask_each(lambda link: link.ask(ChangeMember(record), Spread), others)
+    return Renewal(secrets.certificate, tuple(told.missing) if record.version > 1 else ())
 
 
 def _current_record(config: HsmConfig, secrets: HsmSecrets, officer: Officer) -> Fact:
@@ -160,7 +160,7 @@ def _current_record(config: HsmConfig, secrets: HsmSecrets, officer: Officer) ->
         raise OfficerFailed(f"{config.node} has been removed from the cluster")
     if member.address == config.link.advertised:
         return known
-    return member_fact(config, secrets, officer.tenant, b"", version=known.version + 1)
+    return member_record(config, secrets, officer.tenant, b"", version=known.version + 1)
 
 
 async def prepare_member_token(
@@ -179,7 +179,7 @@ async def prepare_member_token(
 def _next_version(config: HsmConfig, secrets: HsmSecrets, known: Sequence[Fact]) -> int:
     """Returns the version number for this node's new membership record. Raises `OfficerFailed` if the node may not
     join."""
-    members = {fact.name.decode(): (fact.version, content_of(fact, MemberFact)) for fact in known}
+    members = {record.name.decode(): (record.version, content_of(record, MemberFact)) for record in known}
     kinds = {member.token for _, member in members.values() if not member.is_removed}
     if kinds - {config.token.kind.value}:
         raise OfficerFailed(f"the cluster's tokens are {' and '.join(sorted(kinds))}: all must be of one kind")
@@ -280,7 +280,9 @@ async def member_parts(
         raise failure
 
 
-def member_fact(config: HsmConfig, secrets: HsmSecrets, tenant: Tenant, transport_key: bytes, *, version: int) -> Fact:
+def member_record(
+    config: HsmConfig, secrets: HsmSecrets, tenant: Tenant, transport_key: bytes, *, version: int
+) -> Fact:
     member = MemberFact(
         az=config.az,
         address=config.link.advertised,

@@ -8,8 +8,8 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.cluster.wire.hsm import Content, Encrypt, HsmCode, HsmRefusal, KeyMade, MakeKey
-from keycluster.node.hsm.log import HsmLog, NotLogged
-from keycluster.node.hsm.log_files import (
+from keycluster.node.hsm.state.log import HsmLog, NotLogged
+from keycluster.node.hsm.state.log_files import (
     BEGINNING,
     LogChecker,
     LogDamaged,

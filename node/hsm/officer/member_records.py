@@ -8,8 +8,8 @@ import trio
 
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
-from keycluster.node.hsm import member_reports
 from keycluster.node.hsm.facts import FactId, is_kmip_object, is_news, merge
+from keycluster.node.hsm.state import member_reports
 from keycluster.node.hsm_link import HsmLink
 
 PAGE_S_MAX: Final = 60.0
@@ -34,10 +34,10 @@ _NOUNS: Final = {
 class MemberRecords:
     """A copy of one member's records, or the merged records of several members."""
 
-    def __init__(self, facts: Iterable[Fact] = ()) -> None:
+    def __init__(self, records: Iterable[Fact] = ()) -> None:
         self.facts: dict[FactId, Fact] = {}
         self._place = 0
-        merge(self.facts, facts)
+        merge(self.facts, records)
 
     async def read(self, link: HsmLink, *, without_objects: bool = False) -> None:
         """Fetches the records that the member has stored since the last call. Raises `LinkLost` or `HsmRefusal`."""
@@ -52,14 +52,14 @@ class MemberRecords:
     def get(self, kind: FactKind, name: bytes) -> Fact | None:
         return self.facts.get((kind, name))
 
-    def lacks(self, fact: Fact) -> bool:
-        """Whether `fact` has information that this replica lacks, and that would be lost without it."""
-        if fact.kind is FactKind.OBJECT and fact.name.startswith(member_reports.PREFIX):
+    def lacks(self, record: Fact) -> bool:
+        """Whether `record` has information that this replica lacks, and that would be lost without it."""
+        if record.kind is FactKind.OBJECT and record.name.startswith(member_reports.PREFIX):
             return False  # Each member rewrites its own report.
-        return is_news(fact, self.get)
+        return is_news(record, self.get)
 
 
-def summary(facts: Iterable[Fact]) -> str:
+def summary(records: Iterable[Fact]) -> str:
     """Counts records by kind, as in `KMIP objects: 96, keys: 1`."""
-    counts = Counter("KMIP objects" if is_kmip_object(fact) else _NOUNS[fact.kind] for fact in facts)
+    counts = Counter("KMIP objects" if is_kmip_object(record) else _NOUNS[record.kind] for record in records)
     return ", ".join(f"{noun}: {count:,}" for noun, count in counts.most_common())

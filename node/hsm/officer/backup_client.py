@@ -11,11 +11,8 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import BackupBegun, BackupPart, BeginBackup, ReadBackup
 from keycluster.cluster.wire.hsm_facts import Fact
-from keycluster.node.hsm.custody.commands import NO_RECOVERY_KEY
-from keycluster.node.hsm.custody.officer_link import OfficerLink
-from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
-from keycluster.node.hsm.member_records import MemberRecords, summary
-from keycluster.node.hsm.officer import (
+from keycluster.node.hsm.custody.recovery_key import NO_RECOVERY_KEY, stored_recovery_key
+from keycluster.node.hsm.officer.client import (
     PATIENCE_S,
     Officer,
     OfficerFailed,
@@ -23,6 +20,8 @@ from keycluster.node.hsm.officer import (
     lacking_after_wait,
     read_status,
 )
+from keycluster.node.hsm.officer.link import OfficerLink
+from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm_link import HsmLink
 
 WRAP_S_MAX: Final = 120.0
@@ -80,4 +79,4 @@ async def _all_records(link: HsmLink) -> Iterable[Fact]:
 
 
 def _merged(replicas: Iterable[Iterable[Fact]]) -> MemberRecords:
-    return MemberRecords(fact for replica in replicas for fact in replica)
+    return MemberRecords(record for replica in replicas for record in replica)

@@ -24,13 +24,13 @@ from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RevokeCertificate, SetPassword
 from keycluster.node.hsm.custody import backup_format
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
-from keycluster.node.hsm.custody.backup_client import fetch_backup
 from keycluster.node.hsm.custody.backup_format import BackupInvalid, open_backup, read_backup
-from keycluster.node.hsm.custody.journal import Event, JournalEntry, entries_after, entry_for
 from keycluster.node.hsm.custody.recovery_key import last_backup_s
-from keycluster.node.hsm.custody.restore import RestorePlan, check_cluster_is_lost, restore_cluster
 from keycluster.node.hsm.kmip.spec import Operation
 from keycluster.node.hsm.officer import OfficerFailed, read_status
+from keycluster.node.hsm.officer.backup_client import fetch_backup
+from keycluster.node.hsm.officer.journal import Event, JournalEntry, entries_after, entry_for
+from keycluster.node.hsm.officer.restore import RestorePlan, check_cluster_is_lost, restore_cluster
 from keycluster.node.hsm.token.interface import TokenFailed
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.recovery_key import derive_recovery_key

@@ -16,9 +16,9 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact, PasswordHash, UserFact
-from keycluster.node.hsm.fact_store import FactStore
 from keycluster.node.hsm.facts import FactRefused, FactSigner, check_fact, key_fact_name, material_name, supersedes
-from keycluster.node.hsm.replicated_state import MemberIdentity, ReplicatedState
+from keycluster.node.hsm.state.fact_store import FactStore
+from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.system.environment import RealDisk, RealEntropy

@@ -15,8 +15,9 @@ from msgspec import Struct
 
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
 from keycluster.cluster.types import NodeId
-from keycluster.node.hsm.fact_store import STORE_KEY_BYTES
-from keycluster.node.hsm.replicated_state import MemberIdentity
+from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.state.fact_store import STORE_KEY_BYTES, FactStore
+from keycluster.node.hsm.state.replicated_state import MemberIdentity
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import public_key_of
 from keycluster.node.seals.sealing import SEALED_NAME, Seal, SealError, open_bytes, read_sealed, seal_bytes
@@ -111,3 +112,8 @@ def open_hsm_secrets(seal: Seal, *, data: Path, disk: Disk) -> HsmSecrets:
         return _decoder.decode(open_bytes(read_sealed(data, disk), seal))
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise SealError(f"{data} holds no HSM node, or one of another version of keycluster") from None
+
+
+def open_facts(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: Entropy) -> FactStore:
+    """Opens the node's record store. Blocking. Raises `StoreError`."""
+    return FactStore.open(config.data / FACTS_FOLDER, key=secrets.store_key, disk=disk, entropy=entropy)

@@ -40,9 +40,9 @@ class KeyMaterialStore:
         await self._put(material, wrapped)
         return wrapped, await self._use(Use(material, True, CHECKED, CHECKED))
 
-    async def take(self, fact: Fact) -> None:
+    async def take(self, record: Fact) -> None:
         """Imports the key of a `KEY` record into the token, and verifies its check value."""
-        material, content = material_name(fact), content_of(fact, KeyFact)
+        material, content = material_name(record), content_of(record, KeyFact)
         await self._put(material, content.wrapped)
         try:
             await self._use(Use(material, False, content.check, CHECKED))

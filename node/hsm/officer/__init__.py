@@ -1,0 +1,14 @@
+"""The officer's side of an HSM cluster, which runs in `keycluster hsm` commands. A member's server never imports it.
+
+client.py          `Officer`: operations on a running cluster
+link.py            a connection that collects approvals, and sends them to the members
+member_records.py  copies of the members' signed records, and comparisons between them
+ceremony.py        creates and renews members
+restore.py         the ceremony that creates a member from a backup
+backup_client.py   sets the recovery key, and fetches a backup
+journal.py         the tenant directory's list of deletions and revocations
+"""
+
+from keycluster.node.hsm.officer.client import Officer, OfficerFailed, Responses, living_members, read_status
+
+__all__ = ["Officer", "OfficerFailed", "Responses", "living_members", "read_status"]

@@ -1,0 +1,13 @@
+"""A member's stored state and its replication. The officer's ceremonies create it, and the member's server uses it.
+
+secrets.py           the sealed secrets, and the layout of the data directory
+fact_store.py        the database of signed records
+replicated_state.py  verifies and merges records
+peer_connections.py  exchanges records with the other members
+member_reports.py    each member's version of the link protocol
+key_material.py      the copies of custom key stores' keys in the token
+objects.py           application keys and certificates, their index, and the keys' copies in the token
+masking_keys.py      gives every member the masking keys for application keys
+certificates.py      client certificates and their revocations
+log.py               the member's audit log; `log_files.py` is its format
+"""
