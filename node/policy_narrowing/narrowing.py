@@ -96,35 +96,44 @@ class Narrowing:
             return None if is_same else self._write(statements, meter)
 
     def check_administrator(self) -> None:
-        """Raises ValidationException if `restored` may leave the key unmanageable in a way that `narrow` can't prevent.
+        """Raises ValidationException unless `restored` is certainly manageable, or is the later policy in full.
 
-        Whether somebody else can meet the policy's conditions, or should stand in, is for an operator to decide.
+        Whether somebody can meet the policy's conditions, or should stand in, is for an operator to decide.
         """
         with _metered() as meter:
             old, new = self._statements(meter)
-            is_at_risk = (
-                self.later is self.restored  # No later policy shows that anybody can manage it.
-                or any(self._has_lost_administrator(policy, meter) for policy in (self.restored, self.later))
-                or (old != new and any(one.tests_key_state and PUT_KEY_POLICY in one.actions for one in new))
-            )
-            if is_at_risk and not self._is_manageable(old, new, meter):
-                raise ValidationException(
-                    f"Perhaps nobody can replace the key's policy. --root-manages {self.key_arn.rpartition('/')[2]} "
-                    "lets its account's root do that, and exempts the root from the Deny statements in the way"
-                )
+            is_later = self.later is not self.restored and old == new and not self._names_missing_principal(meter)
+            if is_later or self._is_manageable(old, new, meter):
+                return
+            try:
+                self._write(self._with_root(old, meter), meter)
+                cost = "and exempts the root from the Deny statements in the way"
+            except LimitExceededException:
+                cost = "but the policy is too large for that and is discarded: nobody can use the key until then"
+        raise ValidationException(
+            f"Perhaps nobody can replace the key's policy. --root-manages {self.key_arn.rpartition('/')[2]} lets its "
+            f"account's root do that, {cost}"
+        )
 
     def with_root_as_administrator(self) -> str | None:
         """Returns `restored` with an unconditional kms:PutKeyPolicy for the account's root, or None if it has that."""
-        only_root = {"Principal": {"AWS": self._account}, "Condition": {"StringEquals": {USER_ID: self._account}}}
-        written = {"Sid": "RootAfterRestore", "Effect": "Allow", "Action": PUT_KEY_POLICY, **only_root}
         with _metered() as meter:
-            old, rescue = list(self._current(self.restored, meter)), Statement.read(written, self.partition, meter)
-            statements = [one.except_for(self._account) if _blocks(one) else one for one in old if one != rescue]
+            old = list(self._current(self.restored, meter))
+            statements = self._with_root(old, meter)
             try:
-                return None if [*statements, rescue] == old else self._write([*statements, rescue], meter)
+                return None if statements == old else self._write(statements, meter)
             except LimitExceededException:  # Unusable until the root stores a policy is better than unmanageable.
                 closed = Statement.read({"Effect": "Deny", "NotAction": PUT_KEY_POLICY}, self.partition, meter)
-                return self._write([closed, rescue], meter)
+                return self._write(self._with_root([closed], meter), meter)
+
+    def _with_root(self, statements: Sequence[Statement], meter: Meter) -> list[Statement]:
+        only_root = {"Principal": {"AWS": self._account}, "Condition": {"StringEquals": {USER_ID: self._account}}}
+        written = {"Sid": "RootAfterRestore", "Effect": "Allow", "Action": PUT_KEY_POLICY, **only_root}
+        rescue = Statement.read(written, self.partition, meter)
+        return [
+            *(one.except_for(self._account) if _blocks(one) else one for one in statements if one != rescue),
+            rescue,
+        ]
 
     def _statements(self, meter: Meter) -> tuple[list[Statement], list[Statement]]:
         return list(self._current(self.restored, meter)), list(self._current(self.later, meter))
@@ -183,18 +192,10 @@ class Narrowing:
         worst = (one for one in statements if PUT_KEY_POLICY in one.actions and counts(one))
         return self._has_administrator([replace(one, conditions=one.principal_conditions) for one in worst], meter)
 
-    def _has_lost_administrator(self, policy: BoundPolicy, meter: Meter) -> bool:
-        """Whether the policy may leave kms:PutKeyPolicy to a user or role that doesn't exist."""
-        for statement in self._read(policy.text, meter):
-            values = (value for values in statement.conditions.values() for value in values)
-            named = {unique_id for value in values for unique_id in unique_ids_in(value)}
-            if statement.effect == "Allow" or statement.excludes_principals:
-                named.update(
-                    arn for _, arn in statement.principals if f":{self._account}:" in arn and named_identity(arn)
-                )
-            if PUT_KEY_POLICY in statement.actions and named.difference(policy.identities):
-                return True
-        return False
+    def _names_missing_principal(self, meter: Meter) -> bool:
+        """Whether the later policy names a user or role that doesn't exist, as a principal or in a condition."""
+        names = (name for statement in self._read(self.later.text, meter) for _, name in statement.principals)
+        return bool({*filter(named_identity, names), *unique_ids_in(self.later.text)}.difference(self.later.identities))
 
     def _has_administrator(self, statements: Sequence[Statement], meter: Meter) -> bool:
         """Whether the key's account is certain to be able to replace this policy.

@@ -150,11 +150,8 @@ class Statement:
     @property
     def request_conditions(self) -> Conditions:
         """The conditions that any principal of an account could meet alike, such as one on the source address."""
-        return {} if self.tests_key_state else self._conditions_without_variables(of_principal=False)
-
-    @property
-    def tests_key_state(self) -> bool:
-        return any(key.lower().startswith(_KEY_STATE_KEYS) for _, key in self.conditions)
+        tests_key_state = any(key.lower().startswith(_KEY_STATE_KEYS) for _, key in self.conditions)
+        return {} if tests_key_state else self._conditions_without_variables(of_principal=False)
 
     def _conditions_without_variables(self, *, of_principal: bool) -> Conditions:
         return {

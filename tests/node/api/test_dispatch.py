@@ -49,6 +49,7 @@ from keycluster.node.audit.record import RequestOrigin
 from keycluster.node.consensus.interface import NoLeader
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import AuthorisationSkipped, Invocation, carry_out
+from keycluster.node.system.helpers import RealHelpers
 from tests.support.context_on_memory import OTHER_ACCOUNT
 from tests.support.node.api.region import ACCESS_KEY, KeptByHand, Region, pass_out
 
@@ -399,8 +400,16 @@ async def test_read_that_hides_a_key_is_held_back_too(region: Region, autojump_c
     assert trio.current_time() - start >= HELD_BACK_NS / 1e9
 
 
-async def test_simulated_access_always_takes_the_same_time(region: Region, autojump_clock: MockClock) -> None:
+async def test_simulated_access_always_takes_the_same_time(
+    region: Region, autojump_clock: MockClock, monkeypatch
+) -> None:
     """This holds for every result, since the request may concern another account's key."""
+
+    async def compute(_helpers, work):  # The mock clock would jump to the deadline while a real thread runs.
+        await trio.sleep(0.001)
+        return work()
+
+    monkeypatch.setattr(RealHelpers, "compute", compute)
     for principal, action in (("root", "kms:ListKeys"), ("user/nobody", "kms:ListKeys"), ("root", "kms:Nothing")):
         start = trio.current_time()
         asked = SimulateAccessRequest(principal=principal, action_name=action)

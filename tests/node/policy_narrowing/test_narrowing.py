@@ -267,6 +267,9 @@ def test_a_handover_under_a_protection_tag_is_reported():
     with pytest.raises(ValidationException):
         narrowing(PolicyKind.KEY, narrow(PolicyKind.KEY, restored, later), later).check_administrator()
     narrowing(PolicyKind.KEY, later, later).check_administrator()
+    with_tagger = policy(allow("kms:*", ADMIN), protection, allow("kms:UntagResource", ALICE))
+    with pytest.raises(ValidationException):
+        narrowing(PolicyKind.KEY, later, with_tagger, lost={ALICE}).check_administrator()
 
 
 def test_a_service_linked_role_is_no_administrator(monkeypatch):
@@ -278,6 +281,8 @@ def test_a_service_linked_role_is_no_administrator(monkeypatch):
 
 def test_the_root_can_manage_a_key_whose_policy_is_full():
     full = policy(allow("kms:Decrypt", ALICE, Sid="x" * 32_500))
+    with pytest.raises(ValidationException, match="is discarded"):
+        narrowing(PolicyKind.KEY, full, policy(allow("kms:*", ADMIN)), lost={ADMIN}).check_administrator()
     rescued = narrowing(PolicyKind.KEY, full, full).with_root_as_administrator()
     assert {request[:2] for request in allowed(PolicyKind.KEY, rescued)} == {("root", "kms:PutKeyPolicy")}
 
