@@ -1,5 +1,6 @@
 """IAM and STS through the AWS API: caller identity, and limits on unsigned requests."""
 
+import dataclasses
 import os
 from base64 import b64encode
 from collections.abc import Callable
@@ -17,8 +18,9 @@ from botocore.credentials import Credentials
 from trio.testing import wait_all_tasks_blocked
 
 from keycluster.cluster.schema.commands import Command, Outcome, decode_command
+from keycluster.cluster.schema.declaration import request_only
 from keycluster.cluster.schema.keys.lifecycle import DisableKey
-from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.operations import COMMANDS, OPERATIONS
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import sts
 from keycluster.cluster.wire.errors import ExpiredTokenException, InvalidIdentityTokenException
@@ -173,6 +175,8 @@ def grant_roles(region: Region, monkeypatch: pytest.MonkeyPatch) -> list[Command
         return Outcome(ok=msgspec.msgpack.encode(response))
 
     monkeypatch.setattr(region.applied, "propose", propose)
+    recorded = dict.fromkeys(OPERATIONS[WEB_IDENTITY].recorded, request_only)
+    monkeypatch.setitem(COMMANDS, DisableKey, dataclasses.replace(COMMANDS[DisableKey], recorded=recorded))
     offer(region, lambda call, request: DisableKey(key="in place of a command of its own"))
     return commands
 
