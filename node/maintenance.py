@@ -25,8 +25,8 @@ from keycluster.cluster.schema.keys.records import DueKind, KeyRecord, due_prefi
 from keycluster.cluster.schema.keys.rotation import RotateKeyAutomatically
 from keycluster.cluster.schema.multi_region.records import is_primary, is_restoring
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.accounts import CountKeys
 from keycluster.cluster.schema.region.clock import Tick, load_clock
+from keycluster.cluster.schema.region.quotas import CountKeys
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.state_machine import row_charges
 from keycluster.cluster.state_machine.iam.session_rows import needs_cleanup

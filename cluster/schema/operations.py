@@ -10,7 +10,7 @@ Sources: the API references of AWS KMS, AWS IAM (2010-05-08) and AWS STS (2011-0
 from typing import Final
 
 from keycluster.cluster.invariant import require
-from keycluster.cluster.schema.audit import digests, journal, lookup, spools
+from keycluster.cluster.schema.audit import digests, journal, lookup, spools, usage, verification
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.iam import (
     absent_resources,
@@ -20,16 +20,16 @@ from keycluster.cluster.schema.iam import (
     inline_policies,
     issuers,
     managed_policies,
+    oidc_providers,
     organisations,
-    providers,
     roles,
     services,
     sessions,
     simulation,
+    user_role_policy_tags,
     users,
 )
 from keycluster.cluster.schema.iam import access_keys as iam_access_keys
-from keycluster.cluster.schema.iam import tags as iam_tags
 from keycluster.cluster.schema.key_stores import hsm_clusters, stores
 from keycluster.cluster.schema.keys import (
     access_analysis,
@@ -43,12 +43,12 @@ from keycluster.cluster.schema.keys import (
     macs,
     policies,
     search,
+    tags,
 )
 from keycluster.cluster.schema.keys import rotation as key_rotation
-from keycluster.cluster.schema.keys import tags as key_tags
 from keycluster.cluster.schema.multi_region import links, replicas, reports
 from keycluster.cluster.schema.region import access_keys as region_access_keys
-from keycluster.cluster.schema.region import accounts, backups, clock, founding, members, restore, status
+from keycluster.cluster.schema.region import backups, clock, founding, members, quotas, restore, status
 from keycluster.cluster.schema.region import rotation as region_rotation
 from keycluster.cluster.schema.replay import revocations
 
@@ -59,7 +59,7 @@ DECLARATIONS: Final = (
     *lifecycle.DECLARATIONS,
     *search.DECLARATIONS,
     *aliases.DECLARATIONS,
-    *key_tags.DECLARATIONS,
+    *tags.DECLARATIONS,
     *policies.DECLARATIONS,
     *access_analysis.DECLARATIONS,
     *grants.DECLARATIONS,
@@ -79,15 +79,17 @@ DECLARATIONS: Final = (
     *managed_policies.DECLARATIONS,
     *attachments.DECLARATIONS,
     *boundaries.DECLARATIONS,
-    *iam_tags.DECLARATIONS,
+    *user_role_policy_tags.DECLARATIONS,
     *sessions.DECLARATIONS,
-    *providers.DECLARATIONS,
+    *oidc_providers.DECLARATIONS,
     *issuers.DECLARATIONS,
     *services.DECLARATIONS,
     *organisations.DECLARATIONS,
     *simulation.DECLARATIONS,
     *absent_resources.DECLARATIONS,
     *lookup.DECLARATIONS,
+    *usage.DECLARATIONS,
+    *verification.DECLARATIONS,
     *digests.DECLARATIONS,
     *spools.DECLARATIONS,
     *journal.DECLARATIONS,
@@ -95,7 +97,7 @@ DECLARATIONS: Final = (
     *status.DECLARATIONS,
     *members.DECLARATIONS,
     *region_access_keys.DECLARATIONS,
-    *accounts.DECLARATIONS,
+    *quotas.DECLARATIONS,
     *clock.DECLARATIONS,
     *backups.DECLARATIONS,
     *restore.DECLARATIONS,

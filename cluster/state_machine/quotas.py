@@ -25,7 +25,7 @@ from keycluster.cluster.schema.records import (
     decode_record,
     store,
 )
-from keycluster.cluster.schema.region.accounts import AccountRecord, SetAccountQuota, load_account
+from keycluster.cluster.schema.region.quotas import AccountRecord, SetAccountQuota, load_account
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import admin

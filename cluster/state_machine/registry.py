@@ -14,21 +14,20 @@ from keycluster.cluster.state_machine.iam import (
     inline_policies,
     issuers,
     managed_policies,
+    oidc_providers,
     organisations,
-    providers,
     roles,
     services,
     sessions,
+    user_role_policy_tags,
     users,
 )
-from keycluster.cluster.state_machine.iam import tags as iam_tags
 from keycluster.cluster.state_machine.key_stores import hsm_clusters, stores
-from keycluster.cluster.state_machine.keys import aliases, grants, imports, last_use, lifecycle, policies
+from keycluster.cluster.state_machine.keys import aliases, grants, imports, last_use, lifecycle, policies, tags
 from keycluster.cluster.state_machine.keys import rotation as key_rotation
-from keycluster.cluster.state_machine.keys import tags as key_tags
 from keycluster.cluster.state_machine.multi_region import links, receive, replicas
 from keycluster.cluster.state_machine.region import access_keys as region_access_keys
-from keycluster.cluster.state_machine.region import accounts, backups, clock, members, restore
+from keycluster.cluster.state_machine.region import backups, clock, members, quotas, restore
 from keycluster.cluster.state_machine.region import rotation as region_rotation
 from keycluster.cluster.state_machine.replay import revocations
 
@@ -36,7 +35,7 @@ HANDLERS: Final = handler_table(
     COMMANDS.keys() - {FoundRegion},  # It has no `Transition`, because no region exists yet.
     lifecycle.HANDLERS,
     aliases.HANDLERS,
-    key_tags.HANDLERS,
+    tags.HANDLERS,
     policies.HANDLERS,
     grants.HANDLERS,
     key_rotation.HANDLERS,
@@ -55,9 +54,9 @@ HANDLERS: Final = handler_table(
     managed_policies.HANDLERS,
     attachments.HANDLERS,
     boundaries.HANDLERS,
-    iam_tags.HANDLERS,
+    user_role_policy_tags.HANDLERS,
     sessions.HANDLERS,
-    providers.HANDLERS,
+    oidc_providers.HANDLERS,
     issuers.HANDLERS,
     services.HANDLERS,
     organisations.HANDLERS,
@@ -66,7 +65,7 @@ HANDLERS: Final = handler_table(
     journal.HANDLERS,
     members.HANDLERS,
     region_access_keys.HANDLERS,
-    accounts.HANDLERS,
+    quotas.HANDLERS,
     clock.HANDLERS,
     backups.HANDLERS,
     restore.HANDLERS,

@@ -17,7 +17,7 @@ from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.groups import load_group
 from keycluster.cluster.schema.iam.identities import IdentityKind, UserRecord, load_identity, load_role, load_user
 from keycluster.cluster.schema.iam.managed_policies import attached_policy, load_default_version, policy_row
-from keycluster.cluster.schema.iam.providers import provider_row, provider_url
+from keycluster.cluster.schema.iam.oidc_providers import provider_row, provider_url
 from keycluster.cluster.schema.iam.sessions import load_session_terms
 from keycluster.cluster.schema.keys.aliases import AliasRecord, alias_row
 from keycluster.cluster.schema.keys.records import KeyRecord, key_row

@@ -37,7 +37,7 @@ from keycluster.cluster.schema.iam.issuers import (
     load_issuer,
     unknown_issuer,
 )
-from keycluster.cluster.schema.iam.providers import accepted_audiences
+from keycluster.cluster.schema.iam.oidc_providers import accepted_audiences
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.iam.issuers import NO_KEY_TEXT, check_token_accepted

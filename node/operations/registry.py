@@ -10,7 +10,7 @@ from keycluster.cluster.wire import access, admin, iam, nodes, sts, trail
 from keycluster.cluster.wire import hsm_clusters as hsm_wire
 from keycluster.cluster.wire import operations as wire
 from keycluster.node.audit.record import IMPLIED_PARAMETERS
-from keycluster.node.operations.handlers.audit import digests, lookup, spools
+from keycluster.node.operations.handlers.audit import digests, lookup, spools, usage, verification
 from keycluster.node.operations.handlers.iam import (
     absent_resources,
     attachments,
@@ -19,16 +19,16 @@ from keycluster.node.operations.handlers.iam import (
     inline_policies,
     issuers,
     managed_policies,
+    oidc_providers,
     organisations,
-    providers,
     roles,
     services,
     sessions,
     simulation,
+    user_role_policy_tags,
     users,
 )
 from keycluster.node.operations.handlers.iam import access_keys as iam_access_keys
-from keycluster.node.operations.handlers.iam import tags as iam_tags
 from keycluster.node.operations.handlers.key_stores import hsm_clusters, stores
 from keycluster.node.operations.handlers.keys import (
     access_analysis,
@@ -42,12 +42,12 @@ from keycluster.node.operations.handlers.keys import (
     macs,
     policies,
     search,
+    tags,
 )
 from keycluster.node.operations.handlers.keys import rotation as key_rotation
-from keycluster.node.operations.handlers.keys import tags as key_tags
 from keycluster.node.operations.handlers.multi_region import links, replicas
 from keycluster.node.operations.handlers.region import access_keys as region_access_keys
-from keycluster.node.operations.handlers.region import accounts, backups, clock, members, restore, status
+from keycluster.node.operations.handlers.region import backups, clock, members, quotas, restore, status
 from keycluster.node.operations.handlers.region import rotation as region_rotation
 from keycluster.node.operations.handlers.replay import revocations
 
@@ -62,7 +62,7 @@ HANDLERS: Final = handler_table(
     lifecycle.HANDLERS,
     search.HANDLERS,
     aliases.HANDLERS,
-    key_tags.HANDLERS,
+    tags.HANDLERS,
     policies.HANDLERS,
     access_analysis.HANDLERS,
     grants.HANDLERS,
@@ -80,13 +80,15 @@ HANDLERS: Final = handler_table(
     managed_policies.HANDLERS,
     attachments.HANDLERS,
     boundaries.HANDLERS,
-    iam_tags.HANDLERS,
+    user_role_policy_tags.HANDLERS,
     sessions.HANDLERS,
-    providers.HANDLERS,
+    oidc_providers.HANDLERS,
     services.HANDLERS,
     simulation.HANDLERS,
     absent_resources.HANDLERS,
     lookup.HANDLERS,
+    usage.HANDLERS,
+    verification.HANDLERS,
     members.HANDLERS,
 )
 """The handlers of the operations that accounts may call, by name."""
@@ -102,7 +104,7 @@ OPERATOR_HANDLERS: Final = handler_table(
     status.OPERATOR_HANDLERS,
     members.OPERATOR_HANDLERS,
     region_access_keys.OPERATOR_HANDLERS,
-    accounts.OPERATOR_HANDLERS,
+    quotas.OPERATOR_HANDLERS,
     clock.OPERATOR_HANDLERS,
     backups.OPERATOR_HANDLERS,
     restore.OPERATOR_HANDLERS,

@@ -19,7 +19,7 @@ from keycluster.cluster.schema.commands import decode_outcome, decode_payload
 from keycluster.cluster.schema.iam import groups, identities, managed_policies, organisations, services, sessions
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
 from keycluster.cluster.schema.iam.issuers import IssuerRecord
-from keycluster.cluster.schema.iam.providers import ProviderRecord
+from keycluster.cluster.schema.iam.oidc_providers import ProviderRecord
 from keycluster.cluster.schema.key_stores import records as key_store_records
 from keycluster.cluster.schema.keys import grants
 from keycluster.cluster.schema.keys.aliases import AliasRecord
@@ -28,10 +28,10 @@ from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.multi_region import links
 from keycluster.cluster.schema.records import EMPTY_ROW, Record, Table, decode_record, encode_record
 from keycluster.cluster.schema.region import backups, rotation
-from keycluster.cluster.schema.region.accounts import AccountRecord
 from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.schema.region.members import JoinTokenRecord, MemberRecord
+from keycluster.cluster.schema.region.quotas import AccountRecord
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.region.rotation import AuthorityRecord, GenerationRecord, WrapRecord
 from keycluster.cluster.schema.requests import PrincipalRecord, RequestOrderRecord, RequestRecord

@@ -1,4 +1,4 @@
-"""The operations for searching and verifying the audit trail, and for usage reports."""
+"""The operation that searches the audit trail."""
 
 from typing import Final
 
@@ -22,20 +22,6 @@ DECLARATIONS: Final = (
             "lookup_attributes",
             "max_results",
         ),
-        resources=(),
-    ),
-    read(
-        native_operation(
-            "GetUsage", "Reports the account's calls, key-hours and costs by month.", action="keycluster:GetUsage"
-        ),
-        recorded=("month",),
-        resources=(),
-    ),
-    read(
-        native_operation(
-            "VerifyTrail", "Verifies the account's recent audit files and digests.", action="keycluster:VerifyTrail"
-        ),
-        recorded=("days",),
         resources=(),
     ),
 )

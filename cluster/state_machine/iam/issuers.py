@@ -37,7 +37,7 @@ from keycluster.cluster.schema.iam.issuers import (
     load_issuer,
     unknown_issuer,
 )
-from keycluster.cluster.schema.iam.providers import accepted_audiences
+from keycluster.cluster.schema.iam.oidc_providers import accepted_audiences
 from keycluster.cluster.schema.records import StateReader, Table, store
 from keycluster.cluster.state_machine.iam import session_rows
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field

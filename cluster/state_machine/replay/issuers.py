@@ -15,11 +15,11 @@ from keycluster.cluster.schema.iam.issuers import (
     load_discovery,
     load_issuer,
 )
-from keycluster.cluster.schema.iam.providers import ProviderRecord, accepted_audiences, load_provider
+from keycluster.cluster.schema.iam.oidc_providers import ProviderRecord, accepted_audiences, load_provider
 from keycluster.cluster.schema.records import StateReader, Table, store
 from keycluster.cluster.schema.replay.revocations import ReplayRevocation, Revocation
 from keycluster.cluster.state_machine.iam import issuers
-from keycluster.cluster.state_machine.iam.providers import drop_provider, put_provider
+from keycluster.cluster.state_machine.iam.oidc_providers import drop_provider, put_provider
 from keycluster.cluster.state_machine.iam.tag_rules import with_tags, without_tags
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import AccountId

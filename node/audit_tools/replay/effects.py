@@ -7,7 +7,7 @@ from typing import Any, Final, NamedTuple
 
 from keycluster.cluster.schema.declaration import Effect, handler_table
 from keycluster.cluster.schema.iam.issuers import discovery_digest
-from keycluster.cluster.schema.iam.providers import provider_url
+from keycluster.cluster.schema.iam.oidc_providers import provider_url
 from keycluster.cluster.schema.iam.services import linked_role, name_in
 from keycluster.cluster.schema.operations import AUDITED_WRITES
 from keycluster.cluster.schema.replay.revocations import ADMINISTRATOR_STEPS, BY_ID, NOUNS, Revocation

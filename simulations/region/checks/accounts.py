@@ -7,7 +7,7 @@ from typing import Final
 from keycluster.cluster.schema.keys.grants import load_key_grants
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
-from keycluster.cluster.schema.region.accounts import load_account
+from keycluster.cluster.schema.region.quotas import load_account
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.quotas import SINCE, in_blocks
 from keycluster.cluster.state_machine.row_charges import CHARGED_TABLES, charge_for, is_surveyed

@@ -18,7 +18,7 @@ from keycluster.cluster.schema.iam.users import DeleteUser
 from keycluster.cluster.schema.keys.aliases import DeleteAlias
 from keycluster.cluster.schema.keys.lifecycle import DisableKey
 from keycluster.cluster.schema.keys.policies import PutKeyPolicy
-from keycluster.cluster.schema.region.accounts import CountKeys
+from keycluster.cluster.schema.region.quotas import CountKeys
 from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.cluster.state_machine.policy_review import needs_recheck, policy_findings
 from keycluster.cluster.state_machine.row_charges import is_surveyed

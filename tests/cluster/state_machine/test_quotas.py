@@ -13,7 +13,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation, RotateKeyAutomatically
 from keycluster.cluster.schema.keys.tags import TagResource
 from keycluster.cluster.schema.records import Table, decode_record
-from keycluster.cluster.schema.region.accounts import AccountRecord, CountKeys, SetAccountQuota, load_account
+from keycluster.cluster.schema.region.quotas import AccountRecord, CountKeys, SetAccountQuota, load_account
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED, BLOCK_BYTES, COUNTED_AT_ONCE, in_blocks
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from keycluster.cluster.versions import FIRST, KNOWN

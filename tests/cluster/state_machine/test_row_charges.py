@@ -10,7 +10,7 @@ from keycluster.cluster.schema.iam.roles import DeleteRole
 from keycluster.cluster.schema.iam.users import DeleteUser
 from keycluster.cluster.schema.keys.aliases import CreateAlias, DeleteAlias
 from keycluster.cluster.schema.keys.policies import PutKeyPolicy
-from keycluster.cluster.schema.region.accounts import CountKeys, SetAccountQuota, load_account
+from keycluster.cluster.schema.region.quotas import CountKeys, SetAccountQuota, load_account
 from keycluster.cluster.state_machine.row_charges import SURVEYED_ROWS_MAX
 from keycluster.simulations.region.checks.accounts import look_at_accounts
 from tests.support.cluster.upgrading_machine import Upgrading

@@ -7,7 +7,7 @@ from keycluster.cluster.schema.commands import Caller, CommandBody, encode_comma
 from keycluster.cluster.schema.iam.attachments import AttachGroupPolicy
 from keycluster.cluster.schema.iam.groups import AddUserToGroup
 from keycluster.cluster.schema.iam.inline_policies import DeleteUserPolicy, PutUserPolicy
-from keycluster.cluster.schema.iam.tags import TagPolicy, UntagPolicy
+from keycluster.cluster.schema.iam.user_role_policy_tags import TagPolicy, UntagPolicy
 from keycluster.cluster.schema.keys.aliases import AliasRecord, DeleteAlias, alias_row
 from keycluster.cluster.schema.keys.lifecycle import CreateKey, DisableKey
 from keycluster.cluster.schema.keys.policies import PutKeyPolicy

@@ -16,7 +16,7 @@ from keycluster.cluster.schema.multi_region.links import LinkState, link_row
 from keycluster.cluster.schema.multi_region.records import material_ids
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.accounts import SetAccountQuota
+from keycluster.cluster.schema.region.quotas import SetAccountQuota
 from keycluster.cluster.wire.operations import ScheduleKeyDeletionResponse
 from tests.support.cluster.related_regions import KEY, REGIONS, A, B, C, RelatedRegions, hand_over, replicate
 from tests.support.context_on_memory import ACCOUNT

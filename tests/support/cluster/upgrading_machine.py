@@ -1,7 +1,7 @@
 """A state machine whose region starts at an older version."""
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
-from keycluster.cluster.schema.region.accounts import CountKeys
+from keycluster.cluster.schema.region.quotas import CountKeys
 from keycluster.cluster.state_machine.row_charges import is_surveyed
 from tests.support.identity_machine import IdentityMachine
 from tests.support.key_machine import KeyMachine

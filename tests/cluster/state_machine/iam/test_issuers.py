@@ -16,7 +16,7 @@ from keycluster.cluster.schema.iam.issuers import (
     load_fetch,
     load_issuer,
 )
-from keycluster.cluster.schema.iam.providers import (
+from keycluster.cluster.schema.iam.oidc_providers import (
     PROVIDERS_MAX,
     AddProviderClientId,
     CreateProvider,
@@ -28,7 +28,7 @@ from keycluster.cluster.schema.iam.providers import (
     load_provider,
 )
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.accounts import SetAccountQuota
+from keycluster.cluster.schema.region.quotas import SetAccountQuota
 from keycluster.cluster.schema.replay.revocations import ReplayRevocation, Revocation
 from keycluster.cluster.state_machine import row_charges
 from tests.support.cluster.recovery_commands import NEW_KEY, restore

@@ -42,11 +42,11 @@ from keycluster.cluster.schema.iam.managed_policies import (
 )
 from keycluster.cluster.schema.iam.roles import DeleteRole, UpdateRole
 from keycluster.cluster.schema.iam.services import CreateServiceLinkedRole
-from keycluster.cluster.schema.iam.tags import TagPolicy, TagRole, TagUser, UntagPolicy, UntagUser
+from keycluster.cluster.schema.iam.user_role_policy_tags import TagPolicy, TagRole, TagUser, UntagPolicy, UntagUser
 from keycluster.cluster.schema.iam.users import DeleteUser, UpdateUser
 from keycluster.cluster.schema.keys.last_use import KeyUseRecord, NoteKeyUses, load_key_use
 from keycluster.cluster.schema.records import Table, store
-from keycluster.cluster.schema.region.accounts import CountKeys, SetAccountQuota, load_account
+from keycluster.cluster.schema.region.quotas import CountKeys, SetAccountQuota, load_account
 from keycluster.cluster.state_machine.row_charges import CHARGED_TABLES, charge_for, is_surveyed
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.versions import KNOWN

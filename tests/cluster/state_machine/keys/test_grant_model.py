@@ -14,7 +14,7 @@ from keycluster.cluster.policies import Principal
 from keycluster.cluster.schema.iam.users import DeleteUser
 from keycluster.cluster.schema.keys.grants import CreateGrant, RetireGrant, RevokeGrant
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.accounts import load_account
+from keycluster.cluster.schema.region.quotas import load_account
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.full import FULL
 from tests.support.grant_machine import ROOT, GrantMachine

@@ -22,8 +22,8 @@ from keycluster.cluster.schema.keys.grants import (
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, DisableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.records import Table, store
-from keycluster.cluster.schema.region.accounts import SetAccountQuota, load_account
 from keycluster.cluster.schema.region.clock import Tick
+from keycluster.cluster.schema.region.quotas import SetAccountQuota, load_account
 from keycluster.cluster.state_machine.keys.grants import GONE_PER_TICK, check_new_grant
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import KmsError

@@ -7,7 +7,7 @@ from keycluster.cluster.schema.commands import CommandBody
 from keycluster.cluster.schema.keys.last_use import KeyUseRecord, NoteKeyUses, load_key_use
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.accounts import load_account
+from keycluster.cluster.schema.region.quotas import load_account
 from keycluster.cluster.state_machine.keys.last_use import USES_PER_COMMAND_MAX
 from keycluster.cluster.types import SECOND, ClusterTime, KeyId
 from keycluster.cluster.versions import FIRST, KNOWN

@@ -4,7 +4,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.records import Table, account_row, store
-from keycluster.cluster.schema.region.accounts import CountKeys, load_account
+from keycluster.cluster.schema.region.quotas import CountKeys, load_account
 from keycluster.cluster.versions import KNOWN
 from keycluster.simulations.region.checks.accounts import look_at_accounts
 from tests.support.context_on_memory import ACCOUNT

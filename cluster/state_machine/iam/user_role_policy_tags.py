@@ -4,7 +4,14 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.iam.tags import TagPolicy, TagRole, TagUser, UntagPolicy, UntagRole, UntagUser
+from keycluster.cluster.schema.iam.user_role_policy_tags import (
+    TagPolicy,
+    TagRole,
+    TagUser,
+    UntagPolicy,
+    UntagRole,
+    UntagUser,
+)
 from keycluster.cluster.state_machine.iam.identities import targets_of
 from keycluster.cluster.state_machine.iam.managed_policies import find_policy, put_policy
 from keycluster.cluster.state_machine.iam.policy_holders import put_holder

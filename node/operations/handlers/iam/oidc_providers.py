@@ -3,7 +3,7 @@
 from typing import Final
 
 from keycluster.cluster.schema.iam.issuers import issuer_arn, issuer_name
-from keycluster.cluster.schema.iam.providers import (
+from keycluster.cluster.schema.iam.oidc_providers import (
     AddProviderClientId,
     CreateProvider,
     DeleteProvider,
@@ -14,7 +14,7 @@ from keycluster.cluster.schema.iam.providers import (
     UpdateProviderThumbprints,
     provider_urls,
 )
-from keycluster.cluster.state_machine.iam.providers import find_provider
+from keycluster.cluster.state_machine.iam.oidc_providers import find_provider
 from keycluster.cluster.state_machine.iam.tag_rules import stored_tags, wire_tags
 from keycluster.cluster.state_machine.iam.targets import IamTargets
 from keycluster.cluster.types import SECOND

@@ -2,7 +2,14 @@
 
 from typing import Final
 
-from keycluster.cluster.schema.iam.tags import TagPolicy, TagRole, TagUser, UntagPolicy, UntagRole, UntagUser
+from keycluster.cluster.schema.iam.user_role_policy_tags import (
+    TagPolicy,
+    TagRole,
+    TagUser,
+    UntagPolicy,
+    UntagRole,
+    UntagUser,
+)
 from keycluster.cluster.state_machine.iam.tag_rules import stored_tags
 from keycluster.cluster.wire import iam
 from keycluster.node.operations.framework.invocation import Handler, Invocation

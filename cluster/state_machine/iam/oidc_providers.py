@@ -11,7 +11,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.schema.iam.issuers import ISSUER_AUDIENCES_MAX, ISSUER_CHARACTERS_MAX, issuer_arn, load_issuer
-from keycluster.cluster.schema.iam.providers import (
+from keycluster.cluster.schema.iam.oidc_providers import (
     PROVIDERS_MAX,
     THUMBPRINTS_MAX,
     AddProviderClientId,

@@ -3,7 +3,7 @@
 from typing import Final
 
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
-from keycluster.cluster.schema.region.accounts import CountKeys, SetAccountQuota
+from keycluster.cluster.schema.region.quotas import CountKeys, SetAccountQuota
 from keycluster.cluster.state_machine import quotas, row_charges
 from keycluster.cluster.state_machine.transition import Handlers, Transition, check_field
 from keycluster.cluster.wire import admin

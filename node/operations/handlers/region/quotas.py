@@ -4,7 +4,7 @@ from typing import Final
 
 import msgspec
 
-from keycluster.cluster.schema.region.accounts import SetAccountQuota, load_account
+from keycluster.cluster.schema.region.quotas import SetAccountQuota, load_account
 from keycluster.cluster.state_machine.quotas import as_response
 from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire import admin

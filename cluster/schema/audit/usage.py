@@ -1,0 +1,16 @@
+"""The operation that reports an account's usage and costs."""
+
+from typing import Final
+
+from keycluster.cluster.schema.declaration import read
+from keycluster.cluster.schema.operation import native_operation
+
+DECLARATIONS: Final = (
+    read(
+        native_operation(
+            "GetUsage", "Reports the account's calls, key-hours and costs by month.", action="keycluster:GetUsage"
+        ),
+        recorded=("month",),
+        resources=(),
+    ),
+)

@@ -1,0 +1,48 @@
+"""The handler of `GetUsage`, which counts the calls and keys in the caller's audit trail."""
+
+import time
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire import trail
+from keycluster.cluster.wire.errors import InvalidMarkerException, ValidationException
+from keycluster.node.audit.lookup_messages import KEYS_PER_PART, CountUsage
+from keycluster.node.audit.lookup_service import ReportParts
+from keycluster.node.operations.framework.invocation import Handler, Invocation
+from keycluster.node.operations.handlers.audit.lookup import read_trail
+from keycluster.node.operations.handlers.pagination import Listing, give, take
+
+KEYS_DEFAULT: Final = 50
+
+
+def get_usage(call: Invocation, request: trail.GetUsageRequest) -> trail.GetUsageResponse:
+    call.authorise()
+    now = call.node.now() / SECOND
+    month = request.month or time.strftime("%Y-%m", time.gmtime(now))
+    listing = Listing(call.operation.name, call.caller, month)
+    position = "0 " if request.marker is None else take(call.node.keyring, listing, request.marker)
+    offset_text, _, version = position.partition(" ")
+    offset = int(offset_text)
+    part, first = divmod(offset, KEYS_PER_PART)
+    query = CountUsage(call.caller.account, now, (month, f"{month}/{part}"), may_refresh=request.marker is None)
+    report = read_trail(call, query, ReportParts)
+    if version and version != f"{report.status.computed_at}":
+        raise InvalidMarkerException("The report has been replaced, or is at another node. Start at the first page.")
+    if report.status.computed_at is None:
+        return trail.GetUsageResponse(status=report.status, month=month)
+    totals = report.part(month, trail.GetUsageResponse)
+    if totals is None:
+        if request.month is None:  # The month has begun since the report was computed.
+            return trail.GetUsageResponse(status=replace(report.status, computed_at=None), month=month)
+        raise ValidationException("Month must be one of the last twelve months.")
+    keys = (report.part(f"{month}/{part}", tuple[trail.KeyUsage, ...]) or ())[first:][: request.limit or KEYS_DEFAULT]
+    marker = None
+    if offset + len(keys) < totals.key_count:
+        position = f"{offset + len(keys)} {report.status.computed_at}"
+        marker = give(call.node.keyring, call.node.region_record.generation, listing, position)
+    return replace(totals, status=report.status, keys=keys, next_marker=marker)
+
+
+HANDLERS: Final[dict[str, Handler]] = {"GetUsage": get_usage}
