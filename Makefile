@@ -61,7 +61,7 @@ SIM_SECONDS ?= 90
 sim: $(INSTALLED)
 	@status=0; \
 	$(BIN)/keycluster test simulate --core --for $(SIM_SECONDS) --shrink-time 30 || status=1; \
-	$(BIN)/keycluster test simulate --region --for $(SIM_SECONDS) --shrink-time 30 || status=1; \
+	$(BIN)/keycluster test simulate --whole-region --for $(SIM_SECONDS) --shrink-time 30 || status=1; \
 	exit $$status
 
 lint: $(INSTALLED)

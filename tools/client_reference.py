@@ -40,6 +40,8 @@ _OPERATIONS: Final = """\
 Methods and arguments have boto3's names in snake_case; [api.md](api.md) lists the differences from AWS. All arguments
 are keyword-only. Every method also takes `timeout`, in seconds, which defaults to the client's. It returns an object
 with the listed attributes, or raises a `KmsError` or a `KeyClientError`.
+
+`client.paginate(client.list_keys, limit=100)` iterates over the pages of any paginated method.
 """
 _SERVICES: Final = (
     ("KMS and region operations", "operations", "Operations", _OPERATIONS),

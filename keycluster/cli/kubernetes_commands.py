@@ -39,7 +39,12 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         metavar="PATH",
         help="the socket to create (mode 0600), in an existing directory",
     )
-    kms.add_argument("--group", metavar="GROUP", help="let this group, a name or a number, connect too (mode 0660)")
+    kms.add_argument(
+        "--socket-group",
+        dest="group",
+        metavar="GROUP",
+        help="let this group, a name or a number, connect too (mode 0660)",
+    )
     kms.add_argument(
         "--context",
         action="append",
@@ -125,4 +130,4 @@ def _group_id(name: str) -> int:
     try:
         return grp.getgrnam(name).gr_gid
     except KeyError:
-        raise CommandFailed(f"--group: there is no group {name}", status=2) from None
+        raise CommandFailed(f"--socket-group: there is no group {name}", status=2) from None

@@ -52,5 +52,13 @@ RENAMED_FLAGS: Final = {
     "dev": {"--seed": "--seed-file"},
     "hsm quorum approve": {"--key": "--key-file"},
     "iam issuer register": {"--keys": "--jwks"},
-    "test simulate": {"--on": "--scheduler", "--limit": "--run-timeout"},
+    "test simulate": {
+        "--on": "--scheduler",
+        "--limit": "--run-timeout",
+        "--region": "--whole-region",
+        "--replay": "--rerun",
+    },
+    "hsm key csr": {"--subject": "--subject-name"},
+    "kubernetes run-plugin": {"--group": "--socket-group"},
+    "node create-token": {"--role": "--node-role"},
 }

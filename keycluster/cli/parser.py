@@ -60,6 +60,10 @@ class Parser(argparse.ArgumentParser):
             self.error(f"unrecognized arguments: {' '.join(unknown)}{_suggestion(typed, flags)}")
         return options, unknown
 
+    def _get_option_tuples(self, option_string: str) -> Any:
+        """An abbreviation isn't ambiguous if it matches only the old and the new spelling of one flag."""
+        return list({id(match[0]): match for match in super()._get_option_tuples(option_string)}.values())
+
     def _check_value(self, action: argparse.Action, value: Any) -> None:
         if action.choices is None or value in action.choices:
             return
@@ -67,9 +71,13 @@ class Parser(argparse.ArgumentParser):
             choices = ", ".join(map(str, action.choices))
             raise argparse.ArgumentError(action, f"expected one of {choices}, not {str(value)[:40]!r}")
         names = {word: _name(parser) for word, parser in action.choices.items()}
+        for inner in action.choices.values():  # The user may have left out a noun.
+            names |= {
+                word: _name(one) for word, one in subcommands(inner).items() if word == value and word not in names
+            }
         for old, new in RENAMED_COMMANDS.items():
             parent, _, word = old.rpartition(" ")
-            if parent == _name(self):
+            if parent == _name(self) or old == value:
                 names[word] = new
         self.error(f"unknown command {value[:40]!r}{_suggestion(value, names)}")
 
@@ -117,6 +125,9 @@ class RootParser(Parser):
                 rest = [*rest[1:], "--help"]
             elif parser is self and rest == ["version"]:
                 rest = ["--version"]
+            elif flag.startswith("--") and not parser._get_option_tuples(flag):
+                known = {one[2:]: one for one in LEADING_OPTIONS}
+                parser.error(f"unrecognized arguments: {flag[:40]}{_suggestion(flag[2:], known)}")
             else:
                 break
         # Without a whole command, argparse would mistake an option's value for the missing word.
@@ -136,4 +147,6 @@ def _suggestion(typed: str, spellings: dict[str, str]) -> str:
     """Suggests the spelling whose key is closest to `typed`. Returns "" if none is close."""
     from difflib import get_close_matches
 
-    return "".join(f"; did you mean `{spellings[word]}`?" for word in get_close_matches(typed, spellings, n=1))
+    return "".join(
+        f"; did you mean `{spellings[word]}`?" for word in get_close_matches(typed, spellings, n=1, cutoff=0.66)
+    )

@@ -50,7 +50,7 @@ class Finding:
 
     def command(self) -> str:
         """The command that repeats the run."""
-        return f"keycluster test simulate --replay {self.path}"
+        return f"keycluster test simulate --rerun {self.path}"
 
 
 class Findings:

@@ -67,13 +67,13 @@ def test_a_failure_is_shrunk_and_replayed(capsys: pytest.CaptureFixture[str]) ->
     told, _ = capsys.readouterr()
     assert re.search(r"✗ seed [24], toy: a pause after a partition", told)
     assert "2 of 4 seeds failed" in told
-    [shrunk] = [path for path in re.findall(r"--replay (\S+)", told) if "shrunk" in path]
-    assert main(["simulate", "--replay", shrunk]) == 1
+    [shrunk] = [path for path in re.findall(r"--rerun (\S+)", told) if "shrunk" in path]
+    assert main(["simulate", "--rerun", shrunk]) == 1
     again, _ = capsys.readouterr()
     assert "the same trace as in the file\n" in again
     assert "✗ toy: a pause after a partition" in again
     assert "‖ paused" in again
-    assert main(["simulate", "--replay", shrunk, "--json"]) == 1
+    assert main(["simulate", "--rerun", shrunk, "--json"]) == 1
     [line] = lines_of(capsys)
     assert (line["same_trace"], line["same_code"]) == (True, True)
 
@@ -86,13 +86,13 @@ def test_a_replay_of_another_trace_says_whose_doing_it_is(capsys: pytest.Capture
     file["trace_sha256"], file["run"]["seed"] = "another", 5
     path.write_text(json.dumps(file))
     capsys.readouterr()
-    assert main(["simulate", "--replay", str(path)]) == 1
+    assert main(["simulate", "--rerun", str(path)]) == 1
     assert "isn't deterministic" in capsys.readouterr().out
     file["code_sha256"] = "another"
     path.write_text(json.dumps(file))
     file["commit"], file["run"]["faults"] = "a1b2c3-dirty", []
     path.write_text(json.dumps(file))
-    assert main(["simulate", "--replay", str(path)]) == 0
+    assert main(["simulate", "--rerun", str(path)]) == 0
     told, warned = capsys.readouterr()
     change = f"the code has changed since (then a1b2c3-dirty, now {origin().commit})"
     assert told.endswith(f"\nnothing found, but not as in the file: {change}\n")
@@ -109,11 +109,11 @@ def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) 
     file["trace_sha256"], file["run"]["faults"], file["versions"]["SQLite"] = "another", [], "3.1"
     path.write_text(json.dumps(file))
     capsys.readouterr()
-    assert main(["simulate", "--replay", str(path)]) == 0
+    assert main(["simulate", "--rerun", str(path)]) == 0
     told, warned = capsys.readouterr()
     assert f"another trace than in the file: SQLite was 3.1, is {origin().versions['SQLite']}\n" in told
     assert f"SQLite was 3.1, is {origin().versions['SQLite']}" in warned
-    assert main(["simulate", "--replay", str(path), "--json"]) == 0
+    assert main(["simulate", "--rerun", str(path), "--json"]) == 0
     [line] = lines_of(capsys)
     assert (line["same_code"], line["same_versions"], line["same_trace"]) == (True, False, False)
 
@@ -127,10 +127,10 @@ def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[st
     (folder / "core-2.json").rename("notes.json")
     Path("notes.txt").write_text("mine")
     capsys.readouterr()
-    assert main(["simulate", "--replay", "notes.json"]) == 1
+    assert main(["simulate", "--rerun", "notes.json"]) == 1
     assert "time line: notes.replay.txt, notes.replay.html" in capsys.readouterr().out
     assert Path("notes.txt").read_text() == "mine"
-    assert main(["simulate", "--replay", str(folder / "core-2.shrunk.json")]) == 1
+    assert main(["simulate", "--rerun", str(folder / "core-2.shrunk.json")]) == 1
     assert (folder / "core-2.txt").read_text() == shrunk
     assert (folder / "core-2.shrunk.replay.html").exists()
 
@@ -151,8 +151,8 @@ def test_a_replay_is_drawn_beside_what_is_there(capsys: pytest.CaptureFixture[st
 )
 def test_a_replay_refuses_what_it_would_ignore(option: str, named: str, capsys: pytest.CaptureFixture[str]) -> None:
     """The replay file determines the run."""
-    assert main(["simulate", "--replay", "x.json", *option.split()]) == 2
-    assert capsys.readouterr().err == f"keycluster: --replay takes its settings from the file: leave out {named}\n"
+    assert main(["simulate", "--rerun", "x.json", *option.split()]) == 2
+    assert capsys.readouterr().err == f"keycluster: --rerun takes its settings from the file: leave out {named}\n"
 
 
 @pytest.mark.parametrize(
@@ -171,7 +171,7 @@ def test_a_replay_of_a_run_that_cannot_be_is_refused(
     monkeypatch.delitem(worker.MODULES, Simulator.TORTURE)
     spec = json.loads(RunSpec(Simulator.CORE, 1, SECOND).to_json())
     Path("run.json").write_text(json.dumps(spec | damage))
-    assert main(["simulate", "--replay", "run.json"]) == 2
+    assert main(["simulate", "--rerun", "run.json"]) == 2
     assert error in capsys.readouterr().err
 
 
@@ -271,9 +271,9 @@ def test_a_wrong_command_line_is_status_2(arguments: list[str], capsys: pytest.C
     [
         (["--faults", "loss,earthquake"], "no faults of kind earthquake"),
         (["--faults", ""], "no faults of kind ''"),
-        (["--replay", "missing.json"], "missing.json: No such file or directory"),
-        (["--replay", "/dev/null"], "/dev/null: this is no replay file"),
-        (["--replay", "."], ".: Is a directory"),
+        (["--rerun", "missing.json"], "missing.json: No such file or directory"),
+        (["--rerun", "/dev/null"], "/dev/null: this is no replay file"),
+        (["--rerun", "."], ".: Is a directory"),
         (["--seed", "2", "--out", "/dev/null/x"], "/dev/null/x"),
         (["--timeline"], "--timeline is for one run"),
         (["--region", "--compiled"], "--compiled is for --core"),

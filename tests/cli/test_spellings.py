@@ -77,6 +77,10 @@ def test_equivalent_lines(line, same):
         ("--dir d key lsit", "did you mean `key list`?"),
         ("node jion", "did you mean `node join`?"),
         ("encrpyt", "did you mean `data encrypt`?"),
+        ("--dri demo status", "unrecognized arguments: --dri; did you mean `--dir`?"),
+        ("user create x", "did you mean `iam user`?"),
+        ("key encrypt", "did you mean `data encrypt`?"),
+        ("data encrypt --key k --out c", "unrecognized arguments: --out c\n"),
         ("zzz", "unknown command 'zzz'\n"),
         ("key list --limt=3", "did you mean `--limit`?\n  hint: see `keycluster key list --help`"),
         ("key list --limit 0", "--limit: expected 1 or more, not '0'"),
@@ -91,6 +95,12 @@ def test_mistakes_are_explained(line, message, capsys, monkeypatch):
     with pytest.raises(SystemExit, match="2"):
         parse(line)
     assert message in capsys.readouterr().err
+
+
+def test_other_forms_of_a_flag_or_value():
+    assert parse("dev --see x") == parse("dev --seed-file x")
+    assert parse("audit verify p --since 2026-1-5") == parse("audit verify p --since 2026-01-05")
+    assert parse("backup create --to p --every 2d") == parse("backup create --to p --every 48")
 
 
 def test_no_bad_value_is_reported_by_its_parsers_name():

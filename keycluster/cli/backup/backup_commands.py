@@ -10,7 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from keycluster.cli.common.arguments import positive, real_number
+from keycluster.cli.common.arguments import duration_seconds, positive, real_number
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environment, hardened
 from keycluster.cli.common.nouns import noun
@@ -108,7 +108,7 @@ def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]")
         "--every",
         type=_hours,
         metavar="HOURS",
-        help="with --to: keep running, and take a backup whenever the newest is this old",
+        help="with --to: keep running, and take a backup whenever the newest is this old, as in 24 or 30m",
     )
     create.add_argument(
         "--keep",
@@ -331,7 +331,8 @@ def _report(head: "BackupHead", name: str, output: Output, first: str) -> None:
 
 
 def _hours(text: str) -> timedelta:
-    hours = real_number(text)
+    seconds = duration_seconds(text)
+    hours = real_number(text) if seconds is None else seconds / 3_600
     if not 0 < hours <= HOURS_MAX:
         raise argparse.ArgumentTypeError(f"expected more than 0 and at most {HOURS_MAX:,} hours")
     return timedelta(hours=hours)

@@ -7,7 +7,7 @@ from typing import Final
 
 from keycluster.cli.common.output import CommandFailed
 
-_AGE: Final = re.compile(r"([0-9]+)([smhdw])")
+_AGE: Final = re.compile(r"([0-9]{1,20})([smhdw])")
 _UNIT_S: Final = {"s": 1, "m": 60, "h": 3_600, "d": 86_400, "w": 604_800}
 
 
@@ -24,12 +24,19 @@ def context_of(texts: list[str]) -> dict[str, str] | None:
     return dict(map(pair, texts)) or None
 
 
+def duration_seconds(text: str) -> int | None:
+    """Parses a duration with a unit, such as 24h. Returns None for anything else."""
+    found = _AGE.fullmatch(text)
+    return None if found is None else int(found[1]) * _UNIT_S[found[2]]
+
+
 def moment_of(text: str) -> datetime:
     """Parses an ISO 8601 date or time, or an age such as 24h. The default time zone is UTC."""
     try:
-        if age := _AGE.fullmatch(text):
-            return datetime.now(UTC) - timedelta(seconds=int(age[1]) * _UNIT_S[age[2]])
-        moment = datetime.fromisoformat(text)
+        if (age := duration_seconds(text)) is not None:
+            return datetime.now(UTC) - timedelta(seconds=age)
+        is_day = re.fullmatch(r"[0-9]{4}(-[0-9]{1,2}){2}", text)  # Unlike ISO 8601, this allows 2026-1-5.
+        moment = datetime.strptime(text, "%Y-%m-%d") if is_day else datetime.fromisoformat(text)
         return moment.replace(tzinfo=UTC) if moment.tzinfo is None else moment.astimezone(UTC)
     except (ValueError, OverflowError):
         example = "2026-12-20, 2026-12-20T04:00 or 24h (ago)"

@@ -125,7 +125,9 @@ def _add_key_use(group: "argparse._SubParsersAction[argparse.ArgumentParser]", l
     sign.add_argument("--out", type=Path, required=True, metavar="FILE", help="where to write the signature")
     sign.add_argument("--pss", action="store_true", help="use RSA-PSS instead of PKCS #1 v1.5")
     csr = _user_command(group, "csr", "create a certificate signing request", later)
-    csr.add_argument("--subject", required=True, metavar="NAME", help="for example CN=www.example.com,O=Example")
+    csr.add_argument(
+        "--subject-name", dest="subject", required=True, metavar="NAME", help="for example CN=www.example.com,O=Example"
+    )
     csr.add_argument(
         "--san", action="append", default=[], metavar="HOST", help="a DNS name or IP address; repeat for more"
     )

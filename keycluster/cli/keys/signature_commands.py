@@ -86,7 +86,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     public_key = region_command(
         noun(commands, "key"), "public-key", "print an asymmetric key's public key in PEM", _public_key
     )
-    _add_key(public_key)
+    key = public_key.add_mutually_exclusive_group(required=True)
+    key.add_argument("reference", nargs="?", metavar="KEY", help=KEY_HELP)
+    key.add_argument("--key", metavar="KEY", help="the same, as in the `data` commands")
     public_key.add_argument(
         "--der", action="store_true", help="output a DER-encoded SubjectPublicKeyInfo instead of PEM"
     )
@@ -220,7 +222,7 @@ def _public_key(options: argparse.Namespace, output: Output) -> None:
             "DER is binary, and can't be printed to a terminal", hint="give --out FILE, or leave out --der", status=2
         )
     with _result(options, output) as deliver:
-        answer = with_client(options, lambda client: client.get_public_key(key_id=options.key))
+        answer = with_client(options, lambda client: client.get_public_key(key_id=options.reference or options.key))
         content = answer.public_key if options.der else _pem(answer.public_key)
         deliver(answer, content, f"public key of {answer.key_id}, {answer.key_spec}")
 

@@ -30,7 +30,8 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     token.add_argument("--az", required=True, help="the AZ of the node that will join")
     token.add_argument(
-        "--role",
+        "--node-role",
+        dest="role",
         choices=["voter", "learner"],
         default="voter",
         help="the role of the node that will join (default: voter)",

@@ -47,9 +47,13 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     simulator = parser.add_mutually_exclusive_group()
     simulator.add_argument("--core", action="store_true", help="simulate only the Raft cores and leases (default)")
-    simulator.add_argument("--region", action="store_true", help="simulate complete nodes and clients")
+    simulator.add_argument(
+        "--whole-region", dest="region", action="store_true", help="simulate complete nodes and clients"
+    )
     simulator.add_argument("--linked", action="store_true", help="simulate two linked regions with multi-Region keys")
-    simulator.add_argument("--replay", type=Path, metavar="FILE", help="replay a failed run and draw its timeline")
+    simulator.add_argument(
+        "--rerun", dest="replay", type=Path, metavar="FILE", help="replay a failed run and draw its timeline"
+    )
     seeds = parser.add_mutually_exclusive_group()
     seeds.add_argument("--seed", type=_seed, metavar="N", help="run this seed")
     seeds.add_argument("--seeds", type=_seeds, metavar="N..M", help="run this range of seeds, inclusive")
@@ -72,7 +76,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser.add_argument(
         "--before",
         metavar="DIR",
-        help="with --region: start upgrades from the release in this checkout (default: this release, limited to "
+        help="with --whole-region: start upgrades from the release in this checkout (default: this release, limited to "
         "an older region version)",
     )
     parser.add_argument(
@@ -236,7 +240,7 @@ def _require_alone(options: argparse.Namespace) -> None:
         if getattr(options, name) != unasked
     ]
     if asked:
-        raise CommandFailed(f"--replay takes its settings from the file: leave out {', '.join(asked)}")
+        raise CommandFailed(f"--rerun takes its settings from the file: leave out {', '.join(asked)}")
 
 
 def _kinds(text: str | None, supported: "Sequence[FaultKind]") -> "tuple[FaultKind, ...] | None":
