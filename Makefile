@@ -17,7 +17,7 @@ demo: $(INSTALLED)
 # processes would miss deadlines.
 PYTEST = $(BIN)/python -m pytest --numprocesses 2 --dist loadfile --no-loadscope-reorder
 
-# Unit and property tests, and one end-to-end test of each feature. Must stay under five minutes on two cores.
+# Unit and property tests, and a few end-to-end tests. Must stay under four minutes on two cores.
 test: $(INSTALLED)
 	$(PYTEST) -m "not slow"
 

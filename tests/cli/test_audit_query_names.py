@@ -120,6 +120,7 @@ def test_a_filter_that_never_matches_is_an_error(trail, capsys, options, said):
     assert said in complaint
 
 
+@pytest.mark.slow
 def test_the_table_shows_names_that_a_filter_takes(trail, capsys):
     assert main(["audit", "query", str(trail), "--oldest-first"]) == 0
     rows = [line.split() for line in capsys.readouterr().out.splitlines()[1:]]

@@ -94,6 +94,7 @@ def write_backup(folder: Path) -> None:
     (folder / "backup").write_bytes(whole + sha256(whole).digest())
 
 
+@pytest.mark.slow
 def test_verify_says_what_a_backup_is(operator: Operator) -> None:
     """Given the shares, it also checks that the backup opens."""
     assert "is whole: a backup of region us-east-1\nas of 2027-01-15" in operator.run("backup", "verify", "backup")
@@ -107,6 +108,7 @@ def test_verify_says_what_a_backup_is(operator: Operator) -> None:
     assert "expected `backup create FILE`" in operator.run("backup", "create", status=2)
 
 
+@pytest.mark.slow
 def test_restore_takes_enough_shares_and_an_empty_folder(operator: Operator) -> None:
     """Every failure gives one line, and leaves no file that looks like a region's."""
     for shares, text in (((1, 2), "3 shares are needed, and there are 2"), ((1, 1, 2), "already entered")):
@@ -124,6 +126,7 @@ def test_restore_takes_enough_shares_and_an_empty_folder(operator: Operator) -> 
     assert "holds a node already" in operator.restore("backup", shares=(1, 2, 3), status=1, endpoints="more.json")
 
 
+@pytest.mark.slow
 def test_restore_from_the_disk_of_a_node_without_its_seal(operator: Operator) -> None:
     (operator.folder / "seals" / "old").unlink()
     assert "is restored" in operator.restore("old-data", shares=(5, 4, 3))

@@ -182,6 +182,7 @@ def test_a_bucket_keeps_backups_like_a_directory(
     assert caught.value.hint.endswith(f"s3://{bucket}/kms/{padding}/{name}")
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("address")
 def test_a_missing_bucket_is_named() -> None:
     with pytest.raises(CommandFailed, match="s3://none"):

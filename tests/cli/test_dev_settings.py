@@ -35,6 +35,7 @@ def test_defaults_are_three_voters_in_three_azs(tmp_path: Path) -> None:
     assert (tmp_path / FILE_NAME).stat().st_mode & 0o777 == 0o600
 
 
+@pytest.mark.slow
 def test_the_folder_is_remembered(tmp_path: Path) -> None:
     """A second run with the same options or none has the same settings, and permitted additions are saved."""
     options = ("--nodes", "2", "--account", "000000000007", "--port-base", "18000")

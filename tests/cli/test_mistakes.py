@@ -53,6 +53,7 @@ def test_init_with_a_mistake(tmp_path: Path, endpoints: str, redirection: str, s
     assert len(done.stderr.splitlines()) == 1
 
 
+@pytest.mark.slow
 def test_end_of_input_instead_of_a_passphrase(tmp_path: Path) -> None:
     """Ctrl-D at the prompt."""
     command = init(tmp_path, str(tmp_path / "region.json"))

@@ -87,6 +87,7 @@ def test_the_console_runs_from_the_installed_wheel(built: Path, tmp_path: Path) 
                 console.terminate()
 
 
+@pytest.mark.slow
 def test_the_source_distribution_is_whole(built: Path) -> None:
     """It has regular files where the checkout has symbolic links, which some systems lack."""
     with tarfile.open(next(built.glob("*.tar.gz"))) as archive:
@@ -97,6 +98,7 @@ def test_the_source_distribution_is_whole(built: Path) -> None:
     assert {"pyproject.toml", "setup.py", "README.md"} <= inside
 
 
+@pytest.mark.slow
 def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
     """With core.symlinks=false, Git writes a link's target into a plain file."""
     for name in ("setup.py", "pyproject.toml", "README.md"):

@@ -27,6 +27,7 @@ def test_every_command_explains_itself(words: tuple[str, ...], capsys: pytest.Ca
     assert "--json" in text
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("words", [(), ("key",), ("alias",), ("access-key",), ("nonsense",), ("key", "list", "--what")])
 @pytest.mark.parametrize("json_form", [False, True])
 def test_a_wrong_command_line_is_status_2(
@@ -86,6 +87,7 @@ def run_raising(error: BaseException, monkeypatch: pytest.MonkeyPatch, *, failed
         return main([])
 
 
+@pytest.mark.slow
 def test_help_and_version_in_the_words_that_people_try(capsys: pytest.CaptureFixture[str]) -> None:
     """`help`, `help COMMAND`, `version` and `-V` are equivalent to the options."""
     printed = {}

@@ -135,6 +135,7 @@ def test_seals_are_added_tested_and_removed(typed: list[str], capsys: pytest.Cap
     assert opens(load_config(FILE), b"", disk=DISK)
 
 
+@pytest.mark.slow
 def test_an_edited_configuration_is_applied_by_sync(typed: list[str], capsys: pytest.CaptureFixture[str]) -> None:
     old = '[[seal]]\nkind = "key-file"\npath = "old.key"\n'
     for tables, states in (

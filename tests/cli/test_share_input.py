@@ -109,6 +109,7 @@ def test_no_error_quotes_a_passphrase(key: Key, tmp_path: Path) -> None:
         open_by_files(key, tmp_path, key.shares[0] + "hunter2-Tr0ub4dor\n")
 
 
+@pytest.mark.slow
 @settings(max_examples=150, derandomize=True, deadline=None)
 @given(st.data())
 def test_a_share_is_found_after_any_damaged_one(key: Key, data: st.DataObject) -> None:

@@ -78,6 +78,7 @@ def test_a_failure_is_shrunk_and_replayed(capsys: pytest.CaptureFixture[str]) ->
     assert (line["same_trace"], line["same_code"]) == (True, True)
 
 
+@pytest.mark.slow
 def test_a_replay_of_another_trace_says_whose_doing_it_is(capsys: pytest.CaptureFixture[str]) -> None:
     """It blames the code if that has changed. Otherwise the run isn't deterministic, which is itself a failure."""
     main(["simulate", "--seed", "2", "--no-shrink"])
@@ -99,6 +100,7 @@ def test_a_replay_of_another_trace_says_whose_doing_it_is(capsys: pytest.Capture
     assert warned == f"keycluster: not as in {path}: {change}\n"
 
 
+@pytest.mark.slow
 def test_a_replay_by_other_versions_says_so(capsys: pytest.CaptureFixture[str]) -> None:
     """Another version of SQLite or Python may behave differently, which isn't the simulator's fault."""
     main(["simulate", "--seed", "2", "--no-shrink"])
@@ -175,6 +177,7 @@ def test_a_replay_of_a_run_that_cannot_be_is_refused(
     assert error in capsys.readouterr().err
 
 
+@pytest.mark.slow
 def test_coverage_fails_what_has_seen_too_little(capsys: pytest.CaptureFixture[str]) -> None:
     """A mark that was never hit is always reported, and is a failure with --coverage."""
     arguments = ["simulate", "--seeds", "5..6", "--faults", "loss,crash"]
@@ -186,6 +189,7 @@ def test_coverage_fails_what_has_seen_too_little(capsys: pytest.CaptureFixture[s
     assert "--coverage needs at least 1,000 seeds" in warned
 
 
+@pytest.mark.slow
 def test_one_run_is_not_asked_what_it_never_saw(capsys: pytest.CaptureFixture[str]) -> None:
     """That would print a dozen lines above the one that matters."""
     assert main(["simulate", "--seed", "5"]) == 0
@@ -195,6 +199,7 @@ def test_one_run_is_not_asked_what_it_never_saw(capsys: pytest.CaptureFixture[st
     assert told.endswith("nothing found\n")
 
 
+@pytest.mark.slow
 def test_a_time_line_of_a_run_that_found_nothing(capsys: pytest.CaptureFixture[str]) -> None:
     """This shows a user how a run looks."""
     assert main(["simulate", "--seed", "5", "--time", "3", "--timeline", "--out", "drawn"]) == 0
@@ -215,6 +220,7 @@ def test_a_time_line_that_cannot_be_drawn_is_told(capsys: pytest.CaptureFixture[
     assert Path("drawn/core-2.txt").exists()
 
 
+@pytest.mark.slow
 def test_a_failure_that_cannot_be_written_is_told(
     monkeypatch: pytest.MonkeyPatch, capsys: pytest.CaptureFixture[str]
 ) -> None:

@@ -11,6 +11,7 @@ from keycluster.simulations.runs import Failure
 from keycluster.simulations.torture.run import Progress, Torture
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("words", "complaint"),
     [

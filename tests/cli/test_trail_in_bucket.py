@@ -69,6 +69,7 @@ def test_bucket_is_read_like_a_folder(command: str, folder: Path, capfd: pytest.
     assert said[0] == said[1] == said[2]
 
 
+@pytest.mark.slow
 def test_tampering_in_a_bucket_is_found(
     made: tuple[Path, str], folder: Path, capfd: pytest.CaptureFixture[str]
 ) -> None:

@@ -78,7 +78,6 @@ def first_steps(endpoints: Path, tmp_path: Path) -> Path:
     return beside_region(endpoints, tmp_path)
 
 
-@pytest.mark.smoke
 def test_readme_runs_from_top_to_bottom(first_steps: Path) -> None:
     """The quick start runs as printed, block by block, and no block breaks a later one."""
     printed = run_page("README.md", first_steps)
@@ -104,7 +103,6 @@ def test_usage_runs_from_top_to_bottom(first_steps: Path) -> None:
     assert "b'from boto3'" in printed
 
 
-@pytest.mark.smoke
 @needs_openssl
 def test_keys_runs_from_top_to_bottom(first_steps: Path) -> None:
     """Signatures, MACs, RSA encryption, shared secrets and import, with OpenSSL on the other side."""

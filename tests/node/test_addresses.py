@@ -11,6 +11,7 @@ hosts = st.from_regex(
 ) | st.ip_addresses().map(str)
 
 
+@pytest.mark.slow
 @given(host=hosts, port=st.integers(0, 65_535))
 def test_address_survives_both_ways(host: str, port: int) -> None:
     assert split_address(join_address(host, port)) == (host, port)

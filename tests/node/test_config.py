@@ -259,6 +259,7 @@ toml_values: st.SearchStrategy[Any] = st.one_of(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.binary(max_size=200) | st.text(max_size=200).map(lambda text: GOOD + text).map(str.encode))
 def test_parser_takes_no_garbage(content: bytes) -> None:

@@ -25,7 +25,6 @@ def events(objects: dict[str, bytes]) -> set[str]:
     return {record["eventName"] for file in files for record in json.loads(gzip.decompress(file))["Records"]}
 
 
-@pytest.mark.smoke
 def test_records_arrive_after_an_outage(machines: Machines, monkeypatch: pytest.MonkeyPatch) -> None:
     """Calls succeed during the outage. The log names the store once, and never shows the credentials."""
     without_proxies(monkeypatch)

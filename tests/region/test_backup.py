@@ -26,7 +26,6 @@ def machines(tmp_path: Path) -> Iterator[Machines]:
     made.end()
 
 
-@pytest.mark.smoke
 def test_a_region_comes_back_from_its_backup(machines: Machines) -> None:
     """Old ciphertexts decrypt on a new machine. Only the new operator has access until the restore is confirmed."""
     machines.configure("a1", az="room-a")

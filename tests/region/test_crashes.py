@@ -108,7 +108,6 @@ def assert_each_once(load: Steady, found: list[str]) -> None:
     assert [name for name, count in counts.items() if count != 1] == []
 
 
-@pytest.mark.smoke
 @pytest.mark.timeout(900)
 async def test_the_leader_is_killed_under_load(tmp_path: Path) -> None:
     """Repeated SIGKILL of the leader loses no acknowledged write, applies none twice, and fails no call."""

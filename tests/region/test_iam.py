@@ -16,7 +16,6 @@ from tests.support.policy_region import allow, policy
 from tests.support.region.callers import ACCOUNT, ROOT, Callers
 
 
-@pytest.mark.smoke
 async def test_a_renamed_user_keeps_its_access_on_an_open_connection(region):
     """The key policy goes on naming the old ARN, and gives nothing to a new user of that name."""
     callers = Callers(region)

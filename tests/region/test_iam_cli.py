@@ -47,7 +47,6 @@ def variables_in(file: Path) -> dict[str, str]:
     return dict(line.split("=", 1) for line in file.read_text().splitlines())
 
 
-@pytest.mark.smoke
 def test_a_users_life(shell: Shell, tmp_path: Path) -> None:
     """A user is created, given a policy and a working access key, updated without a gap, and deleted."""
     key, old, new = shell.says("key", "create"), tmp_path / "old.json", tmp_path / "new.json"
@@ -77,7 +76,6 @@ def test_a_users_life(shell: Shell, tmp_path: Path) -> None:
     assert "UnrecognizedClientException" in shell.fails("iam", "whoami", "--endpoints", new)
 
 
-@pytest.mark.smoke
 def test_a_role_is_taken(shell: Shell, tmp_path: Path) -> None:
     """A trusted user gets one file for our commands and one for AWS's tools. Both work until the role is deleted."""
     pilot, session, variables = tmp_path / "pilot.json", tmp_path / "session.json", tmp_path / "session.env"
@@ -100,7 +98,6 @@ def test_a_role_is_taken(shell: Shell, tmp_path: Path) -> None:
     assert "UnrecognizedClientException" in shell.fails("iam", "whoami", "--endpoints", session)
 
 
-@pytest.mark.smoke
 def test_issuers_and_whom_their_tokens_let_in(shell: Shell, tmp_path: Path) -> None:
     """Only the trusted subject's token can assume the role, and only while the issuer is registered."""
     issuer, keys = TokenIssuer("RS256"), tmp_path / "keys.json"
@@ -130,7 +127,6 @@ def test_issuers_and_whom_their_tokens_let_in(shell: Shell, tmp_path: Path) -> N
     assert take("system:serviceaccount:payments:api") == "InvalidIdentityToken"
 
 
-@pytest.mark.smoke
 def test_grants_and_key_policies(shell: Shell, tmp_path: Path, capfd: pytest.CaptureFixture[str]) -> None:
     """A grant is created and revoked, and a policy is set from a file."""
     policy, key = tmp_path / "policy.json", shell.says("key", "create")

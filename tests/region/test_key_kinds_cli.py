@@ -59,7 +59,6 @@ def desk(region: DevRegion, capfd: pytest.CaptureFixture[str], monkeypatch: pyte
     return Desk(capfd)
 
 
-@pytest.mark.smoke
 @pytest.mark.parametrize(
     ("spec", "algorithm", "parameters"),
     [

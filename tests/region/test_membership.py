@@ -96,7 +96,6 @@ async def test_a_removed_voter_cannot_come_back(tmp_path: Path) -> None:
     load.assert_unharmed()
 
 
-@pytest.mark.smoke
 @pytest.mark.timeout(180)
 async def test_a_learner_joins_serves_and_leaves(tmp_path: Path) -> None:
     """It serves the data plane and control-plane reads, never votes, and is removed like a voter."""

@@ -7,7 +7,6 @@ import urllib.request
 from contextlib import suppress
 from pathlib import Path
 
-import pytest
 from prometheus_client.parser import text_string_to_metric_families
 
 from keycluster import KeyClient
@@ -33,7 +32,6 @@ def values(node: NodeEndpoint) -> dict[tuple[str, ...], float]:
     }
 
 
-@pytest.mark.smoke
 async def test_nodes_tell_what_they_did_but_not_for_whom(region: DevRegion) -> None:
     """Calls are counted by API, operation and error code, never by account, key, alias, user or access key."""
     node, content = region.nodes()[-1], region.read()

@@ -123,7 +123,6 @@ def is_gone(pid: int) -> bool:
         return True
 
 
-@pytest.mark.smoke
 @pytest.mark.timeout(900)
 async def test_a_disabled_key_works_at_no_request_server(region: DevRegion) -> None:
     """Every tenth round pauses one process, which may be a member's, so that a call is waiting when it resumes."""
@@ -156,7 +155,6 @@ async def test_a_disabled_key_works_at_no_request_server(region: DevRegion) -> N
     assert enabled == {"success": 6 * count}
 
 
-@pytest.mark.smoke
 async def test_all_follow_new_domain_keys_and_certificates(region: DevRegion) -> None:
     async with all_servers(region) as servers:
         operator = servers[1].at

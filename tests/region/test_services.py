@@ -57,7 +57,6 @@ def refusal(call: Any, /, **members: Any) -> str:
     return str(refused.value.response["Error"]["Code"])
 
 
-@pytest.mark.smoke
 def test_three_kinds_of_keys(region: DevRegion, callers: Callers, service: Credentials) -> None:
     iam, kms = callers.root.boto3("iam"), callers.root.boto3("kms")
     role = iam.create_service_linked_role(AWSServiceName="objects.amazonaws.com")["Role"]

@@ -29,7 +29,6 @@ def assume(by, role: str):
     return replace(by, access_key_id=given["AccessKeyId"], secret_access_key=secret, session_token=token)
 
 
-@pytest.mark.smoke
 def test_deactivating_a_key_ends_its_chain_at_every_node_for_good(region: DevRegion) -> None:
     callers = Callers(region)
     user, iam = callers.user("thief", allow("sts:AssumeRole")), callers.root.boto3("iam")

@@ -115,7 +115,6 @@ def test_wrong_secret_is_reported_on_entry_or_by_the_first_call(region):
         SyncKeyClient(endpoints).list_keys()
 
 
-@pytest.mark.smoke
 def test_threads_get_their_own_responses(client, key):
     def round_trip(content):
         return client.decrypt(ciphertext_blob=client.encrypt(key_id=key, plaintext=content).ciphertext_blob).plaintext

@@ -152,7 +152,6 @@ async def test_hsm_cluster_is_upgraded_member_by_member_without_a_failed_call(re
     print(f"\n{calls:,} Decrypt calls through the custom key store during the upgrade: none failed")
 
 
-@pytest.mark.smoke
 def test_trail_verifies_and_is_searched(region: StoredRegion) -> None:
     region.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
     created = {
@@ -163,7 +162,6 @@ def test_trail_verifies_and_is_searched(region: StoredRegion) -> None:
     assert created >= {key.key_id for key in region.manifest.keys}
 
 
-@pytest.mark.smoke
 async def test_backup_is_restored(region: StoredRegion) -> None:
     name, *others = region.names
     for lost in (region.folder / name / "data", *(region.folder / other for other in others)):

@@ -12,6 +12,7 @@ from tools.generate import ROOT, generate
 from tools.wire_types import write_wire_types
 
 
+@pytest.mark.slow
 def test_generated_files_are_up_to_date() -> None:
     """They must match the catalogue, the description and the generator."""
     stale = [path for path, text in generate().items() if (ROOT / path).read_text() != text]
@@ -31,6 +32,7 @@ def test_every_operation_of_aws_can_be_served(service: str) -> None:
             assert [field.encode_name for field in fields] == [member.name for member in members]
 
 
+@pytest.mark.slow
 def test_generating_needs_nothing_generated() -> None:
     """Otherwise a broken generated file would have to be fixed by hand before it could be regenerated."""
     check = "import sys, tools.generate; print(*sys.modules)"

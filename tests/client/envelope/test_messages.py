@@ -99,6 +99,7 @@ contexts = st.dictionaries(
 portion_sizes = st.lists(st.integers(1, 400), min_size=1, max_size=5)
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=200), suites, contexts, st.integers(1, 64), portion_sizes, portion_sizes)
 @settings(max_examples=150, deadline=None)
 def test_message_in_any_portions_comes_back(
@@ -123,6 +124,7 @@ def test_message_is_refused_at_every_cut(suite: Suite) -> None:
         assert plaintext.startswith(b"".join(written))
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("suite", [Suite.SIGNED, Suite.UNSIGNED])
 def test_any_flipped_bit_is_refused(suite: Suite) -> None:
     """Any flipped bit raises EnvelopeError, and only correct plaintext is written before that."""
@@ -138,6 +140,7 @@ def test_any_flipped_bit_is_refused(suite: Suite) -> None:
             assert plaintext.startswith(b"".join(written))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=300))
 @settings(max_examples=300, deadline=None)
 def test_garbage_is_refused(content: bytes) -> None:
@@ -148,6 +151,7 @@ def test_garbage_is_refused(content: bytes) -> None:
         read(cut(content, [1]))
 
 
+@pytest.mark.slow
 @given(st.data())
 @settings(max_examples=300, deadline=None)
 def test_spliced_messages_are_refused(data: st.DataObject) -> None:
@@ -168,6 +172,7 @@ def test_spliced_messages_are_refused(data: st.DataObject) -> None:
     assert plaintext.startswith(b"".join(written))
 
 
+@pytest.mark.slow
 @given(st.binary(max_size=40), contexts, suites)
 @settings(max_examples=100, deadline=None)
 def test_header_parser_waits_or_decides_but_never_fails_otherwise(

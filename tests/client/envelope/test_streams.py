@@ -317,6 +317,7 @@ def test_loop_runs_on_while_a_file_is_encrypted(run: Run, keys: LocalKeys) -> No
     run(body)
 
 
+@pytest.mark.slow
 def test_memory_stays_flat_with_large_files(run: Run, keys: LocalKeys) -> None:
     """A file of 32 MiB needs only a few chunks of memory, in both directions."""
 

@@ -131,6 +131,7 @@ def test_policy_with_brackets_in_strings_is_not_deep() -> None:
     check(json.dumps(document(Sid='"' + "[{" * 100)))
 
 
+@pytest.mark.slow
 @given(
     st.recursive(
         st.none() | st.booleans() | st.integers() | st.text(),

@@ -133,6 +133,7 @@ def test_key_id_of_another_account_takes_the_same_work_as_none() -> None:
     assert work == [[Table.ACCOUNT_KEYS], [Table.ACCOUNT_KEYS]]
 
 
+@pytest.mark.slow
 @given(st.text(max_size=60) | st.from_regex(r"arn:aws:kms:[a-z0-9-]*:[0-9]*:(key|alias)/[a-z-]*", fullmatch=True))
 def test_reference_of_any_text_is_refused_with_an_aws_error(text: str) -> None:
     """The only possible errors are "not found", "malformed" and "denied"."""

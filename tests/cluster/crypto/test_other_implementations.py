@@ -193,6 +193,7 @@ def case(value: object, spec: KeySpec, name: str) -> object:
     )
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pair", [case(pair, pair.spec, str(pair)) for pair in PAIRS])
 def test_each_side_understands_the_other(pair: Pair, openssl: OpenSsl) -> None:
     BOTH_WAYS[pair.usage](KnownKey(KindsRegion(), pair, material_of(pair.spec.name, 1)), openssl)

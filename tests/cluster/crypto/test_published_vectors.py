@@ -64,6 +64,7 @@ def is_answered(key: KnownKey, case: dict[str, Any]) -> bool:
     raise AssertionError(f"no such kind: {case['kind']}")
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pair", [pair for pair in PAIRS if str(pair) not in WITHOUT_VECTORS], ids=str)
 def test_the_published_answers_are_given(pair: Pair) -> None:
     region = KindsRegion()

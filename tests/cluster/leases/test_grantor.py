@@ -1,5 +1,6 @@
 """The leader's record of the leases it has granted."""
 
+import pytest
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
 
@@ -140,4 +141,4 @@ class BookMachine(RuleBasedStateMachine):
         self.settled = settled
 
 
-TestBook = BookMachine.TestCase
+TestBook = pytest.mark.slow(BookMachine.TestCase)

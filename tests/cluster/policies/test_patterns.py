@@ -30,6 +30,7 @@ def plainly(pattern: str, value: str) -> bool:
     return value != "" and pattern[0] in ("?", value[0]) and plainly(pattern[1:], value[1:])
 
 
+@pytest.mark.slow
 @settings(derandomize=True, max_examples=300, deadline=None)
 @given(st.text("ab*?", max_size=8), st.text("ab", max_size=8))
 def test_a_pattern_matches_by_the_rule(pattern: str, value: str) -> None:

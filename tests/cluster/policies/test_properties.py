@@ -3,6 +3,7 @@
 import json
 from typing import Any
 
+import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
@@ -98,6 +99,7 @@ def ask(asked: AccessRequest, on_key: list[dict[str, Any]], own: list[dict[str, 
     return decide(asked, resource_policy=policy(on_key, PolicyKind.KEY), identity_policies=identity(*own))
 
 
+@pytest.mark.slow
 @quick
 @given(QUESTIONS, KEY_STATEMENTS, OWN_STATEMENTS, statements("Deny"), statements("Deny", on_key=False), st.integers(0))
 def test_a_deny_that_holds_always_wins(
@@ -119,6 +121,7 @@ def test_a_deny_that_holds_always_wins(
     assert ask(asked, on_key, [*own, own_deny]).allowed is (before.allowed and not own_holds)
 
 
+@pytest.mark.slow
 @quick
 @given(QUESTIONS, KEY_STATEMENTS, OWN_STATEMENTS, statements("Allow"), statements("Allow", on_key=False))
 def test_removing_an_allow_never_allows(
@@ -133,6 +136,7 @@ def test_removing_an_allow_never_allows(
         assert ask(asked, on_key, [own_allow, *own]).allowed
 
 
+@pytest.mark.slow
 @quick
 @given(QUESTIONS, KEY_STATEMENTS, OWN_STATEMENTS, st.randoms(use_true_random=False))
 def test_the_order_of_statements_changes_no_verdict(
@@ -142,6 +146,7 @@ def test_the_order_of_statements_changes_no_verdict(
     assert ask(asked, *shuffled).allowed is ask(asked, on_key, own).allowed
 
 
+@pytest.mark.slow
 @quick
 @given(QUESTIONS, KEY_STATEMENTS, OWN_STATEMENTS)
 def test_a_static_policy_asks_nothing_of_the_request(
@@ -175,6 +180,7 @@ JSON = st.recursive(
 )
 
 
+@pytest.mark.slow
 @quick
 @given(st.text(max_size=30) | JSON.map(json.dumps), st.sampled_from(PolicyKind))
 def test_any_document_is_read_or_refused(text: str, kind: PolicyKind) -> None:

@@ -156,6 +156,7 @@ def act(region: SimulatedRegion, action: str, node: NodeId, other: NodeId) -> No
             region.compact(node, keep=1)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     seed=st.integers(0, 2**32),

@@ -353,6 +353,7 @@ def test_3_6_2_old_terms_entries_are_not_counted() -> None:
     assert a.core.commit_index == 3
 
 
+@pytest.mark.slow
 def test_3_6_3_leader_completeness() -> None:
     """Leader Completeness: every elected leader has all committed entries, after the loss of any minority."""
     for seed in range(20):
@@ -529,6 +530,7 @@ def test_3_9_time_outs_must_leave_room_for_heartbeats() -> None:
         RaftConfig(election_ns=100 * MILLISECOND, heartbeat_ns=60 * MILLISECOND).validate()
 
 
+@pytest.mark.slow
 def test_3_9_new_leader_soon_after_a_crash() -> None:
     """Elections usually take just over 2E at most. The slowest of 30 takes less than 4E."""
     for seed in range(30):

@@ -277,7 +277,7 @@ def _report(request: pytest.FixtureRequest) -> Iterator[None]:
     )
 
 
-TestRegion = pytest.mark.timeout(MACHINE_SECONDS_MAX)(RegionMachine.TestCase)
+TestRegion = pytest.mark.slow(pytest.mark.timeout(MACHINE_SECONDS_MAX)(RegionMachine.TestCase))
 TestRegion.settings = settings(
     max_examples=EXAMPLES,
     stateful_step_count=RULES_PER_EXAMPLE,

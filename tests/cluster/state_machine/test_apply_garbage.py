@@ -3,6 +3,7 @@
 from typing import Any
 
 import msgspec
+import pytest
 from hypothesis import HealthCheck, given, settings
 from hypothesis import strategies as st
 
@@ -31,6 +32,7 @@ def aimed(machine: KeyMachine, body: CommandBody, key_id: str) -> CommandBody:
     return msgspec.structs.replace(body, **dict.fromkeys(names, key_id))
 
 
+@pytest.mark.slow
 @ROUNDS
 @given(st.data())
 def test_commands_of_any_content_are_carried_out_or_refused(data: st.DataObject) -> None:
@@ -52,6 +54,7 @@ def test_commands_of_any_content_are_carried_out_or_refused(data: st.DataObject)
     assert {table: rows for table, rows in twin.tables.items() if rows} == machine.rows()
 
 
+@pytest.mark.slow
 @ROUNDS
 @given(values_of(FoundRegion))
 def test_founding_of_any_content_is_carried_out_or_refused_whole(body: FoundRegion) -> None:

@@ -88,6 +88,7 @@ BAD: Final = {
 }
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("what", BAD)
 @pytest.mark.parametrize("command", COMMANDS)
 def test_a_bad_policy_changes_nothing(command: str, what: str) -> None:

@@ -197,4 +197,4 @@ class Repeats(RuleBasedStateMachine):
 Repeats.TestCase.settings = settings(
     max_examples=60, stateful_step_count=40, deadline=None, suppress_health_check=[HealthCheck.too_slow]
 )
-TestRepeats = Repeats.TestCase
+TestRepeats = pytest.mark.slow(Repeats.TestCase)

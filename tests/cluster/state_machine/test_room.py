@@ -2,6 +2,8 @@
 
 from pathlib import Path
 
+import pytest
+
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyRecord
@@ -25,6 +27,7 @@ def large_keys(machine: KeyMachine) -> list[KeyRecord]:
     return [machine.create_key(description="d" * 8192, tags=tags) for _ in range(COUNT)]
 
 
+@pytest.mark.slow
 def test_room_of_deleted_keys_is_used_again() -> None:
     """Eight days after an account has filled the disk, its deleted keys are gone and others take their pages."""
     disk = CrashDisk(seed=1)

@@ -175,6 +175,7 @@ def test_store_crashed_at_each_operation_keeps_what_it_acknowledged(
         operation += 1
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("early_checkpoints")
 @pytest.mark.parametrize("seed", range(12))
 def test_store_crashed_again_and_again_keeps_what_it_acknowledged(
@@ -227,6 +228,7 @@ def test_store_on_a_disk_whose_syncs_lie_loses_commits(
     assert kept <= 5
 
 
+@pytest.mark.slow
 def test_store_creation_crashed_at_each_operation_can_be_repeated(keys: StateKeys) -> None:
     """Either there is no store yet, or it is whole."""
     for operation in range(60):
@@ -266,6 +268,7 @@ def test_store_creation_on_a_disk_that_gets_full_can_be_repeated(keys: StateKeys
 FLIPS = 150
 
 
+@pytest.mark.slow
 @pytest.mark.usefixtures("early_checkpoints")
 @pytest.mark.parametrize("stopped", ["cleanly", "by a crash"])
 def test_store_with_any_byte_flipped_serves_nothing_wrong(

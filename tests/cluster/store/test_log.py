@@ -218,6 +218,7 @@ def test_log_create_never_replaces_a_log(disk: CrashDisk, keys: StateKeys, log: 
     assert not LogStore.exists(disk, Path("/elsewhere"))
 
 
+@pytest.mark.slow
 def test_log_wal_stays_bounded(disk: CrashDisk, log: LogStore) -> None:
     """10,000 commits, with reads in between: the WAL never grows far beyond the threshold of its checkpoint."""
     largest = 0
@@ -436,7 +437,7 @@ class LogAgainstModel(RuleBasedStateMachine):
         self.disk.close()
 
 
-TestLogAgainstModel = LogAgainstModel.TestCase
+TestLogAgainstModel = pytest.mark.slow(LogAgainstModel.TestCase)
 TestLogAgainstModel.settings = settings(max_examples=70, stateful_step_count=30, deadline=None)
 
 

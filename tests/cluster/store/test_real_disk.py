@@ -58,6 +58,7 @@ def test_store_files_are_for_their_owner_only(real_disk: RealDisk, keys: StateKe
     state.close()
 
 
+@pytest.mark.slow
 def test_store_of_a_killed_process_opens_with_all_it_acknowledged(
     real_disk: RealDisk, keys: StateKeys, tmp_path: Path
 ) -> None:

@@ -167,6 +167,7 @@ def test_snapshot_of_a_damaged_state_is_refused(disk: CrashDisk, sender: StateSt
         sender.verify()
 
 
+@pytest.mark.slow
 def test_snapshot_install_frees_the_wal_afterwards(disk: CrashDisk, sender: StateStore, receiver: StateStore) -> None:
     """The copy goes through the WAL once; the WAL shrinks again with the writes that follow."""
     sender.apply(
@@ -182,6 +183,7 @@ def test_snapshot_install_frees_the_wal_afterwards(disk: CrashDisk, sender: Stat
     assert disk.size(RECEIVER / "state.db-wal") < 17_000_000
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("seed", range(8))
 def test_snapshot_install_crashed_at_each_write_leaves_old_or_new(keys: StateKeys, seed: int) -> None:
     """Whenever the power goes, the state is the old or the new one, whole, and joins up with its log."""

@@ -255,6 +255,7 @@ def test_state_deleted_values_are_erased_from_the_files(disk: CrashDisk, apply: 
     assert not any(b"ERASE-ME" in content for content in disk.files().values())
 
 
+@pytest.mark.slow
 def test_state_wal_stays_bounded_though_the_view_reads(disk: CrashDisk, store: StateStore, apply: Applier) -> None:
     """10,000 commits with the view pinned in between all the time."""
     largest = 0
@@ -547,7 +548,7 @@ class StateAgainstModel(RuleBasedStateMachine):
         self.disk.close()
 
 
-TestStateAgainstModel = StateAgainstModel.TestCase
+TestStateAgainstModel = pytest.mark.slow(StateAgainstModel.TestCase)
 TestStateAgainstModel.settings = settings(max_examples=70, stateful_step_count=25, deadline=None)
 
 

@@ -148,6 +148,7 @@ def patterns() -> list[Pattern]:
     return list(found.values())
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("pattern", patterns(), ids=lambda pattern: pattern.expression)
 @pytest.mark.parametrize("piece", ["a", "0", "\t", " ", "ÿ", "-", "a-", "Ā", "\n"])
 def test_pattern_is_quick_on_hostile_input(pattern: Pattern, piece: str) -> None:

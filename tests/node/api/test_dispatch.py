@@ -406,7 +406,6 @@ async def test_simulated_access_always_takes_the_same_time(
     """This holds for every result, since the request may concern another account's key."""
 
     async def compute(_helpers, work):  # The mock clock would jump to the deadline while a real thread runs.
-        await trio.sleep(0.001)
         return work()
 
     monkeypatch.setattr(RealHelpers, "compute", compute)

@@ -78,6 +78,7 @@ async def test_connections_that_fit_into_each_turn_never_wait(bench: Bench) -> N
             await trio.lowlevel.checkpoint()
 
 
+@pytest.mark.slow
 @given(st.lists(st.lists(st.integers(0, 11), unique=True), max_size=12))
 def test_connections_that_come_again_hold_up_a_turn_twice_as_long_at_most(turns: list[list[int]]) -> None:
     async def bring_work() -> None:
@@ -163,6 +164,7 @@ async def test_work_that_fails_fails_for_its_asker_alone(bench: Bench) -> None:
 Asker = tuple[str, float, int, bool, bool]
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(st.sampled_from("abc"), st.floats(0, 0.004), st.integers(0, 3), st.booleans(), st.booleans()),

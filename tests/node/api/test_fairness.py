@@ -70,6 +70,7 @@ async def test_costly_requests_of_one_receive_are_spread_over_turns(operation: s
     assert metered.meter.longest <= TURN_SECONDS + LIST_SECONDS
 
 
+@pytest.mark.slow
 async def test_many_busy_connections_are_spread_over_turns() -> None:
     """Each sends its largest batch, and all become ready in the same turn."""
     metered = Metered()

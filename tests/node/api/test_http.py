@@ -232,6 +232,7 @@ async def test_frames_of_the_native_api_are_refused(region: Region) -> None:
         assert (await client.response()).status == 400
 
 
+@pytest.mark.slow
 def test_body_in_tiny_chunks_weighs_what_is_counted() -> None:
     """Memory is bounded only if a byte that is counted is about a byte that is held."""
     parser = HttpParser(DEFAULT_LIMITS)

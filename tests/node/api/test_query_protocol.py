@@ -107,6 +107,7 @@ roles = st.fixed_dictionaries(
 )
 
 
+@pytest.mark.slow
 @given(members=roles)
 @settings(derandomize=True, max_examples=100)
 def test_form_means_what_the_native_api_would_read(members: dict[str, Any]) -> None:

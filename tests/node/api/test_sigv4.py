@@ -107,6 +107,7 @@ queries = st.lists(
 ).map(lambda pairs: "&".join(f"{quote(name, safe='')}={value}" for name, value in pairs))
 
 
+@pytest.mark.slow
 @given(
     body=st.binary(max_size=300),
     headers=st.dictionaries(header_names, header_values, max_size=4),

@@ -31,6 +31,7 @@ from tests.support.node.key_stores.region_with_store import STORE, RegionWithSto
 NEW_KEY = CreateKeyRequest(origin="AWS_CLOUDHSM", custom_key_store_id=STORE)
 
 
+@pytest.mark.slow
 async def test_both_apis_use_store_keys_as_any_other(tmp_path: Path) -> None:
     """Each operation that uses a key, a new key, and the id by which HSMs and trail have a request in common."""
     async with region_with_store(tmp_path) as region, region.native() as client, served(region) as url:
@@ -154,6 +155,7 @@ async def test_hsms_die_and_hang_under_load(tmp_path: Path, capsys: pytest.Captu
     assert store_s - own_s < 0.5  # A busy machine may hold up both.
 
 
+@pytest.mark.slow
 async def test_nothing_leaves_once_the_store_is_disconnected(tmp_path: Path) -> None:
     """This includes requests in progress at the HSMs, and results whose audit record isn't durable yet."""
     async with region_with_store(tmp_path) as region, region.native() as client:

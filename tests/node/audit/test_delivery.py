@@ -154,6 +154,7 @@ async def test_files_are_cloudtrail_s(nursery: trio.Nursery, autojump_clock: Any
     assert len(delivered(disk)["a", ACCOUNTS[0]]) == 5
 
 
+@pytest.mark.slow
 async def test_nothing_is_lost_or_told_apart_by_a_crash_at_any_step(autojump_clock: Any) -> None:
     """After a crash between storing a file and deleting its segment, the next run delivers the same file again."""
     operations = crashes = 0
@@ -228,6 +229,7 @@ def test_question_for_the_packer_is_plain_msgpack(size: int) -> None:
     assert msgspec.msgpack.decode(packing.encode_question(question), type=packing.PackRequest) == question
 
 
+@pytest.mark.slow
 def test_other_threads_run_while_a_segment_is_copied() -> None:
     """With this switch interval a thread gets the interpreter only if the other one lets go of it."""
     question = packing.PackRequest("us-east-1", "n1", "a", 1, bytes(4 * SEGMENT_BYTES_MAX), {})
@@ -298,6 +300,7 @@ def spooled(disk: CrashDisk) -> list[str]:
     return [name for name in disk.list(SPOOL) if name.endswith(".spool")]
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("outage", Outage)
 async def test_outage_delays_delivery_and_nothing_else(
     nursery: trio.Nursery, autojump_clock: Any, outage: Outage

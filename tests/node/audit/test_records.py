@@ -92,6 +92,7 @@ def test_hostile_values_give_bounded_readable_records(node, name: str) -> None:
 # Resources.
 
 
+@pytest.mark.slow
 def test_denied_uses_name_the_key_that_a_ciphertext_or_alias_stands_for(node) -> None:
     key, alias = node.key(), f"alias/{node.name()}"
     node.ask(node.root(OWNER), "CreateAlias", AliasName=alias, TargetKeyId=key)

@@ -79,6 +79,7 @@ def test_a_backup_that_a_stranger_made_is_refused(tmp_path: Path) -> None:
         opened(tmp_path / "b")
 
 
+@pytest.mark.slow
 def test_every_damage_is_found_without_a_key(tmp_path: Path) -> None:
     """One changed byte anywhere, a cut anywhere, and bytes too many."""
     whole = write_backup(tmp_path / "b", content=b"small state")

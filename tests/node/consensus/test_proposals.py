@@ -551,6 +551,7 @@ STEPS = st.lists(
 )
 
 
+@pytest.mark.slow
 @given(steps=STEPS)
 @example(steps=["propose"] * 12)
 def test_every_command_ends_in_its_own_outcome(steps: list[str]) -> None:

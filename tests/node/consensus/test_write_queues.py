@@ -1,5 +1,6 @@
 """The per-account queues in front of the log."""
 
+import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
@@ -68,6 +69,7 @@ async def test_idle_accounts_are_forgotten(autojump_clock: MockClock) -> None:
     assert lines.wait_of("large") > 0
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(st.sampled_from("ab"), st.integers(1, 9)), max_size=30))
 async def test_everything_goes_in_the_end(items: list[tuple[str, int]]) -> None:
     """Each item passes once and in order. Only a single item in flight may exceed the bound."""

@@ -52,6 +52,7 @@ async def test_wrong_passwords_lock_the_user_at_all_members(tmp_path: Path) -> N
             pass
 
 
+@pytest.mark.slow
 async def test_a_user_belongs_to_one_client_at_a_time(tmp_path: Path) -> None:
     """A region's nodes share a client key. Another client must wait, at whatever member it asks."""
     async with hsm_cluster(tmp_path) as cluster:

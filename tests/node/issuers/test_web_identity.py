@@ -267,6 +267,7 @@ JSON = st.recursive(
 NAMES = st.sampled_from(["iss", "sub", "aud", "exp", "nbf", "iat", "azp", "amr", "alg", "kid", "typ", "crit"])
 
 
+@pytest.mark.slow
 @settings(max_examples=100, deadline=None, derandomize=True)
 @given(claims=st.dictionaries(NAMES, JSON, max_size=3), header=st.dictionaries(NAMES, JSON, max_size=2))
 def test_signed_nonsense_is_a_refusal(claims: dict[str, Any], header: dict[str, Any]) -> None:

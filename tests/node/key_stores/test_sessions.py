@@ -2,6 +2,7 @@
 
 from pathlib import Path
 
+import pytest
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.key_stores.records import hsm_cluster_row, load_hsm_cluster
@@ -15,6 +16,7 @@ def states(region: RegionWithStore) -> dict[str, LinkState]:
     return {hsm.member: hsm.state for hsm in region.key_stores.statistics()}
 
 
+@pytest.mark.slow
 async def test_sessions_follow_the_store(tmp_path: Path) -> None:
     """An HSM that leaves the cluster loses its link, and the other keeps its own."""
     async with region_with_store(tmp_path) as region:
@@ -29,6 +31,7 @@ async def test_sessions_follow_the_store(tmp_path: Path) -> None:
         await region.cluster.until(lambda: states(region) == {})
 
 
+@pytest.mark.slow
 async def test_wrong_password_does_not_lock_kmsuser(tmp_path: Path) -> None:
     """Each HSM may refuse it once. The next try comes much later, or with a new Connect."""
     async with region_with_store(tmp_path) as region:

@@ -126,6 +126,7 @@ def test_every_altered_byte_of_an_answer_is_found() -> None:
             read(ANSWER[:at] + bytes([ANSWER[at] ^ 1]) + ANSWER[at + 1 :])
 
 
+@pytest.mark.slow
 @settings(max_examples=500)
 @given(
     st.binary(max_size=200)

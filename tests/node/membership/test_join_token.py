@@ -32,6 +32,7 @@ tokens = st.builds(
 TOKEN = JoinToken(b"i" * 16, b"s" * 32, b"f" * 32, ("10.0.0.1:7720", "kms.example:7720"))
 
 
+@pytest.mark.slow
 @given(tokens)
 def test_token_survives_both_ways(token: JoinToken) -> None:
     text = format_join_token(token)
@@ -39,6 +40,7 @@ def test_token_survives_both_ways(token: JoinToken) -> None:
     assert not set(text) & set(" \n\t\"'$\\&|<>")  # Fit for any shell and terminal.
 
 
+@pytest.mark.slow
 @given(tokens, st.data())
 def test_damaged_text_is_refused(token: JoinToken, data: st.DataObject) -> None:
     """A letter changed, left out or added anywhere: never another token, always an error."""
@@ -61,6 +63,7 @@ def test_unused_bits_at_the_end_are_zero() -> None:
         parse_join_token(alike)
 
 
+@pytest.mark.slow
 @settings(max_examples=300)
 @given(st.text(max_size=300) | st.text("ABCDwxyz0189-_", max_size=300).map(lambda rest: PREFIX + rest))
 def test_any_other_text_is_refused(text: str) -> None:

@@ -60,6 +60,7 @@ async def warnings(region: SimRegion, node: SimNode) -> str:
     return "\n".join((await region.ask(node, "NodeStatus")).warnings)
 
 
+@pytest.mark.slow
 def test_a_survivor_goes_on_with_all_that_was_acknowledged_and_grows_again() -> None:
     """Both others come back, though they are a majority of the old region: they end and say why. New ones join."""
 
@@ -83,6 +84,7 @@ def test_a_survivor_goes_on_with_all_that_was_acknowledged_and_grows_again() -> 
     in_region(body)
 
 
+@pytest.mark.slow
 def test_a_member_that_the_survivor_never_knew_is_told_too() -> None:
     """It was admitted while the survivor was away. Its name is free, but it isn't the node that may take it."""
 
@@ -99,6 +101,7 @@ def test_a_member_that_the_survivor_never_knew_is_told_too() -> None:
     in_region(body)
 
 
+@pytest.mark.slow
 def test_two_survivors_that_go_on_stay_apart_and_say_so() -> None:
     """Each is a region of its own, and its operators read that there is another one."""
 
@@ -118,6 +121,7 @@ def test_two_survivors_that_go_on_stay_apart_and_say_so() -> None:
     in_region(body)
 
 
+@pytest.mark.slow
 def test_nothing_is_recovered_while_a_member_answers() -> None:
     """The region may live, or may have gone on without this node."""
 

@@ -154,6 +154,7 @@ def test_oaep_takes_plaintext_up_to_its_ceiling_and_says_nothing_of_bad_cipherte
             region.ask("Decrypt", ciphertext_blob=wrong, **asked)
 
 
+@pytest.mark.slow
 def test_a_refusal_takes_as_long_whether_or_not_the_padding_begins_with_zero() -> None:
     """Manger's attack exploits this difference. The test detects an early exit in Python, not one of nanoseconds."""
     key = PrivateKey(KEY_SPECS["RSA_2048"], material_of("RSA_2048"))

@@ -209,8 +209,9 @@ class History:
                 assert sessions[one.credentials[1]]["StartedBy"] == one.arn
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("check", [History.check_permissions, History.check_names])
-@pytest.mark.parametrize("seed", [pytest.param(seed, marks=pytest.mark.slow if seed > 3 else ()) for seed in range(20)])
+@pytest.mark.parametrize("seed", range(20))
 def test_permissions_and_shown_names_follow_unique_ids(seed: int, check) -> None:
     history = History(seed)
     for _ in range(60):

@@ -106,6 +106,7 @@ SESSION_FIELDS = {
 }
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None, derandomize=True)
 @given(
     trust=st.lists(st.sampled_from(WITHOUT_ACCESS), min_size=1, max_size=3),

@@ -66,6 +66,7 @@ def test_key_file_opens_what_it_sealed(data: Path, key_file: Path) -> None:
     assert DISK.list(data) == [SEALED_NAME]
 
 
+@pytest.mark.slow
 def test_passphrase_opens_what_it_sealed(data: Path) -> None:
     """The same passphrase opens it. A wrong passphrase gives the same error as a modified file."""
     secrets = secrets_of()

@@ -133,6 +133,7 @@ def test_new_key_file_is_made_and_opens_again(tmp_path: Path) -> None:
     assert new_seal(config, disk=DISK, entropy=ENTROPY) == open_seal(config, disk=DISK)
 
 
+@pytest.mark.slow
 def test_pending_join_is_opened_by_the_same_passphrase(tmp_path: Path) -> None:
     """A resumed join derives the same seal that protects its pending keys."""
     descriptor = pipe_with(b"a good passphrase\n")

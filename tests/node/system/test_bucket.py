@@ -69,6 +69,7 @@ async def test_objects_arrive_in_s3(moto: str) -> None:
     assert keys == [f"kms/audit/{NAME}", f"kms/audit/{PROBE_NAME}"]
 
 
+@pytest.mark.slow
 async def test_missing_bucket_is_named(moto: str) -> None:
     """It may be made later."""
     store = bucket_at(moto, Bucket("later"))
@@ -248,6 +249,7 @@ def test_store_shows_no_secret() -> None:
     assert SECRET not in f"{store} {store!r} {vars(store)}"
 
 
+@pytest.mark.slow
 async def test_panic_of_the_client_ends_no_node(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is no Exception, and would go through everything."""
 

@@ -50,6 +50,7 @@ async def test_what_was_created_is_found(moto: str) -> None:
         await reader.read("t/a/1.gz", bytes_max=7)
 
 
+@pytest.mark.slow
 async def test_missing_bucket_is_named(moto: str) -> None:
     """An empty list would say that there are no records."""
     reader = reader_at(moto, Bucket("nowhere"))

@@ -269,6 +269,7 @@ def test_lock_given_back_is_free_whoever_was_forked_meanwhile(disk: RealDisk, tm
         os.waitpid(child, 0)
 
 
+@pytest.mark.slow
 def test_lock_ends_with_its_process(disk: RealDisk, tmp_path: Path) -> None:
     """A process that is killed leaves nothing that stops the next one."""
     path = tmp_path / "lock"

@@ -129,6 +129,7 @@ def test_locked_process_can_still_allocate() -> None:
     assert done.stdout.strip() == "200000000", done.stderr
 
 
+@pytest.mark.slow
 def test_key_reaches_tls_in_a_hardened_process() -> None:
     """An undumpable process of an ordinary user still reads its own in-memory key (/proc/self/fd)."""
     code = (

@@ -49,12 +49,14 @@ def start(tmp_path: Path, monkeypatch: pytest.MonkeyPatch) -> Start:
     return Start(tmp_path)
 
 
+@pytest.mark.slow
 def test_parts_add_up_to_the_whole(start: Start) -> None:
     start(Two())
     assert start.sums != [None]
     assert len(start.sums) == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("statement", "found"),
     [

@@ -59,6 +59,7 @@ async def receive_exactly(stream: ByteStream, count: int, *, at_a_time: int = 65
     return bytes(received)
 
 
+@pytest.mark.slow
 @settings(max_examples=25, deadline=None, suppress_health_check=[HealthCheck.function_scoped_fixture])
 @given(
     messages=st.lists(st.binary(max_size=300) | st.integers(1, 100_000).map(lambda n: b"m" * n), max_size=12),
@@ -132,6 +133,7 @@ async def test_altered_record_breaks_the_stream(contexts: tuple[ssl.SSLContext, 
             nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_second_sender_is_refused(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
     """Concurrent sends on one stream would interleave their messages."""
     async with tls_pair(contexts) as (client, _), trio.open_nursery() as nursery:
@@ -142,6 +144,7 @@ async def test_second_sender_is_refused(contexts: tuple[ssl.SSLContext, ssl.SSLC
         nursery.cancel_scope.cancel()
 
 
+@pytest.mark.slow
 async def test_cancelled_send_leaves_the_stream_broken(contexts: tuple[ssl.SSLContext, ssl.SSLContext]) -> None:
     """Half a message may be out: nothing more is sent after it."""
     async with tls_pair(contexts) as (client, _):

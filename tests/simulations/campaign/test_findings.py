@@ -61,6 +61,7 @@ def test_an_earlier_campaigns_files_go(toy: str, findings: Findings, spec: RunSp
     assert {path.name for path in tmp_path.iterdir()} == {"core-2.json"}
 
 
+@pytest.mark.slow
 def test_a_run_that_goes_another_way_is_told(toy: str, findings: Findings, spec: RunSpec) -> None:
     """If a run isn't deterministic, none of its findings can be trusted."""
     report = run_toy(toy, replace(spec, seed=STRAYS))

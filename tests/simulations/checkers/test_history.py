@@ -2,6 +2,7 @@
 
 import json
 
+import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
@@ -77,6 +78,7 @@ _VALUES = st.recursive(
 )
 
 
+@pytest.mark.slow
 @given(st.lists(st.tuples(_VALUES, _VALUES, st.sampled_from(OutcomeKind), st.booleans()), max_size=4))
 def test_history_comes_back_whole_from_its_lines(
     calls: list[tuple[object, object, OutcomeKind, bool]],

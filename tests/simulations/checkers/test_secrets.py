@@ -82,6 +82,7 @@ def test_findings_name_the_secret_and_do_not_show_it() -> None:
     assert not any(form.decode("latin-1") in shown for form in forms(SECRET))
 
 
+@pytest.mark.slow
 def test_many_secrets_are_looked_for_at_megabytes_a_second() -> None:
     """Scanning 4 MiB for 1,000 secrets takes well under a second, with any chunk size."""
     rng = random.Random(2)

@@ -39,6 +39,7 @@ def test_fixed_seeds_find_nothing(reports: list[SeedReport]) -> None:
     assert operations["Use ok"] > 20 * len(reports)
 
 
+@pytest.mark.slow
 def test_fixed_seeds_reach_rare_ways(reports: list[SeedReport]) -> None:
     """Runs must include failed elections, diverging logs, snapshots and lagging members, or they test little."""
     seen = sum((report.marks for report in reports), Counter[str]())
@@ -79,6 +80,7 @@ def test_run_with_kinds_of_another_simulator_has_no_faults() -> None:
     assert not run(spec(1, kinds=(FaultKind.DISK_FULL,), time_ns=SECOND)).faults
 
 
+@pytest.mark.slow
 def test_spec_that_names_everything_is_the_same_run() -> None:
     """Shrinking starts from the drawn spec."""
     for seed in (3, 7):
@@ -88,6 +90,7 @@ def test_spec_that_names_everything_is_the_same_run() -> None:
         assert report.drawn.faults
 
 
+@pytest.mark.slow
 def test_dropped_fault_leaves_the_others_their_draws() -> None:
     """Each fault of a shrunk schedule hits the same victims, as long as nothing else has changed by then."""
     drawn = run(spec(4)).drawn
@@ -102,6 +105,7 @@ def test_dropped_fault_leaves_the_others_their_draws() -> None:
     assert any(record.what == EventKind.FAULT for record in before)
 
 
+@pytest.mark.slow
 def test_trace_given_changes_nothing() -> None:
     """A run that is repeated with tracing is the same run."""
     kept = Trace(keep=True)

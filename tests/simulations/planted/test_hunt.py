@@ -110,6 +110,7 @@ def test_a_seed_is_run_once_without_a_bug_for_all_hunts(bug: PlantedBug, stand_i
             stand_in.finds(bug.name, bug.spec(7, stand_in.original))
 
 
+@pytest.mark.slow
 def test_hunt_ends_at_its_bound(bug: PlantedBug, stand_in: Controls) -> None:
     """It reports that three seeds weren't enough."""
     found = hunt(bug, stand_in, seeds_max=3)
@@ -118,6 +119,7 @@ def test_hunt_ends_at_its_bound(bug: PlantedBug, stand_in: Controls) -> None:
     assert "not in 3" in as_text(found)
 
 
+@pytest.mark.slow
 def test_hunt_in_a_copy_that_does_not_run_is_no_result(bug: PlantedBug, stand_in: Controls) -> None:
     """The bug counts as neither found nor missed."""
     (stand_in.original / PACKAGE / "simulations" / "core" / "run.py").write_text("import nothing_of_that_name\n")

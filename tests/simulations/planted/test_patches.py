@@ -71,6 +71,7 @@ def test_every_lease_rule_is_left_out_somewhere() -> None:
     assert {f"l{number}" for number in range(1, 11)} <= rules
 
 
+@pytest.mark.slow
 def test_copy_is_what_a_patched_process_imports(original: Path) -> None:
     """It must not import the checkout that was copied."""
     asked = "import keycluster, keycluster.node.run as r; print(keycluster.__file__); print(r.__file__)"
@@ -90,6 +91,7 @@ def test_seeds_refuse_to_run_on_another_package(original: Path, tmp_path: Path) 
     assert "not from the copy" in done.stderr
 
 
+@pytest.mark.slow
 def test_patch_that_does_not_apply_says_so(original: Path) -> None:
     """The error has git's reason and the patch's name."""
     bug = BUGS[0]

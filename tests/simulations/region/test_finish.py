@@ -39,6 +39,7 @@ def _is_gone(region: SimRegion, name: NodeId) -> bool:
     return name not in region.rows()
 
 
+@pytest.mark.slow
 def test_newcomer_is_not_given_up_before_the_others_are_back() -> None:
     """It knows nothing of the region yet and the other nodes are down, so it can't be declared stranded."""
 
@@ -92,6 +93,7 @@ def test_another_comes_first_where_the_placement_keeps_a_broken_node() -> None:
     assert in_region(body) == []
 
 
+@pytest.mark.slow
 def test_node_whose_every_acquaintance_was_replaced_is_replaced_too() -> None:
     """No peer that it trusts is left to tell it the current members, so an operator has to replace it."""
 

@@ -1,5 +1,6 @@
 """A member that was away while other members joined."""
 
+import pytest
 import trio
 
 from keycluster.cluster.schema.region.members import MemberRole
@@ -10,6 +11,7 @@ from tests.support.simulations.region.quiet_region import in_region
 RETURN_SECONDS = 5.0
 
 
+@pytest.mark.slow
 def test_member_that_was_away_follows_a_leader_that_came_meanwhile() -> None:
     """It can't learn of the newcomer from the log, because only a leader sends entries."""
 

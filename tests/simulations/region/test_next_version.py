@@ -17,6 +17,7 @@ from tests.support.full import FULL
 PATCH = (Path(__file__).parent / "next_version.patch").read_text()
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize(
     ("kinds", "seeds"),
     [

@@ -21,6 +21,7 @@ from tests.support.simulations.region.quiet_region import in_region
 N3 = NodeId("n3")
 
 
+@pytest.mark.slow
 def test_template_is_made_once_and_copied() -> None:
     """Each run changes its own copy, so setup is cheap."""
     shape = RegionShape(voters=3, learners=1)
@@ -53,6 +54,7 @@ def test_members_are_spread_over_the_azs(shape: RegionShape) -> None:
     assert set(template_of(shape).files) == {member.name for member in members}
 
 
+@pytest.mark.slow
 def test_node_joins_and_is_removed() -> None:
     """It joins with a real token at a real server. A removed node exits by itself, which isn't a finding."""
 
@@ -69,6 +71,7 @@ def test_node_joins_and_is_removed() -> None:
     in_region(body)
 
 
+@pytest.mark.slow
 def test_join_that_found_nobody_is_repeated_with_the_same_token() -> None:
     """The machine keeps its directory, and ids are never reused."""
 

@@ -63,6 +63,7 @@ def test_members_that_are_all_to_leave_hand_the_region_on(old: str, new: str, do
     assert in_region(body)
 
 
+@pytest.mark.slow
 def test_voters_stay_three_while_one_is_replaced() -> None:
     """The new machine is admitted just before the old one is told to leave. Two voters would tolerate no failure."""
     counts = set()
@@ -108,6 +109,7 @@ def test_newcomer_that_died_holds_up_no_removal_for_long(setback_days: int) -> N
     in_region(body)
 
 
+@pytest.mark.slow
 def test_voter_whose_disk_hangs_is_not_counted_on() -> None:
     """It responds and barely lags in an idle region, but stores nothing, and would be needed after the removal."""
 
@@ -130,6 +132,7 @@ def test_voter_whose_disk_hangs_is_not_counted_on() -> None:
     in_region(body)
 
 
+@pytest.mark.slow
 def test_leader_says_which_removals_wait() -> None:
     """The operator was told that the removal was accepted, so must learn that the node still votes, and the remedy."""
 

@@ -1,11 +1,13 @@
 """Idle nodes wake up less often, without any loss of function."""
 
+import pytest
 import trio
 
 from keycluster.simulations.region.region import SimRegion
 from tests.support.simulations.region.quiet_region import in_region
 
 
+@pytest.mark.slow
 def test_a_leader_at_rest_ticks_seven_times_a_second_and_all_go_on_serving() -> None:
     async def body(region: SimRegion) -> None:
         member = region.leader().running.member

@@ -2,6 +2,7 @@
 
 from contextlib import suppress
 
+import pytest
 import trio
 
 from keycluster.cluster.wire.errors import KeyUnavailableException
@@ -22,6 +23,7 @@ from tests.support.simulations.region.clients import used, world_of
 from tests.support.simulations.region.quiet_region import in_region
 
 
+@pytest.mark.slow
 def test_ciphertext_opens_at_a_node_that_has_not_heard_of_the_rotation() -> None:
     """At every moment of a rotation, every serving node can decrypt any ciphertext that a node has returned."""
 

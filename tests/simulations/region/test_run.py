@@ -123,6 +123,7 @@ def test_run_finds_a_region_that_never_recovers(monkeypatch: pytest.MonkeyPatch)
     assert "liveness" in checkers(run(asked))
 
 
+@pytest.mark.slow
 def test_failure_of_the_simulator_is_reported_as_such(monkeypatch: pytest.MonkeyPatch) -> None:
     """It is never raised, and never mistaken for a run without findings."""
 

@@ -75,11 +75,13 @@ def test_clients_do_a_little_of_everything(ran: Ran) -> None:
     assert (ran.alive, ran.work.failures, check_currency(ran.history)) == (True, [], [])
 
 
+@pytest.mark.slow
 def test_nothing_is_in_doubt_without_faults(ran: Ran) -> None:
     """Only faults cause unknown outcomes. Without them, every call gets a response."""
     assert not [call.describe() for call in ran.history.calls if call.kind is OutcomeKind.UNKNOWN]
 
 
+@pytest.mark.slow
 def test_last_look_asks_for_what_was_encrypted(ran: Ran) -> None:
     """It checks each key at each node, and ciphertexts from the whole run."""
     last = [call for call in ran.history.calls if call.client == "visitor"]

@@ -76,6 +76,7 @@ def test_templates_are_limited_in_size_and_depth():
     assert code_of(head + struct.pack(">IIBI", 1, CKA.WRAP_TEMPLATE, 1, 24) * 2_000) is CKR.ARGUMENTS_BAD
 
 
+@pytest.mark.slow
 @settings(max_examples=300, derandomize=True, deadline=None)
 @given(st.sampled_from(REQUESTS), st.integers(0, 2), st.integers(0, 120), st.integers(0, 8), st.binary(max_size=12))
 def test_a_damaged_request_decodes_or_gets_an_error_code(request, version, start, removed, inserted):
@@ -83,6 +84,7 @@ def test_a_damaged_request_decodes_or_gets_an_error_code(request, version, start
     assert code_of(body[:start] + inserted + body[start + removed :], version) in CKR
 
 
+@pytest.mark.slow
 @settings(max_examples=200, derandomize=True, deadline=None)
 @given(st.sampled_from(list(rpc.CALLS.values())), st.integers(0, 255), st.binary(max_size=80))
 def test_random_arguments_decode_or_get_an_error_code(call, version, values):

@@ -6,6 +6,7 @@ the newest credentials are still valid. Finally, a second replica applies the sa
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, initialize, invariant, rule
@@ -227,4 +228,4 @@ class IdentityLifecycle(RuleBasedStateMachine):
 IdentityLifecycle.TestCase.settings = settings(
     max_examples=200 if FULL else 25, stateful_step_count=40 if FULL else 30, deadline=None, derandomize=True
 )
-TestIdentityLifecycle = IdentityLifecycle.TestCase
+TestIdentityLifecycle = pytest.mark.slow(IdentityLifecycle.TestCase)

@@ -6,6 +6,7 @@ and how, and the output of DescribeKey. Finally, a second replica applies the sa
 
 from dataclasses import dataclass, field
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import Bundle, RuleBasedStateMachine, initialize, invariant, rule
@@ -265,4 +266,4 @@ class KeyStoreLifecycle(RuleBasedStateMachine):
 
 
 KeyStoreLifecycle.TestCase.settings = settings(max_examples=60, stateful_step_count=40, deadline=None)
-TestKeyStoreLifecycle = KeyStoreLifecycle.TestCase
+TestKeyStoreLifecycle = pytest.mark.slow(KeyStoreLifecycle.TestCase)

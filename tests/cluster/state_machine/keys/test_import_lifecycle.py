@@ -1,5 +1,6 @@
 """A key with imported material through any order of imports, deletions, switches and expiries, against a model."""
 
+import pytest
 from hypothesis import settings
 from hypothesis import strategies as st
 from hypothesis.stateful import RuleBasedStateMachine, invariant, rule
@@ -105,5 +106,5 @@ class ImportedKey(RuleBasedStateMachine):
             self.succeeds("Decrypt", refusal, ciphertext_blob=self.blob)
 
 
-TestImportedKey = ImportedKey.TestCase
+TestImportedKey = pytest.mark.slow(ImportedKey.TestCase)
 TestImportedKey.settings = settings(max_examples=30, stateful_step_count=25, derandomize=True, deadline=None)

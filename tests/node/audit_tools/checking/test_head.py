@@ -3,6 +3,7 @@
 import io
 import sys
 from collections.abc import Awaitable, Callable
+from functools import partial
 from pathlib import Path
 from types import SimpleNamespace
 from typing import Any
@@ -10,6 +11,7 @@ from typing import Any
 import pytest
 import trio
 
+from keycluster import KeyClient
 from keycluster.cli.audit import verify
 from keycluster.cli.main import main
 from keycluster.cluster.types import RunningTime
@@ -52,11 +54,11 @@ def test_printed_head_is_read_again(
     trail = SmallTrail(tmp_path)
     trio.run(trail.make)
 
-    async def ask(limit: int, marker: str | None, **_: object) -> admin.ListAuditHeadsResponse:
+    async def ask(limit: int, marker: str | None = None, **_: object) -> admin.ListAuditHeadsResponse:
         return await heads(trail.region, limit=limit, marker=marker)
 
     def with_client(options: object, act: Callable[[Any], Awaitable[Any]]) -> Any:
-        return trio.run(act, SimpleNamespace(list_audit_heads=ask))
+        return trio.run(act, SimpleNamespace(list_audit_heads=ask, paginate=partial(KeyClient.paginate, None)))
 
     monkeypatch.setattr(verify, "with_client", with_client)
     monkeypatch.setattr(verify, "read_region", lambda path, region: SimpleNamespace(region=REGION))

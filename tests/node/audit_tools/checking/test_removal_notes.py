@@ -73,6 +73,7 @@ def test_trail_is_sound_whatever_retention_removes(copy: Path, made: SmallTrail,
     assert verify_with_head(copy, "--since", "2027-01-01", capsys=capsys)[0] == 1
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("field", ["last", "account", "region", "time"])
 def test_changed_note_is_unsigned(field: str, copy: Path, made: SmallTrail, capsys: Any) -> None:
     other = {"last": "20270115T0801", "account": OTHER_ACCOUNT, "region": "eu-west-1", "time": "2020-01-01T00:00:00Z"}
@@ -93,6 +94,7 @@ def test_note_by_another_key_is_unsigned(copy: Path, capsys: Any) -> None:
     assert verify_with_head(copy, capsys=capsys)[0] == 1
 
 
+@pytest.mark.slow
 def test_note_of_release_0_2_0_is_reported_and_never_sound(copy: Path, made: SmallTrail, capsys: Any) -> None:
     """Until the check begins after it, or a signed note for all accounts overtakes it."""
     remove_oldest(copy)

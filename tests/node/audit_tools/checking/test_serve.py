@@ -50,6 +50,7 @@ def test_aws_cli_validates_the_trail(folder: Path, environment: dict[str, str]) 
     assert "INVALID: hash value doesn't match" in said
 
 
+@pytest.mark.slow
 def test_who_does_not_know_the_access_key_gets_nothing(folder: Path, environment: dict[str, str]) -> None:
     """Other users of the machine can connect too."""
     for credential in ("", "AWS4-HMAC-SHA256 Credential=AKIAANOTHER/20270115/us-east-1/s3/aws4_request"):

@@ -254,6 +254,7 @@ def test_key_can_be_given(copy: Path, made: SmallTrail, capsys: pytest.CaptureFi
     assert verify(copy, "--public-key", copy.parent / "key.pem", capsys=capsys)[0] == 1
 
 
+@pytest.mark.slow
 def test_new_file_of_1970_awaits_its_digest(copy: Path, capsys: pytest.CaptureFixture[str]) -> None:
     """A node that has just started makes such files. One with dated records doesn't pass for it."""
     record = msgspec.msgpack.encode(AuditRecord(ACCOUNT, 1, 0, "Encrypt", "", "AKIA", RequestOrigin()))

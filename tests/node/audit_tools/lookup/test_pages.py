@@ -87,6 +87,7 @@ def summarised(source):
     return summaries
 
 
+@pytest.mark.slow
 @pytest.mark.parametrize("is_hurried", [False, True], ids=["full pages", "one file a page"])
 @pytest.mark.parametrize("name", FILTERS)
 def test_pages_have_each_match_once_and_in_order(trail, monkeypatch, name, is_hurried):

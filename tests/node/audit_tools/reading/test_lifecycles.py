@@ -50,6 +50,7 @@ def test_a_key_counts(events: list[tuple[str, str]], expected: int) -> None:
     assert hours(*events) == hours(*reversed(events)) == expected
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(st.lists(st.integers(0, 40 * 24 * 4), min_size=1, max_size=9), st.integers(0, 3))
 def test_hours_are_those_in_which_it_counts(quarters: list[int], rotations: int) -> None:

@@ -113,6 +113,7 @@ QUESTIONS = st.builds(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(question=QUESTIONS, newest_first=st.booleans())
 def test_search_finds_what_is_there(

@@ -46,6 +46,7 @@ def copy(objects: dict[str, bytes], root: str) -> DirectorySource:
     return DirectorySource(Path(root))
 
 
+@pytest.mark.slow
 @settings(max_examples=50)
 @given(names=st.sets(NAMES, max_size=12), prefix=st.sampled_from(("t/", "t/a/", "t/0/1/")), after=BOUNDS, before=BOUNDS)
 def test_names_of_a_span(loop: BlockingPortal, names: set[str], prefix: str, after: str, before: str) -> None:

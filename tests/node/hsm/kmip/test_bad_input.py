@@ -125,6 +125,7 @@ def make_key(files: Files, port: int) -> ResultReason | None:
         return refused
 
 
+@pytest.mark.slow
 async def test_nothing_is_kept_in_one_az(tmp_path: Path) -> None:
     """An object that isn't in two AZs isn't acknowledged."""
     async with kmip_cluster(tmp_path) as cluster:

@@ -28,6 +28,7 @@ async def state(cluster: KmipCluster, place: int, uid: Item) -> object:
     return answer.payload[-1]
 
 
+@pytest.mark.slow
 async def test_a_destroyed_object_stays_so(tmp_path: Path) -> None:
     """Once Destroy is acknowledged, concurrent updates at another member can't undo it."""
     destroyed = attribute("State", enumeration(0, State.DESTROYED))

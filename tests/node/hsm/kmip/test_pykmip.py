@@ -47,6 +47,7 @@ def live_a_keys_life(files: Files, port: int, other_port: int) -> None:
         assert kmip.locate(attributes=[attribute(enums.AttributeType.NAME, "db")]) == []
 
 
+@pytest.mark.slow
 async def test_a_key_lives_and_dies_at_both_members(tmp_path: Path) -> None:
     """A change that one member has acknowledged is visible at the other."""
     async with kmip_cluster(tmp_path) as cluster:
@@ -109,6 +110,7 @@ async def test_objects_and_attributes(tmp_path: Path) -> None:
             await in_thread(work, files, port)
 
 
+@pytest.mark.slow
 async def test_clients_see_their_own_objects(tmp_path: Path) -> None:
     """The officer groups clients by the names in their certificates, and shuts them out by these names."""
     async with kmip_cluster(tmp_path) as cluster:

@@ -3,6 +3,7 @@
 from hashlib import sha256
 from pathlib import Path
 
+import pytest
 from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
@@ -63,6 +64,7 @@ def register(kind: ObjectType, item, *attributes):
     ]
 
 
+@pytest.mark.slow
 async def test_required_attributes(tmp_path: Path) -> None:
     async with kmip_cluster(tmp_path) as cluster:
         der, node = cluster.hsm.tenant_ca, cluster.hsm.running[0]
@@ -99,6 +101,7 @@ async def test_required_attributes(tmp_path: Path) -> None:
         assert await shown(uid, "Digest") == []  # It would confirm a guess.
 
 
+@pytest.mark.slow
 async def test_a_request_that_permits_an_asynchronous_response_is_served(tmp_path: Path) -> None:
     def locate(files, port: int):
         with RawClient(files, port) as raw:

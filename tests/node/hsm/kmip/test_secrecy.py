@@ -49,6 +49,7 @@ def all_files(folder: Path) -> bytes:
     return b"".join(path.read_bytes() for path in folder.rglob("*") if path.is_file())
 
 
+@pytest.mark.slow
 async def test_objects_are_encrypted(tmp_path: Path) -> None:
     """The key is in the tokens, so members' signed records hold no plaintext either. Disks show no names."""
     async with kmip_cluster(tmp_path) as cluster:
@@ -63,6 +64,7 @@ async def test_objects_are_encrypted(tmp_path: Path) -> None:
         assert NAME not in content
 
 
+@pytest.mark.slow
 async def test_regions_cant_use_the_key_of_kmip(tmp_path: Path) -> None:
     async with kmip_cluster(tmp_path) as cluster:
         await in_thread(keep_secret, cluster.certify("kmip/db"), cluster.port(0))

@@ -32,6 +32,7 @@ ITEMS = st.recursive(
 )
 
 
+@pytest.mark.slow
 @settings(max_examples=100, derandomize=True)
 @given(ITEMS)
 def test_every_item_comes_back(item: Item) -> None:

@@ -135,6 +135,7 @@ def test_account_that_uses_much_drops_its_own_first() -> None:
     assert cache.statistics() == CacheStatistics(entries=1, bytes_kept=10)
 
 
+@pytest.mark.slow
 @given(
     st.lists(
         st.tuples(

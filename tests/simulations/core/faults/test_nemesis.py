@@ -132,6 +132,7 @@ def test_writes_that_a_crash_takes_are_counted(core: CoreRun) -> None:
     assert core.storage.writes_lost == 1 + waiting
 
 
+@pytest.mark.slow
 def test_voter_restarts_before_it_is_asked(core: CoreRun) -> None:
     """It restarts less than E before a vote request, which it must then reject (L7)."""
     for seed in range(5):

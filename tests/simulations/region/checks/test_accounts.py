@@ -1,5 +1,6 @@
 """The check of accounts' quota usage detects wrong charges."""
 
+import pytest
 from msgspec.structs import replace
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
@@ -18,6 +19,7 @@ def found_in(machine: KeyMachine) -> list[str]:
     return found
 
 
+@pytest.mark.slow
 def test_only_a_wrong_charge_is_found() -> None:
     """Keys that aren't counted yet, or were created after the count, aren't reported."""
     machine = KeyMachine()

@@ -301,6 +301,7 @@ def test_process_may_stop_itself_or_be_stopped_by_a_callback() -> None:
     run(main)
 
 
+@pytest.mark.slow
 @settings(max_examples=30)
 @given(st.lists(st.tuples(st.sampled_from(["pause", "resume", "kill"]), st.integers(0, 2), st.integers(0, 30))))
 def test_any_order_of_pauses_and_kills_keeps_the_promises(actions: list[tuple[str, int, int]]) -> None:

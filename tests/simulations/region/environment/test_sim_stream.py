@@ -54,6 +54,7 @@ def content_of(number: int, size: int) -> bytes:
     return bytes((number * 7 + position) % 251 for position in range(size))
 
 
+@pytest.mark.slow
 @settings(max_examples=60)
 @given(st.lists(ACTIONS, max_size=25), st.booleans(), st.integers(0, 2**32))
 def test_stream_of_clients_delivers_all_in_order(actions: list[Send | Wait | Change], rough: bool, seed: int) -> None:

@@ -1,5 +1,6 @@
 """Callbacks of the wire run at their instants, in order."""
 
+import pytest
 import trio
 from hypothesis import given
 from hypothesis import strategies as st
@@ -8,6 +9,7 @@ from keycluster.simulations.region.environment.deterministic import run_determin
 from keycluster.simulations.region.environment.wire import Wire
 
 
+@pytest.mark.slow
 @given(st.lists(st.integers(0, 10**12)), st.integers(0, 2**32))
 def test_callbacks_run_at_their_instants_in_order(instants: list[int], seed: int) -> None:
     """They are exact to the nanosecond. Callbacks for the same instant run in the order of scheduling."""

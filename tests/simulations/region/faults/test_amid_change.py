@@ -27,6 +27,7 @@ def kept_by(nemesis: Nemesis, seed: int) -> set[NodeId] | None:
     return None if kept is None else {node.name for node in kept}
 
 
+@pytest.mark.slow
 def test_majority_is_kept_where_nothing_changes() -> None:
     """Any majority will do."""
 

@@ -106,6 +106,7 @@ def material(key: KeyRecord, rotation: int = 0) -> str:
     return key_material_id(key.key_id, key.backing_keys[rotation].id)
 
 
+@pytest.mark.slow
 @given(
     plaintext=st.binary(min_size=1, max_size=4096),
     encryption_context=st.none() | st.dictionaries(st.text(max_size=8), st.text(max_size=8), max_size=4),
@@ -558,6 +559,7 @@ def test_refusals_hold_no_plaintext(region: Region) -> None:
         assert "topsecret" not in raised.value.message + raised.value.detail + repr(raised.value)
 
 
+@pytest.mark.slow
 def test_data_plane_speed_is_printed(region: Region, capsys: pytest.CaptureFixture[str]) -> None:
     """Prints a handler's time for a cached key, 1 KiB and two context pairs. It sets no limit."""
     sealing = EncryptRequest(key_id=region.key.key_id, plaintext=bytes(1024), encryption_context=CONTEXT)

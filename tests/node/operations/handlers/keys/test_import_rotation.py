@@ -40,6 +40,7 @@ def encrypted(region, key):
     return region.ask("GenerateDataKey", key_id=key, number_of_bytes=8)
 
 
+@pytest.mark.slow
 def test_new_material_encrypts_only_after_the_rotation(region, key) -> None:
     first = region.put(key, A, key_material_description="a").key_material_id
     with pytest.raises(errors.KMSInvalidStateException, match="No available key material pending rotation"):

@@ -58,6 +58,7 @@ def test_each_kind_is_imported_by_each_wrapping_that_has_room_for_it(region, spe
     assert is_same
 
 
+@pytest.mark.slow
 def test_p521_fits_a_longer_wrapping_key(region) -> None:
     key, algorithm = region.key("ECC_NIST_P521", origin="EXTERNAL"), "RSAES_OAEP_SHA_256"
     region.put(key, material_of("ECC_NIST_P521"), region.parameters(key, algorithm, "RSA_4096"), algorithm)
@@ -164,6 +165,7 @@ def test_a_token_serves_for_24_hours_and_then_its_secret_goes(region, key) -> No
     refuses(region, errors.ExpiredImportTokenException, key, SECRET, parameters)
 
 
+@pytest.mark.slow
 def test_a_key_has_only_so_many_tokens_at_a_time(region, key) -> None:
     region.context.entropy.new_private_key = lambda spec: material_of(spec.name)
     for _ in range(limits.IMPORT_TOKENS_MAX):
