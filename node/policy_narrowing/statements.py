@@ -27,8 +27,11 @@ ARN_PARTS: Final = 6
 _SERVICES: Final = {"*", *(action.partition(":")[0] for action in ACTIONS)}
 _PRINCIPAL_KEYS: Final = (USER_ID, "aws:username", "aws:principalarn", "aws:principaltag/", "aws:principaltype")
 """The prefixes, in lower case, of the condition keys that tell an account's principals apart."""
-_KEY_STATE_KEYS: Final = ("aws:resourcetag/", "kms:resourcealiases")
-"""The same for a key's properties that only further permissions can change."""
+_REQUEST_KEYS: Final = (
+    "aws:sourceip", "aws:securetransport", "aws:requestedregion", "aws:currenttime", "aws:epochtime",
+    "aws:principalaccount", "aws:principalorg", "kms:calleraccount", "kms:bypasspolicylockoutsafetycheck",
+)  # fmt: skip
+"""The same for the keys that depend neither on which of an account's credentials calls, nor on the key's state."""
 
 Principals = frozenset[tuple[str, str]]
 """Pairs such as ("AWS", ARN). An account is named by the ARN of its root."""
@@ -145,19 +148,18 @@ class Statement:
     @property
     def principal_conditions(self) -> Conditions:
         """The conditions that depend on the principal alone."""
-        return self._conditions_without_variables(of_principal=True)
+        return self._conditions_without_variables(_PRINCIPAL_KEYS)
 
     @property
     def request_conditions(self) -> Conditions:
         """The conditions that any principal of an account could meet alike, such as one on the source address."""
-        tests_key_state = any(key.lower().startswith(_KEY_STATE_KEYS) for _, key in self.conditions)
-        return {} if tests_key_state else self._conditions_without_variables(of_principal=False)
+        return self._conditions_without_variables(_REQUEST_KEYS)
 
-    def _conditions_without_variables(self, *, of_principal: bool) -> Conditions:
+    def _conditions_without_variables(self, prefixes: tuple[str, ...]) -> Conditions:
         return {
             (operator, key): values
             for (operator, key), values in self.conditions.items()
-            if key.lower().startswith(_PRINCIPAL_KEYS) is of_principal and not any("${" in value for value in values)
+            if key.lower().startswith(prefixes) and not any("${" in value for value in values)
         }
 
 

@@ -141,6 +141,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
 def _review(options: argparse.Namespace) -> "Review":
     """Reads the writes since the backup from the audit trail, and plans which revocations to replay."""
     from keycluster.cli.backup.replay_report import Review
+    from keycluster.cluster.schema.replay.revocations import ROOT_MANAGES
     from keycluster.node.audit_tools.checking.coverage import check_coverage
     from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
     from keycluster.node.audit_tools.replay.plan import MARGIN, plan_replay
@@ -174,9 +175,10 @@ def _review(options: argparse.Namespace) -> "Review":
     unknown = set(options.ignore) - {write.record.event.event_id for write in writes}
     if unknown:
         raise CommandFailed(f"--ignore: no write since the backup has the event id {min(unknown)}", status=MISTAKEN)
-    unknown = set(options.root_manages) - {task.step.target for write in writes for task in write.tasks}
+    rescued = {task.step.target for write in writes for task in write.tasks if task.step.name == ROOT_MANAGES}
+    unknown = set(options.root_manages) - rescued
     if unknown:
-        raise CommandFailed(f"--root-manages: the replay changes no key with the id {min(unknown)}", status=MISTAKEN)
+        raise CommandFailed(f"--root-manages: no policy or tag of key {min(unknown)} is replayed", status=MISTAKEN)
     damage = (str(finding) for finding in coverage.findings if finding.is_damage)
     problems = [*damage, *(f"{place}: {why}" for place, why in reading.unreadable.items())]
     if not any(write.first.time < restore_time for write in writes):

@@ -192,10 +192,10 @@ def plan_replay(
     for entries in slots.values():
         _plan_slot(entries, accepts_unsigned=accepts_unsigned)
     _link_tasks(recent)
-    for write in recent:
-        for step in _key_policies_to_check(write, restore_time):
-            last = step._replace(name=ROOT_MANAGES if step.target in root_manages else CHECK_ADMINISTRATOR)
-            write.tasks.append(Task(last, write.record.event.event_id, Status.NOTHING_TO_REVOKE, is_dependent=True))
+    checks = {step: write for write in recent for step in _key_policies_to_check(write, restore_time)}
+    for step, write in checks.items():
+        last = step._replace(name=ROOT_MANAGES if step.target in root_manages else CHECK_ADMINISTRATOR)
+        write.tasks.append(Task(last, write.record.event.event_id, Status.NOTHING_TO_REVOKE, is_dependent=True))
     return writes
 
 
@@ -204,9 +204,12 @@ def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
     event = write.record.event
     if event.operation == "CreateKey" and event.key and write.first.time >= restore_time:
         return [Step(Revocation.NARROW_KEY_POLICY, event.key.rpartition("/")[2])]
-    is_superseded = write.status is Status.SUPERSEDED
-    steps = [step for step in write.steps if step.kind is Revocation.NARROW_KEY_POLICY and not is_superseded]
-    return [step._replace(value=None) for step in steps] if write.is_ignored else steps
+    steps = () if write.status is Status.SUPERSEDED else write.steps
+    policies = [step for step in steps if step.kind is Revocation.NARROW_KEY_POLICY]
+    if policies and not write.is_ignored:
+        return policies
+    changed = (step.target for step in steps if step in policies or step.kind is Revocation.SET_TAG)
+    return [Step(Revocation.NARROW_KEY_POLICY, key_id) for key_id in changed]
 
 
 def _link_tasks(writes: Sequence[Write]) -> None:

@@ -272,6 +272,15 @@ def test_a_handover_under_a_protection_tag_is_reported():
         narrowing(PolicyKind.KEY, later, with_tagger, lost={ALICE}).check_administrator()
 
 
+@pytest.mark.parametrize("key", ["aws:FederatedProvider", "aws:TokenIssueTime"])
+def test_a_condition_on_the_kind_of_credential_is_reported(key):
+    later = policy(allow("kms:*", [ALICE, ADMIN]), denying(Null={key: "true"}))
+    narrowed = narrow(PolicyKind.KEY, policy(allow("kms:*", ALICE)), later)
+    assert IDS[ADMIN] in narrowed
+    with pytest.raises(ValidationException):
+        narrowing(PolicyKind.KEY, narrowed, later).check_administrator()
+
+
 def test_a_service_linked_role_is_no_administrator(monkeypatch):
     linked = f"arn:aws:iam::{ACCOUNT}:role/aws-service-role/{SERVICE}/AWSServiceRoleForObjects"
     monkeypatch.setitem(IDS, linked, "AROALINKED")

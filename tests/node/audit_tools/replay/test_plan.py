@@ -207,3 +207,9 @@ def test_an_ignored_handover_does_not_let_a_deletion_orphan_the_key(plan):
     ]
     ignored.tasks[0].status = Status.FAILED
     assert ignored.status is Status.FAILED
+
+
+def test_a_key_whose_tags_are_replayed_can_be_given_to_the_root(plan):
+    """A policy may name its administrator through a tag."""
+    [tagging] = plan(write(1, "TagResource", tag("AIDALOST")), root_manages={"k"})
+    assert tagging.tasks[-1].step[:3] == ("NarrowKeyPolicy", "k", "root-manages")
