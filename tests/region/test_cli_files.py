@@ -111,7 +111,7 @@ OTHERS = {
         "kubernetes init-pod --settings",
         "--config", "node join --token-file", "--password-file",
         "seal change --add", "key-store create --trust-anchor", "--public-key",
-        "audit verify --head", "audit usage --prices", "test simulate --replay", "hsm kmip-cert issue --csr",
+        "audit verify --head", "audit usage --prices", "test simulate --rerun", "hsm kmip-cert issue --csr",
         "--so-pin-file", "--user-pin-file", "dev --seed-file", "iam assume-role --policy", "iam simulate --policy",
         "iam issuer register --issuer-ca", "iam issuer register --bearer-token-file", "region link accept --offer",
         "key replicate --policy", "--fallback-endpoints",

@@ -42,6 +42,7 @@ WITH_ALIAS = {
     "data sign --key": "sign --key {p256} --in plain --out signature",
     "data verify --key": "verify --key {p256} --in plain --signature signature",
     "key public-key --key": "public-key --key {p256}",
+    "key public-key KEY": "key public-key {p256}",
     "data mac --key": "mac --key {hmac} --in plain",
     "iam policy put --on": "iam policy put p --user {user} --allow kms:Encrypt --on {aes}",
     "iam managed-policy create --on": "iam managed-policy create {user} --allow kms:Encrypt --on {aes}",
@@ -64,6 +65,7 @@ NOT_LOOKED_UP = {
     },
     **dict.fromkeys(("key replicate KEY", "key set-primary KEY"), "tests/runbook/test_lost_region.py has a link"),
     **dict.fromkeys(("key promote KEY", "key drop-replica --key"), "an operator names any account's key, by its id"),
+    "region confirm-restore --root-manages": "an operator names any account's key, by its id",
     "audit query --key": "it reads files without a region; tests/node/audit_tools/reading has its aliases",
 }
 KINDS = {"aes": "", "external": "--origin external", "p256": "--spec p256", "hmac": "--spec HMAC_256"}
