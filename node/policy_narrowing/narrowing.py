@@ -6,10 +6,11 @@ from becoming unmanageable.
 """
 
 import json
+import re
 from collections.abc import Iterable, Iterator, Mapping, Sequence
 from contextlib import contextmanager
 from dataclasses import dataclass, replace
-from typing import Final, NamedTuple
+from typing import Any, Final, NamedTuple
 
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import (
@@ -31,7 +32,6 @@ from keycluster.cluster.schema.iam.identities import UNIQUE_ID_PATTERN
 from keycluster.cluster.wire.errors import (
     KmsError,
     LimitExceededException,
-    MalformedPolicyDocumentException,
     ValidationException,
 )
 from keycluster.node.policy_narrowing.statements import EVERYBODY, USER_ID, Statement
@@ -46,6 +46,7 @@ NO_POLICY: Final = ""
 _ADMINISTRATOR: Final = (
     '{"Version":"2012-10-17","Statement":{"Effect":"Allow","Action":"kms:PutKeyPolicy","Resource":"*"}}'
 )
+_WITH_VARIABLES: Final = ("Resource", "NotResource", "Condition")
 _NOTHING: Final = {PolicyKind.KEY: "kms:ListKeys", PolicyKind.TRUST: "sts:AssumeRole"}
 """Actions for a placeholder Deny. A policy needs a statement, and this one has no effect if nothing is allowed."""
 
@@ -203,7 +204,8 @@ class Narrowing:
         Its root can act as any user or role, except a service-linked one.
         """
         document = read_policy(self._write(statements, meter), self.kind, SERVING.for_stored_policy())
-        limited_to = (arn for one in statements for values in one.conditions.values() for arn in values)
+        tested = (value for one in statements for values in one.conditions.values() for value in values)
+        limited_to = filter(named_identity, (re.sub("[*?]", "x", value) for value in tested))  # Names that can exist.
         unique_ids = {arn: f"ID{number}" for number, arn in enumerate(sorted(limited_to))} | self._unique_ids
         policy = compile_policy(document, unique_ids)
         own = [compile_policy(read_policy(_ADMINISTRATOR, PolicyKind.IDENTITY, SERVING.for_stored_policy()), {})]
@@ -238,10 +240,10 @@ class Narrowing:
             return []
         read_policy(text, self.kind, SERVING.for_stored_policy())
         document = json.loads(text, parse_int=str, parse_float=str)
-        if document.get("Version") != CURRENT and "${" in json.dumps(document):
-            raise MalformedPolicyDocumentException(f"A policy with `${{` can only be narrowed in version {CURRENT}")
         statements = document["Statement"]
         listed = statements if isinstance(statements, list) else [statements]
+        if document.get("Version") != CURRENT:
+            listed = [one | {name: _escaped(one[name]) for name in one.keys() & _WITH_VARIABLES} for one in listed]
         return [Statement.read(statement, self.partition, meter) for statement in listed]
 
     def _write(self, statements: Sequence[Statement], meter: Meter) -> str:
@@ -275,6 +277,15 @@ def _metered() -> Iterator[Meter]:
 
 def unique_ids_in(text: str) -> set[str]:
     return {found[0] for found in UNIQUE_ID_PATTERN.finditer(text)}
+
+
+def _escaped(element: Any) -> Any:
+    """Keeps `${` literal when an element moves to the version of the policy language that has variables."""
+    if isinstance(element, dict):
+        return {name: _escaped(value) for name, value in element.items()}
+    if isinstance(element, list):
+        return [_escaped(value) for value in element]
+    return element.replace("${", "${$}{") if isinstance(element, str) else element
 
 
 def _blocks(statement: Statement) -> bool:

@@ -93,9 +93,9 @@ class Review:
 
     def outcome(self, tasks: Sequence[Task]) -> Iterator[str]:
         """Yields a line for each revocation that failed to replay, then the number that were replayed."""
-        for task in tasks:
-            if task.status is Status.FAILED:
-                yield printable(f"failed: {task.event_id}: {task.note}")
+        failed = {(task.step.target, task.note): task for task in tasks if task.status is Status.FAILED}
+        for task in failed.values():
+            yield printable(f"failed: {task.event_id}: {task.note}")
         yield f"replayed {sum(task.status is Status.REPLAYED for task in tasks):,} revocations"
 
     def as_json(self, *, is_confirmed: bool) -> dict[str, Any]:

@@ -17,7 +17,7 @@ from keycluster.cluster.policies import (
     user,
     web_identity,
 )
-from keycluster.cluster.wire.errors import LimitExceededException, MalformedPolicyDocumentException, ValidationException
+from keycluster.cluster.wire.errors import LimitExceededException, ValidationException
 from keycluster.node.policy_narrowing.narrowing import NO_POLICY, BoundPolicy, Identity, Narrowing
 from tests.support.cluster.policies.context import decide, read_policy
 
@@ -318,9 +318,25 @@ def test_policies_that_cannot_be_combined_are_refused():
 
     with pytest.raises(LimitExceededException, match="can't be combined"):
         narrow(PolicyKind.IDENTITY, denials(0), denials(100))
-    literal = json.dumps({"Statement": allow("kms:*", ACCOUNT, Condition={"StringEquals": {"aws:userid": "${x}"}})})
-    with pytest.raises(MalformedPolicyDocumentException, match="version 2012-10-17"):
-        narrow(PolicyKind.KEY, literal, policy(allow("kms:*", ACCOUNT)))
+
+
+def test_a_literal_does_not_become_a_variable(monkeypatch):
+    monkeypatch.setitem(CONTEXTS[1], "aws:ResourceTag", ("${aws:userid}",))
+    literal = {"StringEquals": {"aws:ResourceTag/team": "${aws:userid}"}}
+    restored = json.dumps({"Statement": allow("kms:*crypt", ACCOUNT, Condition=literal)})
+    narrowed = narrow(PolicyKind.KEY, restored, policy(allow("kms:Encrypt", ACCOUNT)))
+    assert {(request[1], request[3]) for request in allowed(PolicyKind.KEY, narrowed)} == {("kms:Encrypt", 1)}
+
+
+def test_a_name_that_cannot_exist_is_no_administrator():
+    def check(operator):
+        by_name = allow("kms:*", ACCOUNT, Condition={operator: {"aws:PrincipalArn": f"{ADMIN}-*"}})
+        later = policy(by_name, allow("kms:*", ALICE))
+        narrowing(PolicyKind.KEY, policy(by_name), later, lost={ALICE}).check_administrator()
+
+    check("ArnLike")
+    with pytest.raises(ValidationException):
+        check("StringEquals")
 
 
 def test_tagging_a_session_is_revoked_like_any_other_action():
