@@ -228,8 +228,6 @@ class Narrowing:
                 yield user(arn, unique_id)
             elif arn.startswith(f"{prefix}role/") and LINKED_PATH not in arn:
                 yield session(arn, unique_id, "administrator")
-            elif (named := named_identity(arn)) and named.session and named.account == self._account:
-                yield session(f"{prefix}role/{named.name}", unique_id, named.session)
 
     @property
     def _account(self) -> str:

@@ -328,6 +328,15 @@ def test_a_literal_does_not_become_a_variable(monkeypatch):
     assert {(request[1], request[3]) for request in allowed(PolicyKind.KEY, narrowed)} == {("kms:Encrypt", 1)}
 
 
+def test_a_session_is_no_certain_administrator(monkeypatch):
+    """Its ARN lacks the path of its role, which a Deny may test."""
+    arn = f"arn:aws:sts::{ACCOUNT}:assumed-role/admin/s1"
+    monkeypatch.setitem(IDS, arn, IDS[ADMIN])
+    text = policy(allow("kms:*", [arn, ALICE]), denying(ArnLike={"aws:PrincipalArn": "arn:aws:iam::*:role/ops/*"}))
+    with pytest.raises(ValidationException):
+        narrowing(PolicyKind.KEY, text, text, deleted={ALICE}, lost={ALICE}).check_administrator()
+
+
 def test_a_name_that_cannot_exist_is_no_administrator():
     def check(operator):
         by_name = allow("kms:*", ACCOUNT, Condition={operator: {"aws:PrincipalArn": f"{ADMIN}-*"}})
