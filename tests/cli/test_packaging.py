@@ -16,7 +16,7 @@ from tests.support.cli.packaging import ROOT, SOURCES
 from tests.support.full import FULL
 from tests.support.region.dev_region import dev_region
 
-LAYERS = {"cli", "client", "cluster", "console", "node", "simulations"}
+LAYERS = {"cli", "client", "cluster", "console", "kubernetes", "node", "simulations"}
 
 
 @pytest.fixture(scope="module")
@@ -55,7 +55,7 @@ def test_the_wheel_holds_keycluster_alone(built: Path) -> None:
         for path in folder.rglob("*.py")
         if path.parent.name != "measurements"  # They run only from a checkout.
     }
-    assert modules == expected | {"keycluster/__init__.py", "keycluster/__main__.py", "keycluster/testing.py"}
+    assert modules == expected | {f"keycluster/{name}.py" for name in ("__init__", "__main__", "hsm", "testing")}
     assert "keycluster/py.typed" in names
     assert not any(name.endswith(".so") for name in names)
 
@@ -104,7 +104,7 @@ def test_a_checkout_without_links_refuses_to_build(tmp_path: Path) -> None:
     for name in ("setup.py", "pyproject.toml", "README.md"):
         shutil.copy(ROOT / name, tmp_path)
     (tmp_path / "keycluster").mkdir()
-    for layer in LAYERS - {"cli", "console"}:
+    for layer in LAYERS - {"cli", "console", "kubernetes"}:
         (tmp_path / "keycluster" / layer).write_text(f"../{layer}")
     build = [sys.executable, "-c", "from setuptools import build_meta as b; b.build_wheel('.')"]
     done = subprocess.run(build, cwd=tmp_path, capture_output=True, text=True, check=False)

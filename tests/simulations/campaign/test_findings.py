@@ -84,7 +84,7 @@ def test_a_run_without_an_end_when_repeated_is_no_other_run(toy: str, spec: RunS
     [finding] = findings.to_shrink()
     findings.shrink_and_draw(finding, seconds=5, tell=told.append)
     assert not finding.strays
-    assert "--limit" in told[0]
+    assert "--run-timeout" in told[0]
 
 
 def test_one_failure_of_each_checker_is_shrunk(findings: Findings, spec: RunSpec) -> None:
