@@ -7,10 +7,13 @@ import sysconfig
 import tarfile
 import tomllib
 import zipfile
+from importlib import metadata
 from pathlib import Path
 
 import httpx
 import pytest
+from packaging.requirements import Requirement
+from packaging.specifiers import SpecifierSet
 
 from tests.support.cli.packaging import ROOT, SOURCES
 from tests.support.full import FULL
@@ -140,7 +143,7 @@ def test_users_get_ranges_and_developers_pins() -> None:
     assert all(">=" in requirement and "==" not in requirement for requirement in project["dependencies"])
     locked = (ROOT / "requirements.lock").read_text()
     for requirement in [*project["dependencies"], *project["optional-dependencies"]["dev"]]:
-        assert f"\n{requirement.partition('>=')[0].lower()}==" in f"\n{locked}"
+        assert f"\n{Requirement(requirement).name.lower()}==" in f"\n{locked}"
     assert locked.count("--hash=sha256:") > locked.count("==")
     pins, runtime_pins, image_pins = (
         {line.partition(" ")[0] for line in (ROOT / name).read_text().splitlines() if "==" in line}
@@ -148,3 +151,11 @@ def test_users_get_ranges_and_developers_pins() -> None:
     )
     assert len(project["dependencies"]) <= len(runtime_pins) < len(pins)
     assert runtime_pins < image_pins < pins
+
+
+def test_the_pins_install_on_the_oldest_supported_python() -> None:
+    """`make lock` resolves for the Python that runs it, which may be newer than a user's."""
+    oldest = tomllib.loads((ROOT / "pyproject.toml").read_text())["project"]["requires-python"].removeprefix(">=")
+    names = [line.partition("==")[0] for line in (ROOT / "requirements.lock").read_text().splitlines() if "==" in line]
+    required = {name: metadata.metadata(name).get("Requires-Python", "") for name in names}
+    assert not {name: versions for name, versions in required.items() if oldest not in SpecifierSet(versions)}
