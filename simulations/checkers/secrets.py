@@ -31,6 +31,8 @@ _FORM_BYTES_MIN: Final = 2 * _WORD_BYTES - 1
 def forms(secret: bytes) -> list[bytes]:
     """Returns the encodings of a secret: raw, hex, Base64 in both alphabets at each alignment, and Python's repr."""
     found = [secret, secret.hex().encode(), secret.hex().upper().encode(), repr(secret)[2:-1].encode()]
+    # repr escapes apostrophes only if there is also a double quote, which may be in the bytes around the secret.
+    found.append(repr(b'"' + secret)[3:-1].encode())
     for before in range(3):
         whole = base64.b64encode(bytes(before) + secret + bytes(2))
         part = whole[-(-before * 8 // 6) : (before + len(secret)) * 8 // 6]

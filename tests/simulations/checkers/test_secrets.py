@@ -60,6 +60,12 @@ def test_nothing_else_is_found(content: bytes) -> None:
     assert search.feed("other", SECRET[10:20]) == []
 
 
+@pytest.mark.parametrize("neighbour", [b"", b'"'])
+def test_secret_with_apostrophes_is_found_whichever_quotes_repr_chooses(neighbour: bytes) -> None:
+    secret = b"\x01'" * HALF_BYTES
+    assert SecretSearch({"key": secret}).feed("log", repr(neighbour + secret).encode()) == [Leak("key", "log")]
+
+
 def test_ended_stream_is_forgotten() -> None:
     """A new connection that reuses a name doesn't continue the old stream."""
     search = SecretSearch({"a key": SECRET})
