@@ -31,7 +31,7 @@ def values_of_assuming(role: RoleRecord | None, session: str, external_id: str, 
     }
 
 
-def judge_on_role(
+def decide_on_role(
     subject: Subject, action: str, role: RoleRecord | None, *, arn: str, context: Context, has_tags: bool
 ) -> tuple[AccessRequest, Decision]:
     """Evaluates `action` against the role's trust policy and the caller's policies. A missing role is denied.

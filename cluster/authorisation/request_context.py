@@ -185,7 +185,7 @@ _MEMBERS: Final = {
     "kms:SigningAlgorithm": "signing_algorithm",
 }
 FACTS_OF_REQUEST: Final = {**_MEMBERS, "kms:EncryptionAlgorithm": "encryption_algorithm", "kms:RequestAlias": "key_id"}
-FACTS_OF_TIME: Final = frozenset({"aws:CurrentTime", "aws:EpochTime"})
+TIME_KEYS: Final = frozenset({"aws:CurrentTime", "aws:EpochTime"})
 """The condition keys that change every second.
 
 Those in `FACTS_OF_CALLER` and `FACTS_OF_REQUEST` each derive from one field of the caller, or of a request to use or

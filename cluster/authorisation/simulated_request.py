@@ -15,7 +15,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.assuming import TAG_SESSION, judge_on_role, trust_policy_of, values_of_assuming
+from keycluster.cluster.authorisation.assuming import TAG_SESSION, decide_on_role, trust_policy_of, values_of_assuming
 from keycluster.cluster.authorisation.authorise import judge_on, judge_on_key
 from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.authorisation.grants import allowing_grant, given_by, grantee_in, use
@@ -133,8 +133,8 @@ class SimulatedAction:
 class SimulationResult:
     """The result of a simulation."""
 
-    question: AccessRequest
-    verdict: Decision
+    request: AccessRequest
+    decision: Decision
     policies: tuple[Policy, ...]
     """The resource's policy and the identity policies."""
     limits: tuple[Limit, ...] = ()
@@ -148,13 +148,13 @@ class SimulationResult:
     """The key, if its policy is the first of `policies`."""
 
     def near_misses(self) -> tuple[Decision, ...]:
-        is_missing = self.verdict.reason in (Reason.NO_RESOURCE_POLICY, Reason.NO_IDENTITY_POLICY)
+        is_missing = self.decision.reason in (Reason.NO_RESOURCE_POLICY, Reason.NO_IDENTITY_POLICY)
         if is_missing:
-            return near_misses(self.question, self.policies)
-        if self.verdict.reason is Reason.DENIED:
+            return near_misses(self.request, self.policies)
+        if self.decision.reason is Reason.DENIED:
             return ()
-        policies = [policy for limit in self.limits if limit.kind is self.verdict.limit for policy in limit.policies]
-        return tuple(replace(miss, limit=self.verdict.limit) for miss in near_misses(self.question, policies))
+        policies = [policy for limit in self.limits if limit.kind is self.decision.limit for policy in limit.policies]
+        return tuple(replace(miss, limit=self.decision.limit) for miss in near_misses(self.request, policies))
 
 
 Simulation = SimulationResult | Callable[[], SimulationResult]
@@ -314,8 +314,8 @@ class SimulatedRequest:
         if role is None or role_arn(self.region.partition, role) != arn:
             raise NoSuchEntityException(f"There is no role {reference}.")
         if subject.principal.is_root:
-            question = subject.request(self.asked.action, arn, account, _nothing)
-            return SimulationResult(question, Decision(False, Reason.ROOT_TAKES_NO_ROLE), (), role=arn)
+            request = subject.request(self.asked.action, arn, account, _nothing)
+            return SimulationResult(request, Decision(False, Reason.ROOT_TAKES_NO_ROLE), (), role=arn)
         token, passed = self.who.token, self.who.passed_tags
         said = self.asked.conditions.values_for(self.asked.action, NO_VALUES)
         given = tuple((part, values[0]) for (name, part), values in said.items() if name == "aws:RequestTag")
@@ -328,11 +328,11 @@ class SimulatedRequest:
             context = token_context(token, context)
 
         def decide() -> SimulationResult:
-            question, verdict = judge_on_role(
+            request, decision = decide_on_role(
                 subject, self.asked.action, role, arn=arn, context=context, has_tags=bool(given or passed.tags)
             )
             policies = trust_policy_of(role, SERVING), *subject.policies
-            return SimulationResult(question, verdict, policies, subject.limits, role=arn)
+            return SimulationResult(request, decision, policies, subject.limits, role=arn)
 
         return decide
 
@@ -362,12 +362,12 @@ class SimulatedRequest:
             return lambda: decide(policy_of(key, partition, SERVING))
         # Waiting for a thread could outlast the response's fixed delay, and so tell a stranger that the key exists.
         found = decide(policy_for_handler(key, partition, self.who.caller.account))
-        return found if found.verdict.allowed else self._hidden(reference)
+        return found if found.decision.allowed else self._hidden(reference)
 
     def _hidden(self, reference: str) -> SimulationResult:
         """Returns the denial for another account's key, which is the same whether or not the key exists."""
-        question = AccessRequest(self.who.subject.principal, self.asked.action, reference, "", _nothing)
-        return SimulationResult(question, Decision(False, Reason.NO_RESOURCE_POLICY), (), is_hidden=True)
+        request = AccessRequest(self.who.subject.principal, self.asked.action, reference, "", _nothing)
+        return SimulationResult(request, Decision(False, Reason.NO_RESOURCE_POLICY), (), is_hidden=True)
 
     def _context(self, of_request: Values, of_key: Values, key: KeyRecord | None = None) -> Context:
         now = self.asked.conditions.time or self.now

@@ -1,6 +1,6 @@
 """The messages with which a node has helper processes read the delivered trail (`lookup_service.py`).
 
-A handler builds a `TrailQuestion` for the caller's account. A helper process gets it inside a `Task`, and responds with
+A handler builds a `TrailRequest` for the caller's account. A helper process gets it inside a `Task`, and responds with
 `Reply` messages. Both ends are always of the same release.
 """
 
@@ -60,14 +60,14 @@ class Verify(Message, frozen=True):
     newest: NewestDigest | None
 
 
-TrailQuestion = Search | CountUsage | Verify
+TrailRequest = Search | CountUsage | Verify
 
 
 class Task(Struct, frozen=True, array_like=True):
     region: str
     store: bytes | Bucket
     """A directory's path, or a bucket."""
-    question: TrailQuestion
+    question: TrailRequest
     seconds: float = 0.0
     """The time after which a search returns what it has found."""
     prices: bytes = b""

@@ -42,7 +42,7 @@ from keycluster.node.audit.lookup_messages import (
     Search,
     SearchPage,
     Task,
-    TrailQuestion,
+    TrailRequest,
     Verify,
 )
 from keycluster.node.audit.stores import OBJECTS_FOLDER
@@ -132,8 +132,8 @@ class TrailLookup:
         self._report_slots = trio.Semaphore(REPORTS_AT_ONCE)
 
     async def ask(self, question: bytes) -> bytes:
-        """Takes an encoded `TrailQuestion`. Returns an encoded `SearchPage` or `ReportParts`. Raises KmsError."""
-        asked: TrailQuestion = msgspec.msgpack.decode(question, type=TrailQuestion)
+        """Takes an encoded `TrailRequest`. Returns an encoded `SearchPage` or `ReportParts`. Raises KmsError."""
+        asked: TrailRequest = msgspec.msgpack.decode(question, type=TrailRequest)
         if self._open_helper is None:
             raise OperationNotPermittedException(FAILED_TEXT, detail="this node can't start helper processes")
         answer = await (self._search(asked) if isinstance(asked, Search) else self._report(asked))
@@ -152,7 +152,7 @@ class TrailLookup:
     def _lock(self, account: str, work: str) -> trio.Lock:
         return self._locks.setdefault((account, work), trio.Lock())
 
-    def _task(self, question: TrailQuestion, seconds: float = 0.0) -> bytes:
+    def _task(self, question: TrailRequest, seconds: float = 0.0) -> bytes:
         config = self._config
         store, prices = config.audit.objects or config.data / OBJECTS_FOLDER, config.audit.prices
         place = store if isinstance(store, Bucket) else os.fsencode(store)

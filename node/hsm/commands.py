@@ -56,7 +56,7 @@ from keycluster.node.hsm.applications.commands import ApplicationCommands, subje
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
-from keycluster.node.hsm.facts import FactRefused
+from keycluster.node.hsm.facts import RecordRefused
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.membership import MembershipCommands
@@ -203,7 +203,7 @@ class CommandHandler:
             answer = refusal
         except TokenError as error:
             answer = refusal_of(error)
-        except FactRefused as reason:
+        except RecordRefused as reason:
             answer = HsmRefusal(HsmCode.INVALID, str(reason))
         except trio.Cancelled:
             if type(request) not in UNLOGGED:

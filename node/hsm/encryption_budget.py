@@ -18,8 +18,8 @@ from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact
 from keycluster.cluster.wire.hsm_officer import EncryptionsShared, ShareEncryptions
 from keycluster.node.hsm.facts import material_name
-from keycluster.node.hsm.state.fact_store import LocalKeyState
 from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 BLOCK: Final = 65_536

@@ -37,7 +37,7 @@ MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
 KMIP_OBJECT: Final = b"kmip/"
 """The prefix of a KMIP object's record name, before its identifier."""
 
-FactId = tuple[FactKind, bytes]
+RecordId = tuple[FactKind, bytes]
 S = TypeVar("S", bound=Struct)
 
 _encoder: Final = msgspec.msgpack.Encoder()
@@ -64,11 +64,11 @@ _IMMUTABLE: Final = (FactKind.KEY, FactKind.KEY_DELETED, FactKind.APPLICATION_OB
 _NAMED_BY_OBJECT: Final = (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES, FactKind.OBJECT_DELETED)
 
 
-class FactRefused(Exception):
+class RecordRefused(Exception):
     """A record is malformed, or isn't signed by an authorised origin. The message is one line without secrets."""
 
 
-class FactSigner:
+class RecordSigner:
     """Signs records on behalf of one origin: a member or the officer."""
 
     def __init__(self, cluster_id: str, origin: str, private_key: bytes) -> None:
@@ -87,48 +87,48 @@ class FactSigner:
         return msgspec.structs.replace(fact, signature=signature)
 
 
-def check_fact(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes | None]) -> None:
-    """Raises `FactRefused` unless the record is well-formed and signed by its origin.
+def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes | None]) -> None:
+    """Raises `RecordRefused` unless the record is well-formed and signed by its origin.
 
     `key_of` returns an origin's public key (SubjectPublicKeyInfo, DER), or None for an unknown name.
     """
     if fact.kind is FactKind.MEMBER and fact.origin != OFFICER:
-        raise FactRefused("only the officer may sign member records")
+        raise RecordRefused("only the officer may sign member records")
     if fact.kind is FactKind.RECOVERY_KEY and fact.origin != OFFICER:
-        raise FactRefused("only the officer may sign the recovery key")
+        raise RecordRefused("only the officer may sign the recovery key")
     if fact.kind is FactKind.QUORUM and fact.origin == OFFICER:
-        raise FactRefused("only a member may sign the quorum")
+        raise RecordRefused("only a member may sign the quorum")
     if fact.kind is FactKind.KEY and fact.name[KEY_NAME_BYTES:] != fact.origin.encode():
-        raise FactRefused("a key record's name must end with the member that signed it")
+        raise RecordRefused("a key record's name must end with the member that signed it")
     if fact.kind is FactKind.KEY_DELETED and len(fact.name) != KEY_NAME_BYTES:
-        raise FactRefused("a key deletion record has a name of the wrong length")
+        raise RecordRefused("a key deletion record has a name of the wrong length")
     if fact.kind in _NAMED_BY_OBJECT and len(fact.name) != KEY_NAME_BYTES:
-        raise FactRefused("an object's record has a name of the wrong length")
+        raise RecordRefused("an object's record has a name of the wrong length")
     if fact.kind is FactKind.KEY_SHARE and not fact.name[KEY_NAME_BYTES:].isascii():
-        raise FactRefused("a share record must name an object and a user")
+        raise RecordRefused("a share record must name an object and a user")
     if fact.kind is FactKind.CRYPTO_USER and not fact.name.isascii():
-        raise FactRefused("a crypto user's name must be ASCII")
+        raise RecordRefused("a crypto user's name must be ASCII")
     public_key = key_of(fact.origin)
     if public_key is None:
-        raise FactRefused(f"{fact.origin!r} is not a member")
+        raise RecordRefused(f"{fact.origin!r} is not a member")
     loaded = load_der_public_key(public_key)
     if not isinstance(loaded, ec.EllipticCurvePublicKey):
-        raise FactRefused(f"{fact.origin!r} has a key of an unsupported type")
+        raise RecordRefused(f"{fact.origin!r} has a key of an unsupported type")
     try:
         loaded.verify(fact.signature, _signed(cluster_id, fact), ec.ECDSA(SHA256()))
     except InvalidSignature:
-        raise FactRefused(f"the record isn't validly signed by {fact.origin!r}") from None
+        raise RecordRefused(f"the record isn't validly signed by {fact.origin!r}") from None
     kind = _CONTENTS.get(fact.kind)
     if kind is not None:
         content_of(fact, kind)
 
 
 def content_of(fact: Fact, kind: type[S]) -> S:
-    """Decodes a record's content. Raises `FactRefused`."""
+    """Decodes a record's content. Raises `RecordRefused`."""
     try:
         return msgspec.msgpack.decode(fact.content, type=kind)
     except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
-        raise FactRefused(f"a record of kind {fact.kind.name} has malformed content") from None
+        raise RecordRefused(f"a record of kind {fact.kind.name} has malformed content") from None
 
 
 def supersedes(new: Fact, old: Fact | None) -> bool:
@@ -149,7 +149,7 @@ def is_news(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> boo
     return supersedes(fact, lookup(fact.kind, fact.name))
 
 
-def merge(known: dict[FactId, Fact], facts: Iterable[Fact]) -> None:
+def merge(known: dict[RecordId, Fact], facts: Iterable[Fact]) -> None:
     """Adds each of `facts` to `known`, unless `known` has a version of that record that it doesn't supersede."""
     for fact in facts:
         if supersedes(fact, known.get((fact.kind, fact.name))):
@@ -160,7 +160,7 @@ def is_kmip_object(fact: Fact) -> bool:
     return fact.kind is FactKind.OBJECT and fact.name.startswith(KMIP_OBJECT)
 
 
-def key_fact_name(key: bytes, maker: NodeId) -> bytes:
+def key_record_name(key: bytes, maker: NodeId) -> bytes:
     return key + maker.encode()
 
 

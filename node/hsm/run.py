@@ -25,7 +25,7 @@ from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.custody.commands import CustodyCommands
 from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget
-from keycluster.node.hsm.facts import FactSigner
+from keycluster.node.hsm.facts import RecordSigner
 from keycluster.node.hsm.keys import TenantKeys
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.host import KmipHost
@@ -35,11 +35,11 @@ from keycluster.node.hsm.kmip.shared_objects import SharedObjects
 from keycluster.node.hsm.membership import MembershipCommands
 from keycluster.node.hsm.rate_limit import KeyUseLimiter
 from keycluster.node.hsm.server import HsmServer
-from keycluster.node.hsm.state.fact_store import FactStore
 from keycluster.node.hsm.state.log import HsmLog
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import reported_version, write_report
 from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
 from keycluster.node.hsm.state.secrets import LOG_FOLDER, HsmSecrets
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
@@ -61,7 +61,7 @@ class HsmNode:
         *,
         environment: Environment,
         secrets: HsmSecrets,
-        store: FactStore,
+        store: RecordStore,
         encryptions_max: int = ENCRYPTIONS_MAX,
     ) -> None:
         """`encryptions_max` is the encryption limit per key. Only tests change it."""
@@ -76,7 +76,7 @@ class HsmNode:
             store=store,
             token=self.token,
             disk=disk,
-            signer=FactSigner(secrets.cluster_id, secrets.node, secrets.private_key),
+            signer=RecordSigner(secrets.cluster_id, secrets.node, secrets.private_key),
             encryptions_max=encryptions_max,
         )
         self.others = PeerConnections(

@@ -26,7 +26,7 @@ from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import NodeId, WallTime
 from keycluster.cluster.wire.hsm_facts import OFFICER
-from keycluster.node.hsm.facts import FactSigner
+from keycluster.node.hsm.facts import RecordSigner
 from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import (
     Authority,
@@ -81,9 +81,9 @@ class Tenant:
         return self.authority.certificate
 
     @property
-    def signer(self) -> FactSigner:
+    def signer(self) -> RecordSigner:
         """The signer for member records."""
-        return FactSigner(self.cluster_id, OFFICER, self.authority.private_key)
+        return RecordSigner(self.cluster_id, OFFICER, self.authority.private_key)
 
 
 @dataclass(frozen=True, slots=True)

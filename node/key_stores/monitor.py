@@ -31,7 +31,7 @@ from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import Members, ReadMembers
 from keycluster.node.consensus.interface import Consensus
-from keycluster.node.hsm.facts import FactRefused, check_fact, content_of
+from keycluster.node.hsm.facts import RecordRefused, check_record, content_of
 from keycluster.node.identity.pki import CertificateRefused, public_key_of
 from keycluster.node.key_stores.connected_stores import all_stores
 from keycluster.node.key_stores.connector import LOGIN_ERRORS
@@ -187,9 +187,9 @@ def member_changes(
             else:
                 is_news = not member.is_removed and node not in cluster.removed and len(known) < HSMS_MAX
             if is_news and node not in changes and len(changes) < VERIFIED_MAX:
-                check_fact(fact, cluster_id=cluster.cluster_id, key_of=keys.get)
+                check_record(fact, cluster_id=cluster.cluster_id, key_of=keys.get)
                 changes[node] = fact, member
-    except (FactRefused, CertificateRefused) as refusal:
+    except (RecordRefused, CertificateRefused) as refusal:
         log.warning("an HSM has sent an invalid member record", cluster=cluster.cluster_id, reason=str(refusal))
         return (), ()
     living = [

@@ -22,7 +22,7 @@ RSA_EXPONENT_BITS_MAX: Final = 33
 PRIMES_DIFFER_WITHIN_BITS: Final = 100
 
 
-def question(spec: KeySpec, material: bytes) -> bytes:
+def encode_request(spec: KeySpec, material: bytes) -> bytes:
     return f"{spec.name} ".encode() + material
 
 

@@ -24,8 +24,8 @@ from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import (
     FACTS_OF_CALLER,
-    FACTS_OF_TIME,
     NO_VALUES,
+    TIME_KEYS,
     Values,
 )
 from keycluster.cluster.authorisation.resolve import key_arn
@@ -73,7 +73,7 @@ _OF_ACCOUNT: Final = frozenset({"kms:CallerAccount", "aws:PrincipalAccount"})
 _OF_FOREIGN_PRINCIPAL: Final = frozenset(
     key.name for key in KEYS.values() if key.source is Source.QUESTION and not key.name.startswith("aws:Resource")
 ) - {*_OF_ACCOUNT, "kms:TrailingDaysWithoutKeyUsage"}
-_OF_REQUEST: Final = frozenset({*FACTS_OF_CALLER, *FACTS_OF_TIME}) - {"aws:FederatedProvider"}
+_OF_REQUEST: Final = frozenset({*FACTS_OF_CALLER, *TIME_KEYS}) - {"aws:FederatedProvider"}
 _OF_SESSION: Final = frozenset({"aws:FederatedProvider", "aws:PrincipalTag"})
 _EXACT: Final = tuple(one for name, one in OPERATORS.items() if name.startswith("String") and "Equals" in name)
 _FOREIGN: Final = AccessCondition(effect="Allow", text="the principal's own account allows it")

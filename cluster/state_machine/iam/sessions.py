@@ -12,7 +12,7 @@ from typing import Final, TypeVar, cast
 from msgspec import structs
 
 from keycluster.cluster.authorisation import resources
-from keycluster.cluster.authorisation.assuming import judge_on_role, values_of_assuming
+from keycluster.cluster.authorisation.assuming import decide_on_role, values_of_assuming
 from keycluster.cluster.authorisation.denials import HIDDEN_SINCE, denial
 from keycluster.cluster.authorisation.principals import Subject, token_context
 from keycluster.cluster.authorisation.request_context import EFFECTS_SINCE, NO_VALUES, Sender, Values, context_of
@@ -121,7 +121,7 @@ def _authorise_session(
     action = "sts:AssumeRole" if isinstance(body, AssumeRole) else "sts:AssumeRoleWithWebIdentity"
     external_id = body.external_id if isinstance(body, AssumeRole) else ""
     context = context_with(values_of_assuming(role, body.session, external_id, tested))
-    request, decision = judge_on_role(
+    request, decision = decide_on_role(
         subject, action, role, arn=body.role_arn, context=context, has_tags=bool(terms and terms.tags)
     )
     # A token counts only in the account whose provider accepted it.

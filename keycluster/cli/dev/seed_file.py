@@ -202,7 +202,7 @@ def _private_key(spec: KeySpec, pem: str | None) -> bytes:
         der = pkcs8(load_pem_private_key((pem or "").strip().encode(), None, unsafe_skip_rsa_key_validation=True))
     except (ValueError, TypeError, UnsupportedAlgorithm):
         raise ConfigError("material must be an unencrypted private key in PEM, as from `openssl genpkey`") from None
-    checked = private_key_check.answer(private_key_check.question(spec, der))
+    checked = private_key_check.answer(private_key_check.encode_request(spec, der))
     if not checked:
         raise ConfigError(f"material is not a valid {spec.name} private key")
     return checked

@@ -62,13 +62,13 @@ def enable(options: argparse.Namespace, output: Output) -> int:
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         lists = await _user_lists(officer)
-        holders = [node for node, listed in lists.answers.items() if listed.is_enabled]
+        holders = [node for node, listed in lists.received.items() if listed.is_enabled]
         if not holders and lists.missing:
             reasons = "; ".join(f"{node}: {why}" for node, why in lists.missing.items())
             raise CommandFailed(f"every member must be serving ({reasons})")
         if not output.json:
             print("copying the masking keys between the tokens", file=sys.stderr, flush=True)
-        source = min(holders or lists.answers)
+        source = min(holders or lists.received)
         async with officer.link(next(member for member in officer.members if member.node == source)) as link:
             deadline = trio.current_time() + 2 * TRANSFER_S_MAX * len(officer.members)
             return await link.ask(EnableApplications(), Spread, deadline=deadline)
@@ -136,7 +136,7 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
 
     lists, certificates = with_officer(options, act)
     found: dict[str, list[CryptoUserStatus]] = {}
-    for listed in lists.answers.values():
+    for listed in lists.received.values():
         for user in listed.users:
             found.setdefault(user.name, []).append(user)
     rows, values = [], []
@@ -252,7 +252,7 @@ async def _update(officer: Officer, request: HsmRequest) -> Spread:
 
 
 async def _user_lists(officer: Officer) -> Responses[CryptoUserList]:
-    statuses = (await officer.ask_living(read_status)).answers
+    statuses = (await officer.ask_living(read_status)).received
     if outdated := [node for node, status in statuses.items() if status.link_version < HSM_LINK_VERSION]:
         raise _outdated(outdated)
     return await officer.ask_living(lambda link: link.ask(ListCryptoUsers(), CryptoUserList))
@@ -261,7 +261,7 @@ async def _user_lists(officer: Officer) -> Responses[CryptoUserList]:
 async def _statuses_of(officer: Officer, name: str) -> list[CryptoUserStatus]:
     """Returns a user's status at each member that knows it. Raises CommandFailed if none does."""
     lists = await _user_lists(officer)
-    found = [user for listed in lists.answers.values() for user in listed.users if user.name == name]
+    found = [user for listed in lists.received.values() for user in listed.users if user.name == name]
     if not found:
         raise CommandFailed(f"there is no crypto user {name}{unless_at(lists.missing)}", hint=LIST_HINT)
     return found

@@ -18,7 +18,7 @@ from keycluster.node.actors import describe
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.run import HsmNode
-from keycluster.node.hsm.state.secrets import LOCK_NAME, open_facts, open_hsm_secrets
+from keycluster.node.hsm.state.secrets import LOCK_NAME, open_hsm_secrets, open_records
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.monitoring.sealed import SealedListener
@@ -65,7 +65,7 @@ def _run(config: HsmConfig, environment: Environment) -> None:
         warning = seal_warning(config)
         if warning:
             log.warning("the seal isn't safe", reason=warning)
-        store = open_facts(config, secrets, disk=disk, entropy=environment.entropy)
+        store = open_records(config, secrets, disk=disk, entropy=environment.entropy)
     except (SealError, StoreError) as error:
         raise CommandFailed(str(error)) from None
     try:

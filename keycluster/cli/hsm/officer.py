@@ -115,7 +115,7 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
 
     responses = with_officer(options, act)
     found: dict[str, list[UserStatus]] = {}
-    for answer in responses.answers.values():
+    for answer in responses.received.values():
         for user in answer.users:
             found.setdefault(user.name, []).append(user)
     shown = [
@@ -186,7 +186,7 @@ def list_keys(options: argparse.Namespace, output: Output) -> None:
 
     responses = with_officer(options, act)
     found: dict[bytes, list[KeyDescribed]] = {}
-    for keys in responses.answers.values():
+    for keys in responses.received.values():
         for key in keys:
             found.setdefault(key.key, []).append(key)
     rows, values = [], []
@@ -217,7 +217,7 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         # Check here that the key exists. Members accept any name, because a region may retry a deletion.
         responses = await officer.ask_living(officer.keys)
-        if not any(key.key == name for keys in responses.answers.values() for key in keys):
+        if not any(key.key == name for keys in responses.received.values() for key in keys):
             message = f"there is no key {options.key}{unless_at(responses.missing)}"
             raise CommandFailed(message, hint="`keycluster hsm cluster-key list` shows the keys")
         async with officer.any_link() as link:

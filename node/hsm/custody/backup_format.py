@@ -27,7 +27,7 @@ from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.wire.hsm_custody import NONCE_BYTES, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key
-from keycluster.node.hsm.facts import FactRefused, check_fact, content_of, is_kmip_object
+from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, is_kmip_object
 from keycluster.node.hsm.state.secrets import HsmSecrets
 from keycluster.node.identity.pki import CertificateRefused, public_key_of
 from keycluster.node.identity.recovery_key import OpenRecoveryKey
@@ -41,7 +41,7 @@ CHUNK_BYTES: Final = 128 << 10
 """A chunk ends with the record that reaches this size, so each fits into one response of the link."""
 RECORD_OVERHEAD_BYTES: Final = 256
 _MALFORMED: Final = (
-    msgspec.MsgspecError, ValueError, RecursionError, FactRefused, CertificateRefused, InvalidSignature,
+    msgspec.MsgspecError, ValueError, RecursionError, RecordRefused, CertificateRefused, InvalidSignature,
     UnsupportedAlgorithm, InvalidVersion,
 )  # fmt: skip
 _COUNTED: Final = {
@@ -179,8 +179,8 @@ def open_backup(backup: BackupFile, key: OpenRecoveryKey, *, entropy: Entropy) -
         keys = {fact.name.decode(): content_of(fact, MemberFact).identity_key for fact in members}
         keys[OFFICER] = public_key_of(header.ca)
         for fact in records:
-            check_fact(fact, cluster_id=header.cluster_id, key_of=keys.get)
-    except FactRefused as error:
+            check_record(fact, cluster_id=header.cluster_id, key_of=keys.get)
+    except RecordRefused as error:
         raise BackupInvalid(f"the backup is forged: {error}") from None
     except (WrapError, InvalidTag, ValueError, msgspec.MsgspecError):
         raise BackupInvalid("the backup was modified: its content doesn't decrypt") from None
@@ -192,8 +192,8 @@ def _verify(backup: BackupFile, signed: memoryview, signature: bytes) -> None:
     officer = {OFFICER: public_key_of(header.ca)}
     for fact, kind in ((header.member, FactKind.MEMBER), (header.recovery_key, FactKind.RECOVERY_KEY)):
         if fact.kind is not kind:
-            raise FactRefused("a record of the wrong kind")
-        check_fact(fact, cluster_id=header.cluster_id, key_of=officer.get)
+            raise RecordRefused("a record of the wrong kind")
+        check_record(fact, cluster_id=header.cluster_id, key_of=officer.get)
     key = load_der_public_key(backup.member.identity_key)
     if not isinstance(key, ec.EllipticCurvePublicKey):
         raise InvalidSignature

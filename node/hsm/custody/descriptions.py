@@ -19,7 +19,7 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 
 def describe(request: HsmRequest, state: ReplicatedState) -> str:
-    """Returns one line without secrets. Raises `FactRefused` if the request contains a malformed record."""
+    """Returns one line without secrets. Raises `RecordRefused` if the request contains a malformed record."""
     match request:
         case ChangeMember(fact):
             text = _member_change(fact, state)

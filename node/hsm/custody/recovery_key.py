@@ -22,7 +22,7 @@ from cryptography.hazmat.primitives.serialization import (
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import FactKind
-from keycluster.node.hsm.facts import FactRefused, content_of
+from keycluster.node.hsm.facts import RecordRefused, content_of
 from keycluster.node.hsm.state.certificates import Lookup
 from keycluster.node.hsm.tenant import Tenant
 from keycluster.node.hsm.token.recovery import RECOVERY_KEY_EXPONENT, RECOVERY_KEY_TYPE
@@ -69,7 +69,7 @@ def generate_recovery_key(
 def open_recovery_key(
     record: RecoveryKeyFact, shared: OpenRecoveryKey, *, cluster_id: str, ca: bytes, entropy: Entropy
 ) -> RecoveredSecrets:
-    """Decrypts the private keys. Raises `FactRefused` unless these shares were created for this cluster and CA."""
+    """Decrypts the private keys. Raises `RecordRefused` unless these shares were created for this cluster and CA."""
     try:
         if hmac.compare_digest(record.tag, _tag(record, shared.authentication_key, cluster_id, ca)):
             content = entropy.unwrap(record.sealed, key_pair=shared.key_pair, info=LABEL)
@@ -79,7 +79,7 @@ def open_recovery_key(
             return RecoveredSecrets(loaded, Tenant(cluster_id, Authority(AuthorityName.PEER, ca, ca_key)))
     except (WrapError, msgspec.MsgspecError):
         pass
-    raise FactRefused("its recovery key wasn't created with these shares")
+    raise RecordRefused("its recovery key wasn't created with these shares")
 
 
 def _tag(record: RecoveryKeyFact, key: bytes, cluster_id: str, ca: bytes) -> bytes:

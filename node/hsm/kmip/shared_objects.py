@@ -48,7 +48,7 @@ class SharedObjects:
         self._sharing = sharing
         self._others = others
         self._place = 0
-        """The sequence number, in `FactStore`, of the last record that has been indexed."""
+        """The sequence number, in `RecordStore`, of the last record that has been indexed."""
         self._uids: dict[str, dict[str, None]] = {}
         """Object identifiers by index term."""
         self._marks: dict[str, list[str]] = {}

@@ -38,13 +38,13 @@ class FetchedBackup:
 async def read_custody(officer: Officer) -> tuple[MemberRecords, dict[NodeId, str]]:
     """Returns the newest recovery key and quorum records, and the members that didn't respond."""
     responses = await officer.ask_living(custody_records)
-    return _merged(responses.answers.values()), responses.missing
+    return _merged(responses.received.values()), responses.missing
 
 
 @asynccontextmanager
 async def upgraded_link(officer: Officer) -> AsyncIterator[OfficerLink]:
     """Connects to a member. Raises `OfficerFailed` if a member's release has no backups and no quorum."""
-    statuses = (await officer.ask_living(read_status)).answers
+    statuses = (await officer.ask_living(read_status)).received
     if outdated := [node for node, status in statuses.items() if status.link_version < HSM_LINK_VERSION]:
         raise OfficerFailed(f"{', '.join(outdated)} must first run release 0.3.0 or later, or be removed")
     async with officer.any_link() as link:
@@ -57,7 +57,7 @@ async def fetch_backup(officer: Officer, *, on_snapshot: Callable[[bytes], None]
     `on_snapshot` gets the backup's id. Raises `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
     """
     responses = await officer.ask_living(_all_records)
-    wanted = _merged(responses.answers.values())
+    wanted = _merged(responses.received.values())
     if stored_recovery_key(wanted.get) is None:
         raise HsmRefusal(HsmCode.NOT_ENABLED, NO_RECOVERY_KEY)
     async with officer.any_link() as link:

@@ -25,18 +25,18 @@ from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact, UserFa
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, ReadFacts, WrapMaskingKey
 from keycluster.node.addresses import split_address
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.facts import FactSigner, content_of, supersedes
+from keycluster.node.hsm.facts import RecordSigner, content_of, supersedes
 from keycluster.node.hsm.officer.client import Officer, OfficerFailed, custody_records
 from keycluster.node.hsm.passwords import Passwords
-from keycluster.node.hsm.state.fact_store import StoreUpdate
+from keycluster.node.hsm.state.record_store import StoreUpdate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.secrets import (
     LOCK_NAME,
     HsmSecrets,
     TokenPins,
     new_secrets,
-    open_facts,
     open_hsm_secrets,
+    open_records,
     write_hsm_secrets,
 )
 from keycluster.node.hsm.tenant import Tenant, certify
@@ -130,7 +130,7 @@ async def renew_member(
             raise OfficerFailed(f"{config.data} isn't a member yet: run `keycluster hsm init` or `join` again")
         if pins is not None:
             secrets = await with_pins(config, secrets, pins)
-        store = await disk.run(partial(open_facts, config, secrets, disk=disk, entropy=environment.entropy))
+        store = await disk.run(partial(open_records, config, secrets, disk=disk, entropy=environment.entropy))
         try:
             officer.note_members(list(store.of(FactKind.MEMBER)))
             responding: list[HsmMember] = []
@@ -262,8 +262,8 @@ async def member_parts(
     """Opens the new node's token and replicated state, without any networking."""
     disk, entropy = environment.disk, environment.entropy
     token = open_token(config, secrets, disk=disk, entropy=entropy)
-    store = await disk.run(partial(open_facts, config, secrets, disk=disk, entropy=entropy))
-    signer = FactSigner(secrets.cluster_id, secrets.node, secrets.private_key)
+    store = await disk.run(partial(open_records, config, secrets, disk=disk, entropy=entropy))
+    signer = RecordSigner(secrets.cluster_id, secrets.node, secrets.private_key)
     failure = None
     try:
         async with trio.open_nursery() as nursery:

@@ -25,7 +25,7 @@ from keycluster.cluster.wire.hsm_officer import (
     ReadStatus,
 )
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
-from keycluster.node.hsm.facts import FactRefused, check_fact, content_of, supersedes
+from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, supersedes
 from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink, request_challenge
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm.tenant import Tenant, new_client
@@ -52,7 +52,7 @@ class OfficerFailed(Exception):
 class Responses(Generic[T]):
     """The result of one request to every member."""
 
-    answers: dict[NodeId, T]
+    received: dict[NodeId, T]
     missing: dict[NodeId, str]
     """The members that didn't respond, each with the reason."""
 
@@ -92,12 +92,12 @@ class Officer:
         Raises `OfficerFailed`.
         """
         statuses = await self.ask_each(read_status, [member for member in self.members if member.node != besides])
-        reached = [member for member in self.members if member.node in statuses.answers]
+        reached = [member for member in self.members if member.node in statuses.received]
         if not reached:
             raise _no_member_responds(statuses.missing)
 
         def rank(member: HsmMember) -> tuple[bool, bool, int]:
-            status = statuses.answers[member.node]
+            status = statuses.received[member.node]
             is_removed = any(each.node == member.node and each.is_removed for each in status.members)
             return is_removed, bool(status.trouble), -status.link_version
 
@@ -129,9 +129,9 @@ class Officer:
         silent = await self.learn_members()
         responses = await self.ask_each(ask, [member for member in self.members if member.node not in silent])
         missing = dict(sorted((silent | responses.missing).items()))
-        if not responses.answers:
+        if not responses.received:
             raise _no_member_responds(missing)
-        return Responses(responses.answers, missing)
+        return Responses(responses.received, missing)
 
     async def have_approved(self, requests: Mapping[HsmMember, HsmRequest]) -> None:
         """Has one command approved that consists of a request to each of several members, if they have a quorum.
@@ -165,7 +165,7 @@ class Officer:
     async def statuses(self) -> dict[NodeId, HsmStatus | str]:
         """Returns each member's status, or the reason why it didn't respond."""
         responses = await self.ask_each(read_status)
-        return {m.node: responses.answers.get(m.node) or responses.missing[m.node] for m in self.members}
+        return {m.node: responses.received.get(m.node) or responses.missing[m.node] for m in self.members}
 
     async def records(self) -> tuple[MemberRecords, dict[NodeId, str]]:
         """Returns the merged records of all members, except KMIP objects, and the members that didn't respond.
@@ -179,7 +179,7 @@ class Officer:
             return replica
 
         responses = await self.ask_living(read)
-        records = (record for replica in responses.answers.values() for record in replica.facts.values())
+        records = (record for replica in responses.received.values() for record in replica.facts.values())
         return MemberRecords(records), responses.missing
 
     async def keys(self, link: HsmLink) -> list[KeyDescribed]:
@@ -202,9 +202,9 @@ class Officer:
         while new := [member for member in self.members if member not in asked]:
             asked.update(new)
             responses = await self.ask_each(_member_records, new)
-            responded.update(responses.answers)
+            responded.update(responses.received)
             silent |= responses.missing
-            self.note_members([record for records in responses.answers.values() for record in records])
+            self.note_members([record for records in responses.received.values() for record in records])
         if not responded:
             raise _no_member_responds(silent)
         return {member.node: silent[member.node] for member in self.members if member.node not in responded}
@@ -215,8 +215,8 @@ class Officer:
         for record in records:
             node = NodeId(record.name.decode(errors="replace"))
             if record.kind is FactKind.MEMBER and supersedes(record, self.member_records.get(node)):
-                with suppress(FactRefused):
-                    check_fact(record, cluster_id=self.tenant.cluster_id, key_of=keys.get)
+                with suppress(RecordRefused):
+                    check_record(record, cluster_id=self.tenant.cluster_id, key_of=keys.get)
                     self.member_records[node] = record
         unrecorded = [member for member in self.members if member.node not in self.member_records]
         living = [*living_members(list(self.member_records.values())), *unrecorded]
@@ -251,10 +251,10 @@ class Officer:
         record = self._removal(removed)
         await self.have_approved({member: ChangeMember(record) for member in self.members if member.node not in silent})
         told = await self.ask_each(lambda link: link.ask(ChangeMember(record), Spread), survivors)
-        if not told.answers:
+        if not told.received:
             raise _no_member_responds(told.missing)
         self.note_members([record])
-        missing = set.intersection(*(set(spread.missing) for spread in told.answers.values())) - told.answers.keys()
+        missing = set.intersection(*(set(spread.missing) for spread in told.received.values())) - told.received.keys()
         if not await self._tell_removed(removed, record):
             missing.add(node)
         return Spread(tuple(sorted(missing)))
@@ -274,7 +274,7 @@ class Officer:
         """
         until = trio.current_time() + patience_s
         while True:
-            statuses = (await self.ask_each(read_status, survivors)).answers
+            statuses = (await self.ask_each(read_status, survivors)).received
             peers = [
                 node
                 for node, status in statuses.items()
@@ -283,7 +283,7 @@ class Officer:
             if not peers:
                 return False
             own = await self.ask_each(read_status, [removed])
-            if own.answers:
+            if own.received:
                 return True
             if trio.current_time() >= until:
                 raise OfficerFailed(

@@ -8,7 +8,7 @@ import trio
 
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
-from keycluster.node.hsm.facts import FactId, is_kmip_object, is_news, merge
+from keycluster.node.hsm.facts import RecordId, is_kmip_object, is_news, merge
 from keycluster.node.hsm.state import member_reports
 from keycluster.node.hsm_link import HsmLink
 
@@ -35,7 +35,7 @@ class MemberRecords:
     """A copy of one member's records, or the merged records of several members."""
 
     def __init__(self, records: Iterable[Fact] = ()) -> None:
-        self.facts: dict[FactId, Fact] = {}
+        self.facts: dict[RecordId, Fact] = {}
         self._place = 0
         merge(self.facts, records)
 

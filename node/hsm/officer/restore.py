@@ -82,7 +82,7 @@ async def check_cluster_is_lost(
         raise OfficerFailed(f"the member name {config.node} has been used before: choose another name")
     members = {member.node: member for member in (*living_members(records), *known)}
     officer = Officer(backup.secrets.tenant, list(members.values()), environment=environment)
-    statuses = (await officer.ask_each(read_status)).answers
+    statuses = (await officer.ask_each(read_status)).received
     running = [
         node for node, status in statuses.items() if not any(m.node == node and m.is_removed for m in status.members)
     ]

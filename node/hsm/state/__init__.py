@@ -1,7 +1,7 @@
 """A member's stored state and its replication. The officer's ceremonies create it, and the member's server uses it.
 
 secrets.py           the sealed secrets, and the layout of the data directory
-fact_store.py        the database of signed records
+record_store.py        the database of signed records
 replicated_state.py  verifies and merges records
 peer_connections.py  exchanges records with the other members
 member_reports.py    each member's version of the link protocol

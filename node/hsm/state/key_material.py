@@ -8,7 +8,7 @@ from typing import Final
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import Fact, KeyFact
-from keycluster.node.hsm.facts import content_of, key_fact_name, material_name, material_name_of
+from keycluster.node.hsm.facts import content_of, key_record_name, material_name, material_name_of
 from keycluster.node.hsm.token.interface import CiphertextRefused, KeyNotAccepted, Token, TokenError, Use
 
 CHECKED: Final = b"keycluster/hsm/check/1"
@@ -36,7 +36,7 @@ class KeyMaterialStore:
     async def make(self, key: bytes, node: NodeId) -> tuple[bytes, bytes]:
         """Generates a material and imports it. Returns its wrapped form, and a check value for other members."""
         wrapped = await self._token.make_key()
-        material = material_name_of(key_fact_name(key, node))
+        material = material_name_of(key_record_name(key, node))
         await self._put(material, wrapped)
         return wrapped, await self._use(Use(material, True, CHECKED, CHECKED))
 

@@ -16,8 +16,8 @@ import trio
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, ShareFact
-from keycluster.node.hsm.facts import FactId, content_of, is_news, merge
-from keycluster.node.hsm.state.fact_store import FactStore, StoreUpdate
+from keycluster.node.hsm.facts import RecordId, content_of, is_news, merge
+from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 from keycluster.node.hsm.token.interface import MaskedKey, Token, TokenError
 
 OBJECT_KINDS: Final = (
@@ -54,7 +54,7 @@ def owner_of(content: ObjectFact) -> Account:
 class ApplicationObjects:
     """Merges the records of `OBJECT_KINDS` into the store, and keeps the token and an index consistent with them."""
 
-    def __init__(self, store: FactStore, token: Token, write: Callable[[StoreUpdate], Awaitable[None]]) -> None:
+    def __init__(self, store: RecordStore, token: Token, write: Callable[[StoreUpdate], Awaitable[None]]) -> None:
         self.by_name: dict[bytes, StoredObject] = {}
         self.owned: defaultdict[Account, set[bytes]] = defaultdict(set)
         """The names of each account's objects, including those that aren't visible yet."""
@@ -115,7 +115,7 @@ class ApplicationObjects:
             await self._token.take_application_key(name, MaskedKey(content.key_type, content.wrapped, content.public))
 
     async def _commit(self, records: Sequence[Fact]) -> None:
-        news: dict[FactId, Fact] = {}
+        news: dict[RecordId, Fact] = {}
         merge(news, (record for record in records if is_news(record, self._store.get)))
         if not news:
             return
@@ -124,7 +124,7 @@ class ApplicationObjects:
         for record in news.values():
             self._index(record)
 
-    def _records(self, name: bytes) -> list[FactId]:
+    def _records(self, name: bytes) -> list[RecordId]:
         users = self.by_name[name].shares if name in self.by_name else ()
         shares = [(FactKind.KEY_SHARE, name + user.encode()) for user in users]
         return [(FactKind.APPLICATION_OBJECT, name), (FactKind.OBJECT_ATTRIBUTES, name), *shares]

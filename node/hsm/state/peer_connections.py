@@ -30,7 +30,7 @@ from keycluster.cluster.wire.hsm_officer import (
     TakeFacts,
     Taken,
 )
-from keycluster.node.hsm.state.fact_store import LocalKeyState
+from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 

@@ -26,17 +26,17 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import OFFICER, CryptoUserFact, Fact, FactKind, KeyFact, MemberFact
 from keycluster.node.hsm.facts import (
-    FactRefused,
-    FactSigner,
-    check_fact,
+    RecordRefused,
+    RecordSigner,
+    check_record,
     content_of,
     is_news,
-    key_fact_name,
+    key_record_name,
     material_name,
 )
-from keycluster.node.hsm.state.fact_store import FactStore, LocalKeyState, StoreUpdate
 from keycluster.node.hsm.state.key_material import KeyMaterialStore
 from keycluster.node.hsm.state.objects import OBJECT_KINDS, Account, ApplicationObjects
+from keycluster.node.hsm.state.record_store import LocalKeyState, RecordStore, StoreUpdate
 from keycluster.node.hsm.token.interface import Token, TokenError
 from keycluster.node.hsm_link import HsmMember
 
@@ -75,10 +75,10 @@ class ReplicatedState:
         self,
         membership: MemberIdentity,
         *,
-        store: FactStore,
+        store: RecordStore,
         token: Token,
         disk: Disk,
-        signer: FactSigner,
+        signer: RecordSigner,
         encryptions_max: int = ENCRYPTIONS_MAX,
     ) -> None:
         self.me = membership
@@ -180,7 +180,7 @@ class ReplicatedState:
         return self._signer.say(kind, name, content, version=version)
 
     async def say(self, kind: FactKind, name: bytes, content: bytes, *, leap: int = 1) -> Fact:
-        """Signs and stores a new version of a record, as its origin. Raises `FactRefused` or `TokenError`.
+        """Signs and stores a new version of a record, as its origin. Raises `RecordRefused` or `TokenError`.
 
         `leap` is the version increment. The record supersedes concurrent updates that have a smaller one.
         """
@@ -188,7 +188,7 @@ class ReplicatedState:
         record = self._signer.say(kind, name, content, version=leap if known is None else known.version + leap)
         learnt = await self.learn([record])
         if learnt.refused:
-            raise FactRefused(learnt.refused[0])
+            raise RecordRefused(learnt.refused[0])
         return record
 
     async def say_withheld(self, name: bytes, content: bytes) -> Fact:
@@ -217,8 +217,8 @@ class ReplicatedState:
             if not self._is_news(record):
                 continue
             try:
-                check_fact(record, cluster_id=self.me.cluster_id, key_of=self._key_of)
-            except FactRefused as refusal:
+                check_record(record, cluster_id=self.me.cluster_id, key_of=self._key_of)
+            except RecordRefused as refusal:
                 log.warning("rejected an invalid signed record", fact=repr(record), reason=str(refusal))
                 learnt.refused.append(str(refusal))
             else:
@@ -283,14 +283,14 @@ class ReplicatedState:
         With `is_additional`, adds this member's own material to an existing key, unless it already has one.
         """
         async with self._changing_keys:
-            has_own = self.store.get(FactKind.KEY, key_fact_name(key, self.me.node)) is not None
+            has_own = self.store.get(FactKind.KEY, key_record_name(key, self.me.node)) is not None
             if (has_own if is_additional else key in self.keys) or self.store.get(
                 FactKind.KEY_DELETED, key
             ) is not None:
                 return
             wrapped, check = await self.materials.make(key, self.me.node)
             content = KeyFact(wrapped, check, made_at, request_id, tuple(sorted((self.me.node, *self.others()))))
-            await self._keep([self._signer.say(FactKind.KEY, key_fact_name(key, self.me.node), content)])
+            await self._keep([self._signer.say(FactKind.KEY, key_record_name(key, self.me.node), content)])
 
     async def change_keys(
         self, materials: Iterable[bytes], change: Callable[[bytes, LocalKeyState], LocalKeyState]

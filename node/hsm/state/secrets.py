@@ -1,7 +1,7 @@
 """An HSM node's sealed secrets, and the layout of its data directory.
 
 node.sealed    `HsmSecrets`, sealed as on a KMS node (`seals/sealing.py`)
-facts/         the replicated records (`fact_store.py`)
+facts/         the replicated records (`record_store.py`)
 log/           the node's own log (`log_files.py`)
 token/         the software token's keys
 lock           locked by the process that uses the directory
@@ -16,14 +16,14 @@ from msgspec import Struct
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
 from keycluster.cluster.types import NodeId
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.state.fact_store import STORE_KEY_BYTES, FactStore
+from keycluster.node.hsm.state.record_store import STORE_KEY_BYTES, RecordStore
 from keycluster.node.hsm.state.replicated_state import MemberIdentity
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.identity.pki import public_key_of
 from keycluster.node.seals.sealing import SEALED_NAME, Seal, SealError, open_bytes, read_sealed, seal_bytes
 
 TOKEN_SECRET_BYTES: Final = 32
-FACTS_FOLDER: Final = "facts"
+RECORDS_FOLDER: Final = "facts"
 LOG_FOLDER: Final = "log"
 TOKEN_FOLDER: Final = "token"  # noqa: S105
 LOCK_NAME: Final = "lock"
@@ -114,6 +114,6 @@ def open_hsm_secrets(seal: Seal, *, data: Path, disk: Disk) -> HsmSecrets:
         raise SealError(f"{data} holds no HSM node, or one of another version of keycluster") from None
 
 
-def open_facts(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: Entropy) -> FactStore:
+def open_records(config: HsmConfig, secrets: HsmSecrets, *, disk: Disk, entropy: Entropy) -> RecordStore:
     """Opens the node's record store. Blocking. Raises `StoreError`."""
-    return FactStore.open(config.data / FACTS_FOLDER, key=secrets.store_key, disk=disk, entropy=entropy)
+    return RecordStore.open(config.data / RECORDS_FOLDER, key=secrets.store_key, disk=disk, entropy=entropy)

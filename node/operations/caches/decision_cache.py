@@ -21,8 +21,8 @@ from keycluster.cluster.authorisation.request_context import (
     CONTEXT_PAIR,
     FACTS_OF_CALLER,
     FACTS_OF_REQUEST,
-    FACTS_OF_TIME,
     SAME_KEY,
+    TIME_KEYS,
     member_for,
 )
 from keycluster.cluster.policies import fold
@@ -117,7 +117,7 @@ class DecisionCache:
         self._of_caller = attrgetter(*of_caller) if of_caller else _nothing
         of_request = sorted(FACTS_OF_REQUEST[name] for name in names & FACTS_OF_REQUEST.keys())
         self._of_request = tuple(member_for(self._action, name) for name in of_request)
-        self._asks_time = bool(names & FACTS_OF_TIME)
+        self._asks_time = bool(names & TIME_KEYS)
         self._asks_more = bool(of_caller or of_request or self._asks_time)
         self._by_names.clear()
         return True

@@ -41,7 +41,7 @@ ROUNDS, NODE_ROUNDS = 3, 10
 FINALISTS = 3
 GROUPS = 10
 SEARCHED_KEYS = 100
-"""As many as a page of SearchKeys has by default."""
+"""The default page size of SearchKeys."""
 SHARE = 0.85
 """Leaves steps for the other statements, because a denial would end a request early."""
 KEY_PAIR = {"KeySpec": "ECC_NIST_P256", "KeyUsage": "SIGN_VERIFY", "BypassPolicyLockoutSafetyCheck": True}

@@ -19,8 +19,8 @@ from keycluster.node.actors import describe
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.run import HsmNode
-from keycluster.node.hsm.state.fact_store import FactStore, StoreUpdate
-from keycluster.node.hsm.state.secrets import FACTS_FOLDER, LOCK_NAME, open_hsm_secrets
+from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
+from keycluster.node.hsm.state.secrets import LOCK_NAME, RECORDS_FOLDER, open_hsm_secrets
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.seals.source import open_seal
 from keycluster.simulations.disk import CrashDisk
@@ -36,7 +36,7 @@ from keycluster.simulations.trace import EventKind
 CHECKER: Final = "hsm-endings"
 
 
-class WatchedFacts(FactStore):
+class WatchedFacts(RecordStore):
     """The product's store of signed records, extended to report each write that has reached the disk."""
 
     written: Callable[[StoreUpdate], None]
@@ -182,7 +182,7 @@ class SimHsm:
         unlock = disk.lock(config.data / LOCK_NAME)
         secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
         store = WatchedFacts.open(
-            config.data / FACTS_FOLDER, key=secrets.store_key, disk=disk, entropy=environment.entropy
+            config.data / RECORDS_FOLDER, key=secrets.store_key, disk=disk, entropy=environment.entropy
         )
         node = HsmNode(config, environment=environment, secrets=secrets, store=store)
         if isinstance(store, WatchedFacts) and isinstance(node.token, SoftwareToken):
@@ -195,7 +195,7 @@ class SimHsm:
         return node, close
 
     def _has_written(self, token: SoftwareToken, change: StoreUpdate) -> None:
-        for fact in change.facts:
+        for fact in change.records:
             if fact.kind is FactKind.KEY:
                 key = fact.name[:KEY_NAME_BYTES]
                 self.kept.setdefault(key, self._wire.now_ns)

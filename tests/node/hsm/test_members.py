@@ -25,10 +25,10 @@ from keycluster.cluster.wire.hsm_applications import EnableApplications
 from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, Facts, HsmStatus, ReadFacts, ReadStatus, TakeFacts, Taken
 from keycluster.node.hsm.config import HsmConfig
-from keycluster.node.hsm.facts import FactSigner
+from keycluster.node.hsm.facts import RecordSigner
 from keycluster.node.hsm.officer import OfficerFailed
 from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
-from keycluster.node.hsm.state.fact_store import StoreUpdate
+from keycluster.node.hsm.state.record_store import StoreUpdate
 from keycluster.node.hsm_link import LinkLost, connected
 from keycluster.node.identity.pki import new_private_key
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
@@ -138,7 +138,7 @@ async def test_strangers_stay_outside(tmp_path: Path) -> None:
             ) as link:
                 await link.log_in(KMS_USER, cluster.password)
         # A non-member with a certificate can't act as a member or admit itself.
-        stranger = FactSigner(cluster.cluster_id, "hsm-x", new_private_key(cluster.environment.entropy))
+        stranger = RecordSigner(cluster.cluster_id, "hsm-x", new_private_key(cluster.environment.entropy))
         member = MemberFact("x", "127.0.0.1:1", b"", "software")
         fact = stranger.say(FactKind.MEMBER, b"hsm-x", member)
         async with cluster.link(0, identity=cluster.new_client("hsm-x"), log_in=False) as link:

@@ -12,7 +12,7 @@ from keycluster.cluster.schema.key_stores.records import load_hsm_cluster
 from keycluster.cluster.wire.hsm import GenerateRandom, Spread
 from keycluster.cluster.wire.hsm_facts import OFFICER, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import SetPassword
-from keycluster.node.hsm.facts import FactSigner
+from keycluster.node.hsm.facts import RecordSigner
 from keycluster.node.hsm.officer.ceremony import renew_member
 from keycluster.node.identity.pki import new_private_key
 from keycluster.node.key_stores.monitor import KeyStoreMonitor, member_changes
@@ -84,7 +84,7 @@ async def test_the_region_follows_removals_joins_and_moves(tmp_path: Path) -> No
 
         assert member_changes(watched.record, before) == ((), ())  # From an HSM that lags.
         forged = MemberFact("x", address, b"key", "software")
-        stranger = FactSigner(cluster.cluster_id, OFFICER, new_private_key(cluster.environment.entropy))
+        stranger = RecordSigner(cluster.cluster_id, OFFICER, new_private_key(cluster.environment.entropy))
         assert member_changes(watched.record, [stranger.say(FactKind.MEMBER, b"x", forged)]) == ((), ())
         signed = cluster.tenant.signer.say(FactKind.MEMBER, b"x", forged)
         assert member_changes(watched.record, [replace(signed, version=2)]) == ((), ())

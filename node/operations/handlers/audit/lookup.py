@@ -20,7 +20,7 @@ from keycluster.cluster.wire.errors import (
     InvalidTimeRangeException,
 )
 from keycluster.node.audit.digests.cloudtrail_api import AwsEvent, AwsLookupEventsResponse
-from keycluster.node.audit.lookup_messages import Search, SearchPage, TrailQuestion
+from keycluster.node.audit.lookup_messages import Search, SearchPage, TrailRequest
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.slow import Cost, result_of
 from keycluster.node.operations.handlers.pagination import Listing, give, take
@@ -112,7 +112,7 @@ def _position(call: Invocation, listing: Listing, token: str | None) -> str:
     raise InvalidNextTokenException("The token is invalid, or belongs to a request with other parameters.")
 
 
-def read_trail(call: Invocation, query: TrailQuestion, kind: type[T]) -> T:
+def read_trail(call: Invocation, query: TrailRequest, kind: type[T]) -> T:
     encoded = msgspec.msgpack.encode(query)
     response = result_of(call, "trail", Cost.AUDIT_TRAIL, lambda _helpers: call.node.read_trail(encoded))
     return msgspec.msgpack.decode(response, type=kind)

@@ -82,7 +82,7 @@ def _job(call: Invocation, who: SimulatedCaller, simulation: Callable[[], Simula
 
     def analyse() -> _Analysed:
         found = simulation()
-        needed = ["kms:GetKeyPolicy", "kms:ListGrants"] if found.verdict.grant else ["kms:GetKeyPolicy"]
+        needed = ["kms:GetKeyPolicy", "kms:ListGrants"] if found.decision.grant else ["kms:GetKeyPolicy"]
         allowed = {action for action in needed if may(found, action)}
         return found, who, found.near_misses(), lambda action: action in allowed
 
@@ -189,7 +189,7 @@ def _session_terms(request: access.SimulateAccessRequest) -> SessionTermsRecord 
 
 
 def _hidden(found: SimulationResult) -> access.SimulateAccessResponse:
-    request = found.question
+    request = found.request
     return access.SimulateAccessResponse(
         allowed=False,
         principal=request.principal.arn,
@@ -202,7 +202,7 @@ def _hidden(found: SimulationResult) -> access.SimulateAccessResponse:
 def _explained(
     call: Invocation, found: SimulationResult, who: SimulatedCaller, near_misses: tuple[Decision, ...], may: _MayOnKey
 ) -> access.SimulateAccessResponse:
-    request, decision = found.question, found.verdict
+    request, decision = found.request, found.decision
     reads_policy = _may_read_role(call, found) if found.role else may("kms:GetKeyPolicy")
     groups = _groups_by_policy(call, who)
     near = (_statement(miss, groups, reads_policy=reads_policy) for miss in near_misses)
@@ -234,11 +234,11 @@ def _groups_by_policy(call: Invocation, who: SimulatedCaller) -> dict[str, str]:
 def _missing(found: SimulationResult) -> str | None:
     """Returns the type of policy whose lack of an Allow statement caused the denial, or None if there is no denial of
     this kind."""
-    if found.verdict.limit is not None and found.verdict.reason is not Reason.DENIED:
-        return found.verdict.limit.value
-    if found.verdict.reason is Reason.NO_IDENTITY_POLICY:
+    if found.decision.limit is not None and found.decision.reason is not Reason.DENIED:
+        return found.decision.limit.value
+    if found.decision.reason is Reason.NO_IDENTITY_POLICY:
         return PolicyKind.IDENTITY.value
-    if found.verdict.reason is not Reason.NO_RESOURCE_POLICY:
+    if found.decision.reason is not Reason.NO_RESOURCE_POLICY:
         return None
     return PolicyKind.TRUST.value if found.role else PolicyKind.KEY.value
 

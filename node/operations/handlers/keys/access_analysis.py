@@ -29,7 +29,7 @@ from keycluster.cluster.authorisation.policy_problems import located, unsupporte
 from keycluster.cluster.authorisation.request_context import (
     CONTEXT_NAMES,
     CONTEXT_PAIR,
-    FACTS_OF_TIME,
+    TIME_KEYS,
     ContextLoader,
     Sender,
     Values,
@@ -293,7 +293,7 @@ def _known(recorded: access.RecordedCall, of_key: Values) -> KnownRequest:
         raise ValidationException(f"{recorded.action_name} is not an action of KMS")
     conditions = Conditions.read((one.name, one.values) for one in recorded.conditions or ())
     values = dict(conditions.values_for(recorded.action_name, of_key))
-    values |= {at: given for at, given in conditions.given.items() if at[0] in FACTS_OF_TIME}
+    values |= {at: given for at, given in conditions.given.items() if at[0] in TIME_KEYS}
     names, context = {name for name, part in values if not part}, recorded.encryption_context
     if context is not None:
         try:

@@ -147,7 +147,7 @@ def _unwrap(call: Invocation, key: CachedKey, token: ImportToken, wrapped: bytes
 def _accept(call: Invocation, key: CachedKey, material: bytes) -> Material | Flaw:
     spec = key.spec
     if spec.is_pair and len(material) in spec.material_bytes:
-        module, request = private_key_check.__name__, private_key_check.question(spec, material)
+        module, request = private_key_check.__name__, private_key_check.encode_request(spec, material)
         material = result_of(call, "checked", Cost.SECONDS, lambda helpers: helpers.run_apart(module, request))
     if len(material) not in spec.material_bytes:
         return Flaw.MATERIAL

@@ -33,7 +33,7 @@ from keycluster.node.hsm.kmip.clients import client_of
 from keycluster.node.hsm.officer.ceremony import join_cluster, renew_member
 from keycluster.node.hsm.officer.link import request_challenge
 from keycluster.node.hsm.state.certificates import ClientCertificate
-from keycluster.node.hsm.state.secrets import open_facts, open_hsm_secrets
+from keycluster.node.hsm.state.secrets import open_hsm_secrets, open_records
 from keycluster.node.identity.pki import public_key_of
 from keycluster.node.seals.source import open_seal
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
@@ -187,7 +187,7 @@ async def test_members_join_move_and_leave_with_one_approval_each(tmp_path):
         cluster.members.append(await join_cluster(config, officer(), environment=environment))
         disk = environment.disk
         secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
-        store = open_facts(config, secrets, disk=disk, entropy=environment.entropy)
+        store = open_records(config, secrets, disk=disk, entropy=environment.entropy)
         assert gate.stored_quorum(store.get).threshold == 2  # Before its first start.
         store.close()
         moved = cluster.config("c", "hsm-c")

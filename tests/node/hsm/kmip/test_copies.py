@@ -21,7 +21,7 @@ def fill_disk(node: HsmNode, patch: pytest.MonkeyPatch, *, at=lambda _fact: True
     write = node.sharing.store.write
 
     def refuse(change) -> None:
-        if any(map(at, change.facts)):
+        if any(map(at, change.records)):
             raise DiskFull(node.config.data, "full")
         write(change)
 

@@ -85,7 +85,7 @@ async def test_old_materials_only_decrypt_and_later_revocations_are_repeated(tmp
             assert node.users.is_shut_out("kmip/db")
             assert {fact.name for fact in store.of(FactKind.REVOCATION)} == {b"kmip/db", b"serial/ab"}
             assert set(node.sharing.others()) <= {"restored", "second"}
-        assert [status.unbudgeted for status in (await cluster.officer.ask_each(read_status)).answers.values()] == [
+        assert [status.unbudgeted for status in (await cluster.officer.ask_each(read_status)).received.values()] == [
             0,
             0,
         ]

@@ -16,8 +16,15 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, KeyFact, MemberFact, PasswordHash, UserFact
-from keycluster.node.hsm.facts import FactRefused, FactSigner, check_fact, key_fact_name, material_name, supersedes
-from keycluster.node.hsm.state.fact_store import FactStore
+from keycluster.node.hsm.facts import (
+    RecordRefused,
+    RecordSigner,
+    check_record,
+    key_record_name,
+    material_name,
+    supersedes,
+)
+from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
@@ -30,7 +37,7 @@ NAMES = 3
 ORIGINS = ("hsm-a", "hsm-b")
 ENTROPY = RealEntropy()
 KEYS = {name: new_private_key(ENTROPY) for name in (OFFICER, *ORIGINS, "stranger")}
-SIGNERS = {name: FactSigner(CLUSTER, name, key) for name, key in KEYS.items()}
+SIGNERS = {name: RecordSigner(CLUSTER, name, key) for name, key in KEYS.items()}
 PUBLIC = {name: public_key_of_private(key) for name, key in KEYS.items()}
 MEMBERS = [
     SIGNERS[OFFICER].say(FactKind.MEMBER, name.encode(), MemberFact(name[-1], "127.0.0.1:1", PUBLIC[name], "software"))
@@ -68,7 +75,7 @@ def test_the_same_fact_counts_in_every_order(facts: list[Fact], seed: random.Ran
 @contextmanager
 def member(folder: Path, name: str) -> Iterator[tuple[ReplicatedState, SoftwareToken]]:
     disk = RealDisk()
-    store = FactStore.open(folder / name / "facts", key=bytes(32), disk=disk, entropy=ENTROPY)
+    store = RecordStore.open(folder / name / "facts", key=bytes(32), disk=disk, entropy=ENTROPY)
     token = SoftwareToken(folder / name, secret=bytes(32), disk=disk, entropy=ENTROPY)
     me = MemberIdentity(CLUSTER, NodeId(name), name[-1], PUBLIC[OFFICER])
     try:
@@ -121,25 +128,25 @@ async def key_facts(*members: ReplicatedState) -> list[Fact]:
             name = number.to_bytes(16, "big")
             wrapped, check = await sharing.materials.make(name, sharing.me.node)
             content = KeyFact(wrapped, check, 0, b"", tuple(map(NodeId, ORIGINS)))
-            facts.append(SIGNERS[sharing.me.node].say(FactKind.KEY, key_fact_name(name, sharing.me.node), content))
+            facts.append(SIGNERS[sharing.me.node].say(FactKind.KEY, key_record_name(name, sharing.me.node), content))
             await sharing.materials.remove(material_name(facts[-1]))
     return facts
 
 
 def refusal(fact: Fact) -> str:
-    with pytest.raises(FactRefused) as refused:
-        check_fact(fact, cluster_id=CLUSTER, key_of=lambda name: None if name == "stranger" else PUBLIC.get(name))
+    with pytest.raises(RecordRefused) as refused:
+        check_record(fact, cluster_id=CLUSTER, key_of=lambda name: None if name == "stranger" else PUBLIC.get(name))
     return str(refused.value)
 
 
 def test_nobody_speaks_for_others() -> None:
     """A record is accepted only if its origin is authorised to issue it and has signed it for this cluster."""
     good = user_fact(b"x", "hsm-a", 1, 0)
-    check_fact(good, cluster_id=CLUSTER, key_of=PUBLIC.get)
+    check_record(good, cluster_id=CLUSTER, key_of=PUBLIC.get)
     assert "isn't validly signed" in refusal(msgspec.structs.replace(good, origin="hsm-b"))
     assert "isn't validly signed" in refusal(msgspec.structs.replace(good, version=2))
     assert "isn't validly signed" in refusal(
-        FactSigner("cluster-other", "hsm-a", KEYS["hsm-a"]).say(FactKind.USER, b"x")
+        RecordSigner("cluster-other", "hsm-a", KEYS["hsm-a"]).say(FactKind.USER, b"x")
     )
     assert "is not a member" in refusal(SIGNERS["stranger"].say(FactKind.USER, b"x"))
     assert "only the officer" in refusal(SIGNERS["hsm-a"].say(FactKind.MEMBER, b"hsm-c"))

@@ -13,7 +13,7 @@ from keycluster.cluster.authorisation.request_context import (
     CONTEXT_PAIR,
     FACTS_OF_CALLER,
     FACTS_OF_REQUEST,
-    FACTS_OF_TIME,
+    TIME_KEYS,
     values_of_request,
 )
 from keycluster.cluster.schema.operation import Plane, Service
@@ -128,7 +128,7 @@ def test_a_kept_verdict_is_that_of_the_policies(
 
 def test_every_value_of_a_request_follows_from_a_known_fact() -> None:
     """Otherwise a cached decision would be reused for requests that differ in that value."""
-    facts = {CONTEXT_PAIR, CONTEXT_NAMES, *FACTS_OF_CALLER, *FACTS_OF_REQUEST, *FACTS_OF_TIME}
+    facts = {CONTEXT_PAIR, CONTEXT_NAMES, *FACTS_OF_CALLER, *FACTS_OF_REQUEST, *TIME_KEYS}
     encrypt = EncryptRequest(key_id="alias/one", plaintext=b"x", encryption_context={"a": "b"})
     again = ReEncryptRequest(
         ciphertext_blob=b"x", destination_key_id="alias/two", destination_encryption_context={"a": "b"}

@@ -26,7 +26,7 @@ from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.ceremony import found_cluster, join_cluster
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX
-from keycluster.node.hsm.state.secrets import open_facts, open_hsm_secrets
+from keycluster.node.hsm.state.secrets import open_hsm_secrets, open_records
 from keycluster.node.hsm.tenant import Tenant, new_client, new_tenant
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm_link import HsmLink, HsmMember, connected
@@ -204,7 +204,7 @@ class HsmCluster:
         environment = replace(self.environment, network=Partitioned(self, config.node))
         disk, entropy = environment.disk, environment.entropy
         secrets = open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk)
-        store = open_facts(config, secrets, disk=disk, entropy=entropy)
+        store = open_records(config, secrets, disk=disk, entropy=entropy)
         node = HsmNode(
             config, environment=environment, secrets=secrets, store=store, encryptions_max=self.encryptions_max
         )

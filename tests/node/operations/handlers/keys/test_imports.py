@@ -270,7 +270,7 @@ def test_unfit_material_is_refused(region, case) -> None:
 async def test_the_real_process_tells_a_sound_key_from_an_inconsistent_one() -> None:
     sound = rsa_of(*primes())
     for material, expected in ((sound, sound), (rsa_of(*primes(), off=2), b"")):
-        question = private_key_check.question(KEY_SPECS["RSA_2048"], material)
+        question = private_key_check.encode_request(KEY_SPECS["RSA_2048"], material)
         assert await RealHelpers().run_apart(private_key_check.__name__, question) == expected
 
 

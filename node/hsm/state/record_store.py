@@ -34,7 +34,7 @@ from keycluster.cluster.store.database import Database, Schema
 from keycluster.cluster.store.errors import StoreDamaged, store_errors
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
-from keycluster.node.hsm.facts import FactId
+from keycluster.node.hsm.facts import RecordId
 
 FILE_NAME: Final = "facts.db"
 STORE_KEY_BYTES: Final = 32
@@ -70,27 +70,27 @@ class LocalKeyState(Struct, frozen=True, array_like=True):
 class StoreUpdate:
     """The updates of one synced transaction."""
 
-    facts: Sequence[Fact] = ()
-    erased: Sequence[FactId] = ()
+    records: Sequence[Fact] = ()
+    erased: Sequence[RecordId] = ()
     keys: Mapping[bytes, LocalKeyState] = field(default_factory=dict)
     """New key states, by material name."""
     forgotten: Sequence[bytes] = ()
     """Names of the key materials whose `LocalKeyState` rows are to be deleted."""
     places: Mapping[NodeId, int] = field(default_factory=dict)
     withheld: Sequence[bytes] = ()
-    """Names of the new KMIP objects in `facts` that clients must not see until another AZ has a copy. A later update
+    """Names of the new KMIP objects in `records` that clients must not see until another AZ has a copy. A later update
     that writes the record without listing it here makes it visible."""
 
 
-class FactStore:
+class RecordStore:
     """The database of signed records, with an in-memory copy. Create it with `open`; the caller must close it."""
 
     def __init__(self, database: Database, key: bytes, entropy: Entropy) -> None:
         self._database = database
         self._cipher = AESGCM(key)
         self._entropy = entropy
-        self._records: dict[FactId, tuple[int, Fact]] = {}
-        self._order: list[tuple[int, FactId]] = []
+        self._records: dict[RecordId, tuple[int, Fact]] = {}
+        self._order: list[tuple[int, RecordId]] = []
         """Each local sequence number assigned so far, with its record's id, in ascending order. A rewritten record gets
         a new number, and readers skip its old entry."""
         self.keys: dict[bytes, LocalKeyState] = {}
@@ -102,7 +102,7 @@ class FactStore:
         """Whether there is a record that a member of link version 1 can't decode."""
 
     @classmethod
-    def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "FactStore":
+    def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "RecordStore":
         """Opens the database, creating it if necessary. Blocking. Raises `StoreError`."""
         path = folder / FILE_NAME
         if not disk.size(path):
@@ -146,7 +146,7 @@ class FactStore:
     def write(self, change: StoreUpdate) -> None:
         """Commits the change to disk. Blocking. Raises `StoreError`."""
         with self._database.transaction() as connection:
-            for place, record in enumerate(change.facts, self.last_place + 1):
+            for place, record in enumerate(change.records, self.last_place + 1):
                 self._put(connection, _Table.FACTS, _row_name((record.kind, record.name)), (place, record))
             for name in change.erased:
                 _delete(connection, _Table.FACTS, _row_name(name))
@@ -165,7 +165,7 @@ class FactStore:
 
     def remember(self, change: StoreUpdate) -> None:
         """Applies a change that `write` has committed to the in-memory copy."""
-        for place, record in enumerate(change.facts, self.last_place + 1):
+        for place, record in enumerate(change.records, self.last_place + 1):
             self._records[record.kind, record.name] = place, record
             self._order.append((place, (record.kind, record.name)))
         for name in change.erased:
@@ -176,11 +176,11 @@ class FactStore:
         self.places.update(change.places)
         self.withheld.difference_update(self._released(change))
         self.withheld.update(change.withheld)
-        self.has_revocations |= any(record.kind is FactKind.REVOCATION for record in change.facts)
-        self.needs_version_2 |= any(record.kind >= FactKind.REVOCATION for record in change.facts)
+        self.has_revocations |= any(record.kind is FactKind.REVOCATION for record in change.records)
+        self.needs_version_2 |= any(record.kind >= FactKind.REVOCATION for record in change.records)
 
     def _released(self, change: StoreUpdate) -> list[bytes]:
-        return [record.name for record in change.facts if self.is_withheld(record)]
+        return [record.name for record in change.records if self.is_withheld(record)]
 
     def _load(self) -> None:
         with store_errors(self._database.path):
@@ -213,7 +213,7 @@ class FactStore:
             ) from None
 
 
-def _row_name(name: FactId) -> bytes:
+def _row_name(name: RecordId) -> bytes:
     return bytes([name[0]]) + name[1]
 
 
