@@ -116,6 +116,7 @@ _DEACTIVATE_ACCESS_KEY = changing("DeactivateAccessKey", admin.DeactivateAccessK
 _LIST_ACCESS_KEYS = reading("ListAccessKeys", admin.ListAccessKeysResponse)
 _DESCRIBE_ACCOUNT = reading("DescribeAccount", admin.DescribeAccountResponse)
 _SET_ACCOUNT_QUOTA = changing("SetAccountQuota", admin.SetAccountQuotaResponse)
+_DESCRIBE_TIME = reading("DescribeTime", admin.DescribeTimeResponse)
 _CONFIRM_TIME = changing("ConfirmTime", admin.ConfirmTimeResponse)
 _CREATE_BACKUP = reading("CreateBackup", admin.CreateBackupResponse)
 _READ_BACKUP = reading("ReadBackup", admin.ReadBackupResponse)
@@ -1379,6 +1380,13 @@ class Operations(Calls):
             account=account, keys_max=keys_max, aliases_max=aliases_max, bytes_max=bytes_max
         )
         return await self._call(_SET_ACCOUNT_QUOTA, request, timeout)
+
+    async def describe_time(
+        self, *, marker: bytes | None = None, timeout: float | None = None
+    ) -> admin.DescribeTimeResponse:
+        """Returns the region's clocks, and the keys and material that ConfirmTime would destroy."""
+        request = admin.DescribeTimeRequest(marker=marker)
+        return await self._call(_DESCRIBE_TIME, request, timeout)
 
     async def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
         """Confirms that the region's time is right after a clock jump. Deletions resume."""

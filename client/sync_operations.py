@@ -1333,6 +1333,10 @@ class SyncOperations(BlockingMethods[Operations]):
             )
         )
 
+    def describe_time(self, *, marker: bytes | None = None, timeout: float | None = None) -> admin.DescribeTimeResponse:
+        """Returns the region's clocks, and the keys and material that ConfirmTime would destroy."""
+        return self._run(lambda client: client.describe_time(marker=marker, timeout=timeout))
+
     def confirm_time(self, *, timeout: float | None = None) -> admin.ConfirmTimeResponse:
         """Confirms that the region's time is right after a clock jump. Deletions resume."""
         return self._run(lambda client: client.confirm_time(timeout=timeout))

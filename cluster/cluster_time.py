@@ -2,9 +2,11 @@
 
 *Cluster time* is the region's time of day: the median of a majority's clocks. The voters send their clocks to the
 leader with their lease requests, and the leader sends cluster time back with the leases. So every node that may serve
-knows it, and a new leader continues from it. Between observations the monotonic clock advances it. It never goes
-backwards: if it is ahead because clocks were wrong, it stands still until the median has caught up. With an even number
-of clocks the lower median is used, because it is safer for a deadline to pass late than early.
+knows it, and a new leader continues from it. Between observations the monotonic clock advances it. With an even
+number of clocks the lower median is used, because it is safer for a deadline to pass late than early. If the median
+falls, cluster time stands still. From region version 4 on that lasts at most `STANDSTILL_NS_MAX`, after which it
+returns to the median or to the applied state's time, whichever is later. Only the log sets that back
+(decisions/time.md).
 
 *Running time* is how long the region has run under leaders, by their monotonic clocks. Wrong wall clocks can't move it.
 It stands still while there is no leader, so it errs on the short side. The state machine compares it with cluster time
@@ -31,6 +33,8 @@ OBSERVATION_NS_MAX: Final = 2 * SECOND  # Lifetime of a clock observation: eight
 TOLD_NS_MAX: Final = 5 * SECOND  # How long a follower may extrapolate the last median: several elections.
 OFFSET_NS_WARN: Final = 10 * SECOND
 OFFSET_NS_MAX: Final = 60 * SECOND
+CORRECTED_SINCE: Final = 4  # The region version from which cluster time can be set back.
+STANDSTILL_NS_MAX: Final = 60 * SECOND  # Smaller errors are waited out, because a correction ends all sessions.
 AHEAD_NS_MAX: Final = 15 * SECOND
 """The maximum lead of running time over the newest applied timestamp: three intervals of the maintenance `Tick`, which
 is timestamped even in an idle region."""
@@ -65,13 +69,19 @@ def _advanced(heard: _Heard, now: Instant) -> WallTime:
     return WallTime(wall + now - at) if now > at else wall
 
 
+def steadied(shown: int, time: int) -> ClusterTime:
+    """Returns the time to show next: `time`, unless it is so little behind `shown` that standing still bridges it."""
+    return ClusterTime(shown if 0 < shown - time <= STANDSTILL_NS_MAX else time)
+
+
 class ClusterClock:
     """Tracks cluster time and running time on one node. A leader computes them, and a follower receives them."""
 
     def __init__(self, *, node: NodeId, floor: ClusterTime, running_floor: int) -> None:
         """`floor` and `running_floor` are cluster time and running time of the newest stamp in the applied state."""
         self._node = node
-        self._latest = floor
+        self._latest = self._floor = floor
+        self.is_correctable = False  # Whether the log has reached `CORRECTED_SINCE`.
         self._stamped_ns = self._running_ns = running_floor
         self._looked_at: Instant | None = None  # When the leader last updated `_running_ns`; None on a follower.
         self._clocks: dict[NodeId, _Heard] = {}  # This node's own clock; as leader the members' too.
@@ -109,6 +119,7 @@ class ClusterClock:
 
     def stamp_applied(self, time: ClusterTime, running_ns: int, now: Instant) -> None:
         """Records the newest timestamp in the applied state, so that a new leader's times never fall behind it."""
+        self._floor = time
         self._latest = max(self._latest, time)
         self._running_ns = max(self.running_ns(now), running_ns)
         self._stamped_ns = max(self._stamped_ns, running_ns)
@@ -121,22 +132,47 @@ class ClusterClock:
             return _advanced(self._told, now)
         return None
 
-    def _heard(self, membership: Membership, now: Instant) -> WallTime | None:
-        fresh = {
+    def majority_bound(self, membership: Membership, now: Instant) -> WallTime | None:
+        """Returns the earliest time that the clocks of a majority of all voters haven't passed. Only a leader knows it.
+
+        Unlike the median, one slow clock can't lower it while another voter is down.
+        """
+        fresh = self._fresh(membership, now)
+        for wall in sorted(fresh.values()):
+            if membership.has_quorum({voter for voter, own in fresh.items() if own <= wall}):
+                return wall
+        return None
+
+    def _fresh(self, membership: Membership, now: Instant) -> dict[NodeId, WallTime]:
+        return {
             voter: _advanced(heard, now)
             for voter in membership.all_voters
             if (heard := self._clocks.get(voter)) is not None and now - heard[1] <= OBSERVATION_NS_MAX
         }
+
+    def _heard(self, membership: Membership, now: Instant) -> WallTime | None:
+        fresh = self._fresh(membership, now)
         if not membership.has_quorum(fresh):
             return None
         return sorted(fresh.values())[(len(fresh) - 1) // 2]
 
     def time(self, membership: Membership, now: Instant) -> ClusterTime | None:
-        """Returns cluster time, or None without a recent median. It is never below a value returned or received."""
+        """Returns cluster time, or None without a recent median."""
         median = self.median(membership, now)
         if median is None:
             return None
-        self._latest = ClusterTime(max(self._latest, median))
+        return self._follow_median(median)
+
+    def stamp(self, membership: Membership, now: Instant) -> ClusterTime | None:
+        """Returns the time for a command's stamp. Cluster time would undo a correction that is still in flight."""
+        median = self.median(membership, now)
+        if median is None:
+            return None
+        return ClusterTime(median) if self.is_correctable else self._follow_median(median)
+
+    def _follow_median(self, median: WallTime) -> ClusterTime:
+        floor = self._floor if self.is_correctable else self._latest
+        self._latest = steadied(self._latest, max(floor, median))
         return self._latest
 
     def reading(self, membership: Membership, now: Instant) -> ClockReading | None:
@@ -144,8 +180,7 @@ class ClusterClock:
         median = self.median(membership, now)
         if median is None:
             return None
-        self._latest = ClusterTime(max(self._latest, median))
-        return ClockReading(self._latest, median, self.running_ns(now))
+        return ClockReading(self._follow_median(median), median, self.running_ns(now))
 
     def running_ns(self, now: Instant) -> int:
         """The region's running time. It advances by itself only at the leader, and only within `AHEAD_NS_MAX`."""

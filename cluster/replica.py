@@ -16,7 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from keycluster.cluster.acknowledgements import Acknowledgements
-from keycluster.cluster.cluster_time import ClockReading, ClockVerdict, ClusterClock, NoClusterTime
+from keycluster.cluster.cluster_time import CORRECTED_SINCE, ClockReading, ClockVerdict, ClusterClock, NoClusterTime
 from keycluster.cluster.leases import LeaseHolder
 from keycluster.cluster.leases.follower import FollowerLeases
 from keycluster.cluster.leases.leader import LeaderLeases
@@ -157,7 +157,7 @@ class Replica:
         self._glance_at_own_clock(wall, now)
         if self._leadership is None:
             raise NotLeader(self._core.leader)
-        time = self._clock.time(self._core.membership, now)
+        time = self._clock.stamp(self._core.membership, now)
         if time is None:
             raise NoClusterTime("no recent clock readings from a majority of the voters")
         running_ns = self._clock.running_ns(now)
@@ -342,6 +342,12 @@ class Replica:
             self._time_looked_at = now
         return self._time
 
+    def median_clock(self, now: Instant) -> WallTime | None:
+        return self._clock.median(self._core.membership, now)
+
+    def majority_bound(self, now: Instant) -> WallTime | None:
+        return self._clock.majority_bound(self._core.membership, now)
+
     def running_ns(self, now: Instant) -> int:
         return self._clock.running_ns(now)
 
@@ -403,6 +409,7 @@ class Replica:
     def _follow_core(self, now: Instant) -> None:
         """Creates `LeaderLeases` when the Raft core has become leader, and discards it when the core steps down."""
         core = self._core
+        self._clock.is_correctable = core.version >= CORRECTED_SINCE
         leads = core.is_leader
         if self._leadership is not None and not (leads and self._leadership.term == core.term):
             self._leadership = None

@@ -15,7 +15,7 @@ WallTime = NewType("WallTime", int)
 """Unix time in nanoseconds by one node's own clock, which may be wrong."""
 
 ClusterTime = NewType("ClusterTime", int)
-"""Unix time in nanoseconds as agreed by the region: the median of a majority's clocks. It never goes backwards."""
+"""Unix time in nanoseconds as agreed by the region: the median of a majority's clocks (cluster_time.py)."""
 
 RunningTime = NewType("RunningTime", int)
 """Nanoseconds that the region has run under leaders, by their monotonic clocks (cluster_time.py). Wall clocks don't

@@ -60,6 +60,16 @@ groups:
         for: 2m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: the clock is off by {{ $value }} s"}
+      - alert: KeyclusterTimeAhead
+        expr: max by (job) (keycluster_cluster_time_ahead_seconds) > 60
+        for: 2m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.job }}: cluster time is {{ $value }} s ahead of the clocks"}
+      - alert: KeyclusterTimeJumped
+        expr: max by (job) (delta(keycluster_unproven_time_seconds[30m])) > 3600
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.job }}: most clocks have jumped forward"}
       - alert: KeyclusterDiskFull
         expr: keycluster_disk_free_bytes < 2 * 1024^3
         for: 5m

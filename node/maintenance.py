@@ -7,8 +7,7 @@ Each command includes the state that its proposer saw, and `apply` rejects it if
 twice, even if two nodes both believe they are the leader, or one checks again before its own command is applied. A lost
 command is proposed again at the next check.
 
-Due times are in cluster time. While destruction is on hold after a clock jump (state_machine/region/clock.py), no
-deletion is proposed, and `apply` would reject one.
+Due times are in cluster time. A destruction must also be due by the clocks and by running time (decisions/time.md).
 """
 
 from collections.abc import Iterator
@@ -23,9 +22,10 @@ from keycluster.cluster.schema.keys.imports import ForgetImportTokens
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion
 from keycluster.cluster.schema.keys.records import DueKind, KeyRecord, due_prefix, load_key, parse_due_row
 from keycluster.cluster.schema.keys.rotation import RotateKeyAutomatically
+from keycluster.cluster.schema.keys.waiting_periods import wait_left_ns
 from keycluster.cluster.schema.multi_region.records import is_primary, is_restoring
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.clock import Tick, load_clock
+from keycluster.cluster.schema.region.clock import CorrectTime, Tick, load_clock
 from keycluster.cluster.schema.region.quotas import CountKeys
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.state_machine import row_charges
@@ -35,8 +35,9 @@ from keycluster.cluster.state_machine.policy_review import needs_recheck
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
 from keycluster.cluster.state_machine.region.clock import destruction_held
+from keycluster.cluster.state_machine.region.time_correction import corrected_time, needs_sweep
 from keycluster.cluster.state_machine.requests import has_expired
-from keycluster.cluster.types import ClusterTime, NodeId
+from keycluster.cluster.types import SECOND, ClusterTime, NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.backing_keys import new_backing_key
 from keycluster.node.consensus.interface import Consensus
@@ -74,12 +75,24 @@ class Maintenance:
         if not self._leads():
             return
         await self._carry_out([Tick()])
+        await self._correct_time()
         await self._forget_requests()
         await self._count_keys()
         await self._recheck_policies()
         while self._leads() and (commands := self.due()):
             if not await self._carry_out(commands):
                 return
+
+    async def _correct_time(self) -> None:
+        view, bound = self._consensus.view, self._consensus.status().majority_bound
+        region, clock = load_region(view), load_clock(view)
+        if region is None or clock is None or bound is None:
+            return
+        time = corrected_time(region, clock, bound)
+        if time is not None and await self._carry_out([CorrectTime(time)]):
+            log.warning(
+                "cluster time was set back, which ends all sessions and tokens", seconds=(clock.time - time) // SECOND
+            )
 
     async def _forget_requests(self) -> None:
         """Proposes extra ticks until the expired idempotency records are deleted.
@@ -120,20 +133,23 @@ class Maintenance:
         if now is None:
             return []
         ended = [ForgetImportTokens(key.key_id) for _, key in self._due_keys(DueKind.IMPORT_TOKEN, now)]
-        ticks = [Tick()] if needs_cleanup(self._consensus.view) else []  # Each deletes a batch of sessions.
+        view = self._consensus.view
+        ticks = [Tick()] if needs_cleanup(view) or needs_sweep(view) else []  # Each does one batch.
         return [*self._deletions(now), *self._rotations(now), *ended, *ticks]
 
     def _leads(self) -> bool:
         return self._consensus.leader == self._node
 
     def _deletions(self, now: ClusterTime) -> Iterator[CommandBody]:
-        clock = load_clock(self._consensus.view)
-        if clock is None or destruction_held(clock):
+        view = self._consensus.view
+        clock, median = load_clock(view), self._consensus.status().median_clock
+        if clock is None or median is None or destruction_held(clock):
             return
+        now = ClusterTime(min(now, median))
         for at, key in self._due_keys(DueKind.DELETION, now):
             yield CompleteKeyDeletion(key.key_id, at)
-        for _, key in self._due_keys(DueKind.EXPIRY, now):
-            yield from expiry_commands(key, now, region_version(self._consensus.view))
+        for at, key in self._due_keys(DueKind.EXPIRY, now):
+            yield from expiry_commands(key, at, region_version(view))
 
     def _rotations(self, now: ClusterTime) -> Iterator[CommandBody]:
         region = load_region(self._consensus.view)
@@ -153,7 +169,7 @@ class Maintenance:
             yield RotateKeyAutomatically(key.key_id, key.current.id, backing)
 
     def _due_keys(self, kind: DueKind, now: ClusterTime) -> Iterator[tuple[ClusterTime, KeyRecord]]:
-        """Yields a batch of due keys, except primaries whose work must wait until a restored region has caught up.
+        """Yields a batch of due keys, except those that must wait.
 
         Those stay first in the queue, so the next batch starts behind them. Otherwise they would block all other keys.
         """
@@ -167,12 +183,20 @@ class Maintenance:
             key = load_key(view, key_id)
             if key is None:
                 continue
-            if kind in (DueKind.ROTATION, DueKind.DELETION) and is_primary(key) and is_restoring(view, key.account):
+            if self._must_wait(kind, at, key):
                 has_skipped = True
             else:
                 yield at, key
         if len(rows) == BATCH and (has_skipped or after is not None):
             self._resume_after[kind] = rows[-1][0]
+
+    def _must_wait(self, kind: DueKind, at: ClusterTime, key: KeyRecord) -> bool:
+        """Whether due work waits for running time or, on a primary, until a restored region has caught up."""
+        view = self._consensus.view
+        clock = load_clock(view)
+        if kind in (DueKind.DELETION, DueKind.EXPIRY) and (clock is None or wait_left_ns(view, clock, key.key_id, at)):
+            return True
+        return kind in (DueKind.ROTATION, DueKind.DELETION) and is_primary(key) and is_restoring(view, key.account)
 
     async def _carry_out(self, commands: list[CommandBody]) -> bool:
         """Proposes the commands concurrently. Returns whether all succeeded; if not, the next check retries."""

@@ -62,7 +62,13 @@ from keycluster.node.rotation.exchange import DomainKeyExchange
 from keycluster.node.rotation.rotator import Rotator
 from keycluster.node.seals.sealing import SealedFile
 from keycluster.node.system.hardening import Hardening
-from keycluster.node.warnings import clock_warning, deletions_held_warning, swap_warning
+from keycluster.node.warnings import (
+    clock_warning,
+    deletions_held_warning,
+    destruction_warning,
+    swap_warning,
+    time_ahead_warning,
+)
 
 NONCE_BYTES = 16  # Size of the nonce in a lease request.
 HAND_OVER_S_MAX = 2.0  # Time that a stopping leader waits for another node to take over.
@@ -346,13 +352,16 @@ class Member:
 
     def warnings(self) -> dict[str, str]:
         """Returns the current operator warnings, keyed by subject."""
+        view, median = self.stores.state.view, self.replica.median_clock(self._clock.now())
         warnings = {
             "swap": swap_warning(self._hardening),
             "seal": self._hardening.seal_warning,
             "clock": clock_warning(self.replica, self._clock.now()),
             "disk": self._work.warning(),
             "room": self._room.warning(),
-            "deletions": deletions_held_warning(self.stores.state.view),
+            "deletions": deletions_held_warning(view),
+            "destruction": destruction_warning(view, median),
+            "time": time_ahead_warning(view, median),
             "membership": self._membership.warning(),
             "version": self._versions.warning(),
             "recovery": self._forgotten.warning(),

@@ -66,6 +66,7 @@ class NodeServices:
         request servers for `NodeStatus`."""
         self._cut_other_spools = cut_other_spools
         self._config = config
+        self._consensus = consensus
         self._room = server.room
         keyring = server.context.keyring
         self._connector = KeyStoreConnector(
@@ -198,7 +199,7 @@ class NodeServices:
         warnings = [self._room.trouble, delivery.trouble, self._key_stores.warning()]
         if not self._config.audit.sync:
             warnings.append("audit records aren't synced ([audit] sync = false): a power failure may lose the newest")
-        signed = self._newest_digest.end()
+        signed = self._newest_digest.signed_until(self._consensus.cluster_time())
         return AuditStatus(delivery.spooled_bytes, delivery.oldest, signed, tuple(filter(None, warnings)))
 
     def actors(self) -> list[ActorSpec]:

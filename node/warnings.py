@@ -1,13 +1,19 @@
 """Operator warnings shown by `keycluster status`. Each function returns None if there is nothing to report."""
 
-from keycluster.cluster.cluster_time import ClockVerdict
+from typing import Final
+
+from keycluster.cluster.cluster_time import CORRECTED_SINCE, STANDSTILL_NS_MAX, ClockVerdict
 from keycluster.cluster.replica import Replica
+from keycluster.cluster.schema.keys.records import parse_due_row
+from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wait_left_ns
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.region.clock import destruction_held
 from keycluster.cluster.store.state import StateView
-from keycluster.cluster.types import SECOND, Instant
+from keycluster.cluster.types import SECOND, Instant, WallTime
 from keycluster.node.system.hardening import Hardening
+
+KEYS_NAMED: Final = 5
 
 
 def swap_warning(hardening: Hardening) -> str | None:
@@ -42,3 +48,33 @@ def deletions_held_warning(view: StateView) -> str | None:
         "the region was restored, or its clocks jumped forward by over an hour: no key is deleted until it has run "
         f"for {hours:.1f} more hours, or an operator has checked the clocks (keycluster region confirm-time)"
     )
+
+
+def destruction_warning(view: StateView, median: WallTime | None) -> str | None:
+    """Names the keys that are due by the clocks, but not by running time. The delays from elections don't count."""
+    clock = load_clock(view)
+    if clock is None or median is None:
+        return None
+    due = [parse_due_row(row) for row in due_destructions(view, median, limit=KEYS_NAMED + 1)]
+    if all(wait_left_ns(view, clock, key_id, date) <= STANDSTILL_NS_MAX for date, key_id in due):
+        return None
+    named = ", ".join(key_id for _, key_id in due[:KEYS_NAMED]) + (" and more" if len(due) > KEYS_NAMED else "")
+    return (
+        f"after downtime or a clock jump, the destruction of these keys or their imported material waits: {named}. "
+        "Confirming the time would destroy them (keycluster region confirm-time --dry-run)"
+    )
+
+
+def time_ahead_warning(view: StateView, median: WallTime | None) -> str | None:
+    region, clock = load_region(view), load_clock(view)
+    if region is None or clock is None or median is None or clock.time - median <= STANDSTILL_NS_MAX:
+        return None
+    if region.version < CORRECTED_SINCE:
+        advice = f"it stands still, so nothing expires, until the region has version {CORRECTED_SINCE}"
+    elif region.held_before:
+        advice = "it is corrected once the restore is confirmed"
+    elif clock.proven - median > STANDSTILL_NS_MAX:
+        advice = "they seem slow, so correct them (NTP). Only if they are right, run keycluster region confirm-time"
+    else:
+        advice = "it is corrected once a majority of all voters' clocks agree"
+    return f"cluster time is {(clock.time - median) // SECOND:,} s ahead of the voters' clocks: {advice}"

@@ -20,6 +20,7 @@ CHANGE_NOTHING: Final = frozenset(
         "NodeStatus",
         "DescribeRestore",
         "DescribeRotation",
+        "DescribeTime",
         "ListAccessKeys",
         "ListAuditHeads",
         "DescribeAccount",

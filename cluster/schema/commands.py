@@ -178,6 +178,7 @@ class Receipt(Part, frozen=True):
     source: str
     resources: tuple[str, ...] = ()  # ARNs of the keys and roles that it was authorised for or created.
     unique_ids: Annotated[tuple[tuple[str, str], ...], Since(4)] = ()  # Of the users, roles and groups named, by ARN.
+    era: Annotated[int, Since(4)] = 0  # The `ClockRecord.era` of `time`.
 
 
 class Outcome(Part, frozen=True):

@@ -83,6 +83,8 @@ class Table(IntEnum):
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id
     SURVEY = 60  # empty (`row_charges.py`); from version 4 on, "policies" or "recheck" ‖ account (`policy_review.py`)
     COSTLY_POLICIES = 61  # table u8 ‖ key of a row with policies, or 0xFF ‖ account 12 ‖ unique id (`policy_review.py`)
+    TIME_CORRECTION = 106  # empty: there is at most one row. It is in `region/clock.py`, from version 4 on.
+    WAITING_PERIODS = 107  # key id ‖ date u64. Defined in `waiting_periods.py`, from version 4 on.
     MANAGED_POLICIES = 70  # account 12 ‖ name in lower case. Tables 70 to 74: `managed_policies.py`, from version 3 on.
     POLICY_DOCUMENTS = 71  # account 12 ‖ name in lower case. The default version, which is all that decisions read.
     POLICY_VERSIONS = 72  # account 12 ‖ policy's unique id ‖ version number u32

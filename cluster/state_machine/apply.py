@@ -98,7 +98,7 @@ def _apply_command(state: StateWriter, entry: Entry) -> Outcome:
         payload = decode_payload(entry.payload, version)
     except CommandMalformed as malformed:
         return _refused(KMSInternalException(f"The log entry is {malformed}"), version)
-    clock = advance_clock(state, time=payload.time, running_ns=payload.running_ns)
+    clock = advance_clock(state, region, time=payload.time, running_ns=payload.running_ns)
     committed = _Committed(state, region, entry.index, clock, payload.command, entry.payload[STAMP_BYTES:])
     try:
         if isinstance(payload.command.body, FoundRegion):

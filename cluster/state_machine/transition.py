@@ -52,16 +52,17 @@ from keycluster.cluster.schema.keys.records import (
     shared_key_row,
 )
 from keycluster.cluster.schema.keys.states import check_key
+from keycluster.cluster.schema.keys.waiting_periods import WaitingPeriod, destruction_dates, period_row
 from keycluster.cluster.schema.multi_region.records import region_key_row, rotates_itself
 from keycluster.cluster.schema.operation import Operation
-from keycluster.cluster.schema.records import EMPTY_ROW, StateWriter, Table, encode_record
+from keycluster.cluster.schema.records import EMPTY_ROW, StateWriter, Table, encode_record, store
 from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine import row_charges
 from keycluster.cluster.state_machine.multi_region.settle import settle
 from keycluster.cluster.state_machine.quotas import count_key, in_blocks
 from keycluster.cluster.state_machine.sealed_rows import generation_claimed
-from keycluster.cluster.types import FIRST_GENERATION, ClusterTime, LogIndex
+from keycluster.cluster.types import FIRST_GENERATION, ClusterTime, KeyId, LogIndex, RunningTime
 from keycluster.cluster.versions import FIRST
 from keycluster.cluster.wire.errors import KMSInternalException, ValidationException
 
@@ -192,6 +193,7 @@ class Transition:
             self.state.delete(table, row)
         for table, row in sorted(new - old):
             self.state.put(table, row, EMPTY_ROW)
+        self._track_periods(key.key_id, destruction_dates(replacing), destruction_dates(key))
         row, before = encode_record(key), 0 if replacing is None else in_blocks(encode_record(replacing))
         self.state.put(Table.KEYS, key_row(key.key_id), row)
         self.changed = self.arn(key)
@@ -205,10 +207,23 @@ class Transition:
         """Deletes the key's row, which holds all its key tokens, its index rows, and the record of its last use."""
         for table, row in sorted(_index_rows(key)):
             self.state.delete(table, row)
+        self._track_periods(key.key_id, destruction_dates(key), set())
         self.state.delete(Table.KEYS, key_row(key.key_id))
         self.state.delete(Table.KEY_USES, key_row(key.key_id))
         self.changed = self.arn(key)
         self._count(key, keys=-1, growth=-in_blocks(encode_record(key)))
+
+    def _track_periods(self, key_id: KeyId, old: set[ClusterTime], new: set[ClusterTime]) -> None:
+        """Starts a waiting period for each new destruction date, and ends those of the dates that are gone."""
+        if not self.clock.is_correctable:
+            return
+        for date in sorted(old - new):
+            self.state.delete(Table.WAITING_PERIODS, period_row(key_id, date))
+        if self.region.held_before:  # A replayed date comes from the lost region's clocks, so its period is unknown.
+            return
+        for date in sorted(new - old):
+            period = WaitingPeriod(RunningTime(self.clock.running_ns + date - self.now), date)
+            store(self.state, Table.WAITING_PERIODS, period_row(key_id, date), period)
 
     def _count(self, key: KeyRecord, *, keys: int, growth: int) -> None:
         count_key(self.state, self.region, key, keys=keys, growth=growth, enforce=not self.caller.is_region)

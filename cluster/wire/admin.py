@@ -285,6 +285,31 @@ class SetAccountQuotaResponse(AccountQuota, frozen=True, kw_only=True):
     """The new quota. An account that already exceeds it keeps its resources, but can't add more."""
 
 
+class DescribeTimeRequest(Shape, frozen=True, kw_only=True):
+    marker: Annotated[bytes, Length(1, 64)] | None = None
+    """The previous response's `next_marker`."""
+
+
+class DueDestruction(Shape, frozen=True, kw_only=True):
+    key_arn: str
+    kind: str
+    """`key`, or `material` for expired imported material."""
+    date: UnixSeconds
+    wait_seconds: float
+    """How much longer the region must run to destroy it without a confirmation."""
+
+
+class DescribeTimeResponse(Shape, frozen=True, kw_only=True):
+    clock_time: UnixSeconds
+    """The median of the voters' clocks."""
+    cluster_time: UnixSeconds
+    proven_time: UnixSeconds | None = None
+    """The last confirmed time plus running time since. Absent before region version 4."""
+    due: tuple[DueDestruction, ...] = ()
+    """Up to 100 of the keys and materials that are due by `clock_time`."""
+    next_marker: bytes | None = None
+
+
 class ConfirmTimeRequest(Shape, frozen=True, kw_only=True):
     """Confirms that the clocks are right, so that destruction suspended after a clock jump resumes (security.md, 6)."""
 
@@ -355,6 +380,8 @@ class DescribeRestoreResponse(Shape, frozen=True, kw_only=True):
     """The time of the backup's last write. Absent if `restore_time` is, or if the backup is of region version 2."""
     public_key: bytes | None = None
     """The key that signs the audit trail's digests (PKCS #1, DER). Absent until there is one."""
+    era: int = 0
+    """The backup's era. Writes of a later era followed a correction of cluster time, and may have earlier dates."""
 
 
 class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):

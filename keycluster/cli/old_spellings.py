@@ -62,3 +62,6 @@ RENAMED_FLAGS: Final = {
     "kubernetes run-plugin": {"--group": "--socket-group"},
     "node create-token": {"--role": "--node-role"},
 }
+
+ADDED_FLAGS: Final = {"region confirm-time": ("--dry-run",)}
+"""New flags of released commands that would otherwise make a released abbreviation ambiguous."""

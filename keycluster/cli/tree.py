@@ -22,6 +22,7 @@ from keycluster.cli.parser import Parser, RootParser, find_command
 from keycluster.cli.region import (
     admin_commands,
     config_commands,
+    confirm_time,
     endpoints_command,
     env_command,
     link_commands,
@@ -53,8 +54,8 @@ MODULES: Final = (
     key_commands, data_commands, signature_commands,
     iam_commands, grant_commands, account_commands, organisation_commands, service_commands,
     audit_commands, usage_command,
-    node_commands, backup_commands, confirm_restore, admin_commands, ready_command, rotation_commands, link_commands,
-    config_commands, seal_command, endpoints_command, kubernetes_commands,
+    node_commands, backup_commands, confirm_restore, admin_commands, confirm_time, ready_command, rotation_commands,
+    link_commands, config_commands, seal_command, endpoints_command, kubernetes_commands,
     hsm_commands, key_store_commands,
     bench_command, simulate_command, torture_command,
 )  # fmt: skip

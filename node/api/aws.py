@@ -318,7 +318,8 @@ class _Connection(ConnectionHandler):
                 # Others hold such a URL, so they must not get the signer's share of connections and buffers.
                 credential = service.verifier.verify_presigned(signed, now=now, find=self._server.dispatch.credential)
                 return credential.caller(self._source, secure=bool(self._origin.tls_version))
-            credential = service.verifier.verify(signed, now=now, find=self._server.dispatch.credential)
+            clock = self._server.clock if serving else None  # Only a serving node's clock is near the median.
+            credential = service.verifier.verify(signed, now=now, find=self._server.dispatch.credential, clock=clock)
         except (UnrecognizedClientException, InvalidSignatureException):
             if not serving:  # This node's view of the access keys may be stale.
                 raise service.unavailable(signed.headers) from None

@@ -29,6 +29,8 @@ from urllib.parse import quote_from_bytes, unquote_to_bytes
 from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.hmac import HMAC
 
+from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
+from keycluster.cluster.environment import Clock
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.errors import (
     IncompleteSignatureException,
@@ -143,8 +145,12 @@ class Verifier(Generic[C]):
         self._decoy_of_day: tuple[bytes, HMAC] | None = None
         self._last_date = (b"", 0)
 
-    def verify(self, request: SignedRequest, *, now: ClusterTime, find: Callable[[str], C | None]) -> C:
+    def verify(
+        self, request: SignedRequest, *, now: ClusterTime, find: Callable[[str], C | None], clock: Clock | None = None
+    ) -> C:
         """Returns the credential that signed the request. `find` looks up an access key id in applied state.
+
+        While cluster time is ahead of `clock`, either may be the wrong one, so the request's date may match either.
 
         Raises MissingAuthenticationToken-, IncompleteSignature-, UnrecognizedClient- or InvalidSignatureException.
         """
@@ -154,7 +160,7 @@ class Verifier(Generic[C]):
         kind = (said, *headers)
         known = self._forms.get(kind) if len(signature) == SIGNATURE_DIGITS and not request.query else None
         form = known if known is not None and known.day == date[:8] else self._read_form(request, date)
-        self._check_time(date, now)
+        self._check_time(date, now, clock)
         credential = self._signed_by(
             form, _string_to_sign(request, form, date), signature, headers.get(TOKEN_HEADER, b""), find
         )
@@ -275,12 +281,15 @@ class Verifier(Generic[C]):
             )
         raise InvalidSignatureException("".join(wrong))
 
-    def _check_time(self, date: bytes, now: ClusterTime) -> None:
+    def _check_time(self, date: bytes, now: ClusterTime, clock: Clock | None = None) -> None:
         if self._last_date[0] != date:
             self._last_date = (date, _parse_date(date))
         behind = now - self._last_date[1]
         allowed = SKEW_MINUTES_MAX * 60 * SECOND
         if -allowed <= behind <= allowed:
+            return
+        wall = now if clock is None else clock.wall()
+        if now - wall > STANDSTILL_NS_MAX and abs(wall - self._last_date[1]) <= allowed:
             return
         sent, here = date.decode(), datetime.fromtimestamp(now // SECOND, UTC)
         skew = timedelta(minutes=SKEW_MINUTES_MAX)

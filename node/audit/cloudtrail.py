@@ -68,6 +68,7 @@ _OURS: Final = frozenset(
         "RecoverAccessKey",
         "ActivateDomainKey",
         "RetireDomainKey",
+        "CorrectTime",
         "ActivateAuthorities",
         "UpdateIssuerKeys",
         "ActivateRegionLink",
@@ -260,6 +261,8 @@ def _additional(record: AuditRecord, writer: CloudTrailWriter, previous: str) ->
     ours = _chain(record, writer, previous)
     if record.is_applied:
         ours["appliedAt"] = precise_time(record.time)
+    if record.era:
+        ours["era"] = record.era
     if record.repeat_of:
         ours["repeatOf"] = uuid_text(record.repeat_of)
     if record.unique_ids:

@@ -117,6 +117,8 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     """Whether the details are missing because they couldn't be encoded or decoded."""
     unique_ids: tuple[tuple[str, str], ...] = ()
     """The ARN and unique id of each user, role and group that a write named."""
+    era: int = 0
+    """With `is_applied`: orders writes across corrections of cluster time."""
 
 
 def _nothing(_request: object) -> tuple[Any, ...]:

@@ -164,7 +164,14 @@ class AuditRecorder:
             name, shown = replication_event(body, change)
             self._put_all(
                 self._new(
-                    body.account, name, time=change.time, is_applied=True, shown=shown, event=event, is_region=True
+                    body.account,
+                    name,
+                    time=change.time,
+                    era=change.era,
+                    is_applied=True,
+                    shown=shown,
+                    event=event,
+                    is_region=True,
                 ),
                 {change.key: BOTH},
             )
@@ -182,6 +189,7 @@ class AuditRecorder:
             event=event,
             is_region=caller.is_region,
             unique_ids=change.unique_ids,
+            era=change.era,
             caller=self._recorded(caller) if caller.identity else None,
         )
         resources = change.resources or filter(is_resource, (change.key, declared.cost(body).assumed_role))
@@ -307,7 +315,9 @@ def _identified(record: AuditRecord, receipt: Receipt, caller: Caller) -> AuditR
     if (receipt.access_key_id, receipt.source) != (caller.access_key_id, caller.source):
         return replace(record, repeat_of=receipt.event)
     time, is_applied = receipt.time or record.time, bool(receipt.time)
-    return replace(record, event=receipt.event, time=time, is_applied=is_applied, unique_ids=receipt.unique_ids)
+    return replace(
+        record, event=receipt.event, time=time, is_applied=is_applied, unique_ids=receipt.unique_ids, era=receipt.era
+    )
 
 
 def _with(key: str, *found: Resources) -> Resources:

@@ -86,6 +86,8 @@ class KeyUseReporter:
             return
         due: dict[str, Use] = {}
         for place, (arn, use) in enumerate(noted.items(), start=1):
+            if self._known.get(arn, 0) > now:  # Cluster time was set back, and the row with it.
+                del self._known[arn]
             if self._is_due(arn, use, until=now - older_than_s * SECOND):
                 due[arn] = use
             if len(due) == USES_PER_COMMAND_MAX:

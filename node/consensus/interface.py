@@ -14,7 +14,7 @@ from typing import Protocol
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.store.state import StateView
-from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, RunningTime, Term
+from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, RunningTime, Term, WallTime
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.errors import DependencyTimeoutException
 
@@ -69,6 +69,9 @@ class MemberStatus:
     """The versions supported by this node and by each connected member."""
     lapses: int = 0
     """Number of times since startup that this node's lease expired before it was renewed."""
+    median_clock: WallTime | None = None
+    majority_bound: WallTime | None = None
+    """On the leader, the earliest time that a majority's clocks haven't passed."""
 
 
 class ServerConsensus(Protocol):

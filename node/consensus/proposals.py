@@ -227,6 +227,8 @@ class Proposals:
             warnings=self._warnings(),
             versions=self._versions(),
             lapses=self._lapses,
+            median_clock=self._replica.median_clock(now),
+            majority_bound=self._replica.majority_bound(now),
         )
 
     def transfer_leadership(self, to: NodeId | None) -> None:

@@ -127,4 +127,7 @@ class IssuerKeyFetcher:
 
 
 def _is_due(fetch: FetchRecord, now: ClusterTime) -> bool:
-    return fetch.is_requested or now >= fetch.attempted + (RETRY_EVERY_S if fetch.error else REFRESH_EVERY_S) * SECOND
+    # The last attempt is in the future if cluster time was set back.
+    return (
+        fetch.is_requested or abs(now - fetch.attempted) >= (RETRY_EVERY_S if fetch.error else REFRESH_EVERY_S) * SECOND
+    )

@@ -201,8 +201,18 @@ METRICS: Final = (
     # Clock, disk and caches.
     _one(
         "clock_offset_seconds",
-        "This machine's clock minus cluster time. Beyond 60 s in either direction the node rejects requests",
+        "This machine's clock minus the voters' median. Beyond 60 s in either direction the node rejects requests",
         lambda seen: seen.clock_offset_s,
+    ),
+    _one(
+        "cluster_time_ahead_seconds",
+        "Cluster time minus the median of the voters' clocks. Above 60, the clocks are slow or were fast",
+        lambda seen: seen.time_ahead_s,
+    ),
+    _one(
+        "unproven_time_seconds",
+        "The downtime and forward clock jumps since the time was last confirmed. Absent before region version 4",
+        lambda seen: seen.unproven_s,
     ),
     _one("disk_free_bytes", "Free space on the data directory's disk", lambda seen: seen.member.free_bytes),
     _one(

@@ -6,6 +6,7 @@ from functools import cached_property
 
 from keycluster.cluster.environment import Children, Clock, ProcessUsage
 from keycluster.cluster.raft.core import RaftCore
+from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.admin import BackupStatus, RegionLink
 from keycluster.node.api.response_counts import ResponseCounts
@@ -147,6 +148,16 @@ class MetricsSnapshot:
     @property
     def certificate_left_s(self) -> float | None:
         return None if self._certificate is None else self._certificate.seconds_left()
+
+    @property
+    def time_ahead_s(self) -> float | None:
+        median = self.status.median_clock
+        return None if median is None else self.seconds_since(ClusterTime(median))
+
+    @property
+    def unproven_s(self) -> float | None:
+        clock = load_clock(self.member.consensus.view)
+        return (clock.time - clock.proven) / SECOND if clock is not None and clock.is_correctable else None
 
     @property
     def clock_offset_s(self) -> float | None:

@@ -4,6 +4,7 @@ from typing import Final
 
 import msgspec
 
+from keycluster.cluster.cluster_time import steadied
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import Table
@@ -66,9 +67,7 @@ class ConsensusProxy:
         offset = self._words[TIME_OFFSET]
         if not offset:
             return None
-        time = self._now() + offset
-        if time > self._time:  # Never goes backwards, even if the member has corrected the offset.
-            self._time = ClusterTime(time)
+        self._time = steadied(self._time, self._now() + offset)
         return self._time
 
     @property

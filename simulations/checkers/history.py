@@ -131,6 +131,8 @@ class Call:
     """The caller's access key id. None if that access key is never deactivated in this run."""
     account: str = ""
     """The caller's account. Empty if the run has only one, and for actions that the region takes by itself."""
+    follows_correction: bool = False
+    """Whether cluster time was set back before the response. That ends sessions and tokens, and moves dates back."""
 
     @property
     def kind(self) -> OutcomeKind:
@@ -204,6 +206,7 @@ class History:
 
     calls: list[Call] = field(default_factory=list)
     events: int = 0
+    is_time_corrected: bool = False
 
     def begin(
         self,
@@ -243,6 +246,7 @@ class History:
         call.ended = self.events
         self.events += 1
         call.outcome = outcome
+        call.follows_correction = self.is_time_corrected
         call.node = node
         if key is not None:
             call.key = key

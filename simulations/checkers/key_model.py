@@ -189,7 +189,13 @@ def _described(key: Key, call: Call) -> Key | None:
     if metadata.get("Description", "") != key.description:
         return None
     date = metadata.get("DeletionDate")
-    if (date is not None) is not (key.state == PENDING) or (date is not None and key.deletion_date not in (None, date)):
+    if (date is not None) is not (key.state == PENDING):
+        return None
+    if (
+        date is not None
+        and key.deletion_date not in (None, date)
+        and not (call.follows_correction and date < key.deletion_date)
+    ):
         return None
     taught = _taught_material(key, metadata.get("CurrentKeyMaterialId"))
     return None if taught is None else taught._replace(deletion_date=date)

@@ -65,9 +65,11 @@ def role_taken(call: Call) -> str | None:
 
 def sessions_that_leaps_may_end(calls: Iterable[Call]) -> frozenset[str]:
     """Returns the temporary access keys that may expire at any moment, because clocks can jump by more than their
-    lifetime."""
+    lifetime, or because cluster time was set back."""
+    calls = list(calls)
+    is_corrected = any(call.follows_correction for call in calls)
     taken = [call for call in calls if call.operation == "sts:AssumeRole" and call.is_ok]
-    may_end = [call for call in taken if call.arguments["DurationSeconds"] * SECOND <= LEAPT_NS_MAX]
+    may_end = [call for call in taken if is_corrected or call.arguments["DurationSeconds"] * SECOND <= LEAPT_NS_MAX]
     return frozenset(call.value["Credentials"]["AccessKeyId"] for call in may_end)
 
 

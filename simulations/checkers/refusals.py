@@ -77,6 +77,7 @@ def _is_explained(call: Call, in_stores: Collection[str]) -> bool:
     for codes, is_due in (
         (_OF_A_KEY_STORE, "CustomKeyStoreId" in call.arguments),
         (_OF_ROTATIONS, "Rotat" in call.operation and key_named(call) in in_stores),
+        (("InvalidImportTokenException",), call.follows_correction),
         (_OF_A_BLOB, "CiphertextBlob" in call.arguments),
     ):
         if call.code in codes:

@@ -17,6 +17,7 @@ from typing import Final
 
 import trio
 
+from keycluster.cluster.cluster_time import CORRECTED_SINCE
 from keycluster.cluster.marks import all_marks, forget_hits
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
@@ -27,6 +28,7 @@ from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import History, OutcomeKind
 from keycluster.simulations.faults import DiskEffect, Fault, FaultKind, draw_schedule
+from keycluster.simulations.region import wrong_clocks
 from keycluster.simulations.region.calm import demand_success
 from keycluster.simulations.region.checks.at_rest import demand_rest
 from keycluster.simulations.region.checks.digests import demand_digests
@@ -317,6 +319,9 @@ class _Run:
         await self._let_time_pass(region, work, rng)
         if not _is_dead(region) and await demand_recovery(region, work, random.Random(f"recovery/{seed}")):
             await self._look_last(region, work)
+        clocks = random.Random(f"clocks/{seed}")
+        if not _is_dead(region) and region.version() >= CORRECTED_SINCE and clocks.random() < wrong_clocks.CHANCE:
+            await wrong_clocks.demand_true_time(region, work, clocks)
 
     async def _trouble_others(self, region: SimRegion, tenant: TenantCluster | None) -> None:
         """Injects faults into the object store, request servers and HSM nodes, and requests rotations."""

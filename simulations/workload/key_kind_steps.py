@@ -94,25 +94,33 @@ async def _of_a_made_key(step: StepContext) -> None:
     await key.change_and_look(wire.EnableKeyRequest(key_id=key.key_id))
 
 
+def parameters_request(key_id: str) -> wire.GetParametersForImportRequest:
+    return wire.GetParametersForImportRequest(
+        key_id=key_id, wrapping_algorithm="RSA_AES_KEY_WRAP_SHA_256", wrapping_key_spec="RSA_3072"
+    )
+
+
+def import_request(
+    step: StepContext, spec: KeySpec, key_id: str, given: wire.GetParametersForImportResponse, valid_to: float | None
+) -> wire.ImportKeyMaterialRequest:
+    return wire.ImportKeyMaterialRequest(
+        key_id=key_id,
+        import_token=given.import_token,
+        encrypted_key_material=AES_KEY_WRAPPED + aes_key_wrap_with_padding(AES_KEY, _material(step, spec)),
+        expiration_model=DOES_NOT_EXPIRE if valid_to is None else EXPIRES,
+        valid_to=valid_to,
+    )
+
+
 async def _of_an_imported_key(step: StepContext) -> None:
     """Imports, deletes and reimports key material. The material may be set to expire with its import token a day later,
     which only the clock jumps at the end of a run reach."""
     key = _Key(step, KEY_SPECS[step.rng.choice(IMPORTED)])
     await key.create(EXTERNAL)
     step.pool.imported.append(key.key_id)
-    given: wire.GetParametersForImportResponse = await step.change(
-        wire.GetParametersForImportRequest(
-            key_id=key.key_id, wrapping_algorithm="RSA_AES_KEY_WRAP_SHA_256", wrapping_key_spec="RSA_3072"
-        )
-    )
+    given: wire.GetParametersForImportResponse = await step.change(parameters_request(key.key_id))
     expires = step.rng.random() < EXPIRES_CHANCE
-    importing = wire.ImportKeyMaterialRequest(
-        key_id=key.key_id,
-        import_token=given.import_token,
-        encrypted_key_material=AES_KEY_WRAPPED + aes_key_wrap_with_padding(AES_KEY, _material(step, key.spec)),
-        expiration_model=EXPIRES if expires else DOES_NOT_EXPIRE,
-        valid_to=given.parameters_valid_to if expires else None,
-    )
+    importing = import_request(step, key.spec, key.key_id, given, given.parameters_valid_to if expires else None)
     await step.change(importing)
     await key.use()
     await key.change_and_look(wire.DeleteImportedKeyMaterialRequest(key_id=key.key_id))

@@ -233,3 +233,20 @@ def test_time_and_running_time_never_go_back(steps: list[tuple[str, int, int]]) 
         newest = newest if time is None else time
         assert clock.running_ns(Instant(now)) >= running
         running = clock.running_ns(Instant(now))
+
+
+@pytest.mark.parametrize(
+    ("walls", "expected"),
+    [({"n1": -900, "n2": 5, "n3": 7}, 5), ({"n1": -900, "n2": 5, "x": -900}, 5), ({"n1": 3}, None)],
+)
+def test_one_slow_clock_does_not_set_time_back(walls, expected):
+    assert leading_clock(**walls).majority_bound(THREE, Instant(0)) == (expected and START + expected * SECOND)
+
+
+def test_only_the_applied_state_sets_time_back():
+    clock, ahead = leading_clock(n1=0, n2=0), START + 900 * SECOND
+    clock.is_correctable = True
+    clock.stamp_applied(ahead, 0, Instant(0))
+    assert (clock.time(THREE, Instant(0)), clock.stamp(THREE, Instant(0))) == (ahead, START)
+    clock.stamp_applied(START, 0, Instant(0))
+    assert clock.time(THREE, Instant(0)) == START

@@ -10,7 +10,6 @@ from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, load_clock
-from keycluster.cluster.state_machine.region.clock import destruction_held
 from keycluster.cluster.types import KeyId, WallTime
 from keycluster.node import maintenance
 from keycluster.node.audit import write_auditor
@@ -72,9 +71,9 @@ async def test_a_key_is_deleted_when_the_majority_says_it_is_time(
         clocks["n0"].ahead_ns = 8 * DAY
         await some_looks(region)
         assert is_doomed(doomed)
-        assert not destruction_held(clock_of(region, "n1"))  # It wasn't the hold that saved it: no time has leapt.
+        assert "destruction" not in region.node("n1").member.warnings()  # It isn't even due.
         clocks["n1"].ahead_ns = clocks["n2"].ahead_ns = 8 * DAY
-        await region.until(lambda: destruction_held(clock_of(region, "n1")))
+        await region.until(lambda: doomed in region.node("n1").member.warnings().get("destruction", ""))
         await some_looks(region)
         assert is_doomed(doomed)
         assert [text for text in region.node("n1").member.warnings().values() if "confirm-time" in text]

@@ -19,6 +19,7 @@ from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import ClusterTime, NodeId, RunningTime
 from keycluster.cluster.wire import operations as wire
+from keycluster.node.consensus.interface import MemberStatus
 from keycluster.node.operations.framework.invocation import Invocation, carry_out
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone
@@ -42,6 +43,10 @@ class ApplyingConsensus(StillConsensus):
 
     def cluster_time(self) -> ClusterTime | None:
         return self.machine.time
+
+    def status(self) -> MemberStatus:
+        time = self.machine.time
+        return MemberStatus(self.leader, 1, 0, True, time, (), (), {}, median_clock=time, majority_bound=time)
 
     @property
     def running_time(self) -> RunningTime:

@@ -23,6 +23,7 @@ class ChangeRecord(Record, frozen=True):
     """A copy of `Outcome.ok`."""
     unique_ids: Annotated[tuple[tuple[str, str], ...], Since(4)] = ()
     """A copy of `Receipt.unique_ids`."""
+    era: Annotated[int, Since(4)] = 0
 
 
 def load_change(state: StateReader, event_id: bytes) -> ChangeRecord | None:

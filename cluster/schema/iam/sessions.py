@@ -24,6 +24,7 @@ from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, NewCreden
 from keycluster.cluster.schema.iam.identities import IDENTITIES_SINCE
 from keycluster.cluster.schema.operation import iam_operation, native_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
+from keycluster.cluster.schema.region.clock import load_correction
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex
 from keycluster.cluster.versions import Since
 
@@ -157,10 +158,12 @@ def sources_of(access_key: AccessKeyRecord) -> tuple[str, ...]:
 
 
 def is_revoked(state: StateReader, access_key: AccessKeyRecord) -> bool:
-    """Whether the access key is a session, and a credential, issuer or role that it descends from was revoked since."""
+    """Whether the access key is a session that a time correction, or the revocation of a source, has ended."""
     if not access_key.expires:
         return False
     started = 0 if access_key.origin is None else access_key.origin.index
+    if (correction := load_correction(state)) is not None and correction.index > started:
+        return True
     for source in sources_of(access_key):
         revocation = load(state, Table.REVOCATIONS, source_row(source), RevocationRecord)
         if revocation is not None and revocation.index > started:

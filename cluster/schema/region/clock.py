@@ -1,21 +1,27 @@
 """The rows, commands and operation for cluster time."""
 
 from datetime import UTC, datetime
-from typing import Final
+from typing import Annotated, ClassVar, Final
 
+from msgspec.structs import replace
+
+from keycluster.cluster.cluster_time import CORRECTED_SINCE
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
     AfterRestore,
     Effect,
     SentBy,
+    audited_internal,
     no_details,
+    read,
     size_only,
     unaudited_internal,
     write,
 )
-from keycluster.cluster.schema.operation import operator_operation
+from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
-from keycluster.cluster.types import SECOND, ClusterTime, RunningTime
+from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, RunningTime
+from keycluster.cluster.versions import Since
 
 
 class ClockRecord(Record, frozen=True):
@@ -27,6 +33,32 @@ class ClockRecord(Record, frozen=True):
     excess_ns: int = 0  # The lead of cluster time over running time, which decays slowly.
     held_until_running_ns: int = 0  # Nothing is destroyed before running_ns reaches this.
     forgot_until: bytes = b""  # The PRINCIPALS row after which the next Tick resumes dropping old outcomes.
+    proven: Annotated[ClusterTime, Since(4)] = ClusterTime(0)  # The last confirmed time, plus running time since.
+    median: Annotated[ClusterTime, Since(4)] = ClusterTime(0)  # The clocks at the newest entry: its stamp.
+    era: Annotated[int, Since(4)] = 0  # Cluster time never goes backwards within an era.
+
+    @property
+    def is_correctable(self) -> bool:
+        """Whether a command has been applied in version 4 or later."""
+        return bool(self.proven)
+
+    def in_new_era(self) -> "ClockRecord":
+        """Eras are numbered by their start in seconds, so that a restored region overtakes those of the lost one."""
+        return replace(self, era=max(self.era + 1, self.time // SECOND))
+
+
+class CorrectionRecord(Record, frozen=True):
+    """The latest correction of cluster time, and the progress of its sweep (`time_correction.py`)."""
+
+    index: LogIndex  # Sessions that began before this entry have ended.
+    time: ClusterTime
+    set_back_ns: int
+    tables_left: tuple[int, ...]
+    after: bytes = b""  # The last row that was swept in the first of `tables_left`.
+
+
+def load_correction(state: StateReader) -> CorrectionRecord | None:
+    return load(state, Table.TIME_CORRECTION, ONLY_ROW, CorrectionRecord)
 
 
 def load_clock(state: StateReader) -> ClockRecord | None:
@@ -53,7 +85,33 @@ class ConfirmTime(Body, frozen=True, tag=70):
     """An operator confirms that the clocks are right, which lifts the hold on destruction after a clock jump."""
 
 
+class CorrectTime(Body, frozen=True, tag=238):
+    """Internal: sets cluster time back, because a majority's clocks show at most `time`."""
+
+    since: ClassVar[int] = CORRECTED_SINCE
+
+    time: ClusterTime
+
+
 DECLARATIONS: Final = (
+    read(
+        operator_operation(
+            "DescribeTime",
+            "Returns the region's clocks, and the keys and material that ConfirmTime would destroy.",
+            scopes=(Scope.READ,),
+            shown=(),
+        ),
+        recorded=(),
+        resources=(),
+    ),
+    audited_internal(
+        CorrectTime,
+        grows=False,
+        cost=size_only,
+        event="CorrectTime",
+        details=lambda body: {"CorrectedTime": precise_time(body.time)},
+        restore=AfterRestore(Effect.NEITHER, has_steps=False),
+    ),
     write(
         ConfirmTime,
         operator_operation(

@@ -59,9 +59,9 @@ def note_change(transition: Transition, command: Command, encoded: bytes, respon
     named = (transition.changed, *transition.authorised, COMMANDS[type(command.body)].cost(command.body).assumed_role)
     event, resources = _new_event(transition, command), tuple(dict.fromkeys(filter(is_resource, named)))
     unique_ids = tuple(sorted(transition.unique_ids.items())) if transition.version >= BY_ID_SINCE else ()
-    change = ChangeRecord(now, transition.changed, encoded, resources, response, unique_ids)
+    change = ChangeRecord(now, transition.changed, encoded, resources, response, unique_ids, transition.clock.era)
     store(transition.state, Table.CHANGES, event, change)
-    return Receipt(event, now, caller.access_key_id, caller.source, resources, unique_ids)
+    return Receipt(event, now, caller.access_key_id, caller.source, resources, unique_ids, change.era)
 
 
 def _is_audited(command: Command, response: bytes) -> bool:

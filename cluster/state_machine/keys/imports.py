@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
 from keycluster.cluster.crypto.import_token import wraps_directly
 from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT, Family
@@ -45,7 +46,8 @@ from keycluster.cluster.state_machine.keys.descriptions import (
     unix_seconds,
 )
 from keycluster.cluster.state_machine.keys.material import drop_pending, hold, make_current, put_material
-from keycluster.cluster.state_machine.region.clock import destruction_held
+from keycluster.cluster.state_machine.region.clock import check_waited
+from keycluster.cluster.state_machine.region.time_correction import awaits_sweep
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Handlers, Transition, check_public_key
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire import operations
@@ -87,6 +89,9 @@ def get_parameters_for_import(
         raise DependencyTimeoutException(PROPOSER_BEHIND)
     if not 0 < body.valid_to <= TIME_MAX or len(body.import_token) + len(body.public_key) > PARAMETERS_BYTES_MAX:
         raise ValidationException("The command's parameters are malformed")
+    is_ahead = body.valid_to > transition.now + limits.IMPORT_TOKEN_NS + STANDSTILL_NS_MAX
+    if (is_ahead and transition.clock.is_correctable) or awaits_sweep(transition.state, key.key_id):
+        raise DependencyTimeoutException("The region is correcting its time: try again")
     sealed, imported = transition.accept(body.secret, RotationType.INITIAL), imported_of(key)
     secrets = (*imported.secrets, ImportSecret(sealed.id, sealed.token, body.valid_to))
     transition.change_key(key, imported=replace(imported, secrets=secrets))
@@ -118,6 +123,8 @@ def import_key_material(transition: Transition, body: ImportKeyMaterial) -> oper
     imply permission to enable."""
     key, now = transition.key(body.key), transition.now
     _check_members(key, body, now)
+    if awaits_sweep(transition.state, key.key_id):
+        raise InvalidImportTokenException(INVALID_TOKEN)
     material = _material(key, body, now)
     backing_id = material.fingerprint[:BACKING_KEY_ID_BYTES]
     known = next((one for one in key.materials if one.id == backing_id), None)
@@ -247,8 +254,7 @@ def delete_expired_key_material(transition: Transition, body: DeleteExpiredKeyMa
     material = None if key is None else find_material(key, body.key_material_id)
     if key is None or material is None or material.valid_to is None or material.valid_to > transition.now:
         raise KMSInvalidStateException("The key has no material that has expired")
-    if destruction_held(transition.clock):
-        raise KMSInvalidStateException("Time has leapt: nothing is destroyed until it is confirmed")
+    check_waited(transition, key.key_id, material.valid_to)
     erase_material(transition, key, material)
 
 

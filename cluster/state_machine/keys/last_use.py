@@ -8,6 +8,9 @@ These rows don't count towards any quota, because merely using a key must not co
 
 from typing import Final
 
+from msgspec.structs import replace
+
+from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
 from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.iam.identities import USER_KEY_PREFIX
 from keycluster.cluster.schema.keys.last_use import NoteKeyUses, load_key_use
@@ -36,7 +39,9 @@ def note_key_uses(transition: Transition, body: NoteKeyUses) -> None:
         table = Table.ACCESS_KEYS if is_access_key else Table.KEYS
         is_news = state.get(table, key_row(key_id)) is not None if known is None else known.time < use.time
         if is_news:
-            store(state, Table.KEY_USES, key_row(key_id), use)
+            # A use that fast clocks dated would hide all later ones.
+            is_ahead = transition.clock.is_correctable and use.time > transition.now + STANDSTILL_NS_MAX
+            store(state, Table.KEY_USES, key_row(key_id), replace(use, time=transition.now) if is_ahead else use)
 
 
 HANDLERS: Final[Handlers] = {NoteKeyUses: note_key_uses}

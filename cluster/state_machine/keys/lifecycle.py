@@ -46,7 +46,7 @@ from keycluster.cluster.state_machine.key_stores.stores import accept_store_key,
 from keycluster.cluster.state_machine.keys.descriptions import days_from, new_key_metadata, unix_seconds
 from keycluster.cluster.state_machine.keys.grants import leave_grants
 from keycluster.cluster.state_machine.keys.policies import policy_fields
-from keycluster.cluster.state_machine.region.clock import destruction_held
+from keycluster.cluster.state_machine.region.clock import check_waited
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Handlers, Transition, check_public_key
 from keycluster.cluster.wire import operations
 from keycluster.cluster.wire.errors import (
@@ -189,8 +189,7 @@ def complete_key_deletion(transition: Transition, body: CompleteKeyDeletion) -> 
         or may_be_outdated(transition, key)
     ):
         raise KMSInvalidStateException("The key is not due for deletion")
-    if destruction_held(transition.clock):
-        raise KMSInvalidStateException("Time has leapt: nothing is destroyed until it is confirmed")
+    check_waited(transition, key.key_id, body.deletion_at)
     destroy_key(transition, key)
 
 

@@ -1,8 +1,9 @@
 """Tracks cluster time in `apply`, and guards against clock jumps (security.md, 6).
 
-Each command is stamped with cluster time and the region's running time. Running time is advanced by the leaders'
-monotonic clocks, and stands still while there is no leader (cluster_time.py). Neither goes backwards here, whatever a
-stamp says.
+Each command is stamped with the median of the clocks and with running time (cluster_time.py). No stamp moves cluster
+time or running time backwards. From version 4 on, *proven time* is the floor of cluster time (decisions/time.md).
+
+Earlier versions have only the following guard.
 
 The *excess* is the amount by which cluster time has run ahead of running time. An election adds a second or two, a
 shutdown or suspension of the region adds its whole duration, and wrong clocks add their whole error. After wrong clocks
@@ -17,20 +18,25 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.cluster_time import CORRECTED_SINCE
+from keycluster.cluster.schema.keys.waiting_periods import wait_left_ns
 from keycluster.cluster.schema.records import ONLY_ROW, StateWriter, Table, store
 from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, Tick, load_clock
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine.iam import session_rows
 from keycluster.cluster.state_machine.keys import grants
+from keycluster.cluster.state_machine.region.time_correction import sweep
 from keycluster.cluster.state_machine.requests import forget_some
 from keycluster.cluster.state_machine.transition import Handlers, Transition
-from keycluster.cluster.types import SECOND, ClusterTime, RunningTime
+from keycluster.cluster.types import SECOND, ClusterTime, KeyId, RunningTime
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import ConflictException
+from keycluster.cluster.wire.errors import ConflictException, KMSInvalidStateException
 
 EXCESS_MAX_NS = 3600 * SECOND
 HOLD_NS = 24 * 3600 * SECOND
 FOR_EVER_NS = 2**62
 FORGIVEN_PER_RUNNING = 24  # The excess decays by one hour per 24 hours of running time.
+DRIFT_PER_RUNNING = 1_000  # Ahead of the clocks, proven time yields a thousandth, which is more than any clock drifts.
 
 
 def tick(transition: Transition, body: Tick) -> None:
@@ -38,6 +44,7 @@ def tick(transition: Transition, body: Tick) -> None:
     store(transition.state, Table.CLOCK, ONLY_ROW, replace(transition.clock, forgot_until=after))
     session_rows.clean_up(transition)
     grants.drop_left_grants(transition)
+    sweep(transition)
 
 
 def confirm_time(transition: Transition, body: ConfirmTime) -> admin.ConfirmTimeResponse:
@@ -72,6 +79,12 @@ def destruction_held(clock: ClockRecord) -> bool:
     return clock.running_ns < clock.held_until_running_ns
 
 
+def check_waited(transition: Transition, key_id: KeyId, date: ClusterTime) -> None:
+    """Raises KMSInvalidStateException unless what is due at `date` may be destroyed."""
+    if wait_left_ns(transition.state, transition.clock, key_id, date):
+        raise KMSInvalidStateException("Time has leapt: nothing is destroyed until it is confirmed")
+
+
 def held_until_confirmed(clock: ClockRecord) -> ClockRecord:
     """Returns the clock of a restored region: nothing is destroyed until an operator has confirmed the restore."""
     return replace(clock, excess_ns=0, held_until_running_ns=FOR_EVER_NS)
@@ -79,18 +92,34 @@ def held_until_confirmed(clock: ClockRecord) -> ClockRecord:
 
 def held_for_a_day(clock: ClockRecord) -> ClockRecord:
     """Returns the clock after a restore is confirmed: destruction waits 24 running hours, so mistakes can be fixed."""
-    return replace(clock, held_until_running_ns=clock.running_ns + HOLD_NS)
+    held = replace(clock, held_until_running_ns=clock.running_ns + HOLD_NS)
+    return held.in_new_era() if clock.is_correctable else held
 
 
 def confirmed(clock: ClockRecord) -> ClockRecord:
     """Returns the clock after an operator has confirmed the time: the hold on destruction is lifted."""
-    return replace(clock, excess_ns=0, held_until_running_ns=0)
+    return replace(clock, excess_ns=0, held_until_running_ns=0, proven=clock.median)
 
 
-def advance_clock(state: StateWriter, *, time: ClusterTime, running_ns: int) -> ClockRecord:
-    clock = advance(load_clock(state), time=time, running_ns=running_ns)
+def advance_clock(
+    state: StateWriter, region: RegionRecord | None, *, time: ClusterTime, running_ns: int
+) -> ClockRecord:
+    before = load_clock(state)
+    if before is None or region is None or region.version < CORRECTED_SINCE:
+        clock = advance(before, time=time, running_ns=running_ns)
+    else:
+        clock = _advance_proven(before, region, median=time, running_ns=running_ns)
     store(state, Table.CLOCK, ONLY_ROW, clock)
     return clock
+
+
+def _advance_proven(clock: ClockRecord, region: RegionRecord, *, median: ClusterTime, running_ns: int) -> ClockRecord:
+    ran = max(0, running_ns - clock.running_ns)
+    before = clock.proven or min(clock.time, region.founded + clock.running_ns)
+    proven = min(before + ran, max(median, before + ran - ran // DRIFT_PER_RUNNING))
+    return replace(
+        clock, time=max(clock.time, median, proven), running_ns=clock.running_ns + ran, proven=proven, median=median
+    )
 
 
 HANDLERS: Final[Handlers] = {ConfirmTime: confirm_time, Tick: tick}

@@ -11,8 +11,9 @@ from typing import Final
 
 from msgspec.structs import replace
 
-from keycluster.cluster.schema.iam.credentials import load_access_key
-from keycluster.cluster.schema.iam.identities import parse_session_end_row
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
+from keycluster.cluster.schema.iam.groups import GroupRecord
+from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord, parse_session_end_row
 from keycluster.cluster.schema.key_stores.records import ConnectionState, KeyStoreRecord
 from keycluster.cluster.schema.records import ONLY_ROW, SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
 from keycluster.cluster.schema.region.restore import ConfirmRestore, RestoreRegion
@@ -40,6 +41,12 @@ OLD_REGIONS: Final = (
     Table.LAST_BACKUP,
 )
 """The tables that a restore empties."""
+_DATED: Final[dict[Table, type[AccessKeyRecord | UserRecord | RoleRecord | GroupRecord]]] = {
+    Table.ACCESS_KEYS: AccessKeyRecord,
+    Table.USERS: UserRecord,
+    Table.ROLES: RoleRecord,
+    Table.GROUPS: GroupRecord,
+}
 
 
 def restore_region(transition: Transition, body: RestoreRegion) -> None:
@@ -53,6 +60,8 @@ def restore_region(transition: Transition, body: RestoreRegion) -> None:
     _disconnect_key_stores(state)
     drop_discovered_keys(transition)
     hold_links(state)
+    if transition.clock.era:
+        _backdate_identities(state, ClusterTime(transition.now - 1))
     store_first(state, transition.now, body.member, body.access_key)
     region = replace(transition.region, operators=transition.region.operators + 1, held_before=transition.now)
     store(state, Table.REGION, ONLY_ROW, replace(region, backup_time=body.backup_time))
@@ -77,6 +86,18 @@ def _end_all_sessions(transition: Transition) -> None:
                 transition.state.delete(Table.SESSION_ENDS, row)
             else:
                 drop_session(transition, session)
+
+
+def _backdate_identities(state: StateWriter, latest: ClusterTime) -> None:
+    """Keeps access keys and identities that fast clocks dated from passing for ones created after the restore."""
+    for table, kind in _DATED.items():
+        after: bytes | None = None
+        while rows := state.scan(table, after=after, limit=SCAN_ROWS):
+            for row, stored in rows:
+                record = decode_record(stored, kind)
+                if record.created > latest:
+                    store(state, table, row, replace(record, created=latest))
+            after = rows[-1][0]
 
 
 def _disconnect_key_stores(state: StateWriter) -> None:

@@ -8,7 +8,7 @@ import sys
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from dataclasses import asdict
-from datetime import datetime
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -101,7 +101,9 @@ def _verify(options: argparse.Namespace, output: Output) -> int:
         with listing() as listed:
             files = TrailFiles(sources, since=options.since and options.since.date(), listed=listed)
         with _progress(output) as progress:
-            report = check_trail(files, keys=keys, head=head, since=options.since, progress=progress)
+            report = check_trail(
+                files, keys=keys, head=head, since=options.since, progress=progress, now=datetime.now(UTC)
+            )
     if not output.json:
         for finding in report.findings:
             print(printable(str(finding)))

@@ -145,12 +145,17 @@ def _review(options: argparse.Namespace) -> "Review":
     from keycluster.node.audit_tools.checking.coverage import check_coverage
     from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
     from keycluster.node.audit_tools.replay.plan import MARGIN, plan_replay
-    from keycluster.node.audit_tools.replay.writes import read_writes
+    from keycluster.node.audit_tools.replay.writes import earliest_date, read_writes
 
     restore = with_client(options, lambda client: client.describe_restore(timeout=options.timeout))
     backup_time, restore_time = _times(restore, options.since)
-    keys, since = _public_keys(options, restore), backup_time - MARGIN
+    keys = _public_keys(options, restore)
     with open_sources(options.trail) as sources:
+        with listing(), readings(None) as reading:
+            earliest = earliest_date(
+                sources, region=restore.region, era=restore.era, time=backup_time, reporter=reading
+            )
+        since = earliest - MARGIN
         with listing() as listed:
             files = list_files(sources, period=Period(since, ALWAYS.end), listed=listed)
             files = [file for file in files if f"/{restore.region}/" in file.name]
@@ -165,7 +170,7 @@ def _review(options: argparse.Namespace) -> "Review":
             )
         with readings(len(files)) as reading:
             writes = plan_replay(
-                read_writes(files, coverage, since=since, reporter=reading),
+                read_writes(files, coverage, since=since, reporter=reading, era=restore.era),
                 backup_time=backup_time,
                 restore_time=restore_time,
                 ignored=set(options.ignore),
@@ -181,7 +186,7 @@ def _review(options: argparse.Namespace) -> "Review":
         raise CommandFailed(f"--root-manages: no policy or tag of key {min(unknown)} is replayed", status=MISTAKEN)
     damage = (str(finding) for finding in coverage.findings if finding.is_damage)
     problems = [*damage, *(f"{place}: {why}" for place, why in reading.unreadable.items())]
-    if not any(write.first.time < restore_time for write in writes):
+    if all(write.first.is_from(restore_time) for write in writes):
         problems.append(f"the trail has no write of region {restore.region} since the backup, not even the backup")
     warnings = [str(finding) for finding in coverage.findings if not finding.is_damage]
     return Review(writes, backup_time, coverage.gaps, problems, warnings)

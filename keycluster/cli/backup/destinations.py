@@ -221,7 +221,7 @@ def _add(
     if isinstance(head, BackupHead):
         record(head)
         if keep is not None:
-            removed, skipped = _remove_oldest(place, earlier, head.origin, keep=keep - 1)
+            removed, skipped = _remove_oldest(place, earlier, head, keep=keep - 1)
     versions_remain = bool(removed) and place.keeps_versions
     output.result(
         {"Place": str(place), "Name": name, "Removed": removed, "Skipped": skipped, "VersionsRemain": versions_remain},
@@ -248,23 +248,24 @@ def _store(place: Destination, name: str, make: Make) -> BackupHead | str:
 
 
 def _remove_oldest(
-    place: Destination, names: list[str], origin: BackupOrigin, *, keep: int
+    place: Destination, names: list[str], newest: BackupHead, *, keep: int
 ) -> tuple[list[str], dict[str, str]]:
     """Deletes all but the newest `keep` of this region's backups.
 
     Returns the deleted names, and the reason for skipping each file that is unreadable or from another region.
     """
-    own: list[tuple[int, str]] = []
+    own: list[tuple[bool, int, str]] = []
     skipped: dict[str, str] = {}
     for name in names:
         head = _head(place, name)
         if isinstance(head, str):
             skipped[name] = head
-        elif origin.made(head):
-            own.append((head.taken, name))  # Sort by cluster time: the name has the writing machine's time.
+        elif newest.origin.made(head):
+            # By cluster time, since the name has the writing machine's. Dates from fast clocks would stay the newest.
+            own.append((head.taken <= newest.taken, head.taken, name))
         else:
             skipped[name] = f"it is a backup of {head.origin}"
-    removed = [name for _, name in sorted(own)[: max(0, len(own) - keep)]]
+    removed = [name for *_, name in sorted(own)[: max(0, len(own) - keep)]]
     for name in removed:
         place.remove(name)
     return removed, skipped

@@ -130,7 +130,7 @@ class ReadProgress:
 
 
 @contextmanager
-def readings(count: int, *, prints: bool = False) -> Iterator[ReadProgress]:
+def readings(count: int | None, *, prints: bool = False) -> Iterator[ReadProgress]:
     """Yields a `ReadProgress` with a bar over `count` files. See `file_progress` for `prints`."""
     with file_progress("reading", count, prints=prints) as show:
         yield ReadProgress(show)

@@ -97,12 +97,6 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     quota.add_argument(
         "--bytes", type=int, metavar="N", help="maximum total size of the keys' descriptions, policies and tags"
     )
-    region_command(
-        noun(commands, "region"),
-        "confirm-time",
-        "confirm the clocks after a time jump, so that deletions resume",
-        _confirm_time,
-    )
 
 
 def _status(options: argparse.Namespace, output: Output) -> int:
@@ -243,8 +237,3 @@ def _quota(options: argparse.Namespace, output: Output) -> None:
         ["bytes", f"{quota.bytes_used:,}", f"{quota.bytes_max:,}"],
     ]
     output.table(["", "HAS", "MOST"], rows, value=quota)
-
-
-def _confirm_time(options: argparse.Namespace, output: Output) -> None:
-    with_client(options, lambda client: client.confirm_time(timeout=options.timeout))
-    output.result({}, lines=["confirmed: scheduled deletions resume"])

@@ -3,6 +3,7 @@
 from collections.abc import Iterable
 from typing import Final
 
+from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
 from keycluster.cluster.schema.audit.digests import AuditChainRecord, AuditFileRecord
 from keycluster.cluster.schema.records import StateReader, Table, decode_record
 from keycluster.cluster.types import ClusterTime
@@ -37,6 +38,13 @@ class NewestDigest:
                 self._learn(chain)
             self._is_known = len(rows) < SCANNED
         return self._end
+
+    def signed_until(self, now: ClusterTime | None) -> ClusterTime | None:
+        """Like `end`, but doesn't believe a digest that fast clocks have dated."""
+        end = self.end()
+        if end is None or now is None or end <= now + STANDSTILL_NS_MAX:
+            return end
+        return min(now, self.waiting_since() or now)
 
     def waiting_since(self) -> ClusterTime | None:
         """Returns the announcement time of the oldest file that awaits a digest, or None if there is none.

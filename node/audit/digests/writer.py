@@ -1,7 +1,7 @@
 """Writes the digests of all accounts, one at a time, on the leader.
 
 A digest is due once a new period has begun since its first file was announced. An account without new files gets none.
-Periods follow cluster time, which stands still after the clocks were set back. So digests are also due when a period
+Periods follow cluster time, which may stand still after the clocks were set back. So digests are also due when a period
 has lasted too long by the monotonic clock.
 `cluster/state_machine/audit/digests.py` describes the steps, and why another leader can resume after any of them.
 
@@ -17,6 +17,7 @@ from typing import Final
 import structlog
 import trio
 
+from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk, Entropy, ObjectStore, ObjectStoreFailed, ObjectTaken
 from keycluster.cluster.schema.audit.digests import (
@@ -164,7 +165,8 @@ class DigestWriter:
         if now is None or file is None:
             return False
         is_begun = load_audit_chain(self._consensus.view, account).begun is not None
-        return file.announced // self._every_ns < now // self._every_ns or is_begun or is_overdue
+        is_set_back = file.announced > now + STANDSTILL_NS_MAX
+        return file.announced // self._every_ns < now // self._every_ns or is_begun or is_overdue or is_set_back
 
     async def _make(self, account: AccountId) -> bool:
         """Writes one digest, or resumes one that was begun. Returns False if its name is taken."""

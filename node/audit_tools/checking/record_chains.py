@@ -13,6 +13,7 @@ import msgspec
 from msgspec import Raw, Struct
 
 from keycluster.node.audit.cloudtrail import FIRST_LINK
+from keycluster.node.audit_tools.checking.digest_chain import time_of
 from keycluster.node.audit_tools.checking.digest_files import FileDamaged
 
 
@@ -94,11 +95,12 @@ def is_timeless(content: bytes) -> bool:
 def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Iterator[tuple[str, str]]:
     """Yields the breaks in one account's chains: the file where each shows, and a description.
 
-    If `is_whole` is false, older files are excluded, so a chain may start at any number.
+    If `is_whole` is false, older files are excluded, so a chain may start at any number. So it may after cluster
+    time was set back, which can put earlier records into the period and leave later ones out.
     """
     before: ChainSegment | None = None
     for piece in sorted(set(pieces)):
-        if before is None or before.incarnation != piece.incarnation:
+        if before is None or before.incarnation != piece.incarnation or (not is_whole and _is_set_back(before, piece)):
             last, link = (0, FIRST_LINK) if is_whole else (piece.first - 1, piece.previous)
             before = ChainSegment(piece.incarnation, last, last, "", link, piece.node, "")
         elif piece.last <= before.last:
@@ -113,6 +115,11 @@ def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Itera
         elif piece.previous != before.link:
             yield piece.file, f"record {piece.first} of {piece.node} doesn't follow on the one before it"
         before = piece
+
+
+def _is_set_back(before: ChainSegment, piece: ChainSegment) -> bool:
+    earlier, later = time_of(before.file), time_of(piece.file)
+    return piece.first > before.last + 1 and earlier is not None and later is not None and earlier > later
 
 
 def _records(first: int, last: int, node: str) -> str:

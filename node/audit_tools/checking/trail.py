@@ -25,6 +25,7 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from keycluster.node.audit_tools.checking.digest_chain import DIGEST, check_digests, time_of
 from keycluster.node.audit_tools.checking.digest_files import (
     FILE_BYTES_MAX,
+    DigestFile,
     FileDamaged,
     hash_of,
     name_in_trail,
@@ -47,6 +48,8 @@ partitioned node may take longer."""
 SIGNED_WITHIN: Final = timedelta(hours=2)
 """Time within which a file must get a digest. Digests are written hourly."""
 
+CLOCKS_WITHIN: Final = timedelta(minutes=5)
+"""The tolerated lead of the region's clocks over the verifier's."""
 _UNNAMED: Final = "no digest names it"
 _DEAD_END: Final = "no later digest follows on it"
 AFTER_RESTORE: Final = (_UNNAMED, _DEAD_END)
@@ -76,7 +79,8 @@ class _Chain:
     signed_at: list[datetime] = field(default_factory=list)
     """The end times of the trusted digests and of the saved head, in order."""
     digest_findings: list[Finding] = field(default_factory=list)
-    dead_ends: list[tuple[str, str]] = field(default_factory=list)
+    dead_ends: list[tuple[str, datetime, str]] = field(default_factory=list)
+    """Each digest without a successor, when it was signed, and the next digest."""
     unnamed: list[str] = field(default_factory=list)
 
 
@@ -89,11 +93,13 @@ def check_trail(
     progress: Callable[[int, int], object] = lambda done, total: None,
     region: str | None = None,
     checked: Checked = lambda name, sha256: None,
+    now: datetime | None = None,
 ) -> Report:
     """Verifies all files, or those of one region. Raises OSError.
 
     `keys` are the trusted public keys, by fingerprint. With `since`, older files are skipped and all later ones must be
-    present, regardless of removal notes. `progress` receives the number of files done and the total.
+    present, regardless of removal notes. `progress` receives the number of files done and the total. Files dated after
+    `now` come from fast clocks, and don't make the digest of an earlier file overdue.
     """
     chains, strays = _chains_in(files, head, since or EARLIEST)
     chains = [chain for chain in chains if region in (None, chain.region)]
@@ -106,7 +112,7 @@ def check_trail(
         check.read_chain(chain)
     times = sorted({*filter(None, map(time_of, names))})
     for chain in chains:
-        check.judge_chain(chain, times)
+        check.judge_chain(chain, times, _LATEST if now is None else now + CLOCKS_WITHIN)
     check.finish()
     check.report.findings += (Finding(name, _UNNAMED) for name in strays)
     return check.report
@@ -169,7 +175,7 @@ class _Check:
             chain.digests, files=self._files, read=self._read_digest, keys=self._keys, noted=chain.noted
         )
         chain.digest_findings = [*self._unexcused(chain, digests.missing), *digests.findings]
-        chain.dead_ends = digests.dead_ends
+        chain.dead_ends = [(name, _signed_at(name, digests.trusted[name]), later) for name, later in digests.dead_ends]
         signed = [*digests.trusted, *([] if chain.noted is None else [name_in_trail(chain.noted.name)])]
         chain.signed_at = sorted(filter(None, map(time_of, signed)))
         self.report.findings += chain.digest_findings
@@ -227,12 +233,12 @@ class _Check:
             self._delivered[writer] = max(time, self._delivered.get(writer, time))
         return pieces
 
-    def judge_chain(self, chain: _Chain, times: Sequence[datetime]) -> None:
+    def judge_chain(self, chain: _Chain, times: Sequence[datetime], now: datetime) -> None:
         """Decides whether a confirmed restore or recent delivery explains each digest without a successor and each file
         without a digest, and reports the rest. `times` are the sorted times in all the trail's file names."""
         incidents = self._incidents[chain.region]
-        for name, later in chain.dead_ends:
-            end, following = time_of(name) or EARLIEST, time_of(later) or EARLIEST
+        for name, end, later in chain.dead_ends:
+            following = time_of(later) or EARLIEST
             restored = min((time for time in incidents.restores if end <= time <= following), default=None)
             if restored is None:
                 self._find(name, _DEAD_END)
@@ -249,7 +255,9 @@ class _Check:
             restored = next((time for time in confirmed if _awaited_digest(name, chain, times, at=time)), None)
             if restored is not None and name not in self._timeless:
                 self._restore(chain.region, restored).never_signed.append(name)
-            elif name in self._timeless or _awaited_digest(name, chain, times, at=_LATEST):
+            elif name in self._timeless or _awaited_digest(
+                name, chain, times, at=now if _is_before(name, now) else _LATEST
+            ):
                 self.report.unsigned.append(name)
             else:
                 unproven.append(name)
@@ -305,6 +313,13 @@ class _Check:
 
     def _find(self, file: str, problem: str, *, is_damage: bool = True) -> None:
         self.report.findings.append(Finding(file, problem, is_damage))
+
+
+def _signed_at(name: str, digest: DigestFile) -> datetime:
+    """Returns a digest's end, or the time of its newest file if fast clocks have left the chain's dates far ahead."""
+    end = time_of(name) or EARLIEST
+    newest = max(filter(None, (time_of(log.s3_object) for log in digest.log_files)), default=end)
+    return newest if newest > DATED and end - newest > SIGNED_WITHIN else end
 
 
 def _awaited_digest(name: str, chain: _Chain, times: Sequence[datetime], *, at: datetime) -> bool:

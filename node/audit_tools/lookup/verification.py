@@ -32,7 +32,8 @@ def verification_report(
     """
     account, newest = asked.account, asked.newest
     keys = {} if asked.public_key is None else load_public_keys([to_pem(asked.public_key)])
-    since = _midnight(datetime.fromtimestamp(asked.now, UTC)) - timedelta(days=asked.days - 1)
+    now = datetime.fromtimestamp(asked.now, UTC)
+    since = _midnight(now) - timedelta(days=asked.days - 1)
     removed = check_notes(list(notes_in(source)), keys).signed_until(region, account)
     if removed > since:
         since = _midnight(removed) + timedelta(days=1)
@@ -43,7 +44,7 @@ def verification_report(
     # Without a key nothing had been signed, so any digest is newer than the request, and can't be verified.
     kinds = (DIGESTS, RECORDS) if keys else (RECORDS,)
     files = TrailFiles([source], since=since.date(), accounts={account, REGION_ACCOUNT}, kinds=kinds)
-    report = check_trail(files, keys=keys, head=head, since=since, progress=progress, region=region)
+    report = check_trail(files, keys=keys, head=head, since=since, progress=progress, region=region, now=now)
     digests, logs = f"{ROOT}{account}/{DIGESTS}/{region}/", f"{ROOT}{account}/{RECORDS}/{region}/"
     findings = [finding for finding in report.findings if finding.file.startswith((digests, logs))]
     findings += (

@@ -87,6 +87,7 @@ class Response(Struct, rename="camel", frozen=True, gc=False):
     key_id: str | None = None
     key_metadata: KeyMetadata | None = None
     credentials: Credentials | None = None
+    corrected_time: Time | None = None
     backup_time: Time | None = None
     changed: bool | None = None
 
@@ -105,6 +106,7 @@ class Chain(Struct, rename="camel", frozen=True, gc=False):
     """The time of a successful write in the Raft log. Regions at version 2 don't record it."""
     repeat_of: str = ""
     """The event id of the write that this call repeated, without effect."""
+    era: int = 0
     unique_ids: tuple[UniqueId, ...] = ()
     """The users, roles and groups that a write named. Regions before version 4 don't record them."""
 

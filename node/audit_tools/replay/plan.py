@@ -167,8 +167,8 @@ def plan_replay(
         write.is_ignored = write.record.event.event_id in ignored
         is_exact = write.last.is_exact
         begin = backup_time + SAME_TIME if is_exact else backup_time.replace(microsecond=0)
-        write.is_in_backup = write.last.time < begin
-        if not (is_exact and write.last.time < backup_time - SAME_TIME):
+        write.is_in_backup = (write.last.era, write.last.time) < (0, begin)
+        if not (is_exact and (write.last.era, write.last.time) < (0, backup_time - SAME_TIME)):
             recent.append(write)
     history = [
         Entry(
@@ -176,7 +176,7 @@ def plan_replay(
             one.steps,
             is_trusted=one.is_signed or (accepts_unsigned and not one.is_ignored),
             is_ignored=one.is_ignored,
-            is_after_restore=one.first.time >= restore_time,
+            is_after_restore=one.first.is_from(restore_time),
         )
         for one in recent
     ]
@@ -184,7 +184,7 @@ def plan_replay(
         if isinstance(steps, Ambiguous):
             write.is_ambiguous, write.missing = True, _AMBIGUOUS.format(name=steps.name)
             # It can't supersede the old region's writes, so another replay would overwrite the operator's repeat of it.
-            write.is_ignored &= write.first.time < restore_time
+            write.is_ignored &= not write.first.is_from(restore_time)
         else:
             write.steps = steps
             for step in () if write.is_ignored else steps:
@@ -202,7 +202,7 @@ def plan_replay(
 def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:
     """Returns a step for each key of a write, even an ignored one, whose administrator the region may come to lack."""
     event = write.record.event
-    if event.operation == "CreateKey" and event.key and write.first.time >= restore_time:
+    if event.operation == "CreateKey" and event.key and write.first.is_from(restore_time):
         return [Step(Revocation.NARROW_KEY_POLICY, event.key.rpartition("/")[2])]
     steps = () if write.status is Status.SUPERSEDED else write.steps
     policies = [step for step in steps if step.kind is Revocation.NARROW_KEY_POLICY]
@@ -246,7 +246,7 @@ def _is_part_of_restore(record: WriteRecord, restore_time: datetime) -> bool:
     """Whether the restored region itself wrote this record. It may deliver to the same trail."""
     event = record.event
     is_own = event.event_type != CALL or event.operation == "ReplayRevocation"
-    return is_own and event.write_time >= restore_time.replace(microsecond=0)
+    return is_own and record.moment.is_from(restore_time.replace(microsecond=0))
 
 
 def _writes_of(records: Iterable[WriteRecord]) -> list[Write]:

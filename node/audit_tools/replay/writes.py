@@ -12,7 +12,19 @@ from msgspec import Struct
 from keycluster.node.audit_tools.checking.coverage import Coverage
 from keycluster.node.audit_tools.reading.catalogue import EVENT_NAMES, WRITES
 from keycluster.node.audit_tools.reading.events import Event, decode_events, split_records
-from keycluster.node.audit_tools.reading.files import DamagedFile, Reporter, TrailFile, read_each
+from keycluster.node.audit_tools.reading.files import (
+    ALWAYS,
+    DATED,
+    DamagedFile,
+    Period,
+    Reporter,
+    TrailFile,
+    list_files,
+    read_each,
+)
+from keycluster.node.audit_tools.reading.query import Query, search
+from keycluster.node.audit_tools.reading.restores import REGION_ACCOUNT
+from keycluster.node.audit_tools.reading.sources import Source
 
 
 class _Details(Struct, rename="camel", frozen=True):
@@ -28,6 +40,8 @@ _DETAILS = msgspec.json.Decoder(_Details)
 class Moment(NamedTuple):
     """The time of a write. Sorting gives the probable order; `is_after` is true only if the order is certain."""
 
+    era: int
+    """Relative to the backup's era. It rises when cluster time is set back."""
     time: datetime
     writer: str
     """Identifies the hash chain that `number` counts in. Empty if `number` doesn't reflect the order of writes."""
@@ -36,12 +50,18 @@ class Moment(NamedTuple):
     """Whether `time` comes from the Raft log. Otherwise it is the response's time, to the second."""
 
     def is_after(self, other: "Moment") -> bool:
+        if self.era != other.era:
+            return self.era > other.era
         mine, theirs = self.time, other.time
         if not (self.is_exact and other.is_exact):
             mine, theirs = mine.replace(microsecond=0), theirs.replace(microsecond=0)
         if mine != theirs:
             return mine > theirs
         return bool(self.writer) and self.writer == other.writer and self.number > other.number
+
+    def is_from(self, restore_time: datetime) -> bool:
+        """Whether the write may be the restored region's, which stays in the backup's era until it is confirmed."""
+        return self.era == 0 and self.time >= restore_time
 
 
 @dataclass(frozen=True, slots=True)
@@ -56,11 +76,11 @@ class WriteRecord:
 
 
 def read_writes(
-    files: Sequence[TrailFile], coverage: Coverage, *, since: datetime, reporter: Reporter
+    files: Sequence[TrailFile], coverage: Coverage, *, since: datetime, reporter: Reporter, era: int = 0
 ) -> Iterator[WriteRecord]:
     """Yields the writes in all files that `coverage` lists as verified or unsigned.
 
-    A write may have several records.
+    A write may have several records. `era` is the backup's.
     """
     unsigned = set(coverage.unsigned)
 
@@ -69,11 +89,26 @@ def read_writes(
         if is_signed and sha256(content).hexdigest() != coverage.verified[file.name]:
             raise DamagedFile("it isn't the file that was signed")
         events = zip(decode_events(content), split_records(content), strict=True)
-        return [_record(event, bytes(text), is_signed=is_signed) for event, text in events if _is_write(event, since)]
+        return [
+            _record(event, bytes(text), era, is_signed=is_signed) for event, text in events if _is_write(event, since)
+        ]
 
     wanted = [file for file in files if file.name in coverage.verified or file.name in unsigned]
     for _, records in read_each(wanted, decode, reporter):
         yield from records
+
+
+def earliest_date(sources: Sequence[Source], *, region: str, era: int, time: datetime, reporter: Reporter) -> datetime:
+    """Returns the earliest date of any write after `time` in `era`: `time`, unless cluster time was set back since."""
+    while True:
+        query = Query(period=Period(time.replace(microsecond=0), ALWAYS.end), operation="CorrectTime")
+        files = list_files(sources, account=REGION_ACCOUNT, period=query.period)
+        events = (found.event for found in search(files, query, newest_first=False, reporter=reporter))
+        later = (event.response_elements for event in events if event.aws_region == region and event.chain.era >= era)
+        earliest = min((one.corrected_time for one in later if one and one.corrected_time), default=time)
+        if not DATED < earliest < time:
+            return time
+        time = earliest
 
 
 def _is_write(event: Event, since: datetime) -> bool:
@@ -85,7 +120,7 @@ def _is_write(event: Event, since: datetime) -> bool:
     return event.write_time >= since and not (event.is_copy or event.chain.repeat_of or is_dry_run)
 
 
-def _record(event: Event, text: bytes, *, is_signed: bool) -> WriteRecord:
+def _record(event: Event, text: bytes, era: int, *, is_signed: bool) -> WriteRecord:
     try:
         details = _DETAILS.decode(text)
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -94,5 +129,6 @@ def _record(event: Event, text: bytes, *, is_signed: bool) -> WriteRecord:
     # If the node that responded is lost, the leader records the write later, without connection details.
     is_in_order = bool(details.user_agent or details.tls_details)
     writer = f"{chain.incarnation}/{event.recipient_account_id}" if is_in_order else ""
-    moment = Moment(event.write_time, writer, chain.number, is_exact=chain.applied_at is not None)
+    is_exact = chain.applied_at is not None
+    moment = Moment(chain.era - era if is_exact else 0, event.write_time, writer, chain.number, is_exact)
     return WriteRecord(event, details.request_parameters or {}, details.response_elements or {}, moment, is_signed)

@@ -296,7 +296,7 @@ class NodeContext:
             self.cache.drop(row)
             if row[0] == Table.ALIASES:
                 self._resolutions.clear()
-            elif row[0] == Table.REVOCATIONS:
+            elif row[0] in (Table.REVOCATIONS, Table.TIME_CORRECTION):
                 self._unrevoked.clear()
             elif row[0] == Table.ORGANISATION_ACCOUNTS:
                 self.authoriser.forget_decisions()

@@ -15,6 +15,7 @@ import msgspec
 from keycluster.cluster.raft.messages import COMMAND, Entry
 from keycluster.cluster.schema.commands import CommandMalformed, Outcome, decode_payload
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.schema.region.clock import CorrectTime
 from keycluster.cluster.types import LogIndex
 from keycluster.node.api.aws import request_id_of
 from keycluster.node.operations.registry import request_type
@@ -58,6 +59,7 @@ class UnansweredWrites:
             command = decode_payload(entry.payload).command
         except CommandMalformed:
             return
+        self._history.is_time_corrected |= isinstance(command.body, CorrectTime) and outcome.error_code is None
         request = _Request(command.caller.account, command.request_id.hex())
         if outcome.error_code is not None:
             self._refused.add(request)

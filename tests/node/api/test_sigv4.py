@@ -3,7 +3,9 @@
 import hashlib
 import hmac
 import string
+from contextlib import nullcontext
 from dataclasses import dataclass
+from types import SimpleNamespace
 from typing import Any
 from urllib.parse import quote
 
@@ -430,3 +432,10 @@ def test_signing_key_is_awss_example() -> None:
     for part in ("us-east-1", "kms", "aws4_request"):
         step = signer._sign(step, part)
     assert sigv4.derive_signing_key(SECRET.encode(), day=b"20150830", region=b"us-east-1", service=b"kms") == step
+
+
+@pytest.mark.parametrize(("hours", "is_accepted"), [(0, True), (1, False), (2, True)])
+def test_while_cluster_time_is_ahead_a_date_may_match_it_or_the_clock(hours, is_accepted) -> None:
+    request, clock = signed(at=NOW + hours * 3600 * SECOND), SimpleNamespace(wall=lambda: NOW)
+    with nullcontext() if is_accepted else pytest.raises(InvalidSignatureException):
+        assert verifier().verify(request, now=NOW + 7200 * SECOND, find=find, clock=clock) is KNOWN

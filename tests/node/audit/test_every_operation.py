@@ -39,6 +39,7 @@ OPERATORS_READS = {
     "ListAuditHeads",
     "ReadBackup",
     "DescribeRestore",
+    "DescribeTime",
     "DescribeRotation",
     "ListOrganisationAccounts",
     "ListRegionLinks",

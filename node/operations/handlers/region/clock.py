@@ -1,12 +1,52 @@
 """Request handlers for cluster time."""
 
+from functools import partial
 from typing import Final
 
 import msgspec
+from msgspec.structs import replace
 
-from keycluster.cluster.schema.region.clock import ConfirmTime
+from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.schema.keys.records import DueKind, load_key, parse_due_row
+from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wait_left_ns
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.clock import ConfirmTime, load_clock
+from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import admin
+from keycluster.cluster.wire.errors import KeyUnavailableException
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
+
+PAGE: Final = 100
+
+
+async def describe_time(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    return await node.read(partial(_describe, node, call.request.marker or b""))
+
+
+def _describe(node: OperatorContext, marker: bytes, view: StateReader) -> admin.DescribeTimeResponse:
+    median, clock = node.consensus.status().median_clock, load_clock(view)
+    if median is None or clock is None:
+        raise KeyUnavailableException("This node hasn't received the region's time recently")
+    rows, due = due_destructions(view, median, after=marker, limit=PAGE), []
+    clock = replace(clock, median=median)
+    for row in rows:
+        date, key_id = parse_due_row(row)
+        if (key := load_key(view, key_id)) is not None:
+            due.append(
+                admin.DueDestruction(
+                    key_arn=key_arn(node.context.region_record, key.account, key_id),
+                    kind="key" if row[0] == DueKind.DELETION else "material",
+                    date=date / SECOND,
+                    wait_seconds=wait_left_ns(view, clock, key_id, date) / SECOND,
+                )
+            )
+    return admin.DescribeTimeResponse(
+        clock_time=median / SECOND,
+        cluster_time=node.context.now() / SECOND,
+        proven_time=clock.proven / SECOND or None,
+        due=tuple(due),
+        next_marker=rows[-1] if len(rows) == PAGE else None,
+    )
 
 
 async def confirm_time(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
@@ -14,4 +54,4 @@ async def confirm_time(node: OperatorContext, call: OperatorCall) -> msgspec.Str
     return admin.ConfirmTimeResponse()
 
 
-OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {"ConfirmTime": confirm_time}
+OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {"ConfirmTime": confirm_time, "DescribeTime": describe_time}

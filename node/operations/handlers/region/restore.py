@@ -5,6 +5,7 @@ from typing import Final
 import msgspec
 
 from keycluster.cluster.schema.audit.digests import load_digest_key
+from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import admin
@@ -12,12 +13,15 @@ from keycluster.node.operations.framework.operator_context import OperatorCall, 
 
 
 async def describe_restore(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    region, key = await node.read(lambda view: (node.context.region_record, load_digest_key(view)))
+    region, key, clock = await node.read(
+        lambda view: (node.context.region_record, load_digest_key(view), load_clock(view))
+    )
     return admin.DescribeRestoreResponse(
         region=region.region,
         restore_time=region.held_before / SECOND or None,
         backup_time=(region.held_before and region.backup_time) / SECOND or None,
         public_key=None if key is None else key.public_key,
+        era=clock.era if clock is not None and region.held_before else 0,
     )
 
 

@@ -10,6 +10,7 @@ import pytest
 
 from keycluster.cluster.schema.audit.digests import AnnouncedFile, AnnounceFiles
 from keycluster.cluster.schema.records import Table, account_row, delete_rows
+from keycluster.cluster.schema.region.clock import CorrectTime
 from keycluster.cluster.types import SECOND
 from keycluster.node.audit.digests.content import FORK, iso_time
 from keycluster.node.audit.digests.signing_key import to_pem
@@ -138,3 +139,20 @@ async def test_coverage_has_the_old_regions_files_before_the_confirmation(trail:
     assert changed not in {*found.verified, *found.unsigned}
     assert changed in [finding.file for finding in found.findings]
     assert len(digests(trail.folder)) == 4
+
+
+async def test_fast_clocks_before_a_restore_break_no_verification(tmp_path: Path) -> None:
+    trail = RestoredTrail(tmp_path)
+    machine = trail.region.machine
+    machine.pass_time(40 * 86_400, running=False)
+    trail.deliver(1)
+    await trail.sign()
+    machine.pass_time(-40 * 86_400, running=False)
+    machine.ok(CorrectTime(machine.time), caller=machine.region_speaks)
+    await trail.make()
+    trail.confirm()
+    for _ in range(2):  # The old region has taken the next names.
+        await trail.sign()
+    trail.record("Encrypt", account=ACCOUNT)
+    assert problems(trail.check(now=trail.now)) == []
+    assert problems(trail.check(now=trail.now, since=trail.backed_up)) == []

@@ -7,9 +7,10 @@ import pytest
 
 from keycluster.node.audit_tools.checking.coverage import Coverage
 from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.reading.restores import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.node.audit_tools.replay.plan import MARGIN, Status, plan_replay
-from keycluster.node.audit_tools.replay.writes import read_writes
+from keycluster.node.audit_tools.replay.writes import earliest_date, read_writes
 from tests.support.node.audit_tools.reading.delivered import OTHER, Heard, arn, moment
 from tests.support.node.audit_tools.reading.plain_records import event, write_files
 
@@ -213,3 +214,23 @@ def test_a_key_whose_tags_are_replayed_can_be_given_to_the_root(plan):
     """A policy may name its administrator through a tag."""
     [tagging] = plan(write(1, "TagResource", tag("AIDALOST")), root_manages={"k"})
     assert tagging.tasks[-1].step[:3] == ("NarrowKeyPolicy", "k", "root-manages")
+
+
+def in_era(era, time, operation, **fields):
+    return event(time, operation, KEY, chain={"appliedAt": f"{time}Z", "era": era}, **fields)
+
+
+def test_a_revocation_after_a_time_correction_follows_the_backup_and_later_dates(plan):
+    writes = plan(in_era(0, "2025-12-01T11:00:00", "EnableKey"), in_era(7, "2025-12-01T09:59:50", "DisableKey"))
+    assert replayed(writes) == ["DisableKey"]
+
+
+@pytest.mark.parametrize(("era", "expected"), [(0, moment("2025-09-01T00:00")), (8, BACKUP)])
+def test_the_replay_reaches_back_through_all_corrections_since_the_backup(tmp_path, era, expected):
+    corrections = (0, "2025-12-01T11:00:00", "2025-10-01"), (7, "2025-10-02T00:00:00", "2025-09-01")
+    for number, time, day in corrections:
+        shown = {"correctedTime": f"{day}T00:00:00.000000000Z"}
+        record = in_era(number, time, "CorrectTime", responseElements=shown, recipientAccountId=REGION_ACCOUNT)
+        write_files(tmp_path, record)
+    sources = [DirectorySource(tmp_path)]
+    assert earliest_date(sources, region=record["awsRegion"], era=era, time=BACKUP, reporter=Heard()) == expected

@@ -292,6 +292,7 @@ _WITHOUT_FIELDS = (
     "ConfirmTime",
     "ConfirmRestore",
     "DescribeRestore",
+    "DescribeTime",
     "RotateDomainKey",
     "RenewAuthorities",
     "DescribeRotation",

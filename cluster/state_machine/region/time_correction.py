@@ -1,0 +1,138 @@
+"""Sets cluster time back after fast clocks, and repairs the rows that they dated (decisions/time.md).
+
+Sessions and tokens end with the command itself. Large tables are then swept by Ticks, a batch at a time.
+"""
+
+from collections.abc import Callable
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.cluster_time import STANDSTILL_NS_MAX
+from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
+from keycluster.cluster.schema.iam.sessions import is_revoked
+from keycluster.cluster.schema.keys.last_use import KeyUseRecord
+from keycluster.cluster.schema.keys.records import KeyRecord, key_row, load_key
+from keycluster.cluster.schema.keys.waiting_periods import WaitingPeriod, load_period, period_row
+from keycluster.cluster.schema.limits import DAY, DELETION_WINDOW_DAYS_MAX
+from keycluster.cluster.schema.records import ONLY_ROW, StateReader, Table, decode_record, delete_rows, store
+from keycluster.cluster.schema.region.backups import load_last_backup
+from keycluster.cluster.schema.region.clock import ClockRecord, CorrectionRecord, CorrectTime, load_correction
+from keycluster.cluster.schema.region.records import RegionRecord
+from keycluster.cluster.schema.region.rotation import change_rotation, generation_row, load_generations
+from keycluster.cluster.state_machine.iam.session_rows import drop_session
+from keycluster.cluster.state_machine.transition import Handlers, Transition
+from keycluster.cluster.types import ClusterTime, KeyId, RunningTime
+from keycluster.cluster.wire.errors import ConflictException
+
+BATCH: Final = 32
+
+
+def corrected_time(region: RegionRecord, clock: ClockRecord, clocks: int) -> ClusterTime | None:
+    """Returns the time to go back to if a majority's clocks show at most `clocks`. None if no correction is due.
+
+    An unconfirmed restore tells old credentials and writes from new ones by their dates, so time can't go back then.
+    """
+    time = ClusterTime(max(clocks, clock.median, clock.proven))
+    return time if clock.is_correctable and not region.held_before and clock.time - time > STANDSTILL_NS_MAX else None
+
+
+def correct_time(transition: Transition, body: CorrectTime) -> None:
+    """Begins a new era. The audit record has the old era's last time, so a reader who starts in that era finds it."""
+    state, clock = transition.state, transition.clock
+    now = corrected_time(transition.region, clock, body.time)
+    if now is None:
+        raise ConflictException("Cluster time needs no correction")
+    store(state, Table.CLOCK, ONLY_ROW, replace(clock, time=now).in_new_era())
+    correction = CorrectionRecord(transition.index, now, clock.time - now, tuple(map(int, _REPAIRS)))
+    store(state, Table.TIME_CORRECTION, ONLY_ROW, correction)
+    delete_rows(state, Table.JOIN_TOKENS)
+    for generation in load_generations(state):
+        if generation.created > now:
+            store(state, Table.GENERATIONS, generation_row(generation.number), replace(generation, created=now))
+    backup = load_last_backup(state)
+    if backup is not None and backup.taken > now:
+        store(state, Table.LAST_BACKUP, ONLY_ROW, replace(backup, taken=max(1, backup.taken - correction.set_back_ns)))
+
+
+def needs_sweep(state: StateReader) -> bool:
+    correction = load_correction(state)
+    return correction is not None and bool(correction.tables_left)
+
+
+def awaits_sweep(state: StateReader, key_id: KeyId) -> bool:
+    """Whether the key's row may still have import tokens that a correction has ended."""
+    correction = load_correction(state)
+    return correction is not None and Table.KEYS in correction.tables_left and key_row(key_id) > correction.after
+
+
+def sweep(transition: Transition) -> None:
+    """Repairs the next batch of rows, if a correction has left any."""
+    correction = load_correction(transition.state)
+    if correction is None or not correction.tables_left:
+        return
+    table = Table(correction.tables_left[0])
+    rows = transition.state.scan(table, after=correction.after or None, limit=BATCH)
+    for row, stored in rows:
+        _REPAIRS[table](transition, row, stored)
+    if len(rows) == BATCH:
+        correction = replace(correction, after=rows[-1][0])
+    else:
+        correction = replace(correction, tables_left=correction.tables_left[1:], after=b"")
+    store(transition.state, Table.TIME_CORRECTION, ONLY_ROW, correction)
+
+
+def _repair_key(transition: Transition, _row: bytes, stored: bytes) -> None:
+    key = old = decode_record(stored, KeyRecord)
+    if key.imported is not None and key.imported.secrets:
+        key = replace(key, imported=replace(key.imported, secrets=()))
+        change_rotation(transition.state, erased_at=transition.index)
+    is_replica = key.multi_region is not None and not key.multi_region.is_primary
+    if key.rotation_next is not None and key.rotation_period_days is not None and not is_replica:
+        key = replace(key, rotation_next=min(key.rotation_next, transition.now + key.rotation_period_days * DAY))
+    if key != old:
+        transition.put_key(key, replacing=old)
+    for material in key.materials:
+        if material.valid_to is not None:
+            _repair_expiry(transition, key.key_id, material.valid_to)
+    if key.deletion_at is not None:
+        _repair_deletion(transition, key.key_id, key.deletion_at)
+
+
+def _repair_expiry(transition: Transition, key_id: KeyId, date: ClusterTime) -> None:
+    """The caller chose an expiry date, so it stays. Its period is longer than fast clocks made it seem."""
+    period, end = load_period(transition.state, key_id, date), transition.clock.running_ns + date - transition.now
+    if period is not None and period.running_end < end:
+        store(transition.state, Table.WAITING_PERIODS, period_row(key_id, date), replace(period, running_end=end))
+
+
+def _repair_deletion(transition: Transition, key_id: KeyId, date: ClusterTime) -> None:
+    """Moves a deletion date back to the end of its period in running time. An unknown period counts as the longest."""
+    state, running_ns = transition.state, transition.clock.running_ns
+    longest = WaitingPeriod(RunningTime(running_ns + DELETION_WINDOW_DAYS_MAX * DAY), date)
+    period, key = load_period(state, key_id, date) or longest, load_key(state, key_id)
+    earlier = ClusterTime(transition.now + max(0, period.running_end - running_ns))
+    if key is not None and date - earlier > STANDSTILL_NS_MAX:
+        transition.change_key(key, deletion_at=earlier)
+        store(state, Table.WAITING_PERIODS, period_row(key_id, earlier), period)
+
+
+def _drop_ended_session(transition: Transition, _row: bytes, stored: bytes) -> None:
+    access_key = decode_record(stored, AccessKeyRecord)
+    if is_revoked(transition.state, access_key):
+        drop_session(transition, access_key)
+
+
+def _repair_last_use(transition: Transition, row: bytes, stored: bytes) -> None:
+    use = decode_record(stored, KeyUseRecord)
+    if use.time > transition.now:
+        store(transition.state, Table.KEY_USES, row, replace(use, time=transition.now))
+
+
+_REPAIRS: Final[dict[Table, Callable[[Transition, bytes, bytes], None]]] = {
+    Table.KEYS: _repair_key,  # `awaits_sweep` relies on this being first.
+    Table.ACCESS_KEYS: _drop_ended_session,
+    Table.KEY_USES: _repair_last_use,
+}
+
+HANDLERS: Final[Handlers] = {CorrectTime: correct_time}

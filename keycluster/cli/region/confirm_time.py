@@ -1,0 +1,60 @@
+"""`keycluster region confirm-time`: lists the keys and material that wait after a clock jump, and releases them."""
+
+import argparse
+from typing import TYPE_CHECKING, Final
+
+from keycluster.cli.common.connection import region_command, with_client
+from keycluster.cli.common.nouns import noun
+from keycluster.cli.common.output import Output, when
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.cluster.wire.admin import DescribeTimeResponse, DueDestruction
+
+DESCRIPTION: Final = (
+    "Confirms that the nodes' clocks are right. Keys and imported material that are due by those clocks are then "
+    "destroyed, even if the region hasn't run for their whole waiting period. Check both with --dry-run first."
+)
+
+
+def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
+    confirm = region_command(
+        noun(commands, "region"),
+        "confirm-time",
+        "confirm the clocks after a time jump, so that deletions resume",
+        _confirm,
+        description=DESCRIPTION,
+    )
+    confirm.add_argument("--dry-run", action="store_true", help="only show the clocks and what would be destroyed")
+
+
+def _confirm(options: argparse.Namespace, output: Output) -> None:
+    if options.dry_run:
+        _show(with_client(options, lambda client: _pages(client, options.timeout)), output)
+        return
+    with_client(options, lambda client: client.confirm_time(timeout=options.timeout))
+    output.result({}, lines=["confirmed: scheduled deletions resume"])
+
+
+async def _pages(client: "KeyClient", timeout_s: float | None) -> "list[DescribeTimeResponse]":
+    pages = [await client.describe_time(timeout=timeout_s)]
+    while marker := pages[-1].next_marker:
+        pages.append(await client.describe_time(marker=marker, timeout=timeout_s))
+    return pages
+
+
+def _show(pages: "list[DescribeTimeResponse]", output: Output) -> None:
+    times, due = pages[-1], [one for page in pages for one in page.due]
+    output.result(
+        {"ClockTime": times.clock_time, "ClusterTime": times.cluster_time, "ProvenTime": times.proven_time, "Due": due},
+        lines=[
+            f"the nodes' clocks show {when(times.clock_time)}",
+            "confirming them would destroy:" if due else "confirming them would destroy nothing",
+            *map(_line, due),
+        ],
+    )
+
+
+def _line(due: "DueDestruction") -> str:
+    hours = due.wait_seconds / 3600
+    return f"  {due.kind} {due.key_arn}: due {when(due.date)}, otherwise kept for {hours:,.1f} more hours"
