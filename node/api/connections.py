@@ -5,8 +5,10 @@ from dataclasses import dataclass
 from math import inf
 from typing import Final, Protocol
 
+import structlog
 import trio
 
+from keycluster.cluster.failures import NODE_STOPS_ON, describe_bug
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.limits import ServerLimits
 from keycluster.node.quota import RESERVE_PART, THROTTLED_TEXT, AccountQuota
@@ -18,7 +20,13 @@ TIMEOUT_SLACK_SECONDS: Final = 0.25
 NEWCOMERS_MAX: Final = 64
 """Number of connections accepted beyond a server's limit, so that operators can still authenticate."""
 
+FAILURE_LOG_SECONDS: Final = 1.0
+"""The minimum interval between log lines about failed connections, which any client may be able to cause."""
+
 _OPEN: Final = "all connections"
+_PROPAGATED: Final = (*NODE_STOPS_ON, trio.BrokenResourceError, trio.ClosedResourceError)
+
+log = structlog.get_logger(__name__)
 
 
 class InFlightCounter:
@@ -139,6 +147,15 @@ class Connections:
         self.count = 0
         self.evicted = 0
         self.refused = 0
+        self.failed = 0
+        """Number of connections that an unexpected exception has closed."""
+        self._logs_failure_at = 0.0
+
+    def note_failure(self, error: BaseException) -> None:
+        self.failed += 1
+        if trio.current_time() >= self._logs_failure_at:
+            self._logs_failure_at = trio.current_time() + FAILURE_LOG_SECONDS
+            log.error("connection failed", cause=describe_bug(error), total=self.failed)
 
     @property
     def unauthenticated(self) -> int:
@@ -247,8 +264,27 @@ class ServedConnection(Protocol):
 async def serve_connection(connections: Connections, make: Callable[[trio.Nursery], ServedConnection]) -> None:
     """Serves one connection, unless the server is full. `make` receives the nursery for the connection's tasks.
 
-    When the connection closes for any reason, its tasks are cancelled.
+    When the connection closes for any reason, its tasks are cancelled. A bug in parsing, auditing or encoding closes it
+    without a response, since that would have no audit record.
     """
+    try:
+        await _serve(connections, make)
+    except BaseExceptionGroup as group:
+        propagated, bugs = group.split(_propagates)
+        if bugs is not None:
+            connections.note_failure(bugs)
+        if propagated is not None:
+            raise propagated from None
+
+
+def _propagates(error: BaseException) -> bool:
+    """Whether an exception is a cancellation, a broken stream, or a reason to stop the node."""
+    if isinstance(error, BaseExceptionGroup):
+        return False
+    return isinstance(error, _PROPAGATED) or not isinstance(error, Exception)
+
+
+async def _serve(connections: Connections, make: Callable[[trio.Nursery], ServedConnection]) -> None:
     async with trio.open_nursery() as nursery:
         scope = nursery.cancel_scope
         if not connections.arrive(scope):

@@ -31,7 +31,7 @@ from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.environment import Helpers
-from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.failures import NODE_STOPS_ON, describe_bug
 from keycluster.cluster.schema.commands import (
     COMMAND_BYTES_MAX,
     NO_REQUEST_ID,
@@ -47,7 +47,6 @@ from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.region.records import is_confirmed
 from keycluster.cluster.state_machine.audit.journal import receipt_of
 from keycluster.cluster.state_machine.transition import DOMAIN_KEY_CHANGED
-from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.types import SECOND, Instant, LogIndex, RunningTime
 from keycluster.cluster.wire.errors import (
     KmsError,
@@ -100,9 +99,6 @@ SLICE_PAUSE_SECONDS: Final = 0.001
 NOT_ACTIVE_TEXT: Final = "The access key is not known, or no longer active."
 NOT_OFFERED_TEXT: Final = "This operation is not known, or not offered here."
 FAULT_TEXT: Final = "An internal failure occurred."
-
-NODE_STOPS_ON = (StoreError, InvariantBroken, OSError, MemoryError)
-"""Errors that never become a response: a damaged store, a broken invariant or a failing disk stops the node."""
 
 _WITH_ID: Final = frozenset({Plane.WRITE, Plane.OPERATOR})
 """Kinds of operation for which the node generates a request id if the client sent none. NO_REQUEST_ID is reserved for
@@ -547,16 +543,7 @@ class Dispatch:
         """
         if isinstance(error, NODE_STOPS_ON):
             raise error
-        refusal = error if isinstance(error, KmsError) else _fault(error)
+        refusal = error if isinstance(error, KmsError) else KMSInternalException(FAULT_TEXT, detail=describe_bug(error))
         refusal.message = without_grant_tokens(refusal.message)
         self._refusals.note(operation, refusal)
         return without_trace(refusal)
-
-
-def _fault(error: Exception) -> KMSInternalException:
-    """Describes an unexpected exception by its type and location only: its message may contain sensitive data."""
-    place = error.__traceback__
-    while place is not None and place.tb_next is not None:
-        place = place.tb_next
-    where = f"{place.tb_frame.f_code.co_filename}:{place.tb_lineno}" if place is not None else "?"
-    return KMSInternalException(FAULT_TEXT, detail=f"{type(error).__name__} at {where}")

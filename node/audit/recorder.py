@@ -87,7 +87,7 @@ class AuditRecorder:
         """
         account, response, error, operation = caller.account, answer.response, answer.error, answer.operation
         details = answer.details or _NO_DETAILS
-        self._numbers[account] = number = self._numbers.get(account, 0) + 1
+        number = self._numbers.get(account, 0) + 1
         get, request = PARAMETERS.get(operation), answer.request
         key: Any = getattr(response, "key_id", None) or getattr(getattr(response, "key_metadata", None), "arn", "")
         material: Any = getattr(response, "key_material_id", None)
@@ -228,8 +228,7 @@ class AuditRecorder:
         return latest[1]
 
     def _next(self, account: str) -> int:
-        self._numbers[account] = number = self._numbers.get(account, 0) + 1
-        return number
+        return self._numbers.get(account, 0) + 1
 
     def _new(self, account: str, operation: str, **fields: Any) -> AuditRecord:
         now = self._cluster_time() or 0
@@ -274,6 +273,7 @@ class AuditRecorder:
             record = replace(record, parameters=(), shown=None, message="", is_minimal=True)
             encoded = _ENCODER.encode(record)
         self._spool.put(charged, encoded)
+        self._numbers[record.account] = record.number  # Only now, so that an exception leaves no gap in the chain.
         return record
 
 

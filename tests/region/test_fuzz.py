@@ -151,6 +151,7 @@ async def fuzzed(region: DevRegion, name: str) -> AsyncIterator[Fuzzed]:
     assert node.is_running
     said = log.read_text()[said_before:]
     assert "Traceback" not in said, said[-3000:]
+    assert "connection failed" not in said, said[-3000:]
     assert "level=error" not in said, said[-3000:]
     assert honest.failed == []
     assert honest.slowest_s < STALL_S_MAX

@@ -246,6 +246,7 @@ class Region(ContextOnMemory):
 async def _serve(server: NativeServer | AwsServer, stream: "MemoryStream") -> None:
     try:
         await server.serve(stream)
+        assert not server.connections.failed, "a bug closed a connection: see the log"
     except* (trio.BrokenResourceError, trio.ClosedResourceError):
         pass
     finally:
