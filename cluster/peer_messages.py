@@ -3,7 +3,7 @@
 A message is a msgpack array that begins with its tag. Several messages travel as one array. The tags:
 
     1 to 15        Raft (`raft/messages.py`)
-    16 to 63       leases and the witness table (`leases/messages.py`)
+    16 to 63       leases and the witness table (`leases/messages.py`), and votes on commands
     64 and above   commands forwarded to the leader, introductions of members, free disk space, and domain keys
 
 Decoding is strict. Unknown tags, wrong types, missing and surplus fields, values out of range and trailing bytes all
@@ -17,11 +17,14 @@ from typing import Annotated, ClassVar, TypeAlias
 import msgspec
 
 from keycluster.cluster.leases.messages import LeaseMessage, Witness
+from keycluster.cluster.raft.decisions import DECISIONS_SINCE, decode_decision
 from keycluster.cluster.raft.messages import (
     AppendEntries,
     EntryKind,
+    Index,
     MembershipMalformed,
     Message,
+    TermNumber,
     decode_membership_entry,
     decode_version,
 )
@@ -29,8 +32,20 @@ from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.types import LogIndex, NodeId
 from keycluster.cluster.versions import Since, encode
 
-ReplicaMessage: TypeAlias = Message | LeaseMessage | Witness
-"""The messages that replicas exchange: Raft's, the lease protocol's, and the witness table."""
+
+class ApplyVote(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=21):
+    """Tells the leader that the sender has paused before the command at `index`, and whether it failed there."""
+
+    since: ClassVar[int] = DECISIONS_SINCE
+
+    term: TermNumber
+    index: Index
+    failed: bool
+    is_quarantined: bool
+
+
+ReplicaMessage: TypeAlias = Message | LeaseMessage | Witness | ApplyVote
+"""The messages that replicas exchange: Raft's, the lease protocol's, the witness table, and votes on commands."""
 
 
 class Forward(msgspec.Struct, frozen=True, array_like=True, forbid_unknown_fields=True, tag=64):
@@ -145,3 +160,5 @@ def _check_entries(message: AppendEntries) -> None:
             entry.payload.decode()
         elif entry.kind is EntryKind.VERSION:
             decode_version(entry.payload)
+        elif entry.kind is EntryKind.DECISION:
+            decode_decision(entry)

@@ -16,6 +16,7 @@ from collections.abc import Callable, Mapping, Sequence
 from typing import Final
 
 from keycluster.cluster.acknowledgements import Acknowledgements
+from keycluster.cluster.apply_voting import ApplyVoting
 from keycluster.cluster.cluster_time import CORRECTED_SINCE, ClockReading, ClockVerdict, ClusterClock, NoClusterTime
 from keycluster.cluster.leases import LeaseHolder
 from keycluster.cluster.leases.follower import FollowerLeases
@@ -29,8 +30,9 @@ from keycluster.cluster.leases.messages import (
     digests_differ,
 )
 from keycluster.cluster.marks import Mark
-from keycluster.cluster.peer_messages import ReplicaMessage
+from keycluster.cluster.peer_messages import ApplyVote, ReplicaMessage
 from keycluster.cluster.raft.core import RaftCore
+from keycluster.cluster.raft.decisions import DECISIONS_SINCE
 from keycluster.cluster.raft.errors import NotLeader
 from keycluster.cluster.raft.messages import Membership, SnapshotMeta
 from keycluster.cluster.raft.ready import NOTHING, Persist
@@ -55,7 +57,7 @@ _LATE_ANSWER = Mark("an answer for a lease comes late, or again, and brings none
 _NOTICED = Mark("a rolled-back disk is noticed")
 _NOTICE_AGAIN = Mark("a notice of what is settled is repeated")
 
-_NOT_RAFTS: Final = frozenset({LeaseAsk, LeaseAnswer, AppliedReport, SettledNotice, Witness})
+_NOT_RAFTS: Final = frozenset({LeaseAsk, LeaseAnswer, AppliedReport, SettledNotice, Witness, ApplyVote})
 """The message types that aren't for the Raft core. They are looked up by type, because `isinstance` is slow for msgspec
 structs and most messages are Raft's."""
 
@@ -92,12 +94,14 @@ class Replica:
         time_floor: ClusterTime,
         running_floor: int,
         now: Instant,
+        was_skipped: Callable[[LogIndex], bool] = lambda _: False,
     ) -> None:
         """Resumes from the stores' content, but without any lease held before the restart.
 
         `nonces` returns 16 fresh random bytes at each call. `digest_at` returns the applied state's digest at a recent
         index, or None if it isn't known. `witness` is the table from the log store. `applied` and `digest` describe the
-        applied state; `time_floor` and `running_floor` are its newest timestamp.
+        applied state; `time_floor` and `running_floor` are its newest timestamp. `was_skipped` returns whether that
+        state has skipped a void command whose decision it hasn't reached yet.
         """
         config.validate()
         self._core = core
@@ -122,6 +126,9 @@ class Replica:
         self._clock_verdict = ClockVerdict.GOOD
         self._clock_checked_at = Instant(now - CLOCK_CHECKED_NS)
         self._acknowledgements = Acknowledgements(core, witness)
+        self.voting = ApplyVoting(core, now)
+        self._was_skipped = was_skipped
+        self._includes_void = False  # Whether the state includes a command that an uncommitted decision makes void.
         self._time: ClusterTime | None = None
         self._time_looked_at = Instant(now - TIME_KEPT_NS)
         self._settled = LogIndex(0)
@@ -186,6 +193,14 @@ class Replica:
         self._core.applied_to(index, now)
         self._state_reached(index, digest)
         self._clock.stamp_applied(time_floor, running_floor, now)
+        self._after_input(now)
+
+    def vote(self, index: LogIndex, now: Instant, *, failed: bool, is_quarantined: bool) -> None:
+        """Reports that `apply` has paused before the command at `index`.
+
+        It continues once `voting.own` is None. If `is_outvoted` becomes true instead, the node must stop.
+        """
+        self.voting.cast(index, now, failed=failed, is_quarantined=is_quarantined)
         self._after_input(now)
 
     def propose_membership(self, target: Membership, now: Instant, *, context: bytes = b"") -> None:
@@ -305,7 +320,7 @@ class Replica:
         Read `now` after the request arrived, call this, and only then read the state. A clock value from before a pause
         can only show that a lease has expired.
         """
-        if self._stopped is not None or self._clock_verdict is ClockVerdict.REFUSES:
+        if self._stopped is not None or self._includes_void or self._clock_verdict is ClockVerdict.REFUSES:
             return False
         if self._leadership is not None:
             return self._leadership.may_serve(self._applied, now)
@@ -324,6 +339,14 @@ class Replica:
     def settled_index(self) -> LogIndex:
         """The index that every member that may serve has applied, as far as this node knows (L10). Never falls."""
         return self._settled
+
+    @property
+    def is_outvoted(self) -> bool:
+        """Whether a majority has applied the command before which this member has paused."""
+        final = self._settled
+        if self._leadership is not None:
+            final = max(final, self.voting.majority_applied(self._leadership.book.applied_at))
+        return self.voting.is_outvoted(final)
 
     def acknowledges(self, index: LogIndex, now: Instant) -> bool:
         """Whether this node, as leader, may acknowledge a result that depends on the log up to `index` (L5)."""
@@ -396,15 +419,40 @@ class Replica:
 
     def _after_input(self, now: Instant) -> None:
         self._follow_core(now)
+        is_voting = self.voting.is_active
+        if is_voting or self._includes_void:
+            self._step_voting(now)
         if self._leadership is None:
             message = self._followership.message(applied=self._applied, settled=self._settled, now=now)
             if message is not None:
                 self._outbox.append(message)
             return
-        for member, ask in self._leadership.granted(now):
-            self._outbox.append((member, self._answer(ask, now)))
+        commit = self._core.commit_index
+        if is_voting:
+            # Members that have paused can't reach the commit index. These two also cover all acknowledged writes.
+            commit = max(self._settled, self._core.term_start or commit)
+        for member, ask in self._leadership.granted(now, commit=commit):
+            self._outbox.append((member, self._answer(ask, commit, now)))
         self._leadership.keep_up(self._applied, now)
         self._settle(now)
+
+    def _step_voting(self, now: Instant) -> None:
+        """Sends or counts votes, and checks the applied state against the log's decisions."""
+        core = self._core
+        self.voting.expire(now)
+        if self._leadership is not None:
+            self.voting.decide(self._leadership.book.applied_at, self._settled, now)
+        elif (vote := self.voting.message(now)) is not None:
+            self._outbox.append(vote)
+        core.decisions.forget(min(self._applied, self._settled))
+        self._includes_void = False
+        for command, is_void, at in core.decisions.by_command.values():
+            if is_void and command <= self._applied < at and not self._was_skipped(command):
+                self._includes_void = True
+                if at <= core.commit_index:
+                    self._stop(
+                        StateDiverged(f"node {self._node} has applied entry {command}, which is void: rebuild it")
+                    )
 
     def _follow_core(self, now: Instant) -> None:
         """Creates `LeaderLeases` when the Raft core has become leader, and discards it when the core steps down."""
@@ -427,11 +475,18 @@ class Replica:
 
     def _settle(self, now: Instant) -> None:
         """Raises the index that every serving member has applied (L5). It never falls (`leases/__init__.py`)."""
-        if self._leadership is not None:
-            self._learn_settled(self._leadership.book.settled(self._applied, now))
+        if self._leadership is None:
+            return
+        settled = self._leadership.book.settled(self._applied, now)
+        if settled > self._settled and self._core.version >= DECISIONS_SINCE:
+            # A command that only a minority has applied may still become void.
+            settled = self.voting.final(min(settled, self.voting.majority_applied(self._leadership.book.applied_at)))
+        self._learn_settled(settled)
 
     def _learn_settled(self, settled: LogIndex) -> None:
-        self._settled = max(self._settled, settled)
+        # The entries that this member lacks may void a command that its waiting reads have seen.
+        if settled > self._settled and (settled <= self._core.commit_index or self._core.version < DECISIONS_SINCE):
+            self._settled = settled
 
     def _state_reached(self, index: LogIndex, digest: bytes) -> None:
         if index >= self._applied:
@@ -466,6 +521,8 @@ class Replica:
                 self._learn_settled(message.settled)
             case Witness():
                 self._acknowledgements.take(sender, message)
+            case ApplyVote():
+                self.voting.take(sender, message, now)
 
     # Leases, as a follower
 
@@ -505,18 +562,22 @@ class Replica:
     def _leads_in(self, term: Term) -> bool:
         return self._leadership is not None and self._core.term == term
 
-    def _answer(self, ask: LeaseAsk, now: Instant) -> LeaseAnswer:
+    def _answer(self, ask: LeaseAsk, commit: LogIndex, now: Instant) -> LeaseAnswer:
+        index, digest = self._applied, self._digest
+        if self._settled < index and self._core.version >= DECISIONS_SINCE:
+            # If a later command becomes void, a digest that includes it would stop the members that skipped it.
+            index, digest = self._settled, self._digest_at(self._settled) or b""
         reading = self._clock.reading(self._core.membership, now)
         return LeaseAnswer(
             term=ask.term,
             nonce=ask.nonce,
-            commit=self._core.commit_index,
+            commit=commit,
             settled=self._settled,
             time=None if reading is None else reading.time,
             median=None if reading is None else reading.median,
             running_ns=self._clock.running_ns(now),
-            digest_index=self._applied,
-            digest=self._digest,
+            digest_index=index,
+            digest=digest,
         )
 
     def _take_report(self, sender: NodeId, report: AppliedReport) -> None:

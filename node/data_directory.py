@@ -16,16 +16,21 @@ directory that has a node and no marker.
 from collections.abc import Callable, Iterator
 from contextlib import ExitStack, contextmanager
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk, Environment, FolderInUse
+from keycluster.cluster.raft.decisions import DecisionIndex
+from keycluster.cluster.raft.log import read_all
 from keycluster.cluster.state_machine.apply import apply_entry
+from keycluster.cluster.state_machine.voiding import apply_as_decided
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.recovery import apply_decided, join_up
 from keycluster.cluster.store.rows import SumElsewhere
 from keycluster.cluster.store.state import StateStore
+from keycluster.cluster.types import LogIndex
 from keycluster.node.config import NodeConfig
 from keycluster.node.identity.domain_keys import follow_state
 from keycluster.node.seals.sealing import PENDING_NAME, SEALED_NAME, NodeSecrets
@@ -129,13 +134,20 @@ def open_stores(
         )
         opened.callback(state.close)
         join_up(state_log, state, folder=config.data)
-        apply_decided(state_log, state, apply_entry)
+        finish_recovery(state_log, state)
         follow_state(keyring, state.view, secrets, environment.entropy)
         opened.pop_all()  # Both stay open.
     stores = Stores(state_log, state, config.data, keyring)
     for leftover in stores.leftovers:
         environment.disk.remove(leftover)
     return stores
+
+
+def finish_recovery(state_log: LogStore, state: StateStore) -> None:
+    """Applies the entries that `region recover` has declared committed, except for void commands. Blocking."""
+    end = state_log.decided_index
+    decisions = DecisionIndex(read_all(state_log, LogIndex(state.view.applied_index + 1), LogIndex(end + 1)))
+    apply_decided(state_log, state, partial(apply_as_decided, apply_entry, decisions.committed(end)))
 
 
 def lock_data(data: Path, disk: Disk) -> Callable[[], None]:

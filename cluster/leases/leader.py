@@ -67,8 +67,11 @@ class LeaderLeases:
         self.book.reported(member, ask.applied)
         self._asks[member] = (ask, now)
 
-    def granted(self, now: Instant) -> list[tuple[NodeId, LeaseAsk]]:
-        """Grants all pending requests that can be granted now, records their leases in `book`, and returns them."""
+    def granted(self, now: Instant, *, commit: LogIndex) -> list[tuple[NodeId, LeaseAsk]]:
+        """Grants all pending requests that can be granted now, records their leases in `book`, and returns them.
+
+        `commit` is the index that the members must apply before they use these leases.
+        """
         if not self._asks or not self._core.own_term_committed or not self._quorum_lease_lives(now):
             return []
         # A lease for a request older than L would expire before it arrives, but recording it could delay writes.
@@ -76,7 +79,7 @@ class LeaderLeases:
         granted = [(member, ask) for member, (ask, _) in sorted(self._asks.items()) if self._may_hold(member, now)]
         for member, _ in granted:
             del self._asks[member]
-            self.book.note(member, commit=self._core.commit_index, now=now)
+            self.book.note(member, commit=commit, now=now)
         return granted
 
     def _may_hold(self, member: NodeId, now: Instant) -> bool:

@@ -8,7 +8,7 @@ handles them. Nothing here waits, reads a clock or has randomness of its own, so
     election     elections and votes                    follower_log  a follower's log
     replication  a leader's log, `rounds`, `progress`   handover      leadership transfer
     snapshot_sender, snapshot_receiver                  reads         ReadIndex
-    status       read-only properties of a core
+    status       read-only properties of a core         decisions     void commands
 
 Sources: Ongaro, "Consensus: Bridging Theory and Practice" (the dissertation; numbers in comments are its sections), its
 erratum on single-server changes (raft-dev, 2015), and design.md's rules L4, L7, L8.
@@ -20,6 +20,7 @@ from collections.abc import Iterable, Sequence
 from keycluster.cluster.invariant import require
 from keycluster.cluster.marks import Mark
 from keycluster.cluster.raft.config import Jitter, RaftConfig
+from keycluster.cluster.raft.decisions import DECISIONS_SINCE, encode_decision
 from keycluster.cluster.raft.election import Election
 from keycluster.cluster.raft.errors import HandingOver, MembershipRefused, NotLeader, ProposalsFull, TransferRefused
 from keycluster.cluster.raft.follower_log import FollowerLog
@@ -259,6 +260,13 @@ class RaftCore(RaftStatus):
         require(version > self.version, f"version {version} after {self.version}")
         return self._replication.append(EntryKind.VERSION, [encode_version(version)])
 
+    def propose_decision(self, command: LogIndex, now: Instant, *, is_void: bool) -> LogIndex:
+        """Appends the decision on a committed command; returns its index. Raises `NotLeader`, `HandingOver`."""
+        self._member.now = now
+        self._require_leading()
+        require(self.version >= DECISIONS_SINCE, f"a decision in version {self.version}")
+        return self._replication.append(EntryKind.DECISION, [encode_decision(command, is_void=is_void)])
+
     def _append_membership(self, membership: Membership, context: bytes) -> LogIndex:
         payload = encode_membership_entry(membership, context)
         index = self._replication.append(EntryKind.MEMBERSHIP, [payload])
@@ -401,6 +409,8 @@ class RaftCore(RaftStatus):
         if self._handed_out >= m.log.commit_index or m.is_installing:
             return []
         end = min(m.log.commit_index, m.log.stable_index)
+        if m.versions.newest >= DECISIONS_SINCE:  # A later entry may make any of these void.
+            end = m.decisions.applicable(min(end, m.caught_up_index), commit=m.log.commit_index)
         if self._handed_out >= end:
             return []
         room = m.config.apply_bytes_max - self._applying_bytes

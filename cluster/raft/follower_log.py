@@ -54,6 +54,7 @@ class FollowerLog:
         has_new = bool(entries) and self._take(entries)
         self._verified = LogIndex(max(self._verified, prev + len(entries)))
         m.commit_to(min(message.commit, self._verified))
+        m.note_leaders_commit(message.commit)
         is_commit_only = not message.entries and message.round == self._round_answered
         if not has_new and not (is_commit_only and self._durable() == self._acknowledged):
             self._reply()  # New entries are acknowledged later, by `acknowledge`, once they are durable.

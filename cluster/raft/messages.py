@@ -28,6 +28,7 @@ class EntryKind(IntEnum):
     MEMBERSHIP = 1
     LEADER = 2  # The first entry of each term (dissertation 6.4); its payload is the leader's node id in UTF-8.
     VERSION = 3  # Raises the region's version (cluster/versions.py); its payload is that version, u32.
+    DECISION = 4  # Says whether an earlier command is void (decisions.py).
 
 
 COMMAND: Final = EntryKind.COMMAND  # A constant: looking up an enum's member is slow, and happens for each entry.

@@ -88,6 +88,7 @@ class Replication:
             return False
         was_own_term_committed = self.is_own_term_committed
         m.commit_to(index)
+        m.note_leaders_commit(index)
         self._has_news = True
         if not was_own_term_committed:
             self.reads.own_term_committed(index=index, next_round=self.rounds.newest + 1)

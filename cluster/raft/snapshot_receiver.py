@@ -103,6 +103,9 @@ class SnapshotReceiver:
         m.memberships.reset(meta.index, meta.membership, keeps_suffix=incoming.keeps_suffix)
         m.leaders.reset(meta.index, meta.last_leader, keeps_suffix=incoming.keeps_suffix)
         m.versions.reset(meta.index, version, keeps_suffix=incoming.keeps_suffix)
+        m.decisions.forget(meta.index)
+        if not incoming.keeps_suffix:
+            m.decisions.truncate(meta.index)
         self._answer(incoming, SnapshotOutcome.INSTALLED)
 
     def refused(self, meta: SnapshotMeta) -> None:

@@ -10,6 +10,7 @@ from typing import Final
 
 from keycluster.cluster.invariant import require
 from keycluster.cluster.raft.config import Jitter, RaftConfig
+from keycluster.cluster.raft.decisions import DecisionIndex
 from keycluster.cluster.raft.log import LogReader, RaftLog
 from keycluster.cluster.raft.messages import (
     COMMAND,
@@ -76,6 +77,11 @@ class RaftState:
         self.memberships = ValueHistory(applied, membership)
         self.leaders = ValueHistory(applied, last_leader)
         self.versions = ValueHistory(applied, version)
+        self.decisions = DecisionIndex()
+        # The newest commit index that a leader reached in its own term and that this log contains. Unlike the commit
+        # index of a member that is catching up, it is behind no decision that was committed at that time.
+        self.caught_up_index = LogIndex(0)
+        self.caught_up_term = Term(0)
         for entry in self.log.unapplied():
             self._follow_trails(entry)
 
@@ -204,6 +210,7 @@ class RaftState:
         self.memberships.truncate(first)
         self.leaders.truncate(first)
         self.versions.truncate(first)
+        self.decisions.truncate(first)
 
     def commit_to(self, index: LogIndex) -> None:
         if index <= self.log.commit_index:
@@ -213,6 +220,11 @@ class RaftState:
         self.leaders.commit_to(self.log.commit_index)
         self.versions.commit_to(self.log.commit_index)
 
+    def note_leaders_commit(self, index: LogIndex) -> None:
+        """Takes the current leader's commit index, after `commit_to`."""
+        if self.caught_up_index < index <= self.log.commit_index and self.log.term(index) == self.term:
+            self.caught_up_index, self.caught_up_term = index, self.term
+
     def _follow_trails(self, entry: Entry) -> None:
         if entry.kind is EntryKind.MEMBERSHIP:
             self.memberships.append(entry.index, decode_membership_entry(entry.payload).membership)
@@ -220,3 +232,5 @@ class RaftState:
             self.leaders.append(entry.index, NodeId(entry.payload.decode()))
         elif entry.kind is EntryKind.VERSION:
             self.versions.append(entry.index, decode_version(entry.payload))
+        elif entry.kind is EntryKind.DECISION:
+            self.decisions.append(entry)

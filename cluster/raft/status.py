@@ -3,6 +3,7 @@
 from collections.abc import Iterator, Mapping
 
 from keycluster.cluster.raft.config import RaftConfig
+from keycluster.cluster.raft.decisions import DecisionIndex
 from keycluster.cluster.raft.handover import HandOver
 from keycluster.cluster.raft.messages import Membership
 from keycluster.cluster.raft.progress import ProgressView
@@ -87,6 +88,15 @@ class RaftStatus:
     def version(self) -> int:
         """The region's version according to the newest VERSION entry in the log, committed or not."""
         return self._member.versions.newest
+
+    @property
+    def decisions(self) -> DecisionIndex:
+        return self._member.decisions
+
+    @property
+    def has_earlier_terms(self) -> bool:
+        """Whether this member has every committed entry of earlier terms, and knows that they are committed."""
+        return self._member.caught_up_term == self._member.term
 
     @property
     def can_leave_joint(self) -> bool:

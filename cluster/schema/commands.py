@@ -161,6 +161,21 @@ class _Beginning(Part, frozen=True):
     caller: Caller
 
 
+class _BodyTag(Part, frozen=True):
+    tag: int
+
+
+class _Tagged(Part, frozen=True):
+    """A command of which `tag_of` decodes nothing but the body's tag."""
+
+    version: msgspec.Raw
+    request_id: msgspec.Raw
+    caller: msgspec.Raw
+    params_hash: msgspec.Raw
+    asked: msgspec.Raw
+    body: _BodyTag
+
+
 class Payload(Struct, frozen=True):
     """A decoded log payload."""
 
@@ -196,6 +211,7 @@ class Outcome(Part, frozen=True):
 
 _COMMAND_DECODER = msgspec.msgpack.Decoder(Command)
 _BEGINNING_DECODER = msgspec.msgpack.Decoder(_Beginning)
+_TAG_DECODER = msgspec.msgpack.Decoder(_Tagged)
 _OUTCOME_DECODER = msgspec.msgpack.Decoder(Outcome)
 
 
@@ -265,6 +281,14 @@ def caller_of(command: bytes) -> Caller | None:
         return _BEGINNING_DECODER.decode(command).caller
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         return None
+
+
+def tag_of(command: bytes) -> int:
+    """An encoded command's tag, without decoding the body. -1 for bytes that are not a command."""
+    try:
+        return _TAG_DECODER.decode(command).body.tag
+    except (msgspec.DecodeError, RecursionError):
+        return -1
 
 
 def stamp(command: bytes, time: ClusterTime, running_ns: int) -> bytes:

@@ -79,6 +79,7 @@ class Table(IntEnum):
     LAST_BACKUP = 51  # empty: there is only one row. It is in `backups.py`. From version 3 on.
     FORGOTTEN = 55  # node id
     ROTATION = 56  # empty: there is only one row. It is in `region/rotation.py`.
+    VOIDS = 58  # empty: there is at most one row. It is in `region/voids.py`, from version 4 on.
     AUDIT_SPOOLS = 65  # node id. Tables 65 and 66 are defined in `audit/spools.py`, from version 3 on.
     AUDIT_INCIDENTS = 66  # time u64 ‖ node id
     SURVEY = 60  # empty (`row_charges.py`); from version 4 on, "policies" or "recheck" ‖ account (`policy_review.py`)

@@ -5,7 +5,7 @@ therefore computes the same rows from the same log.
 
 A caller's mistake becomes a rejection: an Outcome with an error. Handlers run inside a savepoint, so a rejected command
 leaves none of their writes behind. Any other exception, such as an I/O error or a broken invariant, is not a result. It
-propagates to the store, which rolls back the batch, and the node stops.
+propagates to the store, which rolls back the batch. Then the command becomes void (`voiding.py`), or the node stops.
 
 A caller's command is applied in these steps:
 
@@ -72,7 +72,7 @@ class _Committed:
 
 
 def apply_entry(state: StateWriter, entry: Entry) -> Outcome:
-    """Applies a COMMAND, MEMBERSHIP or VERSION entry to `state`. Any exception it raises must stop the node."""
+    """Applies a COMMAND, MEMBERSHIP or VERSION entry to `state`. After an exception, `state` must be rolled back."""
     if entry.kind is EntryKind.MEMBERSHIP:
         return _apply_membership(state, entry.payload)
     if entry.kind is EntryKind.VERSION:

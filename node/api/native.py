@@ -20,6 +20,7 @@ from msgspec import Raw
 
 from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.schema.commands import Caller, region_caller
+from keycluster.cluster.state_machine.voiding import VOID
 from keycluster.cluster.types import RunningTime
 from keycluster.cluster.wire.errors import (
     KmsError,
@@ -492,7 +493,8 @@ def _reply(answer: CallResult) -> Reply[object]:
     error = answer.error
     if error is None:
         return Reply(answer.number, False, answer.response)
-    return Reply(answer.number, True, Failure(error.code, error.explained, error.retryable))
+    retryable = error.retryable and error.message != VOID.error_message  # Every other node would meet the same bug.
+    return Reply(answer.number, True, Failure(error.code, error.explained, retryable))
 
 
 def _encode_within(replies: list[Reply[object]], frame_bytes_max: int) -> bytes:

@@ -7,11 +7,14 @@ account's share of the commands in flight is measured by this work and not only 
 The estimate compiles nothing and assumes that no policy is cached, because the nodes' caches differ.
 """
 
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from typing import Final
 
+import structlog
+
 from keycluster.cluster.authorisation.principal_policies import load_session_policies
-from keycluster.cluster.schema.commands import Caller, CommandMalformed, decode_command
+from keycluster.cluster.failures import MACHINE_FAILURES, describe_bug
+from keycluster.cluster.schema.commands import Caller, CommandMalformed, decode_command, tag_of
 from keycluster.cluster.schema.declaration import Footprint, SentBy
 from keycluster.cluster.schema.iam.credentials import load_access_key
 from keycluster.cluster.schema.iam.groups import load_group
@@ -24,6 +27,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord, key_row
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateReader, Table, decode_record, encode_record, load
+from keycluster.cluster.schema.region.voids import command_name, load_quarantines
 from keycluster.cluster.state_machine.iam.policy_holders import identity_policies_of
 from keycluster.cluster.state_machine.iam.targets import Holder
 from keycluster.cluster.types import AccountId, KeyId
@@ -41,6 +45,10 @@ UNIT_NAMES: Final = 4
 """
 POLICY_CHARACTERS_MAX: Final = 262_144
 """Limits the policies of one principal that the estimate reads. The step budget stops `apply` at about this much."""
+SUSPECT_UNITS: Final = 16
+"""The extra cost of a quarantined command, for which all members pause and vote, or of one that can't be estimated."""
+
+log = structlog.get_logger(__name__)
 
 
 @dataclass(frozen=True, slots=True)
@@ -58,6 +66,19 @@ SMALLEST: Final = CommandCost(units=1, grows=False)
 
 def cost_of(command: bytes, state: StateReader) -> CommandCost:
     """Estimates the cost of an encoded command from this node's applied state."""
+    try:
+        cost = _estimate(command, state)
+    except MACHINE_FAILURES:
+        raise
+    except Exception as error:  # noqa: BLE001  # A forwarded command would otherwise stop each leader in turn.
+        name, cause = command_name(tag_of(command)), describe_bug(error)
+        log.error("cost estimate failed", command=name, cause=cause)  # noqa: TRY400  # The message may have secrets.
+        return CommandCost(1 + SUSPECT_UNITS, grows=True)
+    quarantines = load_quarantines(state)
+    return replace(cost, units=cost.units + SUSPECT_UNITS) if quarantines and tag_of(command) in quarantines else cost
+
+
+def _estimate(command: bytes, state: StateReader) -> CommandCost:
     try:
         decoded = decode_command(command)
     except CommandMalformed:

@@ -31,6 +31,7 @@ from keycluster.cluster.raft.messages import Entry, SnapshotMeta
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.commands import Outcome, caller_of
 from keycluster.cluster.schema.iam.credentials import load_access_key
+from keycluster.cluster.state_machine.voiding import VOID
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import ClusterTime, LogIndex, NodeId, RunningTime, Term
 from keycluster.cluster.versions import Versions
@@ -46,6 +47,7 @@ from keycluster.node.consensus.commit_delay import CommitDelay
 from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
 from keycluster.node.consensus.interface import MemberStatus, NoLeader, NoSpaceForCopy, StateCache
 from keycluster.node.consensus.state_applier import Touched
+from keycluster.node.consensus.void_backoff import VoidBackoff
 from keycluster.node.consensus.write_queues import WAIT_S_MAX, AccountWriteQueues, line_of, share_of
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 
@@ -158,6 +160,7 @@ class Proposals:
         self._serves_until = replica.serve_until
         self._lapses = 0
         self._reads = PendingReads(trio.Event)
+        self._void_backoff = VoidBackoff()
 
     def statistics(self) -> ProposalsStatistics:
         return ProposalsStatistics(
@@ -249,6 +252,9 @@ class Proposals:
         self._pump()
 
     async def propose(self, command: bytes) -> Outcome:
+        if self._void_backoff.is_paused(command):
+            await trio.lowlevel.checkpoint()
+            return VOID
         holder = self._enter(self._under_way, command)
         try:
             bytes_holder = self._enter(self._under_way_bytes, command, len(command))
@@ -286,6 +292,8 @@ class Proposals:
             leader, moved = await self._who_leads(), self._leadership_moved
             result = await (self._propose_here(command) if leader == self._node else self._forward(leader, command))
             if isinstance(result, Outcome):
+                if result == VOID:
+                    self._void_backoff.voided(command)
                 return result
             if result is ProposalFailure.THROTTLED and not may_be_made:
                 raise ThrottlingException(THROTTLED_TEXT)

@@ -6,7 +6,8 @@ snapshot is created:
 
 - The log loop writes entries, term and vote. The replica holds back messages that depend on them until they are
   durable.
-- The apply loop applies committed entries to the key state, and installs snapshots.
+- The apply loop applies committed entries to the key state, and installs snapshots. It pauses while the members vote on
+  a command (`cluster/apply_voting.py`).
 - The snapshot loop creates snapshots, and reads and writes their chunks (`snapshot_files.py`).
 - The tidy loop compacts the log and erases snapshots that are no longer needed.
 
@@ -15,15 +16,18 @@ A batch of entries is applied in this order (rule L5): it is committed on disk; 
 notified. So *applied* means visible to every reader.
 """
 
+from collections import deque
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
+from itertools import islice
 from typing import Protocol
 
 import structlog
 import trio
 
 from keycluster.cluster.environment import Clock, Disk
+from keycluster.cluster.failures import describe_bug
 from keycluster.cluster.group_commit import LogWrite, merge_writes
 from keycluster.cluster.peer_messages import ReplicaMessage
 from keycluster.cluster.raft.messages import Entry, EntryKind, SnapshotMeta, decode_version
@@ -32,6 +36,7 @@ from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.state_machine.voiding import DecisionNeeded, apply_as_decided, failed_alone, name_of
 from keycluster.cluster.store.errors import SnapshotRefused
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.store.transaction import StateTx
@@ -148,6 +153,7 @@ class RaftDriver:
         self._ticket_done = 0  # The newest write that is durable.
         self._writes_moved = trio.Event()
         self._applied_some = trio.Event()
+        self._paused = trio.lowlevel.ParkingLot()  # Holds the apply loop during a vote.
         self._until_tick = trio.CancelScope()
         self._rest = IdleTicker(replica, asked_at or clock.now)
         self._ticked_at = clock.now()
@@ -181,6 +187,8 @@ class RaftDriver:
         self._snapshots.take(ready)
         if ready.snapshot_install is not None:
             self._applies.tell(_Install(ready.snapshot_install, self._ticket_out))
+        if self._paused:
+            self._paused.unpark()
         self._listener.stepped()
         # The next tick is only ever moved earlier. If it is due later, the loop wakes up early, which is harmless.
         next_tick_at = self._next_tick_at()
@@ -247,23 +255,65 @@ class RaftDriver:
         )
 
     async def _apply_loop(self) -> None:
+        backlog: deque[Entry] = deque()
         while True:
-            entries: list[Entry] = []
             for job in await self._applies.take_all():
                 if isinstance(job, Entry):
-                    entries.append(job)
-                if entries and (isinstance(job, _Install) or len(entries) == APPLY_ENTRIES_MAX):
-                    await self._apply(entries)
-                    entries = []
-                if isinstance(job, _Install):
-                    with self._stores.keyring.pinned():
-                        await self._listener.snapshot_received()
-                        await self._install(job)
-            if entries:
+                    backlog.append(job)
+                    continue
+                if self.replica.voting.own is None:
+                    await self._apply_backlog(backlog)
+                with self._stores.keyring.pinned():
+                    await self._listener.snapshot_received()
+                    await self._install(job)
+                while backlog and backlog[0].index <= self.replica.applied_index:
+                    backlog.popleft()
+            await self._apply_backlog(backlog)
+
+    async def _apply_backlog(self, backlog: deque[Entry]) -> None:
+        """Applies and removes the entries. Leaves some only if a snapshot arrives instead of a decision."""
+        count = APPLY_ENTRIES_MAX
+        while backlog:
+            entries, count = list(islice(backlog, count)), APPLY_ENTRIES_MAX
+            try:
                 await self._apply(entries)
+            except DecisionNeeded as raised:
+                needed = raised
+            else:
+                for _ in entries:
+                    backlog.popleft()
+                continue
+            if needed.entry is not entries[0]:  # The whole batch was rolled back.
+                count = needed.entry.index - entries[0].index
+            elif not await self._vote(needed):
+                return
+
+    async def _vote(self, needed: DecisionNeeded) -> bool:
+        """Votes on a command, and waits for its decision. Returns False if a snapshot has to be installed first.
+
+        Like the wait for a commit, this lasts as long as there is no majority. Raises `InvariantBroken` if outvoted.
+        """
+        replica, entry, failure = self.replica, needed.entry, needed.failure
+        if failure is not None:
+            log.warning("command failed", command=name_of(entry), index=entry.index, cause=describe_bug(failure))
+            if not needed.is_quarantined and replica.core.membership.has_quorum([replica.core.node]):
+                await self._work.run(self._stores.state.verify)  # No other voter would reveal that rows are lost.
+        replica.vote(entry.index, self._clock.now(), failed=failure is not None, is_quarantined=needed.is_quarantined)
+        self.pump()
+        while replica.voting.own is not None:
+            if replica.core.is_installing_snapshot:
+                return False
+            if replica.is_outvoted:
+                raise failed_alone(entry, failure)
+            await self._paused.park()
+        return True
 
     async def _apply(self, entries: list[Entry]) -> None:
-        applied = await self.state.apply(entries, self._apply_entry)
+        decisions = self.replica.core.decisions.committed(self.replica.core.commit_index)
+        applied = await self.state.apply(entries, partial(apply_as_decided, self._apply_entry, decisions))
+        for entry in entries if decisions else ():
+            if decisions.get(entry.index):
+                log.error("command is void", command=name_of(entry), index=entry.index)
         self._listener.state_moved(entries, applied.results, applied.touched)
         self._report_applied()
         self._applied_some.set()

@@ -17,6 +17,9 @@ from dataclasses import dataclass
 import trio
 
 from keycluster.cluster.environment import DialError, Environment
+from keycluster.cluster.failures import describe_bug
+from keycluster.cluster.invariant import InvariantBroken
+from keycluster.cluster.raft.decisions import DecisionIndex, encode_decision
 from keycluster.cluster.raft.log import read_all
 from keycluster.cluster.raft.messages import (
     Entry,
@@ -32,7 +35,8 @@ from keycluster.cluster.schema.commands import CommandMalformed, decode_payload,
 from keycluster.cluster.schema.region.members import MemberRecord, MemberState, RecoverRegion, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.apply import apply_entry
-from keycluster.cluster.store.recovery import apply_decided
+from keycluster.cluster.state_machine.voiding import DecisionNeeded, apply_as_decided
+from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId, Term, WallTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.config import NodeConfig
@@ -40,7 +44,7 @@ from keycluster.node.consensus.peer_call import call_peer
 from keycluster.node.consensus.peer_link import Hello, Rejection, lease_timing
 from keycluster.node.consensus.peers import Peer
 from keycluster.node.consensus.raft_driver import newest_stamp
-from keycluster.node.data_directory import Stores
+from keycluster.node.data_directory import Stores, finish_recovery
 from keycluster.node.identity.domain_keys import lacking
 from keycluster.node.seals.sealing import NodeSecrets, SealedFile
 
@@ -116,7 +120,9 @@ async def check_others_are_gone(
 
 
 async def go_on_alone(config: NodeConfig, stores: Stores, sealed_file: SealedFile, *, environment: Environment) -> None:
-    """Makes the node its region's only voter. Raises `StoreError`, after which the node may or may not be recovered.
+    """Makes the node its region's only voter.
+
+    Raises `RecoveryRefused`, or `StoreError`, after which the node may or may not be recovered.
 
     First waits for all leases granted by a now-dead leader to expire. That leader could have kept leading for the
     election timeout E, and other nodes could serve for the lease time L after that.
@@ -137,18 +143,51 @@ def _decide(node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime
         (EntryKind.COMMAND, stamp(command, max(end.time, ClusterTime(now)), end.running_ns)),
         (EntryKind.MEMBERSHIP, encode_membership_entry(Membership(voters=(node,)))),
     ]
+    entries = [
+        Entry(term, LogIndex(index), kind, payload)
+        for index, (kind, payload) in enumerate(content, start=log.last_index + 1)
+    ]
+    for decision in _missing_decisions(stores, entries):
+        entries.append(Entry(term, LogIndex(entries[-1].index + 1), EntryKind.DECISION, decision))
     sealed_file.rise_to(version)
     log.bind(node)
-    log.write(
-        hard_state=HardState(term, node),
-        entries=[
-            Entry(term, LogIndex(index), kind, payload)
-            for index, (kind, payload) in enumerate(content, start=log.last_index + 1)
-        ],
-        witness={},
-        is_decided=True,
-    )
-    apply_decided(log, stores.state, apply_entry)
+    log.write(hard_state=HardState(term, node), entries=entries, witness={}, is_decided=True)
+    finish_recovery(log, stores.state)
+
+
+class _DryRunOver(Exception):
+    """Rolls back a dry run's transaction."""
+
+
+def _missing_decisions(stores: Stores, appended: list[Entry]) -> list[bytes]:
+    """Dry-runs the rest of the log and `appended`. Returns a decision for each command that would need a vote.
+
+    They must be in the log, because members that join later replay it.
+    """
+    log, state = stores.log, stores.state
+    entries = [*read_all(log, LogIndex(state.view.applied_index + 1), LogIndex(log.last_index + 1)), *appended]
+    decisions = DecisionIndex(entries).committed(log.last_index)
+    missing: list[bytes] = []
+
+    def try_entry(tx: StateTx, entry: Entry) -> None:
+        try:
+            with tx.savepoint():
+                apply_as_decided(apply_entry, decisions, tx, entry)
+        except DecisionNeeded as needed:
+            if needed.failure is not None and entry in appended:
+                raise RecoveryRefused(f"this release fails to recover: {describe_bug(needed.failure)}") from None
+            is_void = decisions[entry.index] = needed.failure is not None
+            missing.append(encode_decision(entry.index, is_void=is_void))
+            apply_as_decided(apply_entry, decisions, tx, entry)
+        if entry is appended[-1]:
+            raise _DryRunOver
+
+    try:
+        with suppress(_DryRunOver):
+            state.apply(entries, try_entry)
+    except InvariantBroken as broken:
+        raise RecoveryRefused(f"use another survivor or a backup, because {broken}") from None
+    return missing
 
 
 def _end_of(stores: Stores) -> _FinalState:

@@ -160,7 +160,7 @@ def test_the_whole_log_counts_and_a_crash_changes_nothing(monkeypatch: pytest.Mo
             before = look_at_survivor(node.name, stores)
             assert before.applied_index < before.last_index == index
         with monkeypatch.context() as crash:
-            crash.setattr(recovery, "apply_decided", lambda *_: None)
+            crash.setattr(recovery, "finish_recovery", lambda *_: None)
             await go_on(node)
         with opened(node) as (stores, *_):
             view = stores.state.view
