@@ -17,6 +17,14 @@ groups:
         for: 5m
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.job }}: {{ $value | humanizePercentage }} of requests fail with server-side errors"}
+      - alert: KeyclusterCommandVoid
+        expr: max by (job, command) (keycluster_void_commands{revokes="false"}) > 0
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }}: a bug made {{ $labels.command }} fail {{ $value }} times"}
+      - alert: KeyclusterRevocationVoid
+        expr: max by (job, command) (keycluster_void_commands{revokes="true"}) > 0
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.job }}: a bug made {{ $labels.command }} fail, so access that should be revoked may still work"}
       - alert: KeyclusterSlow
         expr: |
           histogram_quantile(0.99, sum by (job, le) (rate(keycluster_request_seconds_bucket{operation=~"Encrypt|Decrypt|GenerateDataKey"}[5m]))) > 0.25

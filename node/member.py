@@ -33,6 +33,7 @@ from keycluster.cluster.replica import Replica, ReplicaConfig
 from keycluster.cluster.schema.commands import Outcome, stamp
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.schema.region.voids import load_voids
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import SECOND, Instant, LogIndex, NodeId, Term
 from keycluster.node.actors import ActorSpec, OnFailure
@@ -66,8 +67,10 @@ from keycluster.node.warnings import (
     clock_warning,
     deletions_held_warning,
     destruction_warning,
+    paused_apply_warning,
     swap_warning,
     time_ahead_warning,
+    void_warning,
 )
 
 NONCE_BYTES = 16  # Size of the nonce in a lease request.
@@ -362,6 +365,8 @@ class Member:
             "deletions": deletions_held_warning(view),
             "destruction": destruction_warning(view, median),
             "time": time_ahead_warning(view, median),
+            "void": void_warning(view),
+            "apply": paused_apply_warning(self.replica, self._clock.now()),
             "membership": self._membership.warning(),
             "version": self._versions.warning(),
             "recovery": self._forgotten.warning(),
@@ -462,6 +467,7 @@ def _make_replica(config: NodeConfig, *, environment: Environment, stores: Store
         nonces=lambda: environment.entropy.random_bytes(NONCE_BYTES),
         stamp=stamp,
         digest_at=stores.state.digest_at,
+        was_skipped=lambda index: index in load_voids(view).skipped,
         witness=stores.log.witness,
         applied=view.applied_index,
         digest=view.digest,

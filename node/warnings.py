@@ -2,18 +2,40 @@
 
 from typing import Final
 
+from keycluster.cluster.apply_voting import SPLIT_WAIT_NS
 from keycluster.cluster.cluster_time import CORRECTED_SINCE, STANDSTILL_NS_MAX, ClockVerdict
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.keys.records import parse_due_row
 from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wait_left_ns
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.records import load_region
+from keycluster.cluster.schema.region.voids import command_name, load_quarantines
 from keycluster.cluster.state_machine.region.clock import destruction_held
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, Instant, WallTime
 from keycluster.node.system.hardening import Hardening
 
 KEYS_NAMED: Final = 5
+
+
+def void_warning(view: StateView) -> str | None:
+    quarantines = load_quarantines(view)
+    if not quarantines:
+        return None
+    names = ", ".join(sorted(map(command_name, quarantines)))
+    revokes = any(quarantine.may_revoke for quarantine in quarantines.values())
+    advice = "; access that they should have revoked may still work, so revoke it another way" if revokes else ""
+    return f"a bug made commands void in the last 24 hours ({names}): report the log's 'command failed' lines{advice}"
+
+
+def paused_apply_warning(replica: Replica, now: Instant) -> str | None:
+    vote = replica.voting.own
+    if vote is None or replica.voting.paused_ns(now) <= SPLIT_WAIT_NS:
+        return None
+    return (
+        f"writes wait, because no majority agrees on whether entry {vote.index} can be applied: "
+        "start the missing voters, or run one release on all"
+    )
 
 
 def swap_warning(hardening: Hardening) -> str | None:

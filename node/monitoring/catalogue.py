@@ -98,6 +98,12 @@ METRICS: Final = (
         lambda seen: {(subject,): 1 for subject in seen.member.warnings()},
     ),
     _count("actor_restarts_total", "Restarts of failed components within the node", lambda seen: seen.restarts),
+    _each(
+        "void_commands",
+        "Commands that the region skipped because of a bug. A series ends 24 running hours after its last one",
+        ("command", "revokes"),
+        lambda seen: seen.void_commands,
+    ),
     # Requests.
     _each(
         "requests_total",

@@ -7,6 +7,7 @@ from functools import cached_property
 from keycluster.cluster.environment import Children, Clock, ProcessUsage
 from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.voids import command_name, load_quarantines
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.cluster.wire.admin import BackupStatus, RegionLink
 from keycluster.node.api.response_counts import ResponseCounts
@@ -134,6 +135,12 @@ class MetricsSnapshot:
     @property
     def failing_issuers(self) -> int:
         return len(failing_issuers(self.member.consensus.view))
+
+    @property
+    def void_commands(self) -> dict[tuple[str, ...], int]:
+        """The number of void commands of each quarantined type, by its name and whether it can revoke access."""
+        quarantines = load_quarantines(self.member.consensus.view).values()
+        return {(command_name(one.tag), str(one.may_revoke).lower()): one.count for one in quarantines}
 
     @property
     def backup_age_s(self) -> float | None:

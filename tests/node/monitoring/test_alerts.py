@@ -15,6 +15,8 @@ CASES = [
     ({"recovery_key": 1, "backup_verified": 1, "backup_age_seconds": 25 * HOUR_S}, None),
     ({"recovery_key": 1}, None),  # The region is being upgraded.
     ({"link_connected": 1, "link_lag_seconds": 20}, None),
+    ({'void_commands{command="CreateGroup",revokes="false"}': 1}, "KeyclusterCommandVoid"),
+    ({'void_commands{command="DisableKey",revokes="true"}': 1}, "KeyclusterRevocationVoid"),
     ({"link_connected": 0}, "KeyclusterLinkDown"),
     ({"link_connected": 1, "link_lag_seconds": 400}, "KeyclusterLinkLagging"),
     ({'link_state{state="held"}': 1, 'link_state{state="active"}': 0}, "KeyclusterLinkInactive"),
