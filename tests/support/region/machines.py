@@ -68,11 +68,11 @@ class Machines:
     def init(self, name: str, given: bytes = b"", status: int = 0) -> str:
         return self.run("init", *self.config(name), "--endpoints", str(self.endpoints), given=given, status=status)
 
-    def start(self, name: str, given: bytes = b"", *, under: Sequence[str] = ()) -> None:
+    def start(self, name: str, given: bytes = b"", *, under: Sequence[str] = (), program=THIS_CHECKOUT) -> None:
         """Starts the node with `given` as its standard input. `under` is a wrapper command."""
         directory, stdin = self.folder / name, subprocess.PIPE if given else subprocess.DEVNULL
         process = start_node(
-            directory / "node.toml", log=directory / "node.log", program=(*under, *THIS_CHECKOUT), stdin=stdin
+            directory / "node.toml", log=directory / "node.log", program=(*under, *program), stdin=stdin
         )
         if process.stdin is not None:
             process.stdin.write(given)

@@ -1,0 +1,163 @@
+"""Three real nodes under load, with a bug planted in CreateGroup's handler."""
+
+import gzip
+import json
+import re
+import shutil
+import sys
+import urllib.request
+from contextlib import ExitStack, asynccontextmanager
+
+import pytest
+import trio
+
+from keycluster import KeyClient
+from keycluster.cli.common.exit_status import BUG
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.state_machine.apply import apply_entry
+from keycluster.cluster.wire.errors import KMSInternalException
+from tests.support.full import FULL
+from tests.support.ports import free_address
+from tests.support.region import buggy_handler
+from tests.support.region.machines import WAIT_S_MAX, Machines
+from tests.support.region.node_disk import NodeDisk
+from tests.support.waiting import until, wait_for
+
+NAMES = ("a1", "b1", "c1")
+BUGGY = (sys.executable, buggy_handler.__file__, "CreateGroup")
+TRIGGERS = 100
+DECRYPTS = re.compile(r'keycluster_requests_total.*operation="Decrypt"')
+
+pytestmark = pytest.mark.skipif(not FULL, reason="a minute a test: KEYCLUSTER_TESTS=full")
+
+
+@pytest.fixture
+def machines(tmp_path):
+    made = Machines(tmp_path)
+    yield made
+    made.end()
+
+
+def start_region(machines, *, buggy):
+    """Starts three voters, and returns the last one's metrics address."""
+    for name in NAMES:
+        machines.configure(name, az=name, processes=2)
+        with (machines.folder / name / "node.toml").open("a") as config:
+            config.write(f'[metrics]\nlisten = "{(metrics := free_address())}"\n')
+        if name == NAMES[0]:
+            machines.init(name)
+        else:
+            machines.run("join", *machines.config(name), given=machines.run("token", "--az", name).encode() + b"\n")
+            machines.list_node(name)
+        machines.start(name, **({"program": BUGGY} if name in buggy else {}))
+        machines.until_serves(name, "voter")
+    return metrics
+
+
+def scrape(address):
+    with urllib.request.urlopen(f"http://{address}/metrics", timeout=WAIT_S_MAX) as response:
+        return response.read().decode()
+
+
+@asynccontextmanager
+async def load(client, names):
+    """Decrypts and writes at each of the nodes, without failover. Any failed call fails the test."""
+    key = (await client.create_key()).key_metadata.key_id
+    blob = (await client.encrypt(key_id=key, plaintext=b"secret")).ciphertext_blob
+    decrypts, writes = dict.fromkeys(names, 0), dict.fromkeys(names, 0)
+
+    async def decrypt(name):
+        while True:
+            assert (await client.at(name).decrypt(ciphertext_blob=blob)).plaintext == b"secret"
+            decrypts[name] += 1
+
+    async def write(name):
+        while True:
+            await client.at(name).create_key()
+            writes[name] += 1
+
+    async with trio.open_nursery() as nursery:
+        for name in names:
+            for task in (decrypt, decrypt, write):
+                nursery.start_soon(task, name)
+        yield
+        before = dict(writes)
+        await until(lambda: all(writes[name] > before[name] and decrypts[name] for name in names))
+        nursery.cancel_scope.cancel()
+    print(f"decrypts {decrypts}, other writes {writes}")
+
+
+def check_equal_states(machines):
+    for name in NAMES:
+        machines.kill(name)
+    with ExitStack() as stack:
+        disks = [NodeDisk.of(machines.folder / name).copy_to(machines.folder / name / "copy") for name in NAMES]
+        stores = [stack.enter_context(disk.stores()) for disk in disks]
+        newest = max(stores, key=lambda store: store.state.view.applied_index)
+        end = newest.state.view.applied_index + 1
+        for store in stores:  # The nodes that stopped last may have applied some more maintenance.
+            if (first := store.state.view.applied_index + 1) < end:
+                store.state.apply(newest.log.entries(first, end, 1 << 30), apply_entry)
+                store.state.refresh()
+        rows = [[store.state.view.scan(table, limit=1_000_000) for table in Table] for store in stores]
+        assert rows[0] == rows[1] == rows[2]
+        print(f"equal states at index {end - 1}: {sum(map(len, rows[0]))} rows")
+
+
+@pytest.mark.timeout(300)
+async def test_a_bug_on_all_nodes_fails_only_its_requests(machines):
+    metrics = start_region(machines, buggy=NAMES)
+    machines.stop("c1")
+    disk = NodeDisk.of(machines.folder / "c1")
+    old = disk.copy_to(machines.folder / "old")
+    machines.start("c1", program=BUGGY)
+    machines.until_serves("c1", "voter")
+    async with KeyClient.from_endpoints(machines.endpoints, timeout=WAIT_S_MAX) as client:
+        async with load(client, NAMES):
+            for number in range(TRIGGERS):
+                with pytest.raises(KMSInternalException, match="while the write was applied"):
+                    await client.at(NAMES[number % 3]).iam.create_group(group_name=f"g{number}")
+
+        async def are_audited():
+            for name in NAMES:
+                await client.at(name).deliver_audit_records()
+            return len(failed_calls(machines)) == TRIGGERS
+
+        await until(are_audited, seconds_max=WAIT_S_MAX, every=0.5)
+    series = f'keycluster_void_commands{{command="iam:CreateGroup",revokes="false"}} {TRIGGERS}'
+    wait_for(lambda: series in scrape(metrics), seconds_max=WAIT_S_MAX)
+    codes = {line.split('code="')[1].split('"')[0] for line in scrape(metrics).splitlines() if DECRYPTS.match(line)}
+    assert codes == {""}, "the client had to retry a Decrypt"
+    for name in NAMES:
+        lines = machines.log(name).splitlines()
+        assert sum("command is void" in line and "CreateGroup" in line for line in lines) == TRIGGERS
+
+    # With its state from before the first failure, and without the bug, c1 replays all void commands.
+    assert machines.stop("c1") == 0
+    shutil.rmtree(disk.state.parent)
+    shutil.copytree(old.state.parent, disk.state.parent)
+    machines.start("c1")
+    machines.until_serves("c1", "voter")
+    assert machines.log("c1").count("command is void") == 2 * TRIGGERS
+    async with KeyClient.from_endpoints(machines.endpoints, timeout=WAIT_S_MAX) as client:
+        assert not (await client.at("c1").iam.list_groups()).groups
+    check_equal_states(machines)
+
+
+def failed_calls(machines):
+    records = (json.loads(gzip.decompress(path.read_bytes())) for path in machines.folder.glob("?1/**/*.json.gz"))
+    events = (event for file in records for event in file.get("Records", ()))
+    return [event for event in events if event["eventName"] == "CreateGroup" and "errorCode" in event]
+
+
+@pytest.mark.timeout(300)
+async def test_a_bug_on_one_follower_stops_only_that_node(machines):
+    start_region(machines, buggy=["c1"])
+    async with KeyClient.from_endpoints(machines.endpoints, timeout=WAIT_S_MAX) as client, load(client, NAMES[:2]):
+        await client.at("a1").iam.create_group(group_name="g")
+        assert await trio.to_thread.run_sync(machines.end_of, "c1") == BUG
+    assert "can't apply iam:CreateGroup" in machines.log("c1")
+    assert "Traceback" not in machines.log("c1")
+    machines.start("c1")
+    machines.until_serves("c1", "voter")
+    check_equal_states(machines)
