@@ -18,6 +18,7 @@ from keycluster.cluster.leases.messages import (
     Witness,
 )
 from keycluster.cluster.peer_messages import (
+    ApplyVote,
     DomainKeysAnswer,
     DomainKeysAsk,
     Forward,
@@ -31,6 +32,7 @@ from keycluster.cluster.peer_messages import (
     decode_peer_messages,
     encode_peer_message,
 )
+from keycluster.cluster.raft.decisions import encode_decision
 from keycluster.cluster.raft.messages import (
     NUMBER_MAX,
     AppendEntries,
@@ -95,6 +97,7 @@ MESSAGES: dict[type, st.SearchStrategy[Any]] = {
     AppliedReport: st.builds(AppliedReport, numbers, numbers, numbers),
     SettledNotice: st.builds(SettledNotice, numbers, numbers),
     Witness: st.builds(Witness, numbers, st.lists(st.tuples(nodes, numbers, numbers), max_size=5).map(tuple)),
+    ApplyVote: st.builds(ApplyVote, numbers, numbers, st.booleans(), st.booleans()),
     Forward: st.builds(Forward, numbers, st.binary(max_size=50)),
     ForwardReply: st.builds(ForwardReply, numbers, st.none() | outcomes, st.booleans(), st.booleans()),
     Introduction: st.builds(
@@ -120,6 +123,13 @@ def decode_peer_message(encoded: bytes | bytearray) -> PeerMessage:
 def test_every_message_has_a_strategy() -> None:
     """A new kind of message can't be forgotten here."""
     assert set(MESSAGES) == set(get_args(PeerMessage))
+
+
+@pytest.mark.parametrize("payload", [b"", encode_decision(7, is_void=True), (6).to_bytes(8) + b"\x02"])
+def test_malformed_decision_does_not_reach_the_log(payload: bytes) -> None:
+    append = AppendEntries(1, 0, 6, 1, 6, (Entry(1, 7, EntryKind.DECISION, payload),))
+    with pytest.raises(PeerMessageMalformed):
+        decode_peer_message(encode_peer_message(append))
 
 
 def test_tags_are_unique() -> None:

@@ -69,13 +69,13 @@ def _take_any_term() -> dict[tuple[type | object, str], object]:
 
 def _grant_with(*, committed: bool = True, lease: bool = True) -> Patches:
     def patches() -> dict[tuple[type | object, str], object]:
-        def granted(self: LeaderLeases, now: Instant) -> list[tuple[NodeId, LeaseAsk]]:
+        def granted(self: LeaderLeases, now: Instant, *, commit) -> list[tuple[NodeId, LeaseAsk]]:
             if (committed and not self._core.own_term_committed) or (lease and not self._quorum_lease_lives(now)):
                 return []
             asks = [(member, ask) for member, (ask, _) in sorted(self._asks.items()) if self._may_hold(member, now)]
             for member, _ in asks:
                 del self._asks[member]
-                self.book.note(member, commit=self._core.commit_index, now=now)
+                self.book.note(member, commit=commit, now=now)
             return asks
 
         return {(LeaderLeases, "granted"): granted}
@@ -97,11 +97,11 @@ def _grant_to_those_who_lag() -> dict[tuple[type | object, str], object]:
 def _grant_after_timeout_now() -> dict[tuple[type | object, str], object]:
     granted, lives = LeaderLeases.granted, LeaderLeases._quorum_lease_lives
 
-    def grant(self: LeaderLeases, now: Instant) -> list[tuple[NodeId, LeaseAsk]]:
+    def grant(self: LeaderLeases, now: Instant, *, commit) -> list[tuple[NodeId, LeaseAsk]]:
         sent_at = self._core._replication.rounds.quorum_sent_at
         is_raw_alive = sent_at is not None and now < sent_at + self._core.config.lease_ns
         with patch.object(LeaderLeases, "_quorum_lease_lives", lambda self, now: is_raw_alive):
-            return granted(self, now)
+            return granted(self, now, commit=commit)
 
     return {(LeaderLeases, "granted"): grant, (LeaderLeases, "_quorum_lease_lives"): lives}
 

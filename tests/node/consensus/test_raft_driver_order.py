@@ -12,6 +12,7 @@ import trio.testing
 
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Disk
+from keycluster.cluster.raft.decisions import DecisionIndex
 from keycluster.cluster.raft.messages import Entry, EntryKind, Membership, SnapshotMeta
 from keycluster.cluster.raft.progress import ProgressState
 from keycluster.cluster.raft.ready import IncomingChunk, SnapshotRead
@@ -66,7 +67,10 @@ class Bench:
         self.next_snapshot = 0
         self.has_room = True
         config = SimpleNamespace(election_ns=300 * MILLISECOND)
-        self.core = SimpleNamespace(progress={}, retain_above=LogIndex(10**9), config=config)
+        self.core = SimpleNamespace(
+            progress={}, retain_above=LogIndex(10**9), config=config, decisions=DecisionIndex(), commit_index=0
+        )
+        self.voting = SimpleNamespace(own=None)
         self.settled_index = self.applied_index = LogIndex(0)
         self.view = SimpleNamespace(applied_index=LogIndex(0), digest=b"", get=lambda table, key: None)
         stores = SimpleNamespace(
