@@ -24,7 +24,16 @@ FAILURE_LOG_SECONDS: Final = 1.0
 """The minimum interval between log lines about failed connections, which any client may be able to cause."""
 
 _OPEN: Final = "all connections"
-_PROPAGATED: Final = (*NODE_STOPS_ON, trio.BrokenResourceError, trio.ClosedResourceError)
+_PROPAGATED: Final[tuple[type[BaseException], ...]] = (
+    *NODE_STOPS_ON,
+    trio.BrokenResourceError,
+    trio.ClosedResourceError,
+    trio.Cancelled,
+    GeneratorExit,
+    KeyboardInterrupt,
+    SystemExit,
+)
+"""The exceptions that aren't a connection's bugs. Python 3.11's `split` would reject a compiled predicate."""
 
 log = structlog.get_logger(__name__)
 
@@ -270,18 +279,11 @@ async def serve_connection(connections: Connections, make: Callable[[trio.Nurser
     try:
         await _serve(connections, make)
     except BaseExceptionGroup as group:
-        propagated, bugs = group.split(_propagates)
+        propagated, bugs = group.split(_PROPAGATED)
         if bugs is not None:
             connections.note_failure(bugs)
         if propagated is not None:
             raise propagated from None
-
-
-def _propagates(error: BaseException) -> bool:
-    """Whether an exception is a cancellation, a broken stream, or a reason to stop the node."""
-    if isinstance(error, BaseExceptionGroup):
-        return False
-    return isinstance(error, _PROPAGATED) or not isinstance(error, Exception)
 
 
 async def _serve(connections: Connections, make: Callable[[trio.Nursery], ServedConnection]) -> None:
