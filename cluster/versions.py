@@ -19,7 +19,7 @@ version in a class variable:
 from collections.abc import Iterator
 from dataclasses import dataclass
 from functools import cache
-from typing import Any, Final, get_args, get_origin, get_type_hints
+from typing import Annotated, Any, Final, get_args, get_origin, get_type_hints
 
 import msgspec
 from msgspec import Struct
@@ -31,11 +31,25 @@ FIRST: Final = 1
 """The version of everything that release 0.1.0 writes."""
 
 
+@dataclass(frozen=True, slots=True)
+class Since:
+    """Annotates a field with the version that introduced it."""
+
+    version: int
+
+
 class Versions(Struct, frozen=True, array_like=True):
     """The versions that a release reads and writes, from the oldest to the newest."""
 
     oldest: int
     newest: int
+    held: Annotated[int, Since(4)] = 0
+    """A node's `hold_version` setting, or 0. It is sent in any region version, because older releases ignore it."""
+
+    @property
+    def allowed(self) -> int:
+        """The newest version to which the node lets its region rise."""
+        return min(self.newest, self.held or self.newest)
 
     def __str__(self) -> str:
         return f"version {self.newest}" if self.oldest == self.newest else f"versions {self.oldest} to {self.newest}"
@@ -44,12 +58,22 @@ class Versions(Struct, frozen=True, array_like=True):
 KNOWN: Final = Versions(FIRST, 4)
 """The versions that this release reads and writes."""
 
-
-@dataclass(frozen=True, slots=True)
-class Since:
-    """Annotates a field with the version that introduced it."""
-
-    version: int
+FIXES: Final = {
+    2: ("enforcement of key policies", "rotation of domain keys and CAs"),
+    3: ("revocation of sessions and join tokens", "the step budget for policies in writes"),
+    4: (
+        "correction of cluster time after wrong clocks",
+        "voiding of commands whose handler fails",
+        "a retried write's response only for its own credential",
+        "sessions, grants and replayed revocations bound to unique ids",
+        "conditions on inherited tags and on all spellings of a tag",
+        "denials that reveal nothing about other accounts' roles",
+        "revocation and a quota for GetSessionToken's credentials",
+        "rejection of unsafe trust policies and of costly wildcards",
+        "the right KeyManager for new multi-Region keys",
+    ),
+}
+"""The fixes that take full effect only with each region version. `keycluster status` lists those that still wait."""
 
 
 @dataclass(frozen=True, slots=True)

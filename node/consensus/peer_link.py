@@ -19,7 +19,7 @@ from msgspec import Struct
 from keycluster.cluster.environment import ByteStream
 from keycluster.cluster.peer_messages import PeerMessage, PeerMessageMalformed, array_of, decode_peer_messages
 from keycluster.cluster.types import LogIndex, NodeId, Term
-from keycluster.cluster.versions import Versions
+from keycluster.cluster.versions import Versions, encode
 from keycluster.node.config import NodeConfig
 
 PEER_FRAME_BYTES_MAX = 8 * 1024 * 1024  # Exceeds `FRAME_FILL_BYTES` (peers.py) plus one message.
@@ -62,7 +62,6 @@ class Rejection(Struct, frozen=True, array_like=True, tag=2):
 
 Opening = Hello | Rejection
 
-_encoder = msgspec.msgpack.Encoder()
 _opening: msgspec.msgpack.Decoder[Opening] = msgspec.msgpack.Decoder(Opening)
 
 
@@ -116,7 +115,7 @@ def decode_messages(body: bytes) -> list[PeerMessage]:
 
 def encode_opening(opening: Opening) -> bytes:
     """Encodes a `Hello` or `Rejection` as a frame."""
-    body = _encoder.encode(opening)
+    body = encode(opening)
     return len(body).to_bytes(LENGTH_BYTES, "big") + body
 
 

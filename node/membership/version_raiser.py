@@ -1,7 +1,8 @@
 """Raises the region's version once every member's release supports the next one (`cluster/versions.py`).
 
 Every member counts until it is removed, since a dead one may return with its older release. A node announces its
-supported versions in its `Hello`, so the leader must be connected to every member.
+supported versions in its `Hello`, so the leader must be connected to every member. The `Hello` also has the
+node's `hold_version` setting, so one member's hold binds every leader, and needs no state that an older release lacks.
 """
 
 from collections.abc import Callable, Mapping
@@ -17,7 +18,7 @@ from keycluster.cluster.schema.region.members import MemberState, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.versions import Versions
+from keycluster.cluster.versions import FIXES, Versions
 from keycluster.node.actors import next_look
 from keycluster.node.membership.actor import Pump
 
@@ -50,9 +51,9 @@ class VersionRaiser:
         self._known = known
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
-        """Runs until the region is in the newest version that this release supports."""
+        """Runs until the region is in the newest version that this node allows."""
         task_status.started()
-        while region_version(self._view) < self._known()[self._node].newest:
+        while region_version(self._view) < self._known()[self._node].allowed:
             await trio.sleep_until(next_look(LOOK_EVERY_S))
             core = self._replica.core
             if core.own_term_committed and self._view.applied_index >= (core.term_start or 0):
@@ -63,7 +64,7 @@ class VersionRaiser:
         members = self._members()
         if self._replica.core.version != present or not known.keys() >= set(members):
             return
-        version = min(known[node].newest for node in members)
+        version = min(known[node].allowed for node in members)
         if version <= present:
             return
         try:
@@ -76,17 +77,27 @@ class VersionRaiser:
         self._pump()
 
     def warning(self) -> str | None:
-        """Returns a warning that lists the members holding the region at an older version, or None."""
-        present, newest = region_version(self._view), self._known()[self._node].newest
+        """Returns a warning that says why the region stays in an older version and which fixes wait, or None."""
+        present, known = region_version(self._view), self._known()
+        newest, held = known[self._node].newest, known[self._node].held
         if newest == present:
+            if 0 < held < present:
+                return f"hold_version = {held} has no effect: the region is in version {present}, and can't go back"
             return None
-        held_back = self._held_back(newest)
-        if not held_back:
-            return None
-        return (
-            f"the region stays in version {present} until all nodes run a release that supports version {newest}; "
-            f"waiting for {', '.join(held_back)}. Remove any node that is permanently gone"
-        )
+        reasons = []
+        if holders := [node for node in self._members() if node in known and 0 < known[node].held <= present]:
+            reasons.append(
+                f"the region is held in version {present} by hold_version on {', '.join(holders)}; to finalise the "
+                "upgrade, remove that setting and restart one node at a time"
+            )
+        if held_back := self._held_back(newest):
+            reasons.append(
+                f"the region stays in version {present} until all nodes run a release that supports version {newest}; "
+                f"waiting for {', '.join(held_back)}. Remove any node that is permanently gone"
+            )
+        fixes = [fix for version in range(present + 1, newest + 1) for fix in FIXES.get(version, ())]
+        waiting = f". These fixes wait for version {newest}: {'; '.join(fixes)}" if fixes else ""
+        return ". Also, ".join(reasons) + waiting if reasons else None
 
     def _held_back(self, version: int) -> list[str]:
         """Lists the members that aren't known to support `version`, each with the reason."""

@@ -11,7 +11,7 @@ from keycluster.cluster.schema.region.members import AdmitMember, MemberRole, lo
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.store.errors import StoreDamaged
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.versions import FIRST, KNOWN, Versions
+from keycluster.cluster.versions import FIRST, FIXES, KNOWN, Versions
 from keycluster.node.actors import describe
 from keycluster.node.consensus.proposals import Proposals
 from keycluster.node.consensus.raft_driver import LogRetention
@@ -184,3 +184,27 @@ async def test_a_node_in_the_new_version_has_its_own_log_and_key(tmp_path: Path)
     stores.state.close()
     with pytest.raises(StoreDamaged, match="this is the log of node n0"):
         open_stores(replace(config, node=NodeId("n1")), secrets, environment=environment)
+
+
+@pytest.mark.slow
+async def test_one_members_hold_binds_the_leader(tmp_path: Path) -> None:
+    """Even a learner's. A hold that comes too late doesn't keep its node out."""
+    held = KNOWN.newest - 1
+    async with region_in_process(tmp_path) as region:
+        region.versions = {"n0": OLDER}
+        await region.found("n0")
+        await region.join("n1", az="b", role=MemberRole.LEARNER)
+        await region.all_serve(voters=1)
+        await region.restart_with_hold("n1", held)
+        del region.versions["n0"]
+        await region.restart_with_hold("n0", None)
+        await region.until(lambda: version_at(region, "n0") > FIRST)
+        assert version_at(region, "n0") == noted(region, "n0") == held
+        await region.until(lambda: f"held in version {held} by hold_version on n1;" in warnings(region, "n0"))
+        assert all(fix in warnings(region, "n0") for fix in FIXES[KNOWN.newest])
+
+        await region.restart_with_hold("n1", None)
+        await region.until(lambda: version_at(region, "n1") == KNOWN.newest)
+        await region.restart_with_hold("n1", held)
+        await region.all_serve(voters=1)
+        assert "has no effect" in warnings(region, "n1")

@@ -1,12 +1,14 @@
 """Rolling upgrades from each released version to the current code: no call fails, and all replicas stay identical."""
 
+import gzip
+import json
 from collections.abc import Iterator
 from pathlib import Path
 
 import pytest
 import trio
 
-from keycluster.cluster.versions import KNOWN
+from keycluster.cluster.versions import FIXES, KNOWN
 from tests.support.full import FULL
 from tests.support.region.upgrade_region import WAIT_S_MAX, Load, Release, UpgradeRegion, loaded, succeeded
 
@@ -153,3 +155,64 @@ async def test_trail_and_sessions_outlast_a_rolling_upgrade(region: UpgradeRegio
         verified = region.run(Release.TODAYS, "audit", "verify", trail, "--head", "-", given=head)
         assert verified.returncode == 0, verified.stdout
     print(verified.stdout)
+
+
+@pytest.mark.timeout(INSTALLED_S_MAX + 600)
+async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeRegion) -> None:
+    """No call fails, and the last release reads all that was written during the hold: stores, sealed files,
+    undelivered audit records, the trail and a backup."""
+    released, held, trail = Release.THIRD, VERSIONS[Release.THIRD], region.folder / "trail"
+    region.settings = f'[audit]\nobjects = "{trail}"\ndigest_seconds = 2\n[serve]\nprocesses = 1\n'
+
+    async def run(release: Release, command: str) -> str:
+        return succeeded(await trio.to_thread.run_sync(region.run, release, *command.split()))
+
+    async def restart_all(release: Release, hold: int | None) -> None:
+        for name in NODES:
+            assert (await region.until_status(name, lambda status: status.serving)).version == held
+            region.hold(name, hold)
+            if (name, release) == ("a1", released):
+                region.kill(name)  # Leaves its audit records to the older release.
+            else:
+                region.stop(name)
+            region.start(name, release)
+            await region.until_serves(name)
+        for load in loads:
+            await load.until_next_story()
+
+    await region.found(released, *NODES)
+    await run(released, "recovery-key create --shares 1/1 --shares-to shares")
+    async with loaded(region, released) as loads:
+        await restart_all(Release.TODAYS, held)
+        await let_each_lead(region, loads)
+        await region.lead("a1")
+        for command in (
+            "iam user create alice",
+            "iam access-key create --user alice --save user.json",
+            "iam role create reader --trusts user/alice",
+            "iam assume-role reader --endpoints user.json --save session.json",
+            "key create --alias alias/held",
+            "backup create held.backup",
+        ):
+            await run(Release.TODAYS, command)
+        for release in (released, Release.TODAYS):
+            warnings = region.run(release, "status").stderr
+            assert f"held in version {held} by hold_version on a1, b1, c1" in warnings
+            assert all(fix in warnings for fix in FIXES[KNOWN.newest])
+
+        await restart_all(released, None)
+        await run(released, "iam whoami --endpoints session.json")
+        assert "alias/held" in await run(released, "key list")
+        await run(released, "backup verify held.backup --open --shares-file shares/share-1.txt")
+
+        await restart_all(Release.TODAYS, held)
+        (region.folder / "head").write_text(await run(released, "audit head"))
+        await run(released, f"audit verify {trail} --head head")
+        await restart_all(Release.TODAYS, None)
+        await region.until_status("a1", lambda status: status.version == KNOWN.newest)
+    await region.assert_equal_states()
+    region.stop(*NODES)
+    files = trail.glob("AWSLogs/*/CloudTrail/**/*.json.gz")
+    records = [record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"]]
+    assert {"AssumeRole"} <= {record["eventName"] for record in records}
+    assert not [record["eventName"] for record in records if "minimal" in record["additionalEventData"]["keycluster"]]

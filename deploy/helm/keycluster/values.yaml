@@ -48,6 +48,9 @@ service:
   # The time for which a stopping node keeps serving, while the Service's proxies learn that it is terminating.
   drainSeconds: 5
 
+# The region version to stay in, so that `helm rollback` remains possible (docs/operate/upgrade.md). 0 holds none.
+holdVersion: 0
+
 # Settings of the tables [audit], [serve] and [timing] (docs/reference/configuration.md).
 config:
   audit: {}

@@ -136,6 +136,11 @@ class RegionInProcess:
         self.running[name] = running
         await self._nursery.start(self._run, running)
 
+    async def restart_with_hold(self, name: str, version: int | None) -> None:
+        await self.stop(name)
+        self._configs[name] = replace(self._configs[name], hold_version=version)
+        await self.start(name)
+
     def move(self, name: str, *, host: str = "127.0.0.1") -> NodeConfig:
         """Changes a stopped node's addresses, as an operator would in its configuration."""
         peer, native, aws = (f"{host}:{free_port()}" for _ in range(3))

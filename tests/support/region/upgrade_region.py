@@ -97,6 +97,12 @@ class UpgradeRegion:
             )
             self.endpoints.write_text(json.dumps(content))
 
+    def hold(self, name: str, version: int | None) -> None:
+        """Sets or removes `hold_version` for the node's next start."""
+        file = self.folder / name / "node.toml"
+        others = [line for line in file.read_text().splitlines(keepends=True) if not line.startswith("hold_version")]
+        file.write_text("".join([f"hold_version = {version}\n" if version else "", *others]))
+
     def config(self, name: str) -> tuple[str, str]:
         return ("--config", str(self.folder / name / "node.toml"))
 

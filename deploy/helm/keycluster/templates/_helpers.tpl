@@ -115,6 +115,9 @@ region = {{ toJson .Values.region }}
 node = "${NODE}"
 az = "${AZ}"
 data = "/var/lib/keycluster/data"
+{{- with .Values.holdVersion }}
+hold_version = {{ int . }}
+{{- end }}
 {{- range .Values.seal.others }}
 
 [[seal]]
