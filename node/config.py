@@ -26,6 +26,7 @@ from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.text import name_of, read_text
 from keycluster.cluster.types import MILLISECOND, NodeId
+from keycluster.cluster.versions import KNOWN
 from keycluster.node.addresses import AddressMalformed, split_address
 from keycluster.node.seal_config import SealConfig as SealConfig  # noqa: PLC0414
 from keycluster.node.seal_config import SealKind as SealKind  # noqa: PLC0414
@@ -202,6 +203,8 @@ class NodeConfig:
     processes: int | None = None
     """Number of processes that serve requests, including the member process, or None if the file doesn't set it."""
     balancing: BalancingConfig = BalancingConfig()
+    hold_version: int | None = None
+    """The region version above which this node doesn't let its region rise, or None."""
 
 
 class ListenerTable(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -308,6 +311,9 @@ class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     """`"voter"` or `"learner"`. A learner serves requests but doesn't vote."""
     data: str
     """The node's data directory. `init` and `join` create it."""
+    hold_version: int | UnsetType = UNSET
+    """Keeps the region's version from rising above this one, so that an upgrade
+    [can be rolled back](../operate/upgrade.md#keep-a-way-back). By default it rises once all nodes are upgraded."""
     seal: SealTable | tuple[SealTable, ...]
     peer: ListenerTable
     """The port for the region's other nodes."""
@@ -396,6 +402,7 @@ def write_config(config: NodeConfig) -> str:
         toml_line("az", config.az),
         toml_line("role", config.role.value),
         toml_line("data", str(config.data)),
+        *([] if config.hold_version is None else [toml_line("hold_version", config.hold_version)]),
         *seal_lines(config.seal),
     ]
     for name, server in (("peer", config.peer), ("native", config.native), ("aws", config.aws)):
@@ -507,6 +514,7 @@ def _checked(file: _File, folder: Path) -> NodeConfig:
         cache_bytes=_optional("serve.cache_bytes", file.serve.cache_bytes, CACHE_BYTES_MIN, CACHE_BYTES_LIMIT),
         processes=_optional("serve.processes", file.serve.processes, 1, PROCESSES_MAX),
         balancing=_balancing(file.aws, folder),
+        hold_version=_optional("hold_version", file.hold_version, KNOWN.oldest, KNOWN.newest),
     )
 
 

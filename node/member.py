@@ -11,6 +11,7 @@ from pathlib import Path
 
 import structlog
 import trio
+from msgspec.structs import replace
 
 from keycluster.cluster.environment import Environment, ServeLimits
 from keycluster.cluster.leases.messages import LeaseAsk
@@ -131,7 +132,7 @@ class Member:
             directory=self.directory,
             timing=lease_timing(config),
             limits=ServeLimits(connections_max=config.peer.connections_max),
-            versions=release.versions,
+            versions=replace(release.versions, held=config.hold_version or 0),
         )
         self.replica = _make_replica(config, environment=environment, stores=stores)
         self.driver = RaftDriver(
