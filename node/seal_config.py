@@ -18,6 +18,8 @@ DESCRIPTOR_MAX: Final = 1_023
 TIMEOUT_SECONDS_DEFAULT: Final = 30
 TIMEOUT_SECONDS_MAX: Final = 600
 TOKEN_LABEL_BYTES_MAX: Final = 32
+CREDENTIALS_VARIABLE: Final = "CREDENTIALS_DIRECTORY"
+"""Names the directory with the credentials that systemd loaded for a service."""
 
 _NAME: Final = re.compile(r"[a-z0-9][a-z0-9-]{0,31}", re.ASCII)
 _VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}", re.ASCII)
@@ -171,6 +173,11 @@ def sealing_regions(seals: SealConfig) -> tuple[str, ...]:
     if all(is_in_keycluster(seal) for seal in seals.each):
         return tuple(sorted({key_region(seal) for seal in seals.each}))
     return ()
+
+
+def reads_credential(seal: SealConfig) -> bool:
+    """Whether this is a `command` seal that names a credential, which systemd decrypts once as the service starts."""
+    return any(CREDENTIALS_VARIABLE in word or "/run/credentials/" in word for word in seal.command)
 
 
 def is_in_keycluster(seal: SealConfig) -> bool:

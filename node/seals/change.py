@@ -1,4 +1,4 @@
-"""Changes the seals of a stopped node.
+"""Changes the seals of a node. If it is running, it does steps 2 and 4 itself (server.py).
 
 The configuration names the seals, so two files have to change, and one rename can't change both. Each step is durable:
 
@@ -24,6 +24,7 @@ from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.text import read_text
 from keycluster.node.config import ConfigError, NodeConfig, SealConfig, SealKind, checked_seal, read_toml, toml_line
 from keycluster.node.seal_config import SealTable, settings_of
+from keycluster.node.seals import control
 from keycluster.node.seals.devices import rejected_pin_file
 from keycluster.node.seals.sealing import (
     RESEALED_NAME,
@@ -40,7 +41,7 @@ from keycluster.node.seals.sealing import (
     seal_bytes,
 )
 from keycluster.node.seals.slots import Unsealer, enrol, pair_slots, slots_of
-from keycluster.node.seals.source import HasSeal, owner_of, unenrolled
+from keycluster.node.seals.source import HasSeal, opens, owner_of, unenrolled
 
 _HEADER: Final = r"^[ \t]*\[\[?[ \t]*seal[ \t]*\]\]?"
 _SEAL_TABLE: Final = re.compile(rf"{_HEADER}(.*\n)((?:(?![ \t]*\[(?![ \t]*seal[ \t]*\.)).*\n)*)", re.MULTILINE)
@@ -65,8 +66,7 @@ def change_seal(
     seals that are enrolled again even if their settings are unchanged; by default, that is a single passphrase. Raises
     `SealError` or `OSError`.
     """
-    if renewed is None:
-        renewed = [wanted.name] if wanted.is_simple and wanted.kind is SealKind.PASSPHRASE else []
+    renewed = _renewed_by_default(wanted) if renewed is None else renewed
     for seal in wanted.each:
         if seal.kind is SealKind.KEY_FILE and seal.path is not None:
             refuse_inside(seal.path, config.data)
@@ -107,6 +107,58 @@ def change_seal(
         raise SealError(f"{wanted.path} has the same key as the old seal: name a file that doesn't exist yet")
     _commit(seal_bytes(open_bytes(sealed, old), new, entropy=entropy), new_text, config, config_file, disk)
     return True
+
+
+def change_running(
+    config: HasSeal,
+    wanted: SealConfig,
+    *,
+    config_file: Path,
+    ask_old: Callable[[], bytes],
+    ask_new: Callable[[], bytes],
+    disk: Disk,
+    entropy: Entropy,
+    renewed: Collection[str] | None,
+    invoked_by: str,
+) -> bool:
+    """Like `change_seal`, for a running node, which needs none of its old seals."""
+    renewed = _renewed_by_default(wanted) if renewed is None else renewed
+    with control.connect(config.data):  # Fails before a key file is created or a passphrase is read.
+        pass
+    old_text = config_file.read_bytes()
+    text = old_text if wanted == config.seal else _text_with(wanted, config, config_file, disk)
+    is_key_lost = wanted.is_simple and wanted.kind is SealKind.KEY_FILE and not opens(config, b"", disk=disk)
+    if wanted == config.seal and not renewed and not is_key_lost and _is_in_sync(config, disk):
+        return False
+    enrolled = pair_slots(config.seal, slots_of(read_sealed(config.data, disk)))
+
+    def passphrase(seal: SealConfig) -> bytes:
+        if seal.name in enrolled and seal in config.seal.each and seal.name not in renewed:
+            kept = ask_old()
+            Unsealer(config.seal, owner_of(config, disk), passphrase=lambda _: kept).test(seal, SEALED_NAME)
+            return kept
+        new = ask_new()
+        if config.seal.kind is SealKind.PASSPHRASE and opens(config, new, disk=disk):
+            raise SealError("the new passphrase is the same as the current one; a running node needs only the new one")
+        return new
+
+    seal = _new_seal(config, wanted, passphrase, disk=disk, entropy=entropy)
+    path = config_file.resolve()
+    request = control.Prepare(seal, text, bytes(path), b"", invoked_by)
+    with control.prepared(request, config.data, disk, config.seal, wanted) as node:
+        if path.read_bytes() != old_text:
+            raise SealError(f"{config_file} was edited meanwhile: run the command again")
+        if text != old_text:
+            try:
+                disk.replace(path, text)
+            except OSError as error:
+                raise SealError(f"{config_file} can't be written: {error.strerror}; edit it, and use --sync") from None
+        control.call(node, control.Settle())
+    return True
+
+
+def _renewed_by_default(wanted: SealConfig) -> list[str]:
+    return [wanted.name] if wanted.is_simple and wanted.kind is SealKind.PASSPHRASE else []
 
 
 def _commit(resealed: bytes, new_text: bytes | None, config: HasSeal, config_file: Path, disk: Disk) -> None:

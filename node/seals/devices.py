@@ -2,7 +2,7 @@
 
 import os
 from collections.abc import Mapping, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
 
@@ -29,6 +29,8 @@ class SealOwner:
     node: str
     data: Path
     disk: Disk
+    rejected_pins: set[bytes] = field(default_factory=set, compare=False)
+    """The versions of rejected PIN files, in case the disk can't store them."""
 
 
 def encrypt_secret(seal: SealConfig, owner: SealOwner, secret: bytes) -> HelperResponse:
@@ -36,9 +38,9 @@ def encrypt_secret(seal: SealConfig, owner: SealOwner, secret: bytes) -> HelperR
     return _call(seal, owner, secret, encrypts=True)
 
 
-def decrypt_secret(seal: SealConfig, owner: SealOwner, ciphertext: bytes) -> bytes:
-    """Raises `SealError`."""
-    return _call(seal, owner, ciphertext, encrypts=False).content
+def decrypt_secret(seal: SealConfig, owner: SealOwner, ciphertext: bytes, *, is_enrolled: bool = False) -> bytes:
+    """`is_enrolled`: the ciphertext was created with these settings. Raises `SealError`."""
+    return _call(seal, owner, ciphertext, encrypts=False, is_enrolled=is_enrolled).content
 
 
 def refuse_own_region(seal: SealConfig, region: str) -> None:
@@ -72,7 +74,9 @@ def is_pin_rejected(seal: SealConfig, data: Path, disk: Disk) -> bool:
     return disk.read(rejected_pin_file(seal, data)) == _pin_version(seal)
 
 
-def _call(seal: SealConfig, owner: SealOwner, content: bytes, *, encrypts: bool) -> HelperResponse:
+def _call(
+    seal: SealConfig, owner: SealOwner, content: bytes, *, encrypts: bool, is_enrolled: bool = False
+) -> HelperResponse:
     request = HelperRequest(encrypts=encrypts, content=content, key=seal.key, seconds=seal.timeout_seconds)
     if seal.kind is SealKind.PKCS11:
         settings = {"module": str(seal.module), "token": seal.token, "pin_file": str(seal.pin_file)}
@@ -81,6 +85,7 @@ def _call(seal: SealConfig, owner: SealOwner, content: bytes, *, encrypts: bool)
         seal,
         msgspec.structs.replace(
             request,
+            is_enrolled_alias=is_enrolled and "alias/" in seal.key,
             endpoints=str(seal.endpoints or ""),
             region=key_region(seal),
             url=seal.url,
@@ -109,11 +114,12 @@ def _call_token(seal: SealConfig, owner: SealOwner, request: HelperRequest) -> H
     """
     version, record = _pin_version(seal), rejected_pin_file(seal, owner.data)
     message = f"token {seal.token!r} rejected the PIN, which isn't tried again until {seal.pin_file} is rewritten"
-    if owner.disk.read(record) == version:
+    if version in owner.rejected_pins or owner.disk.read(record) == version:
         raise PinRejected(message)
     try:
         return call_helper(seal, request)
     except PinRejected:
+        owner.rejected_pins.add(version)
         try:
             owner.disk.replace(record, version)
         except OSError:

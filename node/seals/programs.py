@@ -20,9 +20,10 @@ from pathlib import Path
 from typing import IO, Final
 
 import msgspec
+import trio
 from msgspec import Struct
 
-from keycluster.node.seal_config import SealConfig, SealKind
+from keycluster.node.seal_config import CREDENTIALS_VARIABLE, SealConfig, SealKind
 from keycluster.node.seals.sealing import SealError, SealUnavailable
 
 SECRET_BYTES_MIN: Final = 32
@@ -34,7 +35,7 @@ KILLED_WITHIN_S: Final = 2.0
 """Time to wait for a killed process to exit. One that hangs in a kernel driver doesn't exit even on SIGKILL."""
 POLL_S: Final = 0.05
 
-COMMAND_VARIABLES: Final = ("PATH", "CREDENTIALS_DIRECTORY")
+COMMAND_VARIABLES: Final = ("PATH", CREDENTIALS_VARIABLE)
 HELPER_VARIABLES: Final = ("PATH", "PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH")
 """The only environment variables that these programs inherit. Others may hold secrets, such as a bucket's credentials.
 """
@@ -44,6 +45,16 @@ HELPERS: Final = {
 }
 
 _LIKE_A_SECRET: Final = re.compile(rf"[A-Za-z0-9+/=_-]{{{SECRET_BYTES_MIN},}}")
+_LIKE_A_MESSAGE: Final = re.compile(
+    rb"\S[ \t]+\S"  # Words.
+    rb'|\A[\[{\s]+".*[\]}]\Z|\A<.*</.*>\Z|\A<.*/>\Z|https?://'  # JSON, XML, or a redirect's target.
+    rb"|[Ee]rror|ERROR|(?i:exception|denied|invalid|failed|failure|forbidden|expired|unauth|unavailable|not.?found)",
+    re.DOTALL,
+)
+_NO_WORDS: Final = re.compile(rb"-----(?:BEGIN|END) [A-Z ]+-----|\b[0-9a-fA-F]{2,}[ \t]+")
+"""Spaces that encodings of secrets have: in PEM's armour, and in the output of `od` or `sha256sum`."""
+_TEXT_SHARE: Final = 0.9
+"""Output is text if this share of it is printable ASCII. Of 32 random bytes that is true once in 10⁹ times."""
 
 
 class HelperRequest(Struct, frozen=True, kw_only=True):
@@ -53,6 +64,8 @@ class HelperRequest(Struct, frozen=True, kw_only=True):
     content: bytes
     key: str
     seconds: int
+    is_enrolled_alias: bool = False
+    """Whether `key` is the alias under which `content` was encrypted. It may name another key by now."""
     module: str = ""
     token: str = ""
     pin_file: str = ""
@@ -113,6 +126,15 @@ def command_secret(seal: SealConfig) -> bytes:
     if len(result.output) < SECRET_BYTES_MIN:
         raise SealError(f"{program} printed too little: the secret needs at least {SECRET_BYTES_MIN} bytes")
     return result.output.rstrip(b"\r\n")
+
+
+def is_message(output: bytes) -> bool:
+    """Whether a program's output looks like a message or a document, rather than raw or encoded random bytes."""
+    with suppress(UnicodeDecodeError):
+        if not output.decode().isascii():
+            return True
+    printable = sum(0x20 <= byte < 0x7F or byte in b"\t\r\n\x1b" for byte in output)
+    return printable >= _TEXT_SHARE * len(output) and bool(_LIKE_A_MESSAGE.search(_NO_WORDS.sub(b"", output).strip()))
 
 
 def call_helper(seal: SealConfig, request: HelperRequest) -> HelperResponse:
@@ -219,6 +241,8 @@ def _communicate(
             ready = selector.select(0 if has_exited else POLL_S)
             if has_exited and not ready:
                 break
+            with suppress(RuntimeError):  # Raised outside trio's worker threads.
+                trio.from_thread.check_cancelled()
             if time.monotonic() > deadline:
                 raise TimeoutError
             for key, _ in ready:

@@ -281,7 +281,49 @@ def write_secrets(secrets: NodeSecrets, seal: Seal, *, data: Path, disk: Disk, e
     disk.replace(data / SEALED_NAME, seal_bytes(encode(secrets), seal, entropy=entropy))
 
 
-class SealedFile:
+class SealedContent:
+    """A running node's sealed file, whose seal can be changed without the old one. All methods block."""
+
+    def __init__(self, content: bytes, seal: Seal, *, data: Path, disk: Disk, entropy: Entropy) -> None:
+        self._content = content
+        self._seal = seal
+        self._next_seal: Seal | None = None
+        """The seal of `node.resealed`, while that file may exist."""
+        self._data = data
+        self._disk = disk
+        self._entropy = entropy
+        self._writing = threading.Lock()  # The log and a snapshot may be stored concurrently.
+
+    def begin_change(self, seal: Seal) -> None:
+        """Writes `node.resealed` under `seal`. Raises `SealError` or `OSError`."""
+        with self._writing:
+            if seal == self._seal:
+                raise SealError("the new key file has the same key as the old one: name a file that doesn't exist yet")
+            self._disk.remove(self._data / RESEALED_NAME)
+            self._next_seal = seal
+            self._disk.append(self._data / RESEALED_NAME, 0, seal_bytes(self._content, seal, entropy=self._entropy))
+
+    def finish_change(self) -> None:
+        """Makes the seal from `begin_change` the only one."""
+        with self._writing:
+            self._seal = self._next_seal or self._seal
+            self._disk.rename(self._data / RESEALED_NAME, self._data / SEALED_NAME)
+            self._next_seal = None
+
+    def abandon_change(self) -> None:
+        with self._writing:
+            self._disk.remove(self._data / RESEALED_NAME)
+            self._next_seal = None
+
+    def _store(self, content: bytes) -> None:
+        """During a change it writes both files: a start may keep either, and must not lose a new domain key."""
+        for name, seal in ((RESEALED_NAME, self._next_seal), (SEALED_NAME, self._seal)):
+            if seal is not None:
+                self._disk.replace(self._data / name, seal_bytes(content, seal, entropy=self._entropy))
+        self._content = content
+
+
+class SealedFile(SealedContent):
     """Updates `node.sealed` while the node runs: its domain keys, certificates and data version.
 
     The file records the version of the node's data, so that no older release starts on it. An older release would treat
@@ -290,12 +332,8 @@ class SealedFile:
 
     def __init__(self, secrets: NodeSecrets, seal: Seal, *, data: Path, disk: Disk, entropy: Entropy) -> None:
         """`secrets` must be the file's current content."""
+        super().__init__(encode(secrets), seal, data=data, disk=disk, entropy=entropy)
         self._secrets = secrets
-        self._seal = seal
-        self._data = data
-        self._disk = disk
-        self._entropy = entropy
-        self._writing = threading.Lock()  # The log and a snapshot may be stored concurrently.
 
     @property
     def secrets(self) -> NodeSecrets:
@@ -333,7 +371,7 @@ class SealedFile:
             return self._secrets.hybrid_public
 
     def _write(self, secrets: NodeSecrets) -> None:
-        write_secrets(secrets, self._seal, data=self._data, disk=self._disk, entropy=self._entropy)
+        self._store(encode(secrets))
         self._secrets = secrets
 
 

@@ -25,7 +25,7 @@ from keycluster.cluster.environment import Entropy
 from keycluster.cluster.text import read_text
 from keycluster.node.seal_config import SEALS_MAX, SealConfig, SealKind
 from keycluster.node.seals.devices import SealOwner, decrypt_secret, encrypt_secret, refuse_cycle, refuse_own_region
-from keycluster.node.seals.programs import HelperResponse, command_secret
+from keycluster.node.seals.programs import HelperResponse, command_secret, is_message
 from keycluster.node.seals.sealing import (
     RESEALED_NAME,
     SEAL_BYTES,
@@ -132,8 +132,14 @@ def _new_slot_key(
         create_key_file(seal.path, data=owner.data, disk=owner.disk, entropy=entropy)
         return open_key_file(seal.path, data=owner.data, disk=owner.disk), None
     if seal.kind is SealKind.COMMAND:
-        key = _command_key(seal)
-        if _command_key(seal) != key:
+        output = command_secret(seal)
+        key = _command_key(output)
+        if is_message(output) and not _is_enrolled(key, owner):
+            raise SealError(
+                f"{seal.command[0]} printed text that may be an error message: it must print only random bytes, raw "
+                "or in hex or Base64, and exit with a status other than 0 if it fails"
+            )
+        if command_secret(seal) != output:
             raise SealError(f"{seal.command[0]} printed two different secrets: it must print the same one every time")
         return key, None
     refuse_own_region(seal, owner.region)
@@ -149,8 +155,18 @@ def _fingerprint(seal: SealConfig) -> bytes:
     return hashlib.sha256(json.dumps([key_file, seal.command, seal.token, seal.key, seal.region]).encode()).digest()
 
 
-def _command_key(seal: SealConfig) -> Seal:
-    return Seal(SealTag.KEY_FILE, hashlib.sha256(command_secret(seal)).digest())
+def _is_enrolled(key: Seal, owner: SealOwner) -> bool:
+    """Whether the key opens one of the node's current slots."""
+    with suppress(SealError):  # A new node has no sealed file.
+        for slot in slots_of(read_sealed(owner.data, owner.disk)):
+            with suppress(SealError):
+                open_bytes(slot.sealed_secret, key)
+                return True
+    return False
+
+
+def _command_key(output: bytes) -> Seal:
+    return Seal(SealTag.KEY_FILE, hashlib.sha256(output).digest())
 
 
 @contextmanager
@@ -199,6 +215,14 @@ class Unsealer:
         """Opens the first of these files that the seal can open, without modifying any. Raises `SealError`."""
         return self._open_first(seal, names)[1]
 
+    def slot(self, seal: SealConfig, sealed: bytes, name: str) -> Slot:
+        """Returns the seal's slot in the content of the sealed file `name`. Raises `SealError`."""
+        slots = slots_of(sealed)
+        slot = pair_slots(self._seals, slots).get(seal.name)
+        if slot is None:
+            raise SealError(f"not enrolled; {name} is sealed by {', '.join(slot.name for slot in slots)}")
+        return slot
+
     def _open_and_settle(self, seal: SealConfig) -> Seal:
         """After an interrupted change, keeps the file that the seal opens, and prefers the new one.
 
@@ -228,10 +252,7 @@ class Unsealer:
 
     def _open_file(self, seal: SealConfig, name: str, passphrase: bytes) -> Seal:
         sealed = read_sealed(self._owner.data, self._owner.disk, name)
-        slots = slots_of(sealed)
-        slot = pair_slots(self._seals, slots).get(seal.name)
-        if slot is None:
-            raise SealError(f"not enrolled; {name} is sealed by {', '.join(slot.name for slot in slots)}")
+        slot = self.slot(seal, sealed, name)
         tag, encoded = header_of(sealed)
         for key in self._slot_keys(seal, slot, passphrase):
             with suppress(SealError):
@@ -249,9 +270,10 @@ class Unsealer:
             assert seal.path is not None
             yield open_key_file(seal.path, data=self._owner.data, disk=self._owner.disk)
         elif seal.kind is SealKind.COMMAND:
-            yield _command_key(seal)
+            yield _command_key(command_secret(seal))
         else:
-            yield Seal(SealTag.KEY_FILE, decrypt_secret(seal, self._owner, slot.encrypted_key))
+            is_enrolled = slot.fingerprint == _fingerprint(seal)
+            yield Seal(SealTag.KEY_FILE, decrypt_secret(seal, self._owner, slot.encrypted_key, is_enrolled=is_enrolled))
 
 
 def decoded_passphrase(line: bytes) -> bytes:

@@ -96,6 +96,11 @@ def is_dumpable() -> bool:
     return _prctl(PR_GET_DUMPABLE, 0) != 0
 
 
+def unlock_memory() -> None:
+    """Call this before giving up root. Otherwise the new user's limit on locked memory fails later allocations."""
+    ctypes.CDLL(None).munlockall()
+
+
 def _forbid_core_dumps() -> None:
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
     # The kernel ignores the limit if core_pattern pipes dumps to a program (core(5)), but it respects this flag.

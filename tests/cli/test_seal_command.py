@@ -66,7 +66,7 @@ def test_mistakes_are_one_line(
     assert "mkfifo" in fails("--passphrase", "--pipe", "none")
     assert "--pipe" in fails("--key-file", "new.key", "--pipe", "none", status=2)
     unlock = lock_data(Path("data"), DISK)
-    assert "stop the node first" in fails("--key-file", "new.key")
+    assert "Stop a serving node only if" in fails("--key-file", "new.key")
     unlock()
     Path("old.key").write_bytes(bytes(32))
     assert "does not open" in fails("--key-file", "new.key")

@@ -1,13 +1,15 @@
 """The recipes of operate/seals.md, with Clevis, Tang, systemd-creds, a software TPM, SoftHSM2 and a second region."""
 
 import json
+import re
 import shutil
 import subprocess
 import time
 
 import pytest
 
-from tests.support.integrations.seal_devices import follow_recipe, software_tpm, tang
+from keycluster import SyncKeyClient
+from tests.support.integrations.seal_devices import PAGE, follow_recipe, software_tpm, tang
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.node.hsm.token.tokens import softhsm_or_skip
 from tests.support.node.identity.seals import command_seal
@@ -103,6 +105,8 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
     for name in "abc":
         machines.kill(name)
     root.run("key", "rotate", "alias/seal")
+    with SyncKeyClient.from_endpoints(root.endpoints) as client:
+        client.update_alias(alias_name="alias/seal", target_key_id=client.create_key().key_metadata.arn)
     restart_all()
     assert "seal=tang" in machines.log("a")
     tang_server.stop()
@@ -149,20 +153,23 @@ def test_three_nodes_restart_unattended_and_their_copies_do_not_open(tmp_path, m
     assert not any(secret in machines.log(name) for secret in secrets for name in "abc")
 
 
-def test_systemd_creds_seals_a_node_and_tang_its_restored_copy(machines, servers):
-    def flush():
-        """systemd-creds leaves its sessions to the kernel's resource manager, which a software TPM lacks."""
-        tcti = f"--tcti=swtpm:host=127.0.0.1,port={servers[1].port}"
-        subprocess.run([program("tpm2_flushcontext"), tcti, "--loaded-session"], check=True, timeout=60)
-
-    machines.set_seals("a", by_tpm("systemd-creds", machines.prepare("a"), servers[1]))
-    flush()
+def test_systemd_creds_seals_a_node_and_tang_its_restored_copy(machines, servers, tmp_path, monkeypatch):
+    """The test loads the credential that the recipe's unit setting names, in systemd's place."""
+    folder = machines.prepare("a")
+    machines.set_seals("a", by_tpm("systemd-creds", folder, servers[1]))
+    tcti = f"swtpm:host=127.0.0.1,port={servers[1].port}"
+    # systemd-creds leaves its sessions to the kernel's resource manager, which a software TPM lacks.
+    subprocess.run([program("tpm2_flushcontext"), f"--tcti={tcti}", "--loaded-session"], check=True, timeout=60)
+    [(name, file)] = set(re.findall(r"LoadCredentialEncrypted=(\S+):/etc/keycluster/(\S+)", PAGE))
+    decrypt = [program("systemd-creds"), "decrypt", f"--tpm2-device={tcti}", f"--name={name}"]
+    subprocess.run([*decrypt, folder / file, tmp_path / name], check=True, timeout=60)
+    monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
     words = ("--endpoints", str(machines.endpoints), "--shares", "1/1", "--shares-to", "shares")
     machines.run("init", *machines.config("a"), *words)
-    flush()
     machines.start("a")
     machines.until_ready_says("a")
     machines.run("key", "create", "--alias", "alias/app")
+    assert "seal creds of a is untested" in machines.run("status")
     machines.stop("a")
     machines.run("access-key", "recover", *machines.config("a"), "--save", "recovered.json")
 
@@ -223,3 +230,10 @@ def test_an_hsm_node_changes_its_seal_and_waits_for_it(machines, servers):
         servers[0].start()
         node.wait_for_line("node is unsealed")
         machines.run("hsm", "status", "--tenant", "tenant", *files)
+        servers[0].stop()
+        machines.run("seal", "test", *config, status=1)
+        node.wait_for_line("a seal fails")
+        machines.run("seal", "change", *config, "--key-file", "new.key")
+    assert any(b"ChangeSeals" in file.read_bytes() for file in (folder / "h").rglob("*") if file.is_file())
+    with start_node(config[1], is_hsm=True, log=folder / "again.log", cwd=folder) as node:
+        node.wait_for_line("HSM node is up")

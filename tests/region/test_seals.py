@@ -1,5 +1,7 @@
 """A real node waits for its seals, says why, and stops on request. A real region seals another's node."""
 
+import gzip
+import json
 import os
 import socket
 from dataclasses import replace
@@ -9,7 +11,7 @@ import pytest
 
 from keycluster import SyncKeyClient
 from keycluster.node.seals.sealing import SealUnavailable
-from tests.support.node.identity.seals import SECRETS, command_seal, sealed_node, secrets_in
+from tests.support.node.identity.seals import SECRETS, command_seal, key_file_seal, sealed_node, secrets_in
 from tests.support.region.sealed_machines import sealed_machines
 from tests.support.waiting import wait_for
 
@@ -60,7 +62,7 @@ def test_a_node_waits_for_any_of_its_seals(tmp_path, monkeypatch):
         machines.until_ready_says("a", "wrong passphrase")
         pipe.write_text(PASSPHRASE)
         machines.until_ready_says("a")
-        assert "at startup, seal tang: sh exited" in str(machines.status()["a"]["warnings"])
+        machines.until(lambda nodes: "seal tang fails: sh exited" in str(nodes["a"]["warnings"]))
         assert not any(text in machines.log("a") for text in (SECRET, SECRET[::-1], PASSPHRASE, "Traceback"))
 
 
@@ -74,6 +76,12 @@ def test_a_key_in_another_region_seals_a_node(tmp_path):
             key = client.create_key().key_metadata.arn
             config = sealed_node(tmp_path, f'[seal]\nkind = "kms"\nkey = "{key}"\nendpoints = "{root.endpoints}"\n')
             assert secrets_in(config) == SECRETS
+            client.create_alias(alias_name="alias/seal", target_key_id=key)
+            (tmp_path / "alias").mkdir()
+            table = f'[seal]\nkind = "kms"\nkey = "alias/seal"\nregion = "root-1"\nendpoints = "{root.endpoints}"\n'
+            by_alias = sealed_node(tmp_path / "alias", table)
+            client.update_alias(alias_name="alias/seal", target_key_id=client.create_key().key_metadata.arn)
+            assert secrets_in(by_alias) == SECRETS
             client.disable_key(key_id=key)
             with pytest.raises(SealUnavailable, match="the key is disabled"):
                 secrets_in(config)
@@ -83,3 +91,31 @@ def test_a_key_in_another_region_seals_a_node(tmp_path):
         root.kill("r")
         with pytest.raises(SealUnavailable, match=r"region root-1 is unreachable|didn't finish"):
             secrets_in(replace(config, seal=replace(config.seal, timeout_seconds=3)))
+
+
+def test_a_running_node_reports_its_dead_seal_and_gets_a_new_one(tmp_path):
+    with sealed_machines(tmp_path) as machines:
+        folder = machines.prepare("a")
+        machines.init("a")
+        machines.start("a")
+        machines.until_ready_says("a")
+        (folder / "seal.key").unlink()
+        machines.run("seal", "test", *machines.config("a"), status=1)
+        assert "THE REGION COULD NOT RESTART: no seal works on a" in machines.run("status")
+        assert "keycluster_voter_locked_out 1" in machines.probe("a", "/metrics")
+
+        machines.add_seals("a", key_file_seal("new"), "--remove", "key-file")
+        metrics = machines.probe("a", "/metrics")
+        assert 'keycluster_seals{state="ok"} 1' in metrics
+        assert 'about="seal"' not in metrics
+        machines.kill("a")
+        machines.start("a")
+        machines.until_ready_says("a")
+
+        def changes():
+            files = (folder / "data/objects").glob("AWSLogs/*/CloudTrail/**/*.json.gz")
+            records = [record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"]]
+            return [record["responseElements"] for record in records if record["eventName"] == "ChangeSeals"]
+
+        wait_for(lambda: sorted(change["stage"] for change in changes()) == ["completed", "requested"])
+        assert {(change["userId"], *change["seals"]) for change in changes()} == {(os.geteuid(), "new (key-file)")}

@@ -10,6 +10,7 @@ import trio
 
 from keycluster.cluster.versions import FIXES, KNOWN
 from tests.support.full import FULL
+from tests.support.node.identity.seals import key_file_seal
 from tests.support.region.upgrade_region import WAIT_S_MAX, Load, Release, UpgradeRegion, loaded, succeeded
 
 pytestmark = pytest.mark.skipif(not FULL, reason="minutes of real processes of two releases: KEYCLUSTER_TESTS=full")
@@ -186,6 +187,7 @@ async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeR
         await restart_all(Release.TODAYS, held)
         await let_each_lead(region, loads)
         await region.lead("a1")
+        (region.folder / "spare.toml").write_text(key_file_seal("spare"))
         for command in (
             "iam user create alice",
             "iam access-key create --user alice --save user.json",
@@ -193,6 +195,7 @@ async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeR
             "iam assume-role reader --endpoints user.json --save session.json",
             "key create --alias alias/held",
             "backup create held.backup",
+            "seal change --config a1/node.toml --add spare.toml --remove key-file",
         ):
             await run(Release.TODAYS, command)
         for release in (released, Release.TODAYS):
@@ -214,5 +217,5 @@ async def test_a_held_upgrade_is_rolled_back_and_then_finalised(region: UpgradeR
     region.stop(*NODES)
     files = trail.glob("AWSLogs/*/CloudTrail/**/*.json.gz")
     records = [record for file in files for record in json.loads(gzip.decompress(file.read_bytes()))["Records"]]
-    assert {"AssumeRole"} <= {record["eventName"] for record in records}
+    assert {"AssumeRole", "ChangeSeals"} <= {record["eventName"] for record in records}
     assert not [record["eventName"] for record in records if "minimal" in record["additionalEventData"]["keycluster"]]

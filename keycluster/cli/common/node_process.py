@@ -11,6 +11,7 @@ from contextlib import ExitStack, closing
 from dataclasses import dataclass, replace
 from functools import partial
 from importlib.metadata import version
+from pathlib import Path
 from typing import Final, cast
 
 import structlog
@@ -72,11 +73,12 @@ def open_node(
     hardening: Hardening,
     logging: Logging | None = None,
     waits: bool = False,
+    config_file: Path | None = None,
 ) -> tuple[Node, Callable[[], None]]:
     """Opens a node without starting it. Returns it and a function that closes it. Blocking. Raises CommandFailed.
 
     `logging` configures its request servers. Without it the node runs as a single process. `waits` is passed to
-    `open_folder`.
+    `open_folder`. With `config_file`, the node tests its seals and accepts changes of them.
     """
     sys.setswitchinterval(SWITCH_S)
     with ExitStack() as opened:
@@ -98,6 +100,7 @@ def open_node(
                 seal=folder.seal,
                 stores=folder.stores,
                 hardening=replace(hardening, seal_warning=folder.seal_warning),
+                config_file=config_file,
             )
         except (SealError, StoreError, ObjectStoreUnfit) as error:
             raise CommandFailed(str(error)) from None
@@ -188,9 +191,18 @@ def failure_of(node: Node, group: BaseExceptionGroup[BaseException]) -> CommandF
     return CommandFailed(f"node {node.config.node} stops: {describe(expected)}")
 
 
-def run_node_process(config: NodeConfig, *, environment: Environment, hardening: Hardening, logging: Logging) -> None:
+def run_node_process(
+    config: NodeConfig,
+    *,
+    environment: Environment,
+    hardening: Hardening,
+    logging: Logging,
+    config_file: Path | None = None,
+) -> None:
     """Opens, runs and closes the node. Blocks until it stops. Raises CommandFailed."""
-    node, close = open_node(config, environment=environment, hardening=hardening, logging=logging, waits=True)
+    node, close = open_node(
+        config, environment=environment, hardening=hardening, logging=logging, waits=True, config_file=config_file
+    )
     try:
         spare_collector()
         trio.run(run_node, node)

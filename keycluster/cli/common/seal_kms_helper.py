@@ -2,6 +2,9 @@
 region or in AWS KMS.
 
 It is in this package because it uses the client, which a node's own code must not import.
+
+A ciphertext identifies its key, so a seal that was enrolled by an alias decrypts without naming one, and the alias may
+move. Only if that is denied does it name the alias, for policies that test `kms:RequestAlias`.
 """
 
 import os
@@ -22,7 +25,7 @@ CALL_SHARE: Final = 1 / 6
 """The part of the seal's timeout that one call gets, so that the helper reports its own error before it is killed."""
 
 _WRONG_KEY: Final = {
-    "IncorrectKeyException": "another key sealed this node; if this is an alias, it has been moved",
+    "IncorrectKeyException": "another key sealed this node; if this is a moved alias, allow kms:Decrypt on the old key",
     "InvalidCiphertextException": "the key didn't seal this node, or the node's name or region was edited",
     "InvalidKeyUsageException": "the seal needs a symmetric encryption key",
 }
@@ -61,6 +64,10 @@ def _call_keycluster(request: HelperRequest) -> HelperResponse:
 
 async def _use_client(client: KeyClient, endpoints: Endpoints, request: HelperRequest) -> HelperResponse:
     async with client:
+        if request.is_enrolled_alias:
+            with suppress(errors.AccessDeniedException):
+                decrypted = await client.decrypt(ciphertext_blob=request.content, encryption_context=request.context)
+                return HelperResponse(content=decrypted.plaintext or b"")
         if not request.encrypts:
             decrypted = await client.decrypt(
                 ciphertext_blob=request.content, key_id=request.key, encryption_context=request.context
@@ -103,6 +110,13 @@ def _call_aws(request: HelperRequest) -> HelperResponse:
         kms = boto3.client("kms", region_name=request.region, endpoint_url=request.url or None, config=config)
         if request.encrypts:
             return HelperResponse(content=kms.encrypt(Plaintext=request.content, **arguments)["CiphertextBlob"])
+        if request.is_enrolled_alias:
+            try:
+                decrypted = kms.decrypt(CiphertextBlob=request.content, EncryptionContext=request.context)
+                return HelperResponse(content=decrypted["Plaintext"])
+            except ClientError as error:
+                if error.response.get("Error", {}).get("Code") != "AccessDeniedException":
+                    raise
         return HelperResponse(content=kms.decrypt(CiphertextBlob=request.content, **arguments)["Plaintext"])
     except ClientError as error:
         details = error.response.get("Error", {})
@@ -113,9 +127,12 @@ def _call_aws(request: HelperRequest) -> HelperResponse:
 
 def _refusal(request: HelperRequest, code: str, message: str) -> SealError:
     reason = _WRONG_KEY.get(code) or _REMEDIES.get(code) or message[:500] or "the request was rejected"
-    return (SealError if code in _WRONG_KEY else SealUnavailable)(
-        f"{request.key} in {request.region}: {code}: {reason}"
-    )
+    is_final = code in _WRONG_KEY
+    if request.is_enrolled_alias and code in _REMEDIES:
+        reason += " (the key that the alias named at enrolment)"
+    elif request.is_enrolled_alias and code == "IncorrectKeyException":
+        is_final = False  # The old key was denied, and its owner may still allow it.
+    return (SealError if is_final else SealUnavailable)(f"{request.key} in {request.region}: {code}: {reason}")
 
 
 if __name__ == "__main__":

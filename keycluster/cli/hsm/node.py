@@ -1,6 +1,7 @@
 """`keycluster hsm run`: the process of one HSM node."""
 
 from contextlib import closing
+from functools import partial
 from pathlib import Path
 from typing import Final
 
@@ -10,7 +11,7 @@ import trio
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.seal_wait import wait_for_seal
 from keycluster.cli.common.server_process import run_until_signal
-from keycluster.cluster.environment import Environment, FolderInUse
+from keycluster.cluster.environment import Clock, Environment, FolderInUse
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.struct_types import learn_struct_types
@@ -18,11 +19,15 @@ from keycluster.node.actors import describe
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.config import HsmConfig, load_hsm_config
 from keycluster.node.hsm.run import HsmNode
+from keycluster.node.hsm.state.log import NotLogged
+from keycluster.node.hsm.state.log_files import LogEntry
 from keycluster.node.hsm.state.secrets import LOCK_NAME, open_hsm_secrets, open_records
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.monitoring.hsm_listener import add_monitoring
 from keycluster.node.monitoring.sealed import SealedListener
-from keycluster.node.seals.sealing import Seal, SealError
+from keycluster.node.seals.monitor import SealMonitor
+from keycluster.node.seals.sealing import Seal, SealedContent, SealError, open_bytes, read_sealed
+from keycluster.node.seals.server import EVENT_NAME, SealChange, SealServer
 from keycluster.node.seals.source import seal_warning
 from keycluster.node.system.environment import real_environment
 
@@ -49,15 +54,17 @@ def run_hsm_node_process(path: Path) -> None:
     except OSError as error:
         raise CommandFailed(reason(error)) from None
     try:
-        _run(config, environment)
+        _run(config, path, environment)
     finally:
         unlock()
 
 
-def _run(config: HsmConfig, environment: Environment) -> None:
+def _run(config: HsmConfig, path: Path, environment: Environment) -> None:
     disk = environment.disk
     try:
-        secrets = open_hsm_secrets(_unseal(config, environment), data=config.data, disk=disk)
+        seal = _unseal(config, environment)
+        secrets = open_hsm_secrets(seal, data=config.data, disk=disk)
+        content = open_bytes(read_sealed(config.data, disk), seal)
         if not secrets.is_joined:
             raise CommandFailed(f"{config.data} isn't a member yet", hint="run `keycluster hsm init` or `join` again")
         if (secrets.node, secrets.az) != (config.node, config.az):
@@ -70,12 +77,26 @@ def _run(config: HsmConfig, environment: Environment) -> None:
         raise CommandFailed(str(error)) from None
     try:
         node = HsmNode(config, environment=environment, secrets=secrets, store=store)
-        add_monitoring(node, environment=environment, secrets=secrets)
+        monitor = SealMonitor(config, path, disk)
+        file = SealedContent(content, seal, data=config.data, disk=disk, entropy=environment.entropy)
+        record = partial(_log_seal_change, node, environment.clock)
+        node.extra_actors += SealServer(monitor, file, entropy=environment.entropy, record=record).actors()
+        add_monitoring(node, environment=environment, secrets=secrets, seals=lambda: monitor.health)
         trio.run(_serve, node)
     except TokenError as error:
         raise CommandFailed(str(error)) from None
     finally:
         store.close()
+
+
+async def _log_seal_change(node: HsmNode, clock: Clock, change: SealChange) -> bool:
+    client, subject = f"uid {change.user_id}", f"{change.stage}: {', '.join(change.seals)}"
+    node.log.put(LogEntry(clock.wall(), client, "local", change.invoked_by, EVENT_NAME, subject, "", ""))
+    try:
+        await node.log.kept()
+    except NotLogged:
+        return False
+    return True
 
 
 def _unseal(config: HsmConfig, environment: Environment) -> Seal:

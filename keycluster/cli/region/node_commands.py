@@ -100,7 +100,9 @@ def _node(options: argparse.Namespace, output: Output) -> None:
         from keycluster.cli.common.node_process import run_node_process
 
         config, environment = config_and_environment(options)
-        run_node_process(config, environment=environment, hardening=hardening, logging=logging)
+        run_node_process(
+            config, environment=environment, hardening=hardening, logging=logging, config_file=options.config
+        )
 
 
 def _init(options: argparse.Namespace, output: Output) -> None:

@@ -1,11 +1,13 @@
 """`keycluster seal`: lists, tests and changes the seals of a node or an HSM node."""
 
 import argparse
+import os
+from contextlib import ExitStack
 from pathlib import Path
-from typing import TYPE_CHECKING, Final
+from typing import TYPE_CHECKING, Any, Final
 
-from keycluster.cli.common.node_setup import check_owner, hardened
-from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.node_setup import become_owner, hardened
+from keycluster.cli.common.output import CommandFailed, Output, printable
 
 if TYPE_CHECKING:
     from keycluster.cluster.environment import Environment
@@ -14,19 +16,19 @@ if TYPE_CHECKING:
     from keycluster.node.seals.source import HasSeal
 
 CHANGE_DESCRIPTION: Final = (
-    "Re-encrypts a stopped node's secrets under other seals, and updates its configuration. One current seal must open "
-    "the node, and all seals that it keeps or gets must be available. Passphrases are read from the terminal, or as "
-    "lines of standard input: first the old one, if needed, then the new one. If it is interrupted, the node still "
-    "starts, and running it again resumes. Earlier copies of the disk still open with the old seals. Run it as the "
-    "node's user."
+    "Re-encrypts a node's secrets under other seals, and updates its configuration. All seals that it keeps or gets "
+    "must be available. A stopped node also needs one current seal; a running node needs none, and audits the change. "
+    "Passphrases are read from the terminal, or as lines of standard input: first the old one, if needed, then the new "
+    "one. If it is interrupted, the node still starts, and running it again resumes. Earlier copies of the disk still "
+    "open with the old seals. Run it as root or the node's user."
 )
 LIST_DESCRIPTION: Final = (
     "Lists the seals in a node's configuration and in its data directory, without using them. The node may be running."
 )
 TEST_DESCRIPTION: Final = (
-    "Opens the node's secrets with each seal, as a start would, and exits with status 1 if any fails. The node may be "
-    "running. A passphrase is tested only if you name it; it is read from the terminal or standard input. Run it as "
-    "the node's user."
+    "Opens the node's secrets with each seal, as a start would, and exits with status 1 if any fails. Without names, a "
+    "running node repeats its own tests too. A passphrase is tested only if you name it; it is read from the terminal "
+    "or standard input. Run it as root or the node's user."
 )
 
 
@@ -38,7 +40,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     for name, help_text, description, run in (
         ("list", "list a node's seals", LIST_DESCRIPTION, _list),
         ("test", "check that each seal opens the node", TEST_DESCRIPTION, _test),
-        ("change", "add, remove or replace seals of a stopped node", CHANGE_DESCRIPTION, _change),
+        ("change", "add, remove or replace a node's seals", CHANGE_DESCRIPTION, _change),
     ):
         parser = parsers[name] = group.add_parser(name, help=help_text, description=description)
         parser.add_argument(
@@ -137,16 +139,16 @@ def _source(seal: "SealConfig") -> str:
 
 def _test(options: argparse.Namespace, output: Output) -> int:
     hardened()
-    from keycluster.cli.common.output import printable
-    from keycluster.node.seal_config import SealKind
+    from keycluster.node.seal_config import CREDENTIALS_VARIABLE, SealKind, reads_credential
     from keycluster.node.seals.sealing import RESEALED_NAME, SEALED_NAME, SealError
     from keycluster.node.seals.slots import Unsealer
     from keycluster.node.seals.source import ask_passphrase, owner_of
 
     config, environment = _load(options.config)
-    check_owner(config.data)
+    become_owner(config.data)
     _check_names(options.names, config)
     unsealer = Unsealer(config.seal, owner_of(config, environment.disk), passphrase=lambda _: ask_passphrase())
+    in_node = {} if options.names else _failures_in_node(config)
     results = []
     for seal in config.seal.each:
         if options.names and seal.name not in options.names:
@@ -154,16 +156,36 @@ def _test(options: argparse.Namespace, output: Output) -> int:
         result, why = "ok", None
         if seal.kind is SealKind.PASSPHRASE and not options.names:
             result, why = "skipped", "name it to enter the passphrase"
+        elif reads_credential(seal) and CREDENTIALS_VARIABLE not in os.environ and not options.names:
+            result, why = "skipped", "it needs a credential: run this command under systemd-run"
         else:
             try:
                 unsealer.test(seal, RESEALED_NAME, SEALED_NAME)
             except SealError as error:
                 result, why = "failed", str(error).removeprefix(f"seal {seal.name}: ")
+        if result != "failed" and seal.name in in_node:
+            result, why = "failed", f"in the running node: {in_node[seal.name]}"
         results.append({"Name": seal.name, "Kind": seal.kind.value, "Result": result, "Reason": why})
         if not output.json:
             print(printable(": ".join(filter(None, (seal.name, result, why)))), flush=True)
     output.result({"Node": config.node, "Seals": results})
     return int(any(result["Result"] == "failed" for result in results))
+
+
+def _failures_in_node(config: "HasSeal") -> dict[str, str | None]:
+    """Has a running node test its seals inside its sandbox. Returns the reason for each that fails there."""
+    from keycluster.node.seals import control
+    from keycluster.node.seals.monitor import SealState
+    from keycluster.node.seals.sealing import SealError
+
+    try:
+        with control.connect(config.data, config.seal, config.seal) as node:  # It may have to finish a round first.
+            seals = control.call(node, control.Retest())
+    except control.NotListening:
+        return {}
+    except SealError as error:
+        raise CommandFailed(str(error)) from None
+    return {seal.name: seal.reason for seal in seals if seal.state == SealState.FAILED}
 
 
 def _check_names(names: list[str], config: "HasSeal") -> None:
@@ -184,32 +206,32 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     hardened()
     from keycluster.cluster.environment import FolderInUse
     from keycluster.node.data_directory import lock_data
-    from keycluster.node.seals.change import change_seal
+    from keycluster.node.seals.change import change_running, change_seal
     from keycluster.node.seals.sealing import SealError
     from keycluster.node.seals.source import ask_passphrase
 
     config, environment = _load(options.config)
-    check_owner(config.data)
     wanted = _replacement(options, config.seal) if replaces else _edited(options, config, environment)
+    invoked_by = printable(os.environ.get("SUDO_USER") or f"uid {os.getuid()}")[:64]
+    become_owner(config.data)
+    arguments: dict[str, Any] = {
+        "config_file": options.config,
+        "ask_old": ask_passphrase,
+        "ask_new": _ask_new,
+        "disk": environment.disk,
+        "entropy": environment.entropy,
+        "renewed": None if replaces else [seal.name for seal in wanted.each if seal.name in options.remove],
+    }
     try:
-        unlock = lock_data(config.data, environment.disk)
-    except FolderInUse as error:
-        raise CommandFailed(f"{error}: stop the node first") from None
-    try:
-        is_changed = change_seal(
-            config,
-            wanted,
-            config_file=options.config,
-            ask_old=ask_passphrase,
-            ask_new=_ask_new,
-            disk=environment.disk,
-            entropy=environment.entropy,
-            renewed=None if replaces else [seal.name for seal in wanted.each if seal.name in options.remove],
-        )
+        with ExitStack() as locked:
+            try:
+                locked.callback(lock_data(config.data, environment.disk))
+            except FolderInUse:
+                is_changed = change_running(config, wanted, invoked_by=invoked_by, **arguments)
+            else:
+                is_changed = change_seal(config, wanted, **arguments)
     except SealError as error:
         raise CommandFailed(str(error)) from None
-    finally:
-        unlock()
     _report_change(options, output, config, wanted, is_changed=is_changed)
 
 

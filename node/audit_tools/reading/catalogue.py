@@ -20,6 +20,7 @@ OTHER_EVENTS: Final = frozenset(
         "ListPublicKeys",
         "AuditTrailGap",
         "AuditTrailFork",
+        "ChangeSeals",
         "Unknown",
     }
 )

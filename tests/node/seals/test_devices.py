@@ -80,6 +80,12 @@ def test_a_key_in_aws_opens_only_its_own_node(tmp_path, aws_seal):
             secrets_in(replace(config, node="other"))
         assert raised.type is SealError
 
+        old, new = (kms.create_key()["KeyMetadata"]["KeyId"] for _ in range(2))
+        kms.create_alias(AliasName="alias/seal", TargetKeyId=old)
+        config = sealed_node(tmp_path, aws_seal("alias/seal", url) + 'region = "eu-west-1"\n')
+        kms.update_alias(AliasName="alias/seal", TargetKeyId=new)
+        assert secrets_in(config) == SECRETS
+
 
 @pytest.mark.slow
 def test_a_key_service_that_hangs_is_unavailable(tmp_path, aws_seal):

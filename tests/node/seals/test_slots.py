@@ -1,5 +1,7 @@
 """Any one of a node's seals opens it, and a change of seals survives a power cut at any step."""
 
+import base64
+import random
 from contextlib import closing, suppress
 from itertools import count, product
 from pathlib import Path
@@ -8,6 +10,7 @@ import pytest
 
 from keycluster.node.config import load_config, parse_config
 from keycluster.node.seals.change import change_seal
+from keycluster.node.seals.programs import is_message
 from keycluster.node.seals.sealing import (
     PENDING_NAME,
     SEALED_NAME,
@@ -154,3 +157,40 @@ def test_power_may_fail_at_any_step(before, after):
             if not was_cut:
                 assert steps >= 3
                 break
+
+
+@pytest.mark.parametrize(
+    "message",
+    [
+        b'{"errors":["permission denied: invalid token"]}',
+        b'{"status":503,"request":"0123456789abcdef"}',
+        b"<html><body><h1>502</h1></body></html>",
+        b"The service is down for maintenance",
+        b"ERROR_ACCESS_TOKEN_SCOPE_INSUFFICIENT",
+        "Der Schlüssel ist zur Zeit gesperrt".encode("latin-1"),
+        "アクセスが拒否されました".encode(),
+    ],
+)
+def test_a_message_is_not_enrolled(tmp_path, message):
+    (tmp_path / "output").write_bytes(message)
+    with pytest.raises(SealError, match="may be an error message"):
+        sealed_node(tmp_path, command_seal("fetched", "cat output"))
+
+
+def test_random_bytes_are_no_message_in_any_usual_encoding():
+    for seed, size in product(range(200), (32, 100)):
+        raw = random.Random(seed).randbytes(size)
+        pem = b"-----BEGIN PRIVATE KEY-----\n%s-----END PRIVATE KEY-----" % base64.encodebytes(raw)
+        forms = (raw, pem, base64.urlsafe_b64encode(raw), raw.hex(" ").encode(), f"{raw.hex()}  -".encode())
+        assert not any(map(is_message, forms))
+
+
+@pytest.mark.slow
+def test_a_text_that_an_earlier_release_enrolled_survives_a_change(tmp_path, monkeypatch):
+    table = command_seal("words", "echo a secret of many words from an earlier release")
+    with monkeypatch.context() as patch:
+        patch.setattr("keycluster.node.seals.slots.is_message", lambda _: False)
+        config = sealed_node(tmp_path, table)
+    wanted, file = parse_config((TEXT % (table + A)).encode(), folder=tmp_path), tmp_path / "node.toml"
+    assert change_seal(config, wanted.seal, config_file=file, ask_old=bytes, ask_new=bytes, disk=DISK, entropy=ENTROPY)
+    assert secrets_in(config) == SECRETS

@@ -1,0 +1,23 @@
+"""The lines of `keycluster status` about seals. `nodes` are the entries of its JSON output."""
+
+from collections.abc import Iterator, Mapping, Sequence
+from typing import Any
+
+
+def restart_warning(nodes: Sequence[Mapping[str, Any]]) -> str | None:
+    """Returns a warning if so many voters have no working seal that the others are no quorum."""
+    voters = [node for node in nodes if node["role"] == "voter" and node["member"]]
+    locked_out = [node["id"] for node in voters if {seal["state"] for seal in node["seals"]} == {"failed"}]
+    if not locked_out or 2 * len(locked_out) < len(voters):
+        return None
+    return (
+        f"THE REGION COULD NOT RESTART: no seal works on {', '.join(locked_out)}. Stop no node; repair the seals, or "
+        "run `keycluster seal change` on those machines"
+    )
+
+
+def untested_lines(nodes: Sequence[Mapping[str, Any]]) -> Iterator[str]:
+    for node in nodes:
+        for seal in node["seals"]:
+            if seal["state"] == "untested":
+                yield f"seal {seal['name']} of {node['id']} is untested: {seal['reason']}"
