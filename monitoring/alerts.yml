@@ -88,6 +88,18 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: the AWS API's certificate has {{ $value | humanizeDuration }} left"}
+      - alert: KeyclusterSealFails
+        expr: keycluster_seals{state="failed"} > 0 or keycluster_hsm_seals{state="failed"} > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: a seal fails, so the node may not restart"}
+      - alert: KeyclusterCannotRestart
+        expr: |
+          2 * (sum by (job) (keycluster_voter_locked_out) > 0) >= max by (job) (keycluster_members{role="voter"})
+          or sum by (job) (keycluster_hsm_seals{state="failed"} > 0) == sum by (job) (keycluster_hsm_seals)
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.job }} couldn't restart: too few nodes have a working seal. Stop none of them"}
       - alert: KeyclusterWarns
         expr: keycluster_warnings == 1
         for: 15m

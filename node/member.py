@@ -97,12 +97,14 @@ class Member:
         retention: LogRetention = DEFAULT_RETENTION,
         borrowers: ServerProcesses | None = None,
         certificate_warning: Callable[[], str | None] = lambda: None,
+        seal_warning: Callable[[], str | None] | None = None,
     ) -> None:
         """`borrowers` are the request server processes that serve under this member's lease, or None if the node is a
         single process."""
         self._config = config
         self._borrowers = borrowers
         self._certificate_warning = certificate_warning
+        self._seal_warning = seal_warning or (lambda: hardening.seal_warning)
         self._clock = environment.clock
         self._disk = environment.disk
         self._hardening = hardening
@@ -359,7 +361,7 @@ class Member:
         view, median = self.stores.state.view, self.replica.median_clock(self._clock.now())
         warnings = {
             "swap": swap_warning(self._hardening),
-            "seal": self._hardening.seal_warning,
+            "seal": self._seal_warning(),
             "clock": clock_warning(self.replica, self._clock.now()),
             "disk": self._work.warning(),
             "room": self._room.warning(),

@@ -9,6 +9,7 @@ from collections.abc import Callable
 from dataclasses import replace
 from functools import partial
 from importlib.metadata import version
+from pathlib import Path
 
 import structlog
 import trio
@@ -20,6 +21,7 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.admin import RequestServerStatus
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
+from keycluster.node.audit.seal_changes import record_seal_change
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
 from keycluster.node.data_directory import Stores
@@ -31,7 +33,10 @@ from keycluster.node.processes.rpc_server import RpcTargets
 from keycluster.node.processes.supervised import ServerState
 from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.node.request_server import FIRST_SERVER, INCARNATION_BYTES, RequestServer, ServerConfig
+from keycluster.node.seal_config import sealing_regions
+from keycluster.node.seals.monitor import SealHealth, SealMonitor
 from keycluster.node.seals.sealing import NodeSecrets, Seal, SealedFile
+from keycluster.node.seals.server import SealServer
 from keycluster.node.services import NodeServices
 from keycluster.node.shared_counters import ALONE
 from keycluster.node.system.certificate_files import CertificateFiles
@@ -64,13 +69,16 @@ class Node:
         hardening: Hardening,
         release: Release = THIS_RELEASE,
         retention: LogRetention = DEFAULT_RETENTION,
+        config_file: Path | None = None,
     ) -> None:
+        """With `config_file`, the node tests its seals and accepts changes of them."""
         self.config = config
         self._network = environment.network
         clock = WatchedClock(environment.clock)
         environment = replace(environment, clock=clock)
         sealed_file = SealedFile(secrets, seal, data=config.data, disk=environment.disk, entropy=environment.entropy)
         self._certificate = certificate = CertificateFiles(config.balancing.certificate, clock)
+        seals = None if config_file is None else SealMonitor(config, config_file, environment.disk)
         self._is_stopping = False
         self._children = children = environment.children
         serve = ServerConfig.of(config, processes=1 if children is None else config.processes or 1)
@@ -95,6 +103,7 @@ class Node:
             retention=retention,
             borrowers=self.pool,
             certificate_warning=certificate.warning,
+            seal_warning=None if seals is None else seals.warning,
         )
         self._clock = clock
         self.request_server = RequestServer(
@@ -118,7 +127,14 @@ class Node:
             other_spools=dict if self.pool is None else self.pool.open_segments,
             servers=self._servers,
             cut_other_spools=None if self.pool is None else self.pool.cut_spools,
+            seals=SealHealth if seals is None else lambda: seals.health,
         )
+        self._seal_actors = [] if seals is None else self._wire_seals(seals, sealed_file, environment)
+
+    def _wire_seals(self, monitor: SealMonitor, file: SealedFile, environment: Environment) -> list[ActorSpec]:
+        record = partial(record_seal_change, self.request_server.trail, self.member.consensus, self._clock)
+        sealed_by = sealing_regions(self.config.seal)
+        return SealServer(monitor, file, entropy=environment.entropy, record=record, sealed_by=sealed_by).actors()
 
     async def run(self, stop: trio.Event, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Serves until `stop` is set, then transfers leadership and exits. A component's fatal error propagates.
@@ -187,7 +203,7 @@ class Node:
         await self.request_server.gate.small.record()
 
     def _actors(self) -> list[ActorSpec]:
-        actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors()]
+        actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors(), *self._seal_actors]
         if self.config.balancing.certificate is not None:
             actors.append(ActorSpec("certificate files", self._certificate.run, OnFailure.RESTART))
         if self.pool is not None:

@@ -41,6 +41,7 @@ from keycluster.node.operations.framework.operator_context import AuditStatus, O
 from keycluster.node.operations.registry import OPERATOR_HANDLERS
 from keycluster.node.policy_precheck import PolicyPrecheck
 from keycluster.node.request_server import AUDIT_FOLDER, RequestServer
+from keycluster.node.seals.monitor import SealHealth
 from keycluster.node.seals.sealing import NodeSecrets
 
 DELIVER_S_MAX: Final = 4.0
@@ -61,12 +62,14 @@ class NodeServices:
         other_spools: Callable[[], Mapping[str, int]],
         servers: Callable[[], tuple[RequestServerStatus, ...]],
         cut_other_spools: Callable[[], Awaitable[None]] | None = None,
+        seals: Callable[[], SealHealth] = SealHealth,
     ) -> None:
         """`other_spools` returns the audit spool segment that each other process is still writing. `servers` lists the
         request servers for `NodeStatus`."""
         self._cut_other_spools = cut_other_spools
         self._config = config
         self._consensus = consensus
+        self.seals = seals
         self._room = server.room
         keyring = server.context.keyring
         self._connector = KeyStoreConnector(
@@ -150,6 +153,7 @@ class NodeServices:
             dial_https=environment.dial_https,
             links=self.links.describe,
             precheck_warnings=self._precheck.warnings,
+            seals=lambda: seals().seals,
         )
         self._admitter = Admitter(
             secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)

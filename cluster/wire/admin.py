@@ -89,6 +89,16 @@ class RegionLink(Shape, frozen=True, kw_only=True):
     """The reason why the link is down, or why replication fails."""
 
 
+class SealStatus(Shape, frozen=True, kw_only=True):
+    """The result of a node's last test of one of its seals."""
+
+    name: str
+    kind: str
+    state: str
+    """`ok`, `failed` or `untested`."""
+    reason: str | None = None
+
+
 class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     region: str
     node_id: str
@@ -126,6 +136,7 @@ class NodeStatusResponse(Shape, frozen=True, kw_only=True):
     backups: BackupStatus | None = None
     """The status of the region's backups. Absent from nodes of releases before 0.3.0."""
     links: tuple[RegionLink, ...] = ()
+    seals: tuple[SealStatus, ...] = ()
 
 
 class IssueJoinTokenRequest(Shape, frozen=True, kw_only=True):

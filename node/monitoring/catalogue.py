@@ -104,6 +104,17 @@ METRICS: Final = (
         ("command", "revokes"),
         lambda seen: seen.void_commands,
     ),
+    _each(
+        "seals",
+        "The node's seals by the result of their last test: `ok`, `failed` or `untested`",
+        ("state",),
+        lambda seen: {(state,): count for state, count in seen.duties.seals().counts().items()},
+    ),
+    _one(
+        "voter_locked_out",
+        "1 if the node is a voter and all its seals fail, so that it couldn't restart",
+        lambda seen: seen.duties.seals().is_locked_out and seen.config.node in seen.core.membership.voters,
+    ),
     # Requests.
     _each(
         "requests_total",

@@ -33,6 +33,7 @@ class HsmSnapshot:
     scarce_keys: int
     certificates_remaining_s: Mapping[str, float]
     disk_free_bytes: int | None
+    seals: Mapping[str, float]
     has_recovery_key: bool
     backup_age_s: float | None
 
@@ -105,6 +106,12 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
         "Time until a certificate expires: the node's own (`member`), or the cluster's (`ca`)",
         "certificate",
         lambda now: now.certificates_remaining_s,
+    ),
+    _gauges(
+        "seals",
+        "The node's seals by the result of their last test: `ok`, `failed` or `untested`",
+        "state",
+        lambda now: now.seals,
     ),
     _gauge("disk_free_bytes", "Free space on the data directory's disk", lambda now: now.disk_free_bytes),
     _gauge(

@@ -1,6 +1,6 @@
 """An HSM node's monitoring port: its readiness, and the values of its metrics."""
 
-from collections.abc import Iterable
+from collections.abc import Callable, Iterable
 from contextlib import suppress
 from importlib.metadata import version
 from typing import Final
@@ -20,22 +20,34 @@ from keycluster.node.hsm.state.secrets import HsmSecrets
 from keycluster.node.monitoring.families import NO_CHILDREN, family
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS, HsmSnapshot
 from keycluster.node.monitoring.listener import MetricsListener
+from keycluster.node.seals.monitor import SealHealth
 
 DISK_S_MAX: Final = 1.0
 
 
-def add_monitoring(node: HsmNode, *, environment: Environment, secrets: HsmSecrets) -> None:
+def add_monitoring(
+    node: HsmNode, *, environment: Environment, secrets: HsmSecrets, seals: Callable[[], SealHealth] = SealHealth
+) -> None:
     """Gives the node its monitoring port, if its configuration has one."""
     if node.config.metrics is not None:
-        listener = HsmListener(node.config.metrics, node, environment=environment, secrets=secrets)
+        listener = HsmListener(node.config.metrics, node, environment=environment, secrets=secrets, seals=seals)
         node.extra_actors.append(ActorSpec("monitoring", listener.run, OnFailure.RESTART))
 
 
 class HsmListener(MetricsListener):
     """Serves `/health`, `/ready` and `/metrics`. A request causes no call to a PKCS #11 module or another member."""
 
-    def __init__(self, config: MetricsConfig, node: HsmNode, *, environment: Environment, secrets: HsmSecrets) -> None:
+    def __init__(
+        self,
+        config: MetricsConfig,
+        node: HsmNode,
+        *,
+        environment: Environment,
+        secrets: HsmSecrets,
+        seals: Callable[[], SealHealth] = SealHealth,
+    ) -> None:
         super().__init__(config, network=environment.network, identity=secrets.identity)
+        self._seals = seals
         self._data = node.config.data
         self._clock = environment.clock
         self._disk = environment.disk
@@ -89,6 +101,7 @@ class HsmListener(MetricsListener):
             scarce_keys=sum(state.used > state.left for state in sharing.store.keys.values()),
             certificates_remaining_s={name: expiry - now_s for name, expiry in self._expiries_s.items()},
             disk_free_bytes=free,
+            seals=self._seals().counts(),
             has_recovery_key=stored_recovery_key(sharing.store.get) is not None,
             backup_age_s=None if backup_s is None else max(0, now_s - backup_s),
         )

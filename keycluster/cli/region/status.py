@@ -16,6 +16,7 @@ from keycluster.cli.common.backup_status import backup_lines, backup_summary, ba
 from keycluster.cli.common.connection import client_for, endpoints_file, read_region, refused, region_names
 from keycluster.cli.common.link_status import link_line
 from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.seal_status import restart_warning, untested_lines
 
 if TYPE_CHECKING:
     from keycluster import Endpoints, NodeAddress
@@ -91,6 +92,10 @@ class RegionView:
         newest, members = self.newest, self.members
         addresses: dict[str, NodeAddress] = {address.node: address for address in self.region.nodes}
         names = [*addresses, *(name for name in members if name not in addresses)]
+        nodes = [
+            self._node(name, members[name].az if name in members else addresses[name].az, name in addresses)
+            for name in names
+        ]
         return {
             "serves": self.serves,
             "writes": self.writes,
@@ -101,10 +106,8 @@ class RegionView:
             "region_id": newest.region_id if newest is not None else None,
             "backups": backup_summary(newest),
             "links": [{name: getattr(link, name) for name in link.__struct_fields__} for link in self.links],
-            "nodes": [
-                self._node(name, members[name].az if name in members else addresses[name].az, name in addresses)
-                for name in names
-            ],
+            "restart_warning": restart_warning(nodes),
+            "nodes": nodes,
         }
 
     def _node(self, name: str, az: str, is_listed: bool) -> dict[str, Any]:
@@ -124,6 +127,10 @@ class RegionView:
             "in_endpoints_file": is_listed,
             "audit_bytes": status.audit_bytes if status is not None else None,
             "audit_oldest": status.audit_oldest if status is not None else None,
+            "seals": [
+                {name: getattr(seal, name) for name in seal.__struct_fields__}
+                for seal in (status.seals if status is not None else ())
+            ],
             "request_servers": [
                 {name: getattr(server, name) for name in ("number", "pid", "state", "connections", "restarts")}
                 for server in (status.request_servers if status is not None else ())
@@ -143,6 +150,9 @@ def status(options: argparse.Namespace, output: Output) -> int:
     if not output.json:
         for view in views:
             print(printable(view.verdict()))
+            region = summary[view.region.region]
+            for line in filter(None, (region["restart_warning"], *untested_lines(region["nodes"]))):
+                print(printable(line))
             if view.newest is not None and view.newest.audit_signed is not None:
                 print(f"its audit trail is signed up to {_minute(view.newest.audit_signed)}")
             for line in backup_lines(view.newest) if view.newest is not None else ():

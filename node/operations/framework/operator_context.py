@@ -66,6 +66,7 @@ class OperatorContext:
     dial_https: DialHttps = no_https
     links: Callable[[], tuple[admin.RegionLink, ...]] = tuple
     precheck_warnings: Callable[[], tuple[str, ...]] = tuple
+    seals: Callable[[], tuple[admin.SealStatus, ...]] = tuple
 
     async def read(self, look: Callable[[StateView], T]) -> T:
         """Calls `look` with the applied state, and returns its result once every serving node has applied that state

@@ -1,4 +1,4 @@
-"""The backup, link and certificate alerts, evaluated by Prometheus' own rule tester."""
+"""The backup, link, seal and certificate alerts, evaluated by Prometheus' own rule tester."""
 
 import json
 import subprocess
@@ -25,6 +25,11 @@ CASES = [
     ({'link_state{state="offered"}': 1}, None),
     ({"aws_certificate_remaining_seconds": 8 * 24 * HOUR_S}, None),
     ({"aws_certificate_remaining_seconds": 6 * 24 * HOUR_S}, "KeyclusterCertificateExpires"),
+    ({'seals{state="failed"}': 0, 'seals{state="untested"}': 1}, None),
+    ({'seals{state="failed"}': 1}, "KeyclusterSealFails"),
+    ({'hsm_seals{state="failed"}': 1, 'hsm_seals{state="ok"}': 1}, "KeyclusterSealFails"),
+    ({"voter_locked_out": 1, 'members{role="voter"}': 5}, "KeyclusterCannotRestart"),
+    ({"voter_locked_out": 1, 'members{role="voter"}': 7}, None),
 ]
 
 

@@ -55,6 +55,7 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
         region_id=context.region_record.region_id or None,
         backups=backup_status(context.view),
         links=links,
+        seals=node.seals(),
     )
 
 
