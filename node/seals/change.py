@@ -122,12 +122,15 @@ def change_running(
     invoked_by: str,
 ) -> bool:
     """Like `change_seal`, for a running node, which needs none of its old seals."""
+    is_sync = wanted == config.seal and renewed is not None and not renewed
     renewed = _renewed_by_default(wanted) if renewed is None else renewed
     with control.connect(config.data):  # Fails before a key file is created or a passphrase is read.
         pass
     old_text = config_file.read_bytes()
     text = old_text if wanted == config.seal else _text_with(wanted, config, config_file, disk)
     is_key_lost = wanted.is_simple and wanted.kind is SealKind.KEY_FILE and not opens(config, b"", disk=disk)
+    if is_key_lost and is_sync:  # A new key file could be hidden by the device that is mounted over it later.
+        raise SealError(f"{wanted.path} doesn't open the node: mount its device, or enrol that path with --key-file")
     if wanted == config.seal and not renewed and not is_key_lost and _is_in_sync(config, disk):
         return False
     enrolled = pair_slots(config.seal, slots_of(read_sealed(config.data, disk)))

@@ -102,8 +102,9 @@ def test_a_running_node_reports_its_dead_seal_and_gets_a_new_one(tmp_path):
         (folder / "seal.key").unlink()
         machines.run("seal", "test", *machines.config("a"), status=1)
         assert "THE REGION COULD NOT RESTART: no seal works on a" in machines.run("status")
-        assert "keycluster_voter_locked_out 1" in machines.probe("a", "/metrics")
+        assert "\nkeycluster_voter_locked_out 1" in machines.probe("a", "/metrics")
 
+        assert "mount its device" in machines.run("seal", "change", *machines.config("a"), "--sync", status=1)
         machines.add_seals("a", key_file_seal("new"), "--remove", "key-file")
         metrics = machines.probe("a", "/metrics")
         assert 'keycluster_seals{state="ok"} 1' in metrics
