@@ -10,7 +10,7 @@ Pure decision logic (`raft/`, `leases/`, `state_machine/` and others) doesn't us
 import random
 from collections.abc import Awaitable, Callable, Mapping, Sequence
 from contextlib import AbstractAsyncContextManager
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from pathlib import Path
 from types import MappingProxyType
 from typing import TYPE_CHECKING, Final, NamedTuple, NoReturn, Protocol, TypeAlias, TypeVar
@@ -455,6 +455,18 @@ class HelperProcess(Protocol):
     async def receive(self) -> bytes: ...
 
 
+@dataclass(frozen=True, slots=True)
+class LookupLimits:
+    """The share of a node's memory for searches and reports of the audit trail. The defaults are the largest."""
+
+    process_bytes: int = 2 << 30
+    """The limit of the search process, and of each report's process."""
+    reports: int = 2
+    """The number of reports that are computed concurrently."""
+    cache_bytes: int = 64 << 20
+    """The limit on finished reports, which the node's main process caches."""
+
+
 class HelperFailed(Exception):
     """A helper failed without returning a result. The message gives the cause."""
 
@@ -638,3 +650,4 @@ class Environment:
     """Connects to an issuer of identity tokens."""
     open_helper: Callable[[str], AbstractAsyncContextManager[HelperProcess]] | None = None
     """Runs a module as a process that can read the audit store. If None, callers can't search the trail."""
+    lookup_limits: LookupLimits = field(default_factory=LookupLimits)

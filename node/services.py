@@ -129,7 +129,10 @@ class NodeServices:
             node=config.node, consensus=consensus, trail=server.trail, delivery=self.delivery, signer=self.signer
         )
         self._lookup = TrailLookup(
-            config, environment.open_helper, members=lambda: len(list(load_members(consensus.view)))
+            config,
+            environment.open_helper,
+            environment.lookup_limits,
+            members=lambda: len(list(load_members(consensus.view))),
         )
         self._changes = WriteAuditor(node=config.node, consensus=consensus, trail=server.trail)
         self._guard = SpoolMonitor(node=config.node, consensus=consensus, room=server.room)

@@ -68,6 +68,8 @@ class Task(Struct, frozen=True, array_like=True):
     store: bytes | Bucket
     """A directory's path, or a bucket."""
     question: TrailRequest
+    memory_bytes: int
+    """The process's memory limit. It is the same in all tasks."""
     seconds: float = 0.0
     """The time after which a search returns what it has found."""
     prices: bytes = b""

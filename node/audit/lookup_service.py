@@ -20,7 +20,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from keycluster.cluster.environment import Bucket, HelperFailed, HelperProcess
+from keycluster.cluster.environment import Bucket, HelperFailed, HelperProcess, LookupLimits
 from keycluster.cluster.wire.errors import (
     KmsError,
     KMSInternalException,
@@ -61,12 +61,10 @@ IDLE_S: Final = 3_600.0
 REPORT_WAIT_S: Final = 0.6
 """The time for which a request waits for a report in progress."""
 REPORT_S_MAX: Final = 900.0
-REPORTS_AT_ONCE: Final = 2
 REPORTS_WAITING_MAX: Final = 64
 FRESH_S_MIN: Final = 10.0
 FRESH_FACTOR: Final = 10
 """A report is recomputed only after this many times the time that it took, so polling can't keep a core busy."""
-CACHE_BYTES_MAX: Final = 64 << 20
 _ENTRY_BYTES: Final = 1_024
 
 OWN_FILES_TEXT: Final = (
@@ -115,10 +113,13 @@ _QueuedSearch = tuple[Search, float, PendingReply[Reply]]
 class TrailLookup:
     """Reads the trail for all of a node's request servers. `run` must be running."""
 
-    def __init__(self, config: NodeConfig, open_helper: OpenHelper | None, *, members: Callable[[], int]) -> None:
+    def __init__(
+        self, config: NodeConfig, open_helper: OpenHelper | None, limits: LookupLimits, *, members: Callable[[], int]
+    ) -> None:
         """`members` returns the number of the region's nodes."""
         self._config = config
         self._open_helper = open_helper
+        self._limits = limits
         self._members = members
         self._send_search, self._searches = trio.open_memory_channel[_QueuedSearch](0)
         self._send_report, self._due_reports = trio.open_memory_channel[tuple[CountUsage | Verify, _Report]](
@@ -129,7 +130,7 @@ class TrailLookup:
         """By account and kind, least recently used first."""
         self._paused_until: dict[tuple[str, type], float] = {}
         """The earliest start of the next report, by account and kind. It outlasts a replaced or evicted report."""
-        self._report_slots = trio.Semaphore(REPORTS_AT_ONCE)
+        self._report_slots = trio.Semaphore(limits.reports)
 
     async def ask(self, question: bytes) -> bytes:
         """Takes an encoded `TrailRequest`. Returns an encoded `SearchPage` or `ReportParts`. Raises KmsError."""
@@ -156,7 +157,9 @@ class TrailLookup:
         config = self._config
         store, prices = config.audit.objects or config.data / OBJECTS_FOLDER, config.audit.prices
         place = store if isinstance(store, Bucket) else os.fsencode(store)
-        return msgspec.msgpack.encode(Task(config.region, place, question, seconds, os.fsencode(prices or "")))
+        return msgspec.msgpack.encode(
+            Task(config.region, place, question, self._limits.process_bytes, seconds, os.fsencode(prices or ""))
+        )
 
     def _helper(self) -> AbstractAsyncContextManager[HelperProcess]:
         if self._open_helper is None:
@@ -277,8 +280,8 @@ class TrailLookup:
             return Failed(KMSInternalException.code, FAILED_TEXT, str(failure))
 
     def _evict(self) -> None:
-        """Drops the least recently used reports beyond `CACHE_BYTES_MAX`, except those being computed."""
-        excess = sum(report.size for report in self._reports.values()) - CACHE_BYTES_MAX
+        """Drops the least recently used reports beyond the cache's limit, except those being computed."""
+        excess = sum(report.size for report in self._reports.values()) - self._limits.cache_bytes
         for name, report in list(self._reports.items()):
             if excess > 0 and report.running is None:
                 excess -= report.size

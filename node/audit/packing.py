@@ -8,12 +8,13 @@ Packing is deterministic. If a node crashes between delivering a file and deleti
 again with the same name and content.
 """
 
-import gzip
 import sys
 import time
+import zlib
 from base64 import b32encode
 from collections import defaultdict
 from contextlib import suppress
+from functools import cached_property
 from hashlib import sha256
 from typing import Final
 
@@ -30,6 +31,9 @@ DAY: Final = 86_400 * SECOND
 NOBODY: Final = "000000000000"
 """The account id in the names of files whose records belong to no account, such as unauthenticated requests."""
 COMPRESSION: Final = 6
+BUFFER_BYTES: Final = 256 << 10
+"""A file's JSON is compressed whenever this much has accumulated. A compressor takes as much memory."""
+_GZIP: Final = zlib.MAX_WBITS | 16
 _ARRAY_OF_6: Final = b"\x96"
 _BIN_32: Final = b"\xc6"
 
@@ -84,7 +88,7 @@ def pack(question: PackRequest) -> PackResult:
     """Packs a segment into one file per account and day, so that readers can select files by the date in the name."""
     writer = CloudTrailWriter(question.region, question.node, question.incarnation)
     heads, damaged, minimal = dict(question.heads), 0, 0
-    texts, times = defaultdict[_Part, list[bytes]](list), defaultdict[_Part, list[int]](list)
+    builders = defaultdict[_Part, _FileBuilder](_FileBuilder)
     days = dict[str, int]()
     for part in read_segment(question.content):
         if isinstance(part, Damage):
@@ -100,10 +104,8 @@ def pack(question: PackRequest) -> PackResult:
             heads[account] = ChainHead(record.number, link(text))
             if record.time:  # The time is 0 if the node didn't know it. Such a record joins the previous one's day.
                 days[account] = record.time // DAY
-            day = days.get(account, 0)
-            texts[account, day].append(text)
-            times[account, day].append(record.time)
-    files = tuple(_file(question, account, texts[account, day], times[account, day]) for account, day in sorted(texts))
+            builders[account, days.get(account, 0)].add(text, record.time)
+    files = tuple(builders.pop((account, day)).finish(question, account) for account, day in sorted(builders))
     return PackResult(files, heads, damaged, minimal)
 
 
@@ -115,19 +117,42 @@ def _render(record: AuditRecord, writer: CloudTrailWriter, previous: str) -> tup
     return render_minimal(record, writer, previous), True
 
 
-def _file(question: PackRequest, account: str, texts: list[bytes], times: list[int]) -> PackedFile:
-    """Builds a file as one gzip member without a timestamp, so that the output is reproducible."""
-    content = b'{"Records":[' + b",".join(texts) + b"]}"
-    oldest, newest = min(times), max(times)
-    return PackedFile(
-        name=_name(question, account, newest),
-        content=gzip.compress(content, COMPRESSION, mtime=0),
-        account=account or NOBODY,
-        sha256=sha256(content).hexdigest(),
-        records=len(texts),
-        oldest=oldest,
-        newest=newest,
-    )
+class _FileBuilder:
+    """Streams records into one gzip member without a timestamp, so that the output is reproducible."""
+
+    def __init__(self) -> None:
+        self._buffer = bytearray(b'{"Records":[')
+        self._compressed: list[bytes] = []
+        self._hash = sha256()
+        self._times: list[int] = []
+
+    @cached_property
+    def _compressor(self) -> "zlib._Compress":
+        return zlib.compressobj(COMPRESSION, wbits=_GZIP)
+
+    def add(self, text: bytes, record_time: int) -> None:
+        self._buffer += b"," + text if self._times else text
+        self._times.append(record_time)
+        if len(self._buffer) >= BUFFER_BYTES:
+            self._compress()
+
+    def _compress(self) -> None:
+        self._hash.update(self._buffer)
+        self._compressed.append(self._compressor.compress(self._buffer))
+        self._buffer.clear()
+
+    def finish(self, question: PackRequest, account: str) -> PackedFile:
+        self._buffer += b"]}"
+        self._compress()
+        return PackedFile(
+            name=_name(question, account, max(self._times)),
+            content=b"".join((*self._compressed, self._compressor.flush())),
+            account=account or NOBODY,
+            sha256=self._hash.hexdigest(),
+            records=len(self._times),
+            oldest=min(self._times),
+            newest=max(self._times),
+        )
 
 
 def _name(question: PackRequest, account: str, newest: int) -> str:

@@ -6,8 +6,8 @@ Each message is preceded by its length, in four bytes (big-endian).
 import os
 import resource
 import select
-import subprocess
 import sys
+import threading
 from collections.abc import AsyncIterator
 from contextlib import asynccontextmanager, suppress
 from pathlib import Path
@@ -16,14 +16,17 @@ from typing import Final
 import trio
 
 from keycluster.cluster.environment import HelperFailed, HelperProcess
-from keycluster.node.system.helpers import HELPER_VARIABLES
+from keycluster.node.system.helpers import piped_process
 
 LENGTH_BYTES: Final = 4
 MESSAGE_BYTES_MAX: Final = 4 << 20
 NICENESS: Final = 10
 """Not SCHED_IDLE: a process can't leave that again, and on a busy machine it would never respond."""
-BUCKET_VARIABLES: Final = ("AWS_", "SSL_CERT_")
-"""Prefixes of the environment variables that a helper needs to read the node's bucket."""
+READER_VARIABLES: Final = ("AWS_", "SSL_CERT_", "TMPDIR", "HTTP_PROXY", "HTTPS_PROXY", "ALL_PROXY", "NO_PROXY")
+"""Prefixes of the environment variables that a helper needs to read the node's bucket, and for temporary files."""
+FRUGAL_VARIABLES: Final = {"MALLOC_ARENA_MAX": "1", "MALLOC_MMAP_THRESHOLD_": "1048576", "TOKIO_WORKER_THREADS": "2"}
+"""Free heap space and threads' stacks count against the memory limit, and would grow with the machine's cores."""
+STACK_BYTES: Final = 1 << 20
 
 
 class _Process:
@@ -57,29 +60,10 @@ class _Process:
 @asynccontextmanager
 async def open_helper(module: str) -> AsyncIterator[HelperProcess]:
     """Runs `python -m module` until the block is left. Raises `HelperFailed`."""
-    inherited = {
-        name: value
-        for name, value in os.environ.items()
-        if name in HELPER_VARIABLES or name.startswith(BUCKET_VARIABLES)
-    }
-    try:
-        process = await trio.lowlevel.open_process(
-            [sys.executable, "-P", "-m", module],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env=inherited,
-            process_group=0,  # Ctrl-C in a terminal is for the node, which then stops its helpers.
-        )
-    except OSError as error:
-        raise HelperFailed(f"{module} could not be started: {error.strerror}") from None
-    try:
+    variables = {name: value for name, value in os.environ.items() if name.upper().startswith(READER_VARIABLES)}
+    # With its own process group: Ctrl-C in a terminal is for the node, which then stops its helpers.
+    async with piped_process(module, variables | FRUGAL_VARIABLES, failure=HelperFailed, process_group=0) as process:
         yield _Process(module, process)
-    finally:
-        process.kill()
-        with trio.move_on_after(5, shield=True):  # A process that waits for a hung network disk may not die.
-            for pipe in filter(None, (process.stdin, process.stdout)):
-                await pipe.aclose()
-            await process.wait()
 
 
 def yield_to_node(*, memory_bytes_max: int) -> None:
@@ -87,6 +71,7 @@ def yield_to_node(*, memory_bytes_max: int) -> None:
     with suppress(OSError):  # A sandbox may forbid any of these.
         os.nice(NICENESS)
         os.sched_setscheduler(0, os.SCHED_BATCH, os.sched_param(0))
+    threading.stack_size(STACK_BYTES)
     with suppress(OSError, ValueError):
         resource.setrlimit(resource.RLIMIT_DATA, (memory_bytes_max, memory_bytes_max))
     with suppress(OSError):

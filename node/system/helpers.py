@@ -1,21 +1,27 @@
 """The production implementation of `Helpers` (cluster/environment.py): worker threads and helper processes."""
 
 import os
+import subprocess
 import sys
-from collections.abc import Callable
-from contextlib import suppress
+from collections.abc import AsyncIterator, Callable, Mapping
+from contextlib import asynccontextmanager, suppress
 from importlib import import_module
 from typing import TypeVar
 
 import trio
 
 from keycluster.cluster.environment import HelperFailed
+from keycluster.node.system.memory_budget import jobs_max
+from keycluster.node.system.resources import usable_memory
 
 T = TypeVar("T")
 
 HELPER_VARIABLES = ("PATH", "PYTHONPATH", "PYTHONHOME", "LD_LIBRARY_PATH")
 """The only environment variables that a helper process inherits: those that locate Python and its modules. The others
 may hold secrets, such as a bucket's credentials."""
+
+KILLED_WITHIN_S = 2.0
+"""Time to wait for a killed process to exit. One that hangs in a driver or on a network disk survives even SIGKILL."""
 
 SMALL_QUESTION_BYTES = 64 << 10
 """Requests up to this size run in a thread. A process takes 0.2 s to start, and this many bytes of audit records are
@@ -28,6 +34,9 @@ class RealHelpers:
     A request that takes less time than starting a process runs in a thread instead.
     """
 
+    def __init__(self) -> None:
+        self._jobs = trio.CapacityLimiter(jobs_max(usable_memory()))
+
     @property
     def cores(self) -> int:
         return len(os.sched_getaffinity(0))
@@ -38,7 +47,8 @@ class RealHelpers:
     async def run(self, module: str, question: bytes) -> bytes:
         if len(question) <= SMALL_QUESTION_BYTES:
             return await trio.to_thread.run_sync(_answer, module, question, abandon_on_cancel=True)
-        return await self.run_apart(module, question)
+        # Audit delivery packs one segment at a time, and must not queue behind tenants' jobs.
+        return await _run_process(module, question, trio.TASK_STATUS_IGNORED)
 
     async def run_when_idle(self, module: str, question: bytes) -> bytes:
         if len(question) <= SMALL_QUESTION_BYTES:
@@ -46,7 +56,44 @@ class RealHelpers:
         return await _run_process(module, question, _WhenIdle())
 
     async def run_apart(self, module: str, question: bytes) -> bytes:
-        return await _run_process(module, question, trio.TASK_STATUS_IGNORED)
+        async with self._jobs:
+            return await _run_process(module, question, trio.TASK_STATUS_IGNORED)
+
+
+@asynccontextmanager
+async def piped_process(
+    module: str, variables: Mapping[str, str], *, failure: Callable[[str], Exception], process_group: int | None = None
+) -> AsyncIterator[trio.Process]:
+    """Runs a module with pipes for stdin and stdout, and kills it when the block is left.
+
+    It gets `variables` besides `HELPER_VARIABLES`. If it can't be started, `failure` is raised with a message.
+    """
+    try:
+        process = await trio.lowlevel.open_process(
+            _command(module),
+            stdin=subprocess.PIPE,
+            stdout=subprocess.PIPE,
+            env={**_inherited(), **variables},
+            process_group=process_group,
+        )
+    except OSError as error:
+        raise failure(f"{module} could not be started: {error.strerror}") from None
+    try:
+        yield process
+    finally:
+        process.kill()
+        with trio.move_on_after(KILLED_WITHIN_S, shield=True):
+            for pipe in filter(None, (process.stdin, process.stdout)):
+                await pipe.aclose()
+            await process.wait()
+
+
+def _command(module: str) -> list[str]:
+    return [sys.executable, "-P", "-m", module]  # -P: don't import modules from the working directory.
+
+
+def _inherited() -> dict[str, str]:
+    return {name: os.environ[name] for name in HELPER_VARIABLES if name in os.environ}
 
 
 class _WhenIdle:
@@ -61,14 +108,14 @@ class _WhenIdle:
 async def _run_process(module: str, question: bytes, starting: trio.TaskStatus[trio.Process]) -> bytes:
     try:
         done = await trio.run_process(
-            [sys.executable, "-P", "-m", module],  # -P: don't import modules from the working directory.
+            _command(module),
             stdin=question,
             capture_stdout=True,
             capture_stderr=True,
             check=False,
             deliver_cancel=_kill,
             task_status=starting,
-            env={name: os.environ[name] for name in HELPER_VARIABLES if name in os.environ},
+            env=_inherited(),
         )
     except OSError as error:
         raise HelperFailed(f"{module} could not be started: {error.strerror}") from None

@@ -18,6 +18,8 @@ from keycluster.cluster.environment import HelperFailed, Helpers
 from keycluster.cluster.store.authentication import SET_MODULUS_MASK, StateKeys
 from keycluster.cluster.store.rows import ALL_ROWS
 from keycluster.node.system import row_sum_process
+from keycluster.node.system.memory_budget import jobs_max
+from keycluster.node.system.resources import usable_memory
 
 PART_ROWS_MIN: Final = 75_000
 """The smallest part that is worth a process: starting one takes as long as verifying half this many rows."""
@@ -32,7 +34,7 @@ def sum_on_all_cores(helpers: Helpers, path: Path, keys: StateKeys, rows: int) -
     Returns None if there are too few rows, or if a process has failed. The caller then verifies the rows itself, and so
     finds any damage.
     """
-    parts = min(helpers.cores, PARTS_MAX, rows // PART_ROWS_MIN)
+    parts = min(helpers.cores, jobs_max(usable_memory()), PARTS_MAX, rows // PART_ROWS_MIN)
     if parts < 2:
         return None
     size = rows // parts

@@ -38,6 +38,7 @@ from keycluster.node.seals.sealing import NodeSecrets, Seal, SealError, open_sec
 from keycluster.node.seals.source import open_seal, seal_warning
 from keycluster.node.system.children import RealChildren, outlive_children
 from keycluster.node.system.hardening import Hardening
+from keycluster.node.system.memory_budget import divide_memory
 from keycluster.node.system.network import RealNetwork
 from keycluster.node.system.resources import usable_cores, usable_memory
 from keycluster.node.system.row_sums import sum_on_all_cores
@@ -92,6 +93,14 @@ def open_node(
             opened.callback(children.close)
             environment = replace(environment, children=children)
         cache_bytes = config.cache_bytes or processes * default_cache_bytes(memory // processes)
+        budget = divide_memory(memory, processes=processes, cache_bytes=cache_bytes)
+        if budget.total_bytes > memory:
+            log.warning(
+                "the node may run out of memory: raise its limit, or lower `processes` or `cache_bytes` in [serve]",
+                limit_mib=memory >> 20,
+                needed_mib=budget.total_bytes >> 20,
+            )
+        environment = replace(environment, lookup_limits=budget.lookup)
         try:
             node = Node(
                 replace(config, cache_bytes=cache_bytes, processes=processes),

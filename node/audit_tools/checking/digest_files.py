@@ -18,11 +18,11 @@ from msgspec import Struct
 
 from keycluster.node.audit.digests.content import string_to_sign
 from keycluster.node.audit.digests.signing_key import encode_public_key, fingerprint_of
+from keycluster.node.audit_tools.reading.files import inflate
 from keycluster.node.audit_tools.reading.sources import ROOT
 
 FILE_BYTES_MAX: Final = 1 << 30
 """Maximum size of a file, both compressed and uncompressed."""
-_GZIP: Final = zlib.MAX_WBITS | 16
 
 
 class FileDamaged(Exception):
@@ -70,16 +70,15 @@ def name_in_trail(name: str) -> str:
 
 def unpack(content: bytes) -> bytes:
     """Decompresses a file, which must be exactly one gzip member. Raises `FileDamaged`."""
-    member = zlib.decompressobj(_GZIP)
     try:
-        unpacked = member.decompress(content, FILE_BYTES_MAX + 1)
+        unpacked, rest = inflate(content, FILE_BYTES_MAX + 1)
     except zlib.error:
         raise FileDamaged("can't be unpacked") from None
     if len(unpacked) > FILE_BYTES_MAX:
         raise FileDamaged(f"has more than {FILE_BYTES_MAX:,} bytes when unpacked")
-    if not member.eof:
+    if rest is None:
         raise FileDamaged("was cut off")
-    if member.unused_data:
+    if rest:
         raise FileDamaged("was changed: something was added at its end")
     return unpacked
 

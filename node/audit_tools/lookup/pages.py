@@ -19,7 +19,7 @@ from keycluster.cluster.wire.trail import EventCount, LookupEventsRequest, Looku
 from keycluster.node.audit.lookup_messages import SearchPage
 from keycluster.node.audit_tools.lookup.file_cache import FileCache, SplitFile
 from keycluster.node.audit_tools.lookup.matching import NEVER, EventFilter, describe, moment_of
-from keycluster.node.audit_tools.lookup.summaries import Summaries
+from keycluster.node.audit_tools.lookup.summaries import RECORDS_PER_STEP, Summaries
 from keycluster.node.audit_tools.reading.catalogue import UNLOGGED_WRITES, WRITES
 from keycluster.node.audit_tools.reading.events import Event, decode_event, is_plain
 from keycluster.node.audit_tools.reading.files import FILE_SPAN, DamagedFile, TrailFile, newest_in
@@ -221,7 +221,8 @@ class _Page:
             return summary.minutes
         return [
             (second, len(matches), sum(bool(match.event.error_code) for match in matches))
-            for second, matches in self._matches(file)
+            for second, matches, _ in self._matches(file)
+            if matches
         ]
 
     def _result(self, response: LookupEventsResponse, cursor: Cursor) -> SearchPage:
@@ -233,26 +234,35 @@ class _Page:
     def _newest(self, file: TrailFile, count: int) -> list[_Match]:
         """Returns the file's newest matches that haven't been returned yet, in descending order."""
         found: dict[Position, _Match] = {}
-        for _, matches in self._matches(file):
+        for _, matches, ends_second in self._matches(file):
             found.update((match.position, match) for match in matches if match.position < self._cursor.returned)
             if len(found) >= count:
-                break
+                if ends_second:
+                    break
+                found = dict(heapq.nlargest(count, found.items()))
         return [match for _, match in heapq.nlargest(count, found.items())]
 
-    def _matches(self, file: TrailFile) -> Iterator[tuple[int, list[_Match]]]:
-        """Yields the file's matches second by second, newest first, and decodes them only then. Raises OSError."""
+    def _matches(self, file: TrailFile) -> Iterator[tuple[int, list[_Match], bool]]:
+        """Yields the file's matches second by second, newest first, and decodes them only then. Raises OSError.
+
+        A busy second comes in several batches. The flag marks its last one.
+        """
         wanted = self._wanted
         last = min(wanted.last, self._cursor.returned[0])
         try:
             if (split := self._split(file)) is None:
                 return
             for second in sorted((one for one in split.by_second if wanted.first <= one <= last), reverse=True):
-                texts: Iterable[bytes] = map(bytes, records := split.by_second[second])
-                if wanted.has_words and split.is_plain:
-                    texts = filter(wanted.may_match, texts) if wanted.may_match(b"".join(records)) else ()
-                decoded = [(decode_event(text), text) for text in texts]
-                if matches := [(event, text) for event, text in decoded if wanted.matches(event)]:
-                    yield second, [_Match(_position(event, second), event, text) for event, text in matches]
+                records = split.by_second[second]
+                for first in range(0, len(records), RECORDS_PER_STEP):
+                    texts: Iterable[bytes] = map(bytes, batch := records[first : first + RECORDS_PER_STEP])
+                    if wanted.has_words and split.is_plain:
+                        texts = filter(wanted.may_match, texts) if wanted.may_match(b"".join(batch)) else ()
+                    decoded = ((decode_event(text), text) for text in texts)
+                    matches = [
+                        _Match(_position(one, second), one, text) for one, text in decoded if wanted.matches(one)
+                    ]
+                    yield second, matches, first + len(batch) == len(records)
         except FileNotFoundError:  # Retention has deleted it.
             return
         except (DamagedFile, FileTooLarge):

@@ -34,16 +34,21 @@ from keycluster.node.audit.lookup_messages import (
     Task,
     Verify,
 )
+from keycluster.node.audit_tools.lookup import file_cache, summaries
 from keycluster.node.audit_tools.lookup.file_cache import FileCache
 from keycluster.node.audit_tools.lookup.pages import AccountFiles, search_page
 from keycluster.node.audit_tools.lookup.summaries import Summaries
-from keycluster.node.audit_tools.reading.events import decode_events
+from keycluster.node.audit_tools.reading.events import each_event
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
 from keycluster.node.audit_tools.reading.filters import NeverMatches
+from keycluster.node.audit_tools.reading.scratch import ScratchFailed, SortedTable, open_scratch
 from keycluster.node.audit_tools.reading.sources import DirectorySource, Source, SourceFailed
 from keycluster.node.system.helper_process import has_message, receive_message, send_message, yield_to_node
 
-MEMORY_BYTES_MAX: Final = 2 << 30
+TWO_FILES_BYTES: Final = 320 << 20
+"""The memory that it takes to search one large file while another is being summarised."""
+BUFFER_PART: Final = 16
+"""Summaries, and files that are prefetched from a bucket, each get this part of the process's memory."""
 QUIET_S: Final = 0.2
 """Summarising begins this long after a search, so that it doesn't delay the request for the next page."""
 CACHED_S: Final = 120.0
@@ -87,11 +92,12 @@ class ReportProgress:
 class Worker:
     """Runs tasks. They all name the same store, because they come from one node."""
 
-    def __init__(self, resources: ExitStack) -> None:
+    def __init__(self, resources: ExitStack, memory_bytes: int) -> None:
+        self._memory_bytes = memory_bytes
         self._resources = resources
         self._source: Source | None = None
-        self._summaries = Summaries()
-        self.cache = FileCache()
+        self._summaries = Summaries(min(memory_bytes // BUFFER_PART, summaries.CACHE_BYTES_MAX))
+        self.cache = FileCache(min(max(0, memory_bytes - TWO_FILES_BYTES) * 2 // 3, file_cache.CACHE_BYTES_MAX))
         self._summarising = deque[tuple[str, Iterator[bool | None]]]()
         """The accounts whose files are being summarised. They take turns file by file, so only one is in memory."""
 
@@ -103,12 +109,13 @@ class Worker:
             return self._verify(task, asked) if isinstance(asked, Verify) else self._count_usage(task, asked)
         except NeverMatches as error:
             return Failed(InvalidLookupAttributesException.code, str(error))
+        except (MemoryError, ScratchFailed) as error:
+            detail = str(error) or f"it needs more than {self._memory_bytes >> 20} MiB, its share of the node's memory"
+            return Failed(OperationNotPermittedException.code, TOO_LARGE_TEXT, detail)
         except (OSError, SourceFailed, ObjectStoreUnfit) as error:
             if getattr(error, "errno", None) == errno.EACCES or "AccessDenied" in str(error):
                 return Failed(OperationNotPermittedException.code, DENIED_TEXT, str(error))
             return Failed(KMSInternalException.code, UNREADABLE_TEXT, str(error))
-        except MemoryError:
-            return Failed(OperationNotPermittedException.code, TOO_LARGE_TEXT)
 
     def _open(self, store: bytes | Bucket) -> Source:
         if self._source is not None:
@@ -117,12 +124,15 @@ class Worker:
             from keycluster.node.audit_tools.reading.buckets import BucketSource, event_loop  # noqa: PLC0415
             from keycluster.node.system.environment import read_bucket  # noqa: PLC0415
 
-            self._source = BucketSource(read_bucket(store), self._resources.enter_context(event_loop()))
+            bucket, loop = read_bucket(store), self._resources.enter_context(event_loop())
+            self._source = BucketSource(bucket, loop, prefetch_bytes=self._memory_bytes // BUFFER_PART)
         else:
             self._source = DirectorySource(Path(os.fsdecode(store)))
         return self._source
 
     def _search(self, task: Task, search: Search) -> Reply:
+        if self._memory_bytes < TWO_FILES_BYTES:
+            self._summarising.clear()  # Frees the file that is being summarised. Finished summaries are kept.
         files = AccountFiles(self._open(task.store), task.region, search.account)
         page = search_page(
             files, self._summaries, search.request, search.cursor, seconds=task.seconds, cache=self.cache
@@ -139,7 +149,7 @@ class Worker:
                 for file in day:
                     if self._summaries.get(file) is None:
                         with suppress(DamagedFile, FileNotFoundError, MemoryError):
-                            yield from self._summaries.add(file, decode_events(file.read()))
+                            yield from self._summaries.add(file, each_event(file.read()))
                     summary = self._summaries.get(file)
                     records, count = records + (0 if summary is None else summary.records), count + 1
                     if records >= SUMMARISED_RECORDS_MAX or count >= SUMMARISED_FILES_MAX:
@@ -169,18 +179,22 @@ class Worker:
         except (OSError, PricesMalformed) as error:
             return Failed(OperationNotPermittedException.code, PRICES_TEXT, str(error))
         source = self._open(task.store)
-        days = AccountFiles(source, task.region, asked.account).by_day(date(1970, 1, 1), date.max)
-        files = [file for day in days for file in day][::-1]
         restores = [one for one in find_restores([source], ReportProgress()) if one.region == task.region]
-        progress, now = ReportProgress(len(files)), datetime.fromtimestamp(asked.now, UTC)
-        for name, part in usage_report(
-            files, account=asked.account, now=now, prices=prices, restores=restores, reporter=progress
-        ):
-            if progress.unreadable and isinstance(part, GetUsageResponse):
-                remark = f"{progress.unreadable:,} files can't be read: their calls are missing"
-                _send_part(name, msgspec.structs.replace(part, remarks=(remark, *part.remarks)))
-            else:
-                _send_part(name, part)
+        with open_scratch() as scratch:
+            listed = SortedTable(scratch, "files", tuple[str, datetime])
+            for day in AccountFiles(source, task.region, asked.account).by_day(date(1970, 1, 1), date.max):
+                for file in day:
+                    listed.add((file.name, file.newest), (-len(listed), 0))
+            files = (TrailFile(source, name, newest) for name, newest in listed)
+            progress, now = ReportProgress(len(listed)), datetime.fromtimestamp(asked.now, UTC)
+            for name, part in usage_report(
+                files, scratch, account=asked.account, now=now, prices=prices, restores=restores, reporter=progress
+            ):
+                if progress.unreadable and isinstance(part, GetUsageResponse):
+                    remark = f"{progress.unreadable:,} files can't be read: their calls are missing"
+                    _send_part(name, msgspec.structs.replace(part, remarks=(remark, *part.remarks)))
+                else:
+                    _send_part(name, part)
         return Finished()
 
     def _verify(self, task: Task, asked: Verify) -> Reply:
@@ -189,6 +203,10 @@ class Worker:
         source = self._open(task.store)
         _send_part(VERIFICATION, verification_report(source, task.region, asked, ReportProgress().update))
         return Finished()
+
+
+def _receive() -> Task:
+    return msgspec.msgpack.decode(receive_message(), type=Task)
 
 
 def _send(reply: Reply) -> None:
@@ -200,19 +218,21 @@ def _send_part(name: str, part: object) -> None:
 
 
 def main() -> None:
-    yield_to_node(memory_bytes_max=MEMORY_BYTES_MAX)
     gc.freeze()
     gc.set_threshold(100_000)  # Decoding creates many objects and no cycles.
     _send(Ready())
+    task = _receive()
+    yield_to_node(memory_bytes_max=task.memory_bytes)
     with ExitStack() as resources:
-        worker = Worker(resources)
+        worker = Worker(resources, task.memory_bytes)
         while True:
-            _send(worker.run(msgspec.msgpack.decode(receive_message(), type=Task)))
+            _send(worker.run(task))
             if not has_message(QUIET_S):
                 while worker.summarise_next() and not has_message(0):
                     pass
             if not has_message(CACHED_S):
                 worker.cache.clear()
+            task = _receive()
 
 
 if __name__ == "__main__":

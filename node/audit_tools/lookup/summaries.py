@@ -3,18 +3,18 @@
 from array import array
 from bisect import bisect_left
 from collections import Counter
-from collections.abc import Iterator, Sequence
+from collections.abc import Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
 from keycluster.node.audit_tools.lookup.matching import EventFilter, terms_of
 from keycluster.node.audit_tools.reading.events import Event
-from keycluster.node.audit_tools.reading.files import DATED, TrailFile
+from keycluster.node.audit_tools.reading.files import DATED, TrailFile, batched
 
 CACHE_BYTES_MAX: Final = 64 << 20
 """Enough for about ten million records."""
-RECORDS_PER_STEP: Final = 4_000
+RECORDS_PER_STEP: Final = 2_000
 _ENTRY_BYTES: Final = 600
 _MINUTE_BYTES: Final = 120
 _HASH_MASK: Final = 0xFFFF_FFFF
@@ -52,12 +52,11 @@ class Summaries:
     def get(self, file: TrailFile) -> Summary | None:
         return self._summaries.get(file.name)
 
-    def add(self, file: TrailFile, events: list[Event]) -> Iterator[None]:
+    def add(self, file: TrailFile, events: Iterable[Event]) -> Iterator[None]:
         """Summarises a file that has no summary yet. Yields after each short step, so that a search needn't wait."""
         oldest, records, errors = int(file.newest.timestamp()), Counter[int](), Counter[int]()
         hashes: set[int] = set()
-        for first in range(0, len(events), RECORDS_PER_STEP):
-            part = events[first : first + RECORDS_PER_STEP]
+        for part in batched(events, RECORDS_PER_STEP):
             for (time, is_error), count in Counter((one.event_time, bool(one.error_code)) for one in part).items():
                 second = second_of(file, time)
                 oldest = min(oldest, second)
@@ -66,7 +65,7 @@ class Summaries:
             hashes.update(hash(term) & _HASH_MASK for term in terms_of(part))
             yield
         minutes = tuple((minute, count, errors[minute]) for minute, count in records.items())
-        self._summaries[file.name] = summary = Summary(oldest, len(events), minutes, array("I", sorted(hashes)))
+        self._summaries[file.name] = summary = Summary(oldest, records.total(), minutes, array("I", sorted(hashes)))
         self._free -= summary.size
         while self._free < 0:
             self._free += self._summaries.pop(next(iter(self._summaries))).size

@@ -1,18 +1,23 @@
 """Computes the report of `GetUsage`: twelve months of an account's calls, key-hours and costs, in one pass."""
 
-from collections import Counter, defaultdict
-from collections.abc import Iterator, Sequence
+import heapq
+from collections.abc import Iterable, Iterator, Sequence
 from datetime import datetime, timedelta
 from decimal import Decimal
+from itertools import groupby
+from operator import attrgetter
 from typing import Final
+
+import apsw
 
 from keycluster.cluster.wire import trail
 from keycluster.node.audit.lookup_messages import KEYS_PER_PART
-from keycluster.node.audit_tools.reading.files import Reporter, TrailFile
+from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, batched
 from keycluster.node.audit_tools.reading.lifecycles import Month
 from keycluster.node.audit_tools.reading.prices import Bill, Prices, families_by_operation, make_bill
 from keycluster.node.audit_tools.reading.restores import Restore
-from keycluster.node.audit_tools.reading.usage import CallCount, Usage, count_months
+from keycluster.node.audit_tools.reading.scratch import SortedTable
+from keycluster.node.audit_tools.reading.usage import CallCount, KeyHours, Usage, count_months
 
 MONTHS: Final = 12
 SHARE_DECIMALS: Final = 4
@@ -20,7 +25,8 @@ SHARE_DECIMALS: Final = 4
 
 
 def usage_report(
-    files: Sequence[TrailFile],
+    files: Iterable[TrailFile],
+    scratch: apsw.Connection,
     *,
     account: str,
     now: datetime,
@@ -33,21 +39,26 @@ def usage_report(
     while len(months) < MONTHS:
         months.insert(0, Month.parse(f"{months[0].begin - timedelta(days=1):%Y-%m}"))
     totals, details = [], []
-    for usage in count_months(files, account=account, months=months, now=now, reporter=reporter, restores=restores):
+    for usage in count_months(
+        files, scratch, account=account, months=months, now=now, reporter=reporter, restores=restores
+    ):
         costs = _Costs(usage, prices)
-        keys = _by_key(usage, costs)
-        for first in range(0, len(keys), KEYS_PER_PART):
-            yield f"{usage.month}/{first // KEYS_PER_PART}", keys[first : first + KEYS_PER_PART]
+        keys = SortedTable(scratch, "report", trail.KeyUsage)
+        for row in _by_key(usage, costs):
+            keys.add(row, (-row.calls, -row.key_hours))
+        for number, part in enumerate(batched(keys, KEYS_PER_PART)):
+            yield f"{usage.month}/{number}", part
+        operations = _by_operation(usage.calls, costs)
         totals.append(
             trail.MonthUsage(
                 month=str(usage.month),
-                calls=sum(count.calls for count in usage.calls),
-                refused=sum(count.refused for count in usage.calls),
+                calls=sum(row.calls for row in operations),
+                refused=sum(row.refused for row in operations),
                 key_hours=usage.key_hours,
                 cost=None if costs.bill is None else f"{costs.bill.total:f}",
             )
         )
-        details.append((_by_operation(usage.calls, costs), len(keys), _lines(costs.bill), tuple(usage.remarks())))
+        details.append((operations, len(keys), _lines(costs.bill), tuple(usage.remarks())))
     for total, (operations, key_count, bill, remarks) in zip(totals, details, strict=True):
         yield (
             total.month,
@@ -87,40 +98,36 @@ class _Costs:
         return f"{cost:.{self._prices.decimals + SHARE_DECIMALS}f}"
 
 
-def _by_operation(counts: Sequence[CallCount], costs: _Costs) -> tuple[trail.OperationUsage, ...]:
-    groups = defaultdict[str, list[CallCount]](list)
+def _by_operation(counts: Iterable[CallCount], costs: _Costs) -> tuple[trail.OperationUsage, ...]:
+    sums: dict[str, CallCount] = {}
     for count in counts:
-        groups[count.operation].append(count)
+        before = sums.setdefault(count.operation, count)
+        if before is not count:
+            sums[count.operation] = count._replace(
+                calls=before.calls + count.calls, refused=before.refused + count.refused
+            )
     rows = (
-        trail.OperationUsage(
-            operation=operation,
-            calls=sum(count.calls for count in group),
-            refused=sum(count.refused for count in group),
-            cost=costs.of(group),
-        )
-        for operation, group in groups.items()
+        trail.OperationUsage(operation=operation, calls=total.calls, refused=total.refused, cost=costs.of([total]))
+        for operation, total in sums.items()
     )
     return tuple(sorted(rows, key=lambda row: (-row.calls, row.operation)))
 
 
-def _by_key(usage: Usage, costs: _Costs) -> list[trail.KeyUsage]:
-    hours, groups = Counter[str](), defaultdict[str, list[CallCount]](list)
-    for key in usage.keys:
-        hours[key.key.key_id] += key.hours
-    for count in usage.calls:
-        groups[count.key.key_id].append(count)
-    rows = (
-        trail.KeyUsage(
-            key_id=key_id,
-            calls=sum(count.calls for count in groups[key_id]),
-            refused=sum(count.refused for count in groups[key_id]),
-            key_hours=hours[key_id],
-            cost=costs.of(groups[key_id], hours[key_id]),
-            operations=_by_operation(groups[key_id], costs),
+def _by_key(usage: Usage, costs: _Costs) -> Iterator[trail.KeyUsage]:
+    """Yields a row for each key, in the order of their ids."""
+    merged: Iterable[CallCount | KeyHours] = heapq.merge(usage.calls, usage.keys, key=attrgetter("key"))
+    for key, group in groupby(merged, attrgetter("key")):
+        rows = list(group)
+        counts = [row for row in rows if isinstance(row, CallCount)]
+        hours = sum(row.hours for row in rows if isinstance(row, KeyHours))
+        yield trail.KeyUsage(
+            key_id=key.key_id,
+            calls=sum(count.calls for count in counts),
+            refused=sum(count.refused for count in counts),
+            key_hours=hours,
+            cost=costs.of(counts, hours),
+            operations=_by_operation(counts, costs),
         )
-        for key_id in hours.keys() | groups.keys()
-    )
-    return sorted(rows, key=lambda row: (-row.calls, -row.key_hours, row.key_id))
 
 
 def _lines(bill: Bill | None) -> tuple[trail.BillLine, ...]:

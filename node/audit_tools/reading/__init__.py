@@ -8,6 +8,7 @@
 - `query`: searches records in time order; `sessions` follows an access key into its role sessions
 - `restores`: the writes that a restore undid
 - `usage`: counts an account's calls and key-hours for a month; `lifecycles` computes the key-hours
+- `scratch`: collections that spill to disk
 - `prices`: turns usage into a bill
 
 Files and records may be duplicated, in one directory or across several. `events.SeenEvents` deduplicates them.

@@ -44,7 +44,9 @@ def event_loop() -> Iterator[BlockingPortal]:
 class BucketSource:
     """Implements `Source` for a bucket."""
 
-    def __init__(self, bucket: ObjectReader, loop: BlockingPortal) -> None:
+    def __init__(self, bucket: ObjectReader, loop: BlockingPortal, *, prefetch_bytes: int | None = None) -> None:
+        """`prefetch_bytes` lowers the limit on all prefetched files together."""
+        self._ahead_bytes = AHEAD_BYTES_MAX if prefetch_bytes is None else min(AHEAD_BYTES_MAX, prefetch_bytes // AHEAD)
         self._bucket = bucket
         self._loop = loop
         self._expected: Iterator[str] = iter(())
@@ -99,7 +101,7 @@ class BucketSource:
 
     def _read_ahead(self) -> None:
         while len(self._begun) < AHEAD and (name := next(self._expected, None)) is not None:
-            self._begun[name] = self._begin(name, AHEAD_BYTES_MAX)
+            self._begun[name] = self._begin(name, self._ahead_bytes)
 
     def _take(self, name: str) -> "Future[StoredObject | None] | None":
         """Returns the file's prefetch, if there is one, and cancels the earlier prefetches."""

@@ -14,6 +14,7 @@ from msgspec import Meta, Raw, Struct
 
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.node.audit.cloudtrail import event_at
 from keycluster.node.audit_tools.reading.catalogue import REGION_WRITES, UNLOGGED_WRITES, WRITES, name_of
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
 
@@ -22,6 +23,9 @@ CALL: Final = "AwsApiCall"
 KEY: Final = "AWS::KMS::Key"
 RETRIES_WITHIN: Final = timedelta(minutes=3)
 """The region deduplicates writes by request id for at least this long."""
+DECODED_BYTES_MAX: Final = 4 << 20
+"""`each_event` decodes a larger file record by record."""
+BITMAP_RECORDS: Final = 1_024
 
 Time = Annotated[datetime, Meta(tz=True)]
 
@@ -216,6 +220,13 @@ def decode_events(content: bytes) -> list[Event]:
         raise DamagedFile(f"it isn't a file of the trail: {error}") from None
 
 
+def each_event(content: bytes) -> Iterator[Event]:
+    """Like `decode_events`, in bounded memory. It may yield some records before it raises `DamagedFile`."""
+    if len(content) <= DECODED_BYTES_MAX:
+        return iter(decode_events(content))
+    return map(decode_event, split_records(content))
+
+
 def split_records(content: bytes) -> list[Raw]:
     """Returns the raw JSON of each record in a file. They keep `content` in memory. Raises `DamagedFile`."""
     try:
@@ -224,7 +235,7 @@ def split_records(content: bytes) -> list[Raw]:
         raise DamagedFile(f"it isn't a file of the trail: {error}") from None
 
 
-def decode_event(text: bytes) -> Event:
+def decode_event(text: bytes | Raw) -> Event:
     """Decodes one record. Raises `DamagedFile`."""
     try:
         return _EVENT.decode(text)
@@ -243,7 +254,8 @@ def is_plain(content: bytes) -> bool:
 class SeenEvents:
     """Deduplicates records across files that are read in time order, forwards or backwards.
 
-    Ids are dropped once no other file can contain them (`FILE_SPAN`), so memory doesn't grow with the trail.
+    Ids are dropped once no other file can contain them (`FILE_SPAN`), so memory doesn't grow with the trail. Most ids
+    are derived from a position in a hash chain, and positions are consecutive, so each takes one bit.
     """
 
     DAYS = 3
@@ -251,17 +263,22 @@ class SeenEvents:
 
     def __init__(self) -> None:
         self._days: dict[date, set[str]] = {}
+        self._bitmaps: dict[tuple[str, str, int], tuple[int, date]] = {}
+        """Seen positions and the day of the last one, by incarnation, account and block of `BITMAP_RECORDS`."""
+        self._day = date.min
         self._today: set[str] = set()
         self._write_times: dict[date, dict[str, list[datetime]]] = {}
         self._write_times_today: dict[str, list[datetime]] = {}
 
     def turn_to(self, file: TrailFile) -> None:
         """Selects the set of seen ids for this file's day, and drops the oldest day. Call it before each file."""
-        self._today = self._days.setdefault(file.newest.date(), set())
-        self._write_times_today = self._write_times.setdefault(file.newest.date(), {})
+        self._day = file.newest.date()
+        self._today = self._days.setdefault(self._day, set())
+        self._write_times_today = self._write_times.setdefault(self._day, {})
         if len(self._days) > self.DAYS:
             oldest = next(iter(self._days))
             del self._days[oldest], self._write_times[oldest]
+            self._bitmaps = {block: seen for block, seen in self._bitmaps.items() if seen[1] != oldest}
 
     def is_first(self, event: Event) -> bool:
         """Whether this is the first record of its event.
@@ -269,9 +286,12 @@ class SeenEvents:
         The event id alone isn't enough. At region version 2 it is derived from the request id, which a caller may
         reuse. And a restored region reuses log indexes, from which other ids are derived.
         """
+        chain, account = event.chain, event.recipient_account_id
+        if event.event_id.replace("-", "") == event_at(chain.incarnation, account, chain.number).hex():
+            return self._is_new_position(chain, account)
         if event.event_name not in _WITH_REQUEST_ID:
             return self.is_new(event.event_id)
-        name, chain = f"{event.event_id} {event.event_name}", event.chain
+        name = f"{event.event_id} {event.event_name}"
         if chain.applied_at is not None:
             return self.is_new(f"{name} {chain.applied_at}")
         operation = event.operation
@@ -282,6 +302,13 @@ class SeenEvents:
             return False
         self._write_times_today.setdefault(name, []).append(event.event_time)
         return True
+
+    def _is_new_position(self, chain: Chain, account: str) -> bool:
+        block = chain.incarnation, account, chain.number // BITMAP_RECORDS
+        bit = 1 << chain.number % BITMAP_RECORDS
+        bits, _ = self._bitmaps.get(block, (0, None))
+        self._bitmaps[block] = bits | bit, self._day
+        return not bits & bit
 
     def is_new(self, event_id: str) -> bool:
         """Whether this id is new. Also marks it as seen."""

@@ -11,6 +11,8 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from io import BytesIO
+from itertools import islice
 from typing import Final, Protocol, TypeVar
 
 from keycluster.node.audit_tools.reading.sources import RECORDS, Source, spans_of
@@ -30,6 +32,7 @@ DATED: Final = datetime(1971, 1, 1, tzinfo=UTC)
 _NAME: Final = re.compile(r"\d{12}_CloudTrail_[a-z0-9-]+_(\d{4})(\d\d)(\d\d)T(\d\d)(\d\d)Z_[^_/]+", re.ASCII)
 _SUFFIX: Final = ".json.gz"
 _GZIP: Final = zlib.MAX_WBITS | 16  # zlib then also verifies the trailing checksum.
+_INFLATE_BYTES: Final = 1 << 16
 
 
 class DamagedFile(Exception):
@@ -165,16 +168,33 @@ def unpack(content: bytes) -> bytes:
     if len(content) > room:
         raise DamagedFile(f"it has more than {FILE_BYTES_MAX:,} bytes")
     while content:
-        member = zlib.decompressobj(_GZIP)
         try:
-            part = member.decompress(content, room + 1)
+            part, rest = inflate(content, room + 1)
         except zlib.error as error:
             raise DamagedFile(f"it can't be unpacked: {error}") from None
         room -= len(part)
         if room < 0:
             raise DamagedFile(f"it has more than {FILE_BYTES_MAX:,} bytes when unpacked")
-        if not member.eof:
+        if rest is None:
             raise DamagedFile("its end is missing")
         parts.append(part)
-        content = member.unused_data
+        content = rest
     return b"".join(parts)
+
+
+def inflate(content: bytes, bytes_max: int) -> tuple[bytes, bytes | None]:
+    """Returns up to `bytes_max` of a gzip member's data, and the input after its end, if that was reached.
+
+    One call of zlib would briefly hold the data twice. Raises `zlib.error`.
+    """
+    member, source, inflated = zlib.decompressobj(_GZIP), BytesIO(content), BytesIO()
+    while not member.eof and inflated.tell() < bytes_max and (part := source.read(_INFLATE_BYTES)):
+        inflated.write(member.decompress(part, bytes_max - inflated.tell()))
+    return inflated.getvalue(), member.unused_data + source.read() if member.eof else None
+
+
+def batched(values: Iterable[T], size: int) -> Iterator[list[T]]:
+    """Yields consecutive lists of up to `size` values, like Python 3.12's `itertools.batched`."""
+    left = iter(values)
+    while batch := list(islice(left, size)):
+        yield batch

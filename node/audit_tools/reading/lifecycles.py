@@ -150,11 +150,8 @@ class Lifecycle:
 class KeyHistory:
     """All writes that determine whether a key is billed, including those that a restore undid."""
 
-    events: list[Event] = field(default_factory=list)
-
-    def note(self, event: Event) -> None:
-        """Adds a successful write in `EVENTS` or `REPLAY`. Writes may come in any order."""
-        self.events.append(event)
+    events: list[Event]
+    """The successful writes in `EVENTS` or `REPLAY`, in any order."""
 
     @property
     def created(self) -> datetime | None:

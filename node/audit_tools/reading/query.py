@@ -33,6 +33,8 @@ from keycluster.node.audit_tools.reading.filters import (
 
 CHOICES_MAX: Final = 8
 """With more operations or sessions than this, decoding a file is faster than a substring search for each."""
+FOLD_BYTES_MAX: Final = 1 << 19
+"""Longer JSON is lower-cased piece by piece, so that a file isn't in memory twice."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +111,8 @@ class QueryFilter:
         """Whether a file or record with this raw JSON can match."""
         if not _contains(text, self.words):
             return False
+        if len(text) > FOLD_BYTES_MAX:
+            return all(_contains_folded(text, choices) for choices in self.folded_words)
         return not self.folded_words or _contains(text.lower(), self.folded_words)
 
     def matches(self, event: Event, time: datetime) -> bool:
@@ -150,6 +154,11 @@ def _caller_filter(text: str) -> CallerFilter:
 
 def _contains(text: bytes, words: Iterable[tuple[bytes, ...]]) -> bool:
     return all(any(word in text for word in choices) for choices in words)
+
+
+def _contains_folded(text: bytes, choices: tuple[bytes, ...]) -> bool:
+    size = FOLD_BYTES_MAX + max(map(len, choices))
+    return any(_contains(text[at : at + size].lower(), [choices]) for at in range(0, len(text), FOLD_BYTES_MAX))
 
 
 def _fold(text: str) -> str:

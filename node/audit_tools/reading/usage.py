@@ -2,24 +2,32 @@
 
 A call counts for the account that made it. Operator calls and logins aren't usage. Throttled calls have one record a
 minute, which gives their number. A key's billable hours depend on its whole lifecycle, so all of the account's files
-are read; those from other months are decoded only if they contain lifecycle events.
+are read; those from other months are decoded only if they contain lifecycle events. Everything that grows with
+the number of keys or writes is kept in a scratch database.
 """
 
+import heapq
 from bisect import bisect_right
-from collections import Counter
-from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, replace
 from datetime import datetime
+from hashlib import blake2b
+from itertools import groupby
+from operator import itemgetter
 from typing import Final, NamedTuple
+
+import apsw
 
 from keycluster.cluster.schema.iam.services import is_managed
 from keycluster.cluster.wire.errors import DisabledException, KMSInvalidStateException
 from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.record import REFUSALS
-from keycluster.node.audit_tools.reading.events import CALL, Event, SeenEvents, decode_events, is_plain
-from keycluster.node.audit_tools.reading.files import Period, Reporter, TrailFile, read_each
+from keycluster.node.audit_tools.reading.events import CALL, Event, SeenEvents, each_event, is_plain
+from keycluster.node.audit_tools.reading.files import Period, Reporter, TrailFile, batched, read_each
 from keycluster.node.audit_tools.reading.lifecycles import EVENTS, REPLAY, KeyHistory, Month, full_hour, next_hour
 from keycluster.node.audit_tools.reading.restores import Restore
+from keycluster.node.audit_tools.reading.scratch import SortedTable, open_scratch
 
 UNKNOWN_OPERATION: Final = "UnknownOperationException"
 NO_OPERATION: Final = "Unknown"
@@ -31,6 +39,10 @@ nonexistent keys."""
 
 AWS_ALIAS: Final = "alias/aws/"
 """The alias prefix that is reserved for AWS managed keys."""
+
+COUNTERS_MAX: Final = 20_000
+"""The number of counters in memory at which they are added to those in the scratch database."""
+FILES_PER_BATCH: Final = 1_000
 
 _TIME: Final = "%Y-%m-%d %H:%M UTC"
 
@@ -75,8 +87,9 @@ class Usage:
     """The end of the month, or of the current hour if the month isn't over."""
     oldest: datetime | None
     """The time of the account's oldest file, if there is one."""
-    calls: Sequence[CallCount]
-    keys: Sequence[KeyHours]
+    calls: Iterable[CallCount]
+    keys: Iterable[KeyHours]
+    """`calls` and `keys` are sorted by key, and can be iterated repeatedly."""
     restores: Sequence[Restore] = ()
     """Restores before the month's end."""
 
@@ -119,11 +132,16 @@ def count_usage(
 
     `restores` is the result of `find_restores`, since restores aren't recorded in the account's own files.
     """
-    return next(count_months(files, account=account, months=[month], now=now, reporter=reporter, restores=restores))
+    with open_scratch() as scratch:
+        [usage] = count_months(
+            files, scratch, account=account, months=[month], now=now, reporter=reporter, restores=restores
+        )
+        return replace(usage, calls=list(usage.calls), keys=list(usage.keys))
 
 
 def count_months(
-    files: Sequence[TrailFile],
+    files: Iterable[TrailFile],
+    scratch: apsw.Connection,
     *,
     account: str,
     months: Sequence[Month],
@@ -131,11 +149,17 @@ def count_months(
     reporter: Reporter,
     restores: Sequence[Restore] = (),
 ) -> Iterator[Usage]:
-    """Like `count_usage`, for consecutive months, oldest first. Each file is read once."""
-    counter = _Counter(account, months)
-    for file, events in read_each(files, counter.decode, reporter):
-        counter.count(file, events)
-    oldest = files[0].newest if files else None
+    """Like `count_usage`, for consecutive months, oldest first. Each file is read once.
+
+    A month's `calls` and `keys` are in `scratch`, and are valid until the next month is yielded.
+    """
+    counter = _Counter(account, months, scratch)
+    oldest: datetime | None = None
+    for batch in batched(files, FILES_PER_BATCH):
+        oldest = oldest or batch[0].newest
+        for _ in read_each(batch, counter.count, reporter):
+            pass
+    counter.flush()
     for month in months:
         until = min(month.end, next_hour(now))
         keys = counter.keys(month, oldest, until, restores)
@@ -143,87 +167,138 @@ def count_months(
         yield Usage(account, month, until, oldest, counter.calls(month), keys, before_end)
 
 
+class _ScratchSeenEvents(SeenEvents):
+    """Keeps the ids that fit no bitmap, which are those of writes, in the scratch database."""
+
+    def __init__(self, scratch: apsw.Connection) -> None:
+        super().__init__()
+        self._scratch = scratch
+        scratch.execute("CREATE TABLE seen (id PRIMARY KEY) WITHOUT ROWID")
+
+    def is_new(self, event_id: str) -> bool:
+        digest = blake2b(event_id.encode(), digest_size=16).digest()
+        self._scratch.execute("INSERT OR IGNORE INTO seen VALUES (?)", (digest,))
+        return self._scratch.changes() > 0
+
+
 @dataclass(slots=True)
-class _MonthCalls:
-    calls: Counter[tuple[Key, str]] = field(default_factory=Counter)
-    refused: Counter[tuple[Key, str]] = field(default_factory=Counter)
-    used: dict[Key, bool] = field(default_factory=dict)
-    """The keys that the month's calls prove to exist, and whether a call named the key as AWS managed."""
+class _Counts:
+    """A month's calls of one operation with one key."""
+
+    calls: int = 0
+    refused: int = 0
+    key_exists: bool = False
+    """Whether a call proves that the key exists."""
+    is_managed: bool = False
+    """Whether such a call named the key as AWS managed."""
 
 
 class _Counter:
-    def __init__(self, account: str, months: Sequence[Month]) -> None:
+    def __init__(self, account: str, months: Sequence[Month], scratch: apsw.Connection) -> None:
         self._account = account
         self._own = f":{account}:key/"
         """The substring that identifies the ARNs of the account's keys."""
         self._period = Period(months[0].begin, months[-1].end)
-        self._seen = SeenEvents()
+        self._scratch = scratch
+        self._seen = _ScratchSeenEvents(scratch)
         self._begins = [month.begin for month in months]
-        self._months = [_MonthCalls() for _ in months]
-        self._lives = dict[Key, KeyHistory]()
+        self._counts = defaultdict[tuple[int, str, str, str], _Counts](_Counts)
+        """The calls since the last `flush`, by month, region, key id and operation."""
+        self._writes = SortedTable(scratch, "writes", Event)
+        scratch.execute(
+            "CREATE TABLE counts (month, region, key_id, operation, calls, refused, key_exists, is_managed,"
+            " PRIMARY KEY (month, region, key_id, operation)) WITHOUT ROWID"
+        )
 
-    def decode(self, file: TrailFile, content: bytes) -> list[Event]:
-        """Decodes the file's records, or returns none if they can't affect the result. Raises `DamagedFile`."""
-        if file.may_have(self._period) or any(word in content for word in _WORDS) or not is_plain(content):
-            return decode_events(content)
-        return []
-
-    def count(self, file: TrailFile, events: Sequence[Event]) -> None:
-        """Counts a file's records, skipping duplicates."""
+    def count(self, file: TrailFile, content: bytes) -> None:
+        """Counts a file's records, skipping duplicates. Raises `DamagedFile`."""
         self._seen.turn_to(file)
-        for event in events:
+        if not file.may_have(self._period) and not any(word in content for word in _WORDS) and is_plain(content):
+            return
+        for event in each_event(content):
             if self._seen.is_first(event):
-                key = Key(event.aws_region, event.key.rpartition("/")[2])
+                key = _key_of(event)
                 if (time := file.time_of(event.event_time)) in self._period:
                     self._count_call(self._month_of(time), event, key)
                 if _changes_key_hours(event) and key.key_id and self._is_own(event):
-                    self._lives.setdefault(key, KeyHistory()).note(event)
+                    self._writes.add(event, key)
 
     def _is_own(self, event: Event) -> bool:
         """Whether the event's key belongs to the account. An operator's trail also has ReplayRevocation records for
         other accounts' keys."""
         return self._own in event.key or ":key/" not in event.key
 
-    def _month_of(self, time: datetime) -> _MonthCalls:
-        return self._months[bisect_right(self._begins, time) - 1]
+    def _month_of(self, time: datetime) -> int:
+        return bisect_right(self._begins, time) - 1
 
-    def _count_call(self, month: _MonthCalls, event: Event, key: Key) -> None:
+    def _count_call(self, month: int, event: Event, key: Key) -> None:
         is_call = event.event_type == CALL and (event.event_source == KMS or event.event_name == REFUSALS)
         if not is_call or event.is_copy or event.user_identity.account_id != self._account:
             return
         additional = event.additional_event_data
         calls = 1 if additional is None else additional.count
-        used = key, NO_OPERATION if event.error_code == UNKNOWN_OPERATION else event.event_name
-        month.calls[used] += calls
+        operation = NO_OPERATION if event.error_code == UNKNOWN_OPERATION else event.event_name
+        counts = self._counts[month, key.region, key.key_id, operation]
+        counts.calls += calls
         if event.error_code:
-            month.refused[used] += calls
+            counts.refused += calls
         if key.key_id and self._own in event.key and event.error_code in OF_KEYS_THAT_EXIST:
             asked = event.request_parameters
-            is_aws_alias = asked is not None and asked.key_id is not None and AWS_ALIAS in asked.key_id
-            month.used[key] = is_aws_alias or month.used.get(key, False)
+            counts.key_exists = True
+            counts.is_managed |= asked is not None and asked.key_id is not None and AWS_ALIAS in asked.key_id
+        if len(self._counts) >= COUNTERS_MAX:
+            self.flush()
 
-    def calls(self, month: Month) -> list[CallCount]:
+    def flush(self) -> None:
+        """Adds the counters in memory to those in the scratch database."""
+        rows = [(*name, one.calls, one.refused, one.key_exists, one.is_managed) for name, one in self._counts.items()]
+        rows.sort(key=itemgetter(2))  # By key id, so that each page is visited once.
+        self._scratch.executemany(
+            "INSERT INTO counts VALUES (?1, ?2, ?3, ?4, ?5, ?6, ?7, ?8) ON CONFLICT DO UPDATE SET"
+            " calls = calls + ?5, refused = refused + ?6, key_exists = key_exists | ?7, is_managed = is_managed | ?8",
+            rows,
+        )
+        self._counts.clear()
+
+    def calls(self, month: Month) -> Iterable[CallCount]:
         """Returns the call counts, sorted by key and operation."""
-        counted = self._month_of(month.begin)
-        return [CallCount(*used, calls, counted.refused[used]) for used, calls in sorted(counted.calls.items())]
+        found = SortedTable(self._scratch, "calls", CallCount)
+        query = "SELECT region, key_id, operation, calls, refused FROM counts WHERE month = ? ORDER BY 1, 2, 3"
+        for region, key_id, *counted in self._scratch.execute(query, (self._month_of(month.begin),)):
+            found.add(CallCount(Key(region, key_id), *counted))
+        return found
 
     def keys(
         self, month: Month, oldest: datetime | None, until: datetime, restores: Sequence[Restore]
-    ) -> list[KeyHours]:
+    ) -> Iterable[KeyHours]:
         """Returns the keys that have billable hours."""
-        begin, used = month.begin, self._month_of(month.begin).used
+        begin = month.begin
         known = begin if oldest is None else max(begin, full_hour(oldest))
-        found = []
-        for key in sorted(self._lives.keys() | used.keys()):
-            history = self._lives.get(key) or KeyHistory()
+        found = SortedTable(self._scratch, "keys", KeyHours)
+        for key, history in self._histories(month):
             created = history.created
-            if used.get(key) or is_managed(key.key_id) or (created or known) >= until:
+            if (created or known) >= until:
                 continue
             of_region = [restore for restore in restores if restore.region == key.region]
             hours = history.hours(begin if created else known, until, of_region)
             if hours:
-                found.append(KeyHours(key, created, history.rotations(month.end, of_region), hours))
+                found.add(KeyHours(key, created, history.rotations(month.end, of_region), hours))
         return found
+
+    def _histories(self, month: Month) -> Iterator[tuple[Key, KeyHistory]]:
+        """Yields the customer managed keys that any write, or one of the month's calls, proves to exist."""
+        query = "SELECT region, key_id, is_managed FROM counts WHERE month = ? AND key_exists ORDER BY 1, 2"
+        rows = self._scratch.execute(query, (self._month_of(month.begin),))
+        used = ((Key(region, key_id), managed, None) for region, key_id, managed in rows)
+        written = ((_key_of(event), False, event) for event in self._writes)
+        for key, group in groupby(heapq.merge(used, written, key=itemgetter(0)), itemgetter(0)):
+            _, managed, events = zip(*group, strict=True)
+            if not any(managed) and not is_managed(key.key_id):
+                yield key, KeyHistory([event for event in events if event is not None])
+
+
+def _key_of(event: Event) -> Key:
+    return Key(event.aws_region, event.key.rpartition("/")[2])
 
 
 def _changes_key_hours(event: Event) -> bool:

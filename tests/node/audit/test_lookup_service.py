@@ -8,7 +8,7 @@ import msgspec
 import pytest
 import trio
 
-from keycluster.cluster.environment import HelperFailed
+from keycluster.cluster.environment import HelperFailed, LookupLimits
 from keycluster.cluster.wire.errors import KMSInternalException, OperationNotPermittedException
 from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse
 from keycluster.node.audit import lookup_messages as messages
@@ -48,10 +48,10 @@ class Helpers:
 
 
 @asynccontextmanager
-async def running(members=1):
+async def running(members=1, **limits):
     helpers = Helpers()
     config = SimpleNamespace(region="r", node="n1", data=Path("data"), audit=AuditConfig())
-    lookup = TrailLookup(config, helpers.open, members=lambda: members)
+    lookup = TrailLookup(config, helpers.open, LookupLimits(**limits), members=lambda: members)
     async with trio.open_nursery() as nursery:
         await nursery.start(lookup.run)
         yield helpers, lambda question: lookup.ask(msgspec.msgpack.encode(question))
@@ -107,14 +107,12 @@ async def test_polling_gets_the_cached_report_and_recomputes_it_rarely(autojump_
 
 
 @pytest.mark.parametrize("cache_bytes", [1 << 20, 0], ids=["cached", "evicted"])
-async def test_neither_other_days_nor_eviction_shortens_the_pause(autojump_clock, monkeypatch, cache_bytes):
-    monkeypatch.setattr("keycluster.node.audit.lookup_service.CACHE_BYTES_MAX", cache_bytes)
-
+async def test_neither_other_days_nor_eviction_shortens_the_pause(autojump_clock, cache_bytes):
     async def status(account, days):
         answer = await ask(messages.Verify(account, float(days), days, None, None))
         return msgspec.msgpack.decode(answer, type=ReportParts).status
 
-    async with running() as (helpers, ask):
+    async with running(cache_bytes=cache_bytes) as (helpers, ask):
         assert (await status("a", 1)).computed_at == 1
         await status("b", 1)
         for days in (2, 1, 2, 1):
@@ -134,3 +132,12 @@ async def test_callers_that_poll_for_different_days_take_turns(autojump_clock):
             seen.add(msgspec.msgpack.decode(response, type=ReportParts).status.computed_at)
             await trio.sleep(days // 7)
     assert seen == {None, 1, 7}
+
+
+@pytest.mark.parametrize("reports", [1, 2])
+async def test_only_as_many_reports_run_as_the_budget_allows(autojump_clock, reports):
+    async with running(reports=reports) as (helpers, ask):
+        helpers.seconds = 100
+        for account in "abc":
+            await ask(messages.CountUsage(account, 0.0, (), may_refresh=True))
+        assert helpers.running == reports

@@ -1,8 +1,5 @@
 """The node's handle on one worker process that loads a PKCS #11 module (`worker.py`)."""
 
-import os
-import subprocess
-import sys
 from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
@@ -18,12 +15,10 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     decode_answers,
     encode,
 )
-from keycluster.node.system.helpers import HELPER_VARIABLES
+from keycluster.node.system.helpers import piped_process
 
 PROGRAM: Final = "keycluster.node.hsm.token.pkcs11.worker"
 RECEIVE_BYTES: Final = 1 << 18
-KILLED_WITHIN_S: Final = 2.0
-"""Time to wait for a killed process to exit. One that hangs in a kernel driver doesn't exit even on SIGKILL."""
 GRACE_S: Final = 5.0
 """Added to the worker's own timeout, so that the node times out first and reports a hang rather than a crash."""
 
@@ -98,23 +93,5 @@ async def worker_process(variables: Mapping[str, str]) -> AsyncIterator[WorkerPr
 
     `variables` are environment variables for the module, such as SOFTHSM2_CONF.
     """
-    inherited = {name: os.environ[name] for name in HELPER_VARIABLES if name in os.environ}
-    try:
-        process = await trio.lowlevel.open_process(
-            # -P prevents imports from the node's working directory.
-            [sys.executable, "-P", "-m", PROGRAM],
-            stdin=subprocess.PIPE,
-            stdout=subprocess.PIPE,
-            env={**inherited, **variables},
-        )
-    except OSError as error:
-        raise ProcessEnded(f"no process can be started for the PKCS #11 module: {error.strerror}") from None
-    try:
+    async with piped_process(PROGRAM, variables, failure=ProcessEnded) as process:
         yield WorkerProcess(process)
-    finally:
-        process.kill()
-        with trio.move_on_after(KILLED_WITHIN_S, shield=True):
-            await process.wait()
-        for pipe in (process.stdin, process.stdout):
-            if pipe is not None:
-                await trio.aclose_forcefully(pipe)

@@ -6,6 +6,8 @@ from collections import Counter
 from datetime import UTC, datetime
 from pathlib import Path
 
+import pytest
+
 from keycluster.node.audit.record import REFUSALS
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.lifecycles import Month
@@ -17,6 +19,13 @@ from tests.support.node.audit_tools.reading.delivered import ACCOUNT, OTHER, Hea
 MONTH = Month.parse("2026-12")
 LATER = datetime(2027, 6, 1, tzinfo=UTC)
 PARAMETERS = {"Decrypt": 3, "GenerateDataKey": 4, "DescribeKey": 1, "ListKeys": 2}
+
+
+@pytest.fixture(autouse=True, params=["in memory", "streamed"])
+def _limits(request, monkeypatch):
+    if request.param == "streamed":
+        for name in ("events.DECODED_BYTES_MAX", "usage.COUNTERS_MAX", "usage.FILES_PER_BATCH"):
+            monkeypatch.setattr(f"keycluster.node.audit_tools.reading.{name}", 2)
 
 
 def used(*folders: Path, now: datetime = LATER, heard: Heard | None = None) -> Usage:

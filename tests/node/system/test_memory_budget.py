@@ -1,0 +1,74 @@
+"""A node's processes share its memory, and those that read the trail work within their shares."""
+
+import time
+import zlib
+
+import msgspec
+import pytest
+
+from keycluster.cli.common.node_process import default_cache_bytes, default_processes
+from keycluster.cluster.environment import LookupLimits
+from keycluster.cluster.wire.trail import GetUsageResponse, LookupEventsRequest
+from keycluster.node.audit import lookup_messages as messages
+from keycluster.node.audit_tools.reading import scratch
+from keycluster.node.system.helper_process import open_helper
+from keycluster.node.system.memory_budget import READER_BYTES_MIN, divide_memory
+from tests.support.region.large_trail import RARE_USER, REGION, write_trail
+
+MIB = 1 << 20
+ACCOUNT = "111122223333"
+RECORDS = 45_000
+
+
+@pytest.mark.parametrize("cores", [1, 2, 64])
+def test_the_shares_of_default_settings_fit(cores):
+    for memory in range(512 * MIB, 20_000 * MIB, 32 * MIB):
+        processes = default_processes(cores, memory)
+        cache_bytes = processes * default_cache_bytes(memory // processes)
+        budget = divide_memory(memory, processes=processes, cache_bytes=cache_bytes)
+        assert budget.total_bytes <= memory
+    assert budget.lookup == LookupLimits()
+
+
+def test_settings_that_do_not_fit_leave_readers_the_minimum():
+    budget = divide_memory(1_024 * MIB, processes=2, cache_bytes=800 * MIB)
+    assert (budget.lookup.process_bytes, budget.lookup.reports) == (READER_BYTES_MIN, 1)
+    assert budget.total_bytes > 1_024 * MIB
+
+
+def test_the_temporary_file_has_a_limit(monkeypatch):
+    monkeypatch.setattr(scratch, "FILE_BYTES_MAX", MIB)
+    with pytest.raises(scratch.ScratchFailed, match="TMPDIR"), scratch.open_scratch() as database:
+        scratch.SortedTable(database, "large", bytes).add(bytes(2 * MIB))
+
+
+@pytest.fixture(scope="module")
+def trail(tmp_path_factory):
+    """Three files of 18 MB, in which nearly every record has another key."""
+    directory = tmp_path_factory.mktemp("trail")
+    write_trail(directory, ACCOUNT, records=RECORDS, seconds=300, keys=1_000_000)
+    return directory
+
+
+async def replies(trail, question, memory_mib):
+    async with open_helper(messages.HELPER) as helper:
+        await helper.send(msgspec.msgpack.encode(messages.Task(REGION, bytes(trail), question, memory_mib * MIB, 100)))
+        found = [messages.Ready()]
+        while isinstance(found[-1], messages.Ready | messages.Progress | messages.ReportPart):
+            found.append(msgspec.msgpack.decode(await helper.receive(), type=messages.Reply))
+        return found
+
+
+@pytest.mark.slow
+async def test_a_report_needs_little_more_memory_than_one_file(trail):
+    *_, part, last = await replies(trail, messages.CountUsage(ACCOUNT, time.time(), (), may_refresh=True), 80)
+    assert last == messages.Finished()
+    report = msgspec.msgpack.decode(zlib.decompress(part.content), type=GetUsageResponse)
+    assert sum(month.calls for month in report.months) == RECORDS
+
+
+@pytest.mark.slow
+async def test_a_search_works_within_its_share_and_fails_cleanly_beyond(trail):
+    search = messages.Search(ACCOUNT, LookupEventsRequest(principal=f"user/{RARE_USER}"))
+    assert len((await replies(trail, search, 64))[-1].response.events) == 1
+    assert "too large" in (await replies(trail, search, 36))[-1].message
