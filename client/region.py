@@ -39,6 +39,7 @@ from keycluster.client.login import RefusedAtLogIn, log_in
 from keycluster.client.nodes import KnownNode, NodeStatistics, by_preference, decorrelated, follow_region
 from keycluster.client.runtime import BackgroundTasks, Event, Runtime, TaskFunction, current_runtime
 from keycluster.client.transport import StreamBroken
+from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError, ThrottlingException, error_of
 from keycluster.cluster.wire.frames import NONCE_BYTES, FrameMalformed, Reply, decode_failure
@@ -402,7 +403,7 @@ class Region:
         """Connects and logs in. On failure, returns None and sets `node.trouble`, and `node.refusal` if permanent."""
         refusal: KmsError | None = None
         trouble: Exception = StreamBroken(f"login timed out after {CONNECT_SECONDS_MAX:g} s")
-        with anyio.move_on_after(CONNECT_SECONDS_MAX):
+        with anyio.move_on_after(CONNECT_SECONDS_MAX) as timeout, excluding_lookups(timeout):
             try:
                 return await self._connect(node, runtime)
             except (StreamBroken, NodeNotTrusted) as error:

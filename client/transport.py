@@ -13,9 +13,11 @@ import anyio
 from anyio.abc import SocketAttribute, SocketStream
 
 from keycluster.client.errors import NodeNotTrusted
+from keycluster.cluster.dialling.resolver import RESOLVER
 from keycluster.cluster.text import read_text
 
 SOCKET_READ_BYTES = 65_536
+NEXT_ADDRESS_SECONDS = 0.25  # RFC 8305, 5.
 CLOSE_SECONDS_MAX = 0.5  # For sending TLS's close_notify: the other side may not read any more.
 
 
@@ -51,7 +53,7 @@ class SecureStream:
     async def connect(cls, host: str, port: int, context: ssl.SSLContext) -> "SecureStream":
         """Connects and completes the handshake. Raises `StreamBroken`, or `NodeNotTrusted` for a bad certificate."""
         try:
-            raw = await anyio.connect_tcp(host, port)
+            raw = await _connect_tcp(host, port)
         except OSError as error:
             reason = error.__cause__ if isinstance(error.__cause__, OSError) else error
             raise StreamBroken(f"connecting failed: {reason.strerror or reason}") from error
@@ -146,3 +148,33 @@ class SecureStream:
     def _queue_close_notify(self) -> None:
         with contextlib.suppress(ssl.SSLWantReadError):
             self._tls.unwrap()
+
+
+async def _connect_tcp(host: str, port: int) -> SocketStream:
+    """Connects to the first of the host's addresses that accepts, with staggered attempts. Raises OSError."""
+    addresses = await RESOLVER.resolve(host, anyio.sleep)
+    if len(addresses) == 1:
+        return await anyio.connect_tcp(addresses[0], port)
+    streams, errors = list[SocketStream](), list[OSError]()
+
+    async def attempt(address: str, failed: anyio.Event) -> None:
+        try:
+            streams.append(await anyio.connect_tcp(address, port))
+            attempts.cancel_scope.cancel()
+        except OSError as error:
+            errors.append(error)
+            failed.set()
+
+    try:
+        async with anyio.create_task_group() as attempts:
+            for address in addresses:
+                attempts.start_soon(attempt, address, failed := anyio.Event())
+                with anyio.move_on_after(NEXT_ADDRESS_SECONDS):
+                    await failed.wait()
+        if not streams:
+            raise errors[-1]
+        return streams.pop(0)
+    finally:
+        with anyio.CancelScope(shield=True):
+            for spare in streams:
+                await anyio.aclose_forcefully(spare)

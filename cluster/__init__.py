@@ -16,5 +16,5 @@ Consensus is a separate stack, without I/O:
     replica               one member: Raft, leases and acknowledgements together
     pending               proposals and reads that wait for other nodes
 
-`store` holds the two databases: the log and the applied state.
+`store` holds the two databases: the log and the applied state. `dialling` resolves names for nodes and clients.
 """

@@ -4,12 +4,14 @@ import socket
 import ssl
 import time
 from collections.abc import Sequence
+from contextlib import suppress
 from typing import Any, Final
 
 import msgspec
 from msgspec import Raw
 
 from keycluster.client.hsm.credentials import MemberAddress
+from keycluster.cluster.dialling.resolver import RESOLVER
 from keycluster.cluster.wire.frames import (
     DEADLINE_MS_MAX,
     FRAME_BYTES_MAX,
@@ -48,7 +50,7 @@ class Connection:
         self._splitter = FrameSplitter(FRAME_BYTES_MAX)
         host, _, port = member.address.rpartition(":")
         try:
-            with socket.create_connection((host.strip("[]"), int(port)), timeout_s) as plain:
+            with _connect_tcp(host.strip("[]"), int(port), timeout_s) as plain:
                 plain.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
                 plain.setsockopt(socket.SOL_SOCKET, socket.SO_KEEPALIVE, 1)
                 self._socket = tls.wrap_socket(plain)
@@ -91,6 +93,14 @@ class Connection:
                 self._socket.settimeout(max(deadline - time.monotonic(), 0.001))
         except (OSError, FrameMalformed, msgspec.MsgspecError) as error:
             raise ConnectionLost(_reason(error)) from None
+
+
+def _connect_tcp(host: str, port: int, timeout_s: float) -> socket.socket:
+    *others, last = RESOLVER.resolve_blocking(host, timeout_s)
+    for address in others:
+        with suppress(OSError):
+            return socket.create_connection((address, port), timeout_s)
+    return socket.create_connection((last, port), timeout_s)
 
 
 def _result(reply: Reply[Raw], requests: Sequence[HsmRequest]) -> Result:

@@ -170,6 +170,7 @@ def _tls(options: argparse.Namespace) -> "TlsFiles | None":
 
 
 def _oidc(options: argparse.Namespace) -> "OidcSettings | None":
+    from keycluster.cluster.dialling.proxy import ProxyMalformed, configured_proxy
     from keycluster.console.settings import OidcSettings
 
     given = (options.oidc_issuer, options.oidc_client_id, options.oidc_role)
@@ -184,6 +185,10 @@ def _oidc(options: argparse.Namespace) -> "OidcSettings | None":
             raise CommandFailed(f"--oidc-role {role}: expected arn:aws:iam::ACCOUNT:role/NAME", status=2)
     if options.oidc_ca is not None:
         _check_ca(options.oidc_ca)
+    try:
+        proxy = configured_proxy(os.environ)
+    except ProxyMalformed as error:
+        raise CommandFailed(str(error)) from None
     return OidcSettings(
         issuer=options.oidc_issuer,
         client_id=options.oidc_client_id,
@@ -191,6 +196,7 @@ def _oidc(options: argparse.Namespace) -> "OidcSettings | None":
         client_secret=os.environ.get(SECRET_VARIABLE) or None,
         scopes=tuple(dict.fromkeys(["openid", *options.oidc_scopes.split()])),
         ca_file=options.oidc_ca,
+        proxy=proxy,
     )
 
 

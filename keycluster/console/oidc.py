@@ -22,6 +22,9 @@ import msgspec
 import trio
 
 from keycluster.client.endpoints import Credentials
+from keycluster.cluster.dialling.proxy import Proxy
+from keycluster.cluster.dialling.resolver import excluding_lookups
+from keycluster.cluster.dialling.trio_resolver import use_resolver
 from keycluster.console.forms import Fields
 from keycluster.console.security import tokens_match
 from keycluster.console.settings import OidcSettings, RegionAddress, is_protected
@@ -149,7 +152,7 @@ class OidcClient:
             basic = (quote_plus(settings.client_id), quote_plus(settings.client_secret))  # RFC 6749, 2.3.1.
         else:
             form |= {"client_id": settings.client_id, "client_secret": settings.client_secret}
-        _, body = await _request("POST", provider.token_endpoint, self._tls, data=form, auth=basic)
+        _, body = await _request("POST", provider.token_endpoint, self._tls, settings.proxy, data=form, auth=basic)
         response = _parse(body, _TokenResponse, provider.token_endpoint)
         if not response.id_token:
             raise OidcFailed(f"The provider refused the code: {response.error[:200]}")
@@ -159,7 +162,7 @@ class OidcClient:
         if self._discovered is not None and trio.current_time() < self._discovered[1]:
             return self._discovered[0]
         url = self._settings.issuer.rstrip("/") + "/.well-known/openid-configuration"
-        provider = _parse((await _request("GET", url, self._tls))[1], _Provider, url)
+        provider = _parse((await _request("GET", url, self._tls, self._settings.proxy))[1], _Provider, url)
         if provider.issuer != self._settings.issuer:
             raise OidcFailed(f"The provider calls itself {provider.issuer[:200]}. --oidc-issuer must match exactly.")
         if not is_protected(provider.authorization_endpoint) or not is_protected(provider.token_endpoint):
@@ -210,13 +213,17 @@ def _xml_fields(body: bytes, url: str) -> dict[str, str]:
     return {element.tag.rpartition("}")[2]: element.text or "" for element in root.iter()}
 
 
-async def _request(method: str, url: str, tls: ssl.SSLContext, **options: Any) -> tuple[int, bytes]:
+async def _request(
+    method: str, url: str, tls: ssl.SSLContext, proxy: Proxy | None = None, **options: Any
+) -> tuple[int, bytes]:
     """Returns a response's status and body. Follows no redirect."""
     body = bytearray()
+    use_resolver()
     try:
-        with trio.fail_after(REQUEST_S_MAX):
+        route = _route(httpx.URL(url), proxy)
+        with trio.fail_after(REQUEST_S_MAX) as timeout, excluding_lookups(timeout):
             async with (
-                httpx.AsyncClient(verify=tls, trust_env=False, timeout=None) as http,  # noqa: S113
+                httpx.AsyncClient(verify=tls, proxy=route, trust_env=False, timeout=None) as http,  # noqa: S113
                 http.stream(method, url, headers={"Accept-Encoding": "identity"}, **options) as response,
             ):
                 async for chunk in response.aiter_raw():
@@ -228,6 +235,13 @@ async def _request(method: str, url: str, tls: ssl.SSLContext, **options: Any) -
     if len(body) > RESPONSE_BYTES_MAX:
         raise OidcFailed(f"The response of {url} is too large.")
     return response.status_code, bytes(body)
+
+
+def _route(url: httpx.URL, proxy: Proxy | None) -> httpx.Proxy | None:
+    """Plain HTTP, which is allowed on loopback, never goes to the proxy: it could read the request."""
+    if proxy is None or url.scheme != "https" or not proxy.serves(url.host, url.port or 443):
+        return None
+    return httpx.Proxy(f"http://{proxy.address}", headers=proxy.headers)
 
 
 def _parse(body: bytes, kind: type[T], url: str) -> T:

@@ -8,6 +8,7 @@ from urllib.parse import urlsplit
 import msgspec
 
 from keycluster.client.endpoints import NodeAddress, split_address
+from keycluster.cluster.dialling.proxy import Proxy
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import NodeId
 
@@ -32,6 +33,7 @@ class OidcSettings:
     client_secret: str | None = field(default=None, repr=False)
     scopes: tuple[str, ...] = ("openid", "email", "profile")
     ca_file: Path | None = None
+    proxy: Proxy | None = None
 
 
 @dataclass(frozen=True, slots=True)

@@ -4,6 +4,7 @@ from typing import Final
 
 import trio
 
+from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import DialHttps
 from keycluster.cluster.schema.iam.issuers import DiscoveryRecord
 from keycluster.cluster.wire.errors import ValidationException
@@ -23,7 +24,7 @@ async def discover_keys(issuer: str, discovery: DiscoveryRecord, *, bearer_token
     """Fetches the signing keys of the issuer with this URL. Raises `FetchFailed`."""
     url = discovery.document_url
     client = HttpsClient(dial, {address_of(url), *discovery.allowed_hosts}, discovery.ca_certificates, bearer_token)
-    with trio.move_on_after(FETCH_S_MAX):
+    with trio.move_on_after(FETCH_S_MAX) as timeout, excluding_lookups(timeout):
         url = _key_set_url(await client.get(url), issuer=issuer, document_url=url)
         try:
             return read_key_set(await client.get(url))

@@ -19,6 +19,7 @@ import trio
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, seal_secret
+from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import Entropy, Network
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
 from keycluster.cluster.schema.key_stores.records import (
@@ -242,7 +243,7 @@ class KeyStoreConnector:
         self, member: HsmMember, access: StoreAccess, tried: Sequence[str], check: Callable[[], KeyStoreRecord]
     ) -> Spread:
         """Logs in to one HSM and changes the password. Raises `HsmRefusal`, `LinkLost` or `ConnectFailed`."""
-        with trio.move_on_after(HSM_S_MAX):
+        with trio.move_on_after(HSM_S_MAX) as timeout, excluding_lookups(timeout):
             check()
             async with connected(
                 member, network=self._network, identity=access.identity, tenant_ca=access.tenant_ca

@@ -20,6 +20,7 @@ import structlog
 import trio
 
 from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import Network, TlsIdentity
 from keycluster.cluster.wire.hsm import (
     KMS_USER,
@@ -146,7 +147,7 @@ class MemberLink:
     async def _serve(self) -> str:
         """Connects, logs in and serves until the connection is lost. Returns the reason."""
         access = self.access
-        with trio.move_on_after(CONNECT_S_MAX) as scope:
+        with trio.move_on_after(CONNECT_S_MAX) as scope, excluding_lookups(scope):
             try:
                 async with connected(
                     access.member, network=self._network, identity=access.identity, tenant_ca=access.tenant_ca

@@ -9,6 +9,7 @@ import trio
 from msgspec.structs import replace
 
 from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import ByteStream, DialError, Entropy, Network
 from keycluster.cluster.types import ClusterTime, NodeId
 from keycluster.cluster.wire.errors import KmsError, ValidationException, error_of
@@ -181,7 +182,7 @@ class LinkChannel:
         split_address(address)
         link = self.link
         hello = LinkHello(LINK_VERSION, link.own_region, self.region, self._entropy.random_bytes(NONCE_BYTES))
-        with trio.fail_after(CONNECT_S_MAX):
+        with trio.fail_after(CONNECT_S_MAX) as timeout, excluding_lookups(timeout):
             # The signatures cover the server's certificate, so its CA needn't be known.
             stream = await self._network.dial_native(address, client_ca=None)
             try:

@@ -20,6 +20,7 @@ import msgspec
 import trio
 from msgspec import Struct
 
+from keycluster.cluster.dialling.resolver import excluding_lookups
 from keycluster.cluster.environment import ByteStream, DialError, Entropy, Environment, WrapKeyPair
 from keycluster.cluster.store.log import LogStore
 from keycluster.cluster.store.state import StateStore
@@ -217,7 +218,7 @@ async def _ask_everywhere(
     setbacks = []
     for address in token.addresses:
         try:
-            with trio.fail_after(ANSWER_SECONDS_MAX):
+            with trio.fail_after(ANSWER_SECONDS_MAX) as timeout, excluding_lookups(timeout):
                 return await _ask_at(address, config, token, keys, environment=environment)
         except _NotHere as setback:
             setbacks.append(f"{address}: {setback}")

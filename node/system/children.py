@@ -27,6 +27,7 @@ from keycluster.node.system.descriptors import open_memory_file
 from keycluster.node.system.environment import FILE_MODE
 from keycluster.node.system.hand_over import Inlet, Outlet
 from keycluster.node.system.hardening import child_environment, die_with_parent
+from keycluster.node.system.known_addresses import load_addresses
 from keycluster.node.system.network import RealNetwork
 from keycluster.node.system.process_usage import SHARED_BYTES, SharedUsage, exited_children_usage, total
 from keycluster.node.system.streams import PlainStream
@@ -43,6 +44,8 @@ class _Inheritance(msgspec.Struct, frozen=True):
     memory: int
     usage: int
     inlets: dict[str, tuple[int, int]]
+    data: bytes
+    """The data directory's path."""
 
 
 class RealChild:
@@ -109,7 +112,7 @@ class RealChildren:
             opened.callback(os.close, usage)
             os.ftruncate(usage, SHARED_BYTES)
             shared = SharedUsage(memoryview(mmap.mmap(usage, SHARED_BYTES)))
-            inheritance = _Inheritance(self.own_pid, theirs.fileno(), self._memory, usage, inlets)
+            inheritance = _Inheritance(self.own_pid, theirs.fileno(), self._memory, usage, inlets, bytes(self._data))
             # Don't use trio: it starts processes in a thread, and the kernel kills a child when that thread exits. The
             # child gets its own process group so that a terminal's Ctrl-C doesn't reach it: the node shuts it down
             # cleanly.
@@ -147,6 +150,7 @@ def inherit(word: str) -> tuple[Parent, RealNetwork]:
     """Opens, in a child, the resources from `RealChildren.start`. Raises `SystemExit` if the parent has exited."""
     given = msgspec.json.decode(word, type=_Inheritance)
     die_with_parent(given.parent, signal_number=signal.SIGKILL)
+    load_addresses(Path(os.fsdecode(given.data)))
     parent = Parent(PlainStream(socket.socket(fileno=given.stream)), memoryview(mmap.mmap(given.memory, 0)))
     return parent, RealNetwork({address: Inlet(descriptors) for address, descriptors in given.inlets.items()})
 

@@ -30,6 +30,9 @@ from cryptography.hazmat.primitives.serialization import (
     load_der_private_key,
 )
 
+from keycluster.cluster.dialling.proxy import Proxy, configured_proxy
+from keycluster.cluster.dialling.resolver import excluding_lookups
+from keycluster.cluster.dialling.trio_resolver import use_resolver
 from keycluster.cluster.environment import (
     ADDRESS_NOT_REPORTED,
     DEFAULT_LIMITS,
@@ -51,9 +54,10 @@ from keycluster.node.system.hand_over import Inlet, Outlet, hand_to_idlest
 from keycluster.node.system.proxy_protocol import ProxyHeaders
 from keycluster.node.system.ready_sockets import ReadySockets
 from keycluster.node.system.streams import PlainStream, TlsStream
+from keycluster.node.system.tunnel import open_tunnel
 
 DIAL_SECONDS_MAX = 5.0
-"""The timeout for name resolution, connecting and the handshake together."""
+"""The timeout for connecting and the handshake together. Name resolution has its own."""
 
 PEER_UNANSWERED_SECONDS = 2
 """A connection between nodes is closed and redialled if the other machine acknowledges nothing for this long."""
@@ -204,7 +208,13 @@ async def dial_https(address: str, ca_certificates: tuple[bytes, ...]) -> ByteSt
         context = await trio.to_thread.run_sync(_https_context, ca_certificates, abandon_on_cancel=True)
     except OSError as error:
         raise DialError(f"the CA certificates for {address} can't be loaded: {error}") from error
-    return await _dial(address, context, server_hostname=split_address(address)[0])
+    try:
+        (host, port), proxy = split_address(address), configured_proxy(os.environ)
+    except ValueError as error:
+        raise DialError(f"{address} can't be dialled: {error}") from error
+    return await _dial(
+        address, context, server_hostname=host, proxy=proxy if proxy and proxy.serves(host, port) else None
+    )
 
 
 @lru_cache(maxsize=64)
@@ -407,10 +417,13 @@ async def _dial(
     *,
     server_hostname: str | None,
     shake: Callable[[ssl.SSLContext, PlainStream, str | None], Awaitable[TlsStream]] = _shake,
+    proxy: Proxy | None = None,
 ) -> TlsStream:
-    with trio.move_on_after(DIAL_SECONDS_MAX):
-        plain = await _connect(address)
+    with trio.move_on_after(DIAL_SECONDS_MAX) as timeout, excluding_lookups(timeout):
+        plain = await (_connect(address) if proxy is None else _connect(proxy.address, role="the proxy "))
         try:
+            if proxy is not None:
+                await open_tunnel(plain, proxy, address)
             stream = await shake(context, plain, server_hostname)
         except ssl.SSLCertVerificationError as error:
             plain.close()
@@ -422,15 +435,17 @@ async def _dial(
             plain.close()
             raise
         return stream
-    raise DialError(f"{address} does not answer within {DIAL_SECONDS_MAX:g} s")
+    route = "" if proxy is None else f" through the proxy {proxy.address}"
+    raise DialError(f"{address} does not answer{route} within {DIAL_SECONDS_MAX:g} s")
 
 
-async def _connect(address: str) -> PlainStream:
+async def _connect(address: str, *, role: str = "") -> PlainStream:
+    use_resolver()
     try:
         host, port = split_address(address)
         connected = await trio.open_tcp_stream(host, port)
     except OSError as error:
-        raise DialError(f"{address} does not answer: {_reason(error)}") from error
+        raise DialError(f"{role}{address} does not answer: {_reason(error)}") from error
     except ValueError as error:  # The resolver raises it too. A malformed address from a peer must not crash this node.
         raise DialError(f"{address} can't be dialled: {error}") from error
     return PlainStream(socket.socket(fileno=connected.socket.detach()))
@@ -448,6 +463,7 @@ def _reason(error: OSError) -> str:
 async def _listen(address: str) -> list[socket.socket]:
     """Opens a listening socket for each of the host's addresses. Raises an `OSError` that names the address."""
     host, port = split_address(address)
+    use_resolver()
     try:
         listeners = await trio.open_tcp_listeners(port, host=host, backlog=LISTEN_BACKLOG)
     except OSError as error:

@@ -1,12 +1,15 @@
 """Login through an OpenID Connect provider. tests/integrations/console/test_login.py uses a third party's."""
 
 import re
+from dataclasses import replace
 
 import httpx
 import pytest
 
+from keycluster.cluster.dialling.proxy import VARIABLE, configured_proxy
 from keycluster.console.login_limit import FAILURES_MAX
 from keycluster.console.settings import OidcSettings
+from tests.support.connect_proxy import connect_proxy
 from tests.support.console.provider import CLIENT_ID, running_provider, trusting_role
 from tests.support.console.site import console_site
 from tests.support.token_issuer import TokenIssuer, key_set
@@ -21,11 +24,16 @@ def provider():
 
 
 @pytest.fixture(scope="module")
-def sso(site, provider, tmp_path_factory):
+def settings(site, provider, tmp_path_factory):
     role = trusting_role(site.operator, provider.url, key_set(provider.signer), "officer")
     ca_file = tmp_path_factory.mktemp("provider") / "ca.pem"
     ca_file.write_text(provider.ca_pem)
-    with console_site(site.region, oidc=OidcSettings(provider.url, CLIENT_ID, (role,), ca_file=ca_file)) as it:
+    return OidcSettings(provider.url, CLIENT_ID, (role,), ca_file=ca_file)
+
+
+@pytest.fixture(scope="module")
+def sso(site, settings):
+    with console_site(site.region, oidc=settings) as it:
         yield it
 
 
@@ -59,6 +67,16 @@ def test_a_token_for_something_else_is_refused(sso, provider, monkeypatch, claim
     browser = sso.browser()
     assert reason in browser.get("/login/oidc").text
     assert browser.get("/").path == "/login"
+
+
+def test_only_requests_to_the_provider_go_through_the_proxy(site, settings):
+    with connect_proxy() as proxy:
+        proxied = replace(settings, proxy=configured_proxy({VARIABLE: f"http://a:b@{proxy.address}"}))
+        with console_site(site.region, oidc=proxied) as sso:
+            arrived = sso.browser().get("/login/oidc", next="/overview/account")
+            assert "assumed-role/officer" in arrived.follow("Continue").text
+    assert [head.split()[1] for head in proxy.requests] == 2 * [httpx.URL(settings.issuer).netloc.decode()]
+    assert all("Proxy-Authorization: Basic YTpi" in head for head in proxy.requests)
 
 
 def test_a_token_with_a_wrong_signature_is_refused(sso, provider, monkeypatch):

@@ -5,6 +5,7 @@ The node is opened first, with blocking calls that need the seal; then the event
 continues without it. Faults that a restart may fix have other statuses (`exit_status.py`).
 """
 
+import os
 import sys
 from collections.abc import Callable
 from contextlib import ExitStack, closing
@@ -20,6 +21,7 @@ import trio
 from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.seal_wait import Unsealed, wait_for_seal
 from keycluster.cli.common.server_process import SWITCH_S, Logging, run_until_signal, spare_collector
+from keycluster.cluster.dialling.proxy import ProxyMalformed, configured_proxy
 from keycluster.cluster.environment import Environment, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.replica import StateDiverged
@@ -38,6 +40,7 @@ from keycluster.node.seals.sealing import NodeSecrets, Seal, SealError, open_sec
 from keycluster.node.seals.source import open_seal, seal_warning
 from keycluster.node.system.children import RealChildren, outlive_children
 from keycluster.node.system.hardening import Hardening
+from keycluster.node.system.known_addresses import keep_addresses
 from keycluster.node.system.memory_budget import divide_memory
 from keycluster.node.system.network import RealNetwork
 from keycluster.node.system.resources import usable_cores, usable_memory
@@ -81,6 +84,10 @@ def open_node(
     `logging` configures its request servers. Without it the node runs as a single process. `waits` is passed to
     `open_folder`. With `config_file`, the node tests its seals and accepts changes of them.
     """
+    try:
+        configured_proxy(os.environ)
+    except ProxyMalformed as error:
+        raise CommandFailed(str(error)) from None
     sys.setswitchinterval(SWITCH_S)
     with ExitStack() as opened:
         folder = open_folder(config, environment=environment, waits=waits)
@@ -209,6 +216,7 @@ def run_node_process(
     config_file: Path | None = None,
 ) -> None:
     """Opens, runs and closes the node. Blocks until it stops. Raises CommandFailed."""
+    keep_addresses(config.data, environment.disk)
     node, close = open_node(
         config, environment=environment, hardening=hardening, logging=logging, waits=True, config_file=config_file
     )

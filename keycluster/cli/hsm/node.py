@@ -30,6 +30,7 @@ from keycluster.node.seals.sealing import Seal, SealedContent, SealError, open_b
 from keycluster.node.seals.server import EVENT_NAME, SealChange, SealServer
 from keycluster.node.seals.source import seal_warning
 from keycluster.node.system.environment import real_environment
+from keycluster.node.system.known_addresses import keep_addresses
 
 STOPPED_BY: Final = (StoreError, TokenError, InvariantBroken, OSError)
 """Fatal errors whose messages are meant for the officer. Any other exception is a bug and prints a traceback."""
@@ -54,6 +55,7 @@ def run_hsm_node_process(path: Path) -> None:
     except OSError as error:
         raise CommandFailed(reason(error)) from None
     try:
+        keep_addresses(config.data, environment.disk)
         _run(config, path, environment)
     finally:
         unlock()
