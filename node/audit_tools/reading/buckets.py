@@ -145,9 +145,10 @@ class BucketSource:
 
     def _answer(self, request: "Future[T]", name: str = "") -> T:
         """Waits for a request, which has its own timeout. Raises OSError."""
-        try:
-            return request.result()
-        except ObjectTooLarge:
-            raise FileTooLarge(self.place(name)) from None
-        except ObjectStoreFailed as failure:
-            raise OSError(EIO, str(failure), self.place(name).removesuffix("/")) from None
+        # Raising the future's exception would create a reference cycle, which keeps the callers' files in memory.
+        failure = request.exception()
+        if isinstance(failure, ObjectTooLarge):
+            raise FileTooLarge(self.place(name))
+        if isinstance(failure, ObjectStoreFailed):
+            raise OSError(EIO, str(failure), self.place(name).removesuffix("/"))
+        return request.result()

@@ -31,13 +31,20 @@ UNSHARE = ["unshare", "--mount", "--propagation", "private", "sh", "-c", LIMITED
 PROGRAM = ("-c", f"import os, sys; os.execvp('unshare', {UNSHARE} + ['-m', 'keycluster'] + sys.argv[1:])")
 
 
+def search(client: SyncKeyClient) -> None:
+    token = None
+    while not (page := client.lookup_events(next_token=token)).events:
+        token = page.next_token
+        assert token
+
+
 def search_and_report(endpoints: Path):
     with SyncKeyClient.from_endpoints(endpoints, timeout=60) as client:
-        assert client.lookup_events().events
+        search(client)
         client.lookup_events(principal=f"user/{RARE_USER}")
         while (usage := client.get_usage()).status.computed_at is None:
             time.sleep(1)
-        assert client.lookup_events().events
+        search(client)
         return usage
 
 

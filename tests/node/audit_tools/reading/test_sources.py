@@ -1,5 +1,6 @@
 """Directories and buckets return the same names and contents, and only those requested."""
 
+import weakref
 from collections.abc import Iterator
 from datetime import date
 from pathlib import Path
@@ -105,6 +106,17 @@ def test_large_files_wait_for_their_turn(loop: BlockingPortal, monkeypatch: pyte
         source.read("large", 10)
     with pytest.raises(FileNotFoundError, match="s3://trail/nothing"):
         source.read("nothing", 10)
+
+
+def test_a_file_too_large_to_prefetch_keeps_nothing_of_its_reader_in_memory(loop: BlockingPortal) -> None:
+    source = BucketSource(MemoryReader({"large": b"x" * 11}), loop, prefetch_bytes=AHEAD)
+
+    def read() -> weakref.ref:
+        source.expect(["large"])
+        decoded = {source.read("large", 11)}
+        return weakref.ref(decoded)
+
+    assert read()() is None
 
 
 def test_bucket_that_fails_is_left(loop: BlockingPortal) -> None:
