@@ -21,7 +21,7 @@ from typing import Final, Protocol
 import msgspec
 
 LOOKUP_S_MAX: Final = 30.0
-"""By default, glibc tries up to three name servers twice, for 5 s each."""
+"""Enough for glibc, which tries up to three name servers twice, for 5 s each."""
 PATIENCE_S: Final = 0.2
 """The time for which a lookup is awaited if the host has known addresses."""
 POLL_S_MIN: Final = 0.001
@@ -66,7 +66,7 @@ class Resolver:
 
     def __init__(self) -> None:
         self._known: dict[str, Addresses] = {}
-        """By host, least recently resolved first."""
+        """Each host's addresses, least recently resolved first."""
         self.forget_threads()
 
     def forget_threads(self) -> None:
