@@ -60,6 +60,14 @@ class _Lookup:
     failure: str = "the name servers don't respond"
     errno: int = socket.EAI_AGAIN
 
+    async def wait(self, deadline: float, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Polls, which works on every event loop, and leaves the thread no reference to one that may have closed."""
+        pause_s = POLL_S_MIN
+        with _timeouts_stopped():
+            while not self.done.is_set() and time.monotonic() < deadline:
+                await sleep(pause_s)
+                pause_s = min(2 * pause_s, POLL_S_MAX)
+
 
 class Resolver:
     """Resolves names through the operating system, and remembers the results. Any thread or event loop may use it."""
@@ -91,13 +99,15 @@ class Resolver:
         """Returns the host's IP addresses, best first. `sleep` is the event loop's. Raises `socket.gaierror`."""
         if _is_ip_address(host):
             return (host,)
-        lookup, pause_s = self._start(host), POLL_S_MIN
-        with _timeouts_stopped():
-            # Polling works on every event loop, and leaves the thread no reference to one that may have closed.
-            while not lookup.done.is_set() and time.monotonic() < lookup.deadline:
-                await sleep(pause_s)
-                pause_s = min(2 * pause_s, POLL_S_MAX)
+        lookup = self._start(host)
+        await lookup.wait(lookup.deadline, sleep)
         return self._result(host, lookup)
+
+    async def refresh(self, host: str, sleep: Callable[[float], Awaitable[None]]) -> None:
+        """Waits for a whole lookup even if the host has known addresses, for callers that can't try again later."""
+        if host in self._known:
+            lookup = self._start(host)
+            await lookup.wait(time.monotonic() + LOOKUP_S_MAX, sleep)
 
     def resolve_blocking(self, host: str, timeout_s: float) -> Addresses:
         """Like `resolve`, but blocks, for at most `timeout_s`."""

@@ -31,7 +31,7 @@ from cryptography.hazmat.primitives.serialization import (
 )
 
 from keycluster.cluster.dialling.proxy import Proxy, configured_proxy
-from keycluster.cluster.dialling.resolver import excluding_lookups
+from keycluster.cluster.dialling.resolver import RESOLVER, excluding_lookups
 from keycluster.cluster.dialling.trio_resolver import use_resolver
 from keycluster.cluster.environment import (
     ADDRESS_NOT_REPORTED,
@@ -464,6 +464,7 @@ async def _listen(address: str) -> list[socket.socket]:
     """Opens a listening socket for each of the host's addresses. Raises an `OSError` that names the address."""
     host, port = split_address(address)
     use_resolver()
+    await RESOLVER.refresh(host, trio.sleep)  # The machine may have got another address since the node last ran.
     try:
         listeners = await trio.open_tcp_listeners(port, host=host, backlog=LISTEN_BACKLOG)
     except OSError as error:

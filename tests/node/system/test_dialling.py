@@ -17,7 +17,7 @@ from keycluster.cluster.dialling.resolver import RESOLVER, excluding_lookups
 from keycluster.cluster.environment import DialError
 from keycluster.node.system.environment import RealDisk
 from keycluster.node.system.known_addresses import FILE_NAME, keep_addresses, load_addresses
-from keycluster.node.system.network import dial_https
+from keycluster.node.system.network import RealNetwork, dial_https
 from tests.support.connect_proxy import connect_proxy
 from tests.support.issuer_server import issuer_server
 from tests.support.waiting import SECONDS_MAX
@@ -134,6 +134,16 @@ def test_a_slow_response_replaces_the_known_address(dns):
     dns.responds.set()
     finish_lookups()
     assert resolve(timeout_s=0) == dns.addresses
+
+
+async def test_a_listener_waits_for_its_new_address(dns):
+    RESOLVER.restore(b'{"issuer.test": ["127.0.0.2"]}')
+    dns.responds.clear()
+    threading.Timer(0.1, dns.responds.set).start()
+    async with trio.open_nursery() as nursery:
+        address = await nursery.start(RealNetwork().serve_plain, f"{HOST}:0", lambda stream: stream.aclose())
+        await (await trio.open_tcp_stream(*LOOPBACK, int(address.rpartition(":")[2]))).aclose()
+        nursery.cancel_scope.cancel()
 
 
 def test_hosts_threads_and_waits_are_bounded(dns, monkeypatch):

@@ -148,3 +148,16 @@ def test_a_damaged_file_is_counted_and_skipped(tmp_path, content):
 def test_a_filter_that_can_never_match_is_an_error(field):
     with pytest.raises(NeverMatches):
         EventFilter(LookupEventsRequest(**{field: "no such/thing"}))
+
+
+def test_a_busy_second_is_decoded_in_batches_with_the_same_result(tmp_path, monkeypatch):
+    deliver(tmp_path, [record(number, "2026-12-20T04:00") for number in range(1, 12)])
+
+    def found():
+        return [
+            event for page in all_pages(DirectorySource(tmp_path), Summaries(), max_results=3) for event in page.events
+        ]
+
+    whole = found()
+    monkeypatch.setattr("keycluster.node.audit_tools.lookup.pages.RECORDS_PER_STEP", 2)
+    assert (len(whole), found()) == (11, whole)
