@@ -65,6 +65,9 @@ class ScriptedReplica(Replica):
     def cluster_time(self, now: Instant) -> None:
         return None
 
+    def median_clock(self, now: Instant) -> None:
+        return None
+
     def holders(self, now: Instant) -> list[NodeId]:
         return []
 
