@@ -68,6 +68,9 @@ class ScriptedReplica(Replica):
     def median_clock(self, now: Instant) -> None:
         return None
 
+    def majority_bound(self, now: Instant) -> None:
+        return None
+
     def holders(self, now: Instant) -> list[NodeId]:
         return []
 
