@@ -9,6 +9,7 @@ from typing import Final
 
 from msgspec.structs import replace
 
+from keycluster.cluster.leases.leader import Dispute
 from keycluster.cluster.leases.successor import voters_heard_lately
 from keycluster.cluster.peer_messages import ApplyVote
 from keycluster.cluster.raft.core import RaftCore
@@ -20,6 +21,8 @@ VOTE_LIFETIME_NS: Final = 1 * SECOND
 """A vote expires, because its member may have restarted with another release."""
 SPLIT_WAIT_NS: Final = 2 * SECOND
 """The time for which a split vote on a quarantined command waits for the remaining responsive voters."""
+DISPUTE_NS: Final = 500 * MILLISECOND
+"""The time after which the members that have applied a disputed command stop serving. Most disputes end sooner."""
 
 AppliedAt = Callable[[NodeId], LogIndex]
 """Returns the applied index that another member has reported to this leader."""
@@ -34,6 +37,7 @@ class ApplyVoting:
         """This member's vote, while its `apply` is paused."""
         self._cast_at = self._send_at = now
         self._received: dict[NodeId, tuple[ApplyVote, Instant]] = {}
+        self._dispute: tuple[LogIndex, Instant] | None = None  # A disputed command, and when that was noticed.
 
     @property
     def is_active(self) -> bool:
@@ -80,14 +84,18 @@ class ApplyVoting:
         core = self._core
         if not core.own_term_committed or core.is_handing_over:
             return
-        votes = {voter: vote for voter, (vote, _) in self._received.items() if applied_at(voter) < vote.index}
-        if self.own is not None:
-            votes[core.node] = self.own
+        votes = self._votes(applied_at)
         for index in sorted({vote.index for vote in votes.values()}):
             if settled < index <= core.commit_index and index not in core.decisions.by_command:
                 is_void = self._count({voter: vote for voter, vote in votes.items() if vote.index == index}, now)
                 if is_void is not None:
                     core.propose_decision(index, now, is_void=is_void)
+
+    def _votes(self, applied_at: AppliedAt) -> dict[NodeId, ApplyVote]:
+        votes = {voter: vote for voter, (vote, _) in self._received.items() if applied_at(voter) < vote.index}
+        if self.own is not None:
+            votes[self._core.node] = self.own
+        return votes
 
     def _count(self, votes: dict[NodeId, ApplyVote], now: Instant) -> bool | None:
         """Returns whether the votes make their command void, or None if they decide nothing yet."""
@@ -101,6 +109,26 @@ class ApplyVoting:
         # Nobody has applied a quarantined command, so voiding it stops no member.
         have_all_voted = all(voter in votes for voter in voters_heard_lately(core, now))
         return True if have_all_voted or self.paused_ns(now) >= SPLIT_WAIT_NS else None
+
+    def dispute(self, applied_at: AppliedAt, now: Instant) -> Dispute | None:
+        """On the leader, returns the first command of this term that a voter fails at and no majority has applied.
+
+        An earlier term's command may have been acknowledged, so only members that have applied it can serve.
+        """
+        core = self._core
+        votes = self._votes(applied_at)
+        final = max(self.majority_applied(applied_at), core.term_start or core.last_index)
+        failed = {
+            voter: vote.index
+            for voter, vote in votes.items()
+            if vote.failed and vote.index > final and vote.index not in core.decisions.by_command
+        }
+        if not failed:
+            return None
+        index = min(failed.values())
+        if self._dispute is None or self._dispute[0] != index:
+            self._dispute = index, now
+        return Dispute(index, frozenset(failed), is_lasting=now - self._dispute[1] >= DISPUTE_NS)
 
     def majority_applied(self, applied_at: AppliedAt) -> LogIndex:
         """On the leader, returns the highest index that a majority has applied, with all its voiding decisions.

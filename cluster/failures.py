@@ -2,13 +2,10 @@
 
 from typing import Final
 
-from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
 
 MACHINE_FAILURES: Final = (StoreError, OSError, MemoryError)
 """Failures of one machine's disk or memory. They say nothing about the request that met them."""
-NODE_STOPS_ON: Final = (*MACHINE_FAILURES, InvariantBroken)
-"""Errors that a request server never turns into a response or a closed connection."""
 
 
 def describe_bug(error: BaseException) -> str:

@@ -128,7 +128,7 @@ class Replica:
         self._acknowledgements = Acknowledgements(core, witness)
         self.voting = ApplyVoting(core, now)
         self._was_skipped = was_skipped
-        self._includes_void = False  # Whether the state includes a command that an uncommitted decision makes void.
+        self._includes_void = False  # Whether the state includes a command that may be about to become void.
         self._time: ClusterTime | None = None
         self._time_looked_at = Instant(now - TIME_KEPT_NS)
         self._settled = LogIndex(0)
@@ -440,12 +440,14 @@ class Replica:
         """Sends or counts votes, and checks the applied state against the log's decisions."""
         core = self._core
         self.voting.expire(now)
-        if self._leadership is not None:
-            self.voting.decide(self._leadership.book.applied_at, self._settled, now)
+        self._includes_void = False
+        if (leadership := self._leadership) is not None:
+            self.voting.decide(leadership.book.applied_at, self._settled, now)
+            leadership.dispute = self.voting.dispute(leadership.book.applied_at, now)
+            self._includes_void = leadership.dispute is not None and leadership.dispute.bars(self._applied)
         elif (vote := self.voting.message(now)) is not None:
             self._outbox.append(vote)
         core.decisions.forget(min(self._applied, self._settled))
-        self._includes_void = False
         for command, is_void, at in core.decisions.by_command.values():
             if is_void and command <= self._applied < at and not self._was_skipped(command):
                 self._includes_void = True

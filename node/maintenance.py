@@ -28,6 +28,7 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.clock import CorrectTime, Tick, load_clock
 from keycluster.cluster.schema.region.quotas import CountKeys
 from keycluster.cluster.schema.region.records import load_region, region_version
+from keycluster.cluster.schema.region.voids import load_quarantines
 from keycluster.cluster.state_machine import row_charges
 from keycluster.cluster.state_machine.iam.session_rows import needs_cleanup
 from keycluster.cluster.state_machine.keys.imports import expiry_commands
@@ -74,7 +75,8 @@ class Maintenance:
         """Proposes a tick, and then all due work in batches. Does nothing on a follower."""
         if not self._leads():
             return
-        await self._carry_out([Tick()])
+        if not await self._carry_out([Tick()]) and load_quarantines(self._consensus.view):
+            await self._carry_out([CountKeys()])  # Running time needs some command's stamp, and a void one has none.
         await self._correct_time()
         await self._forget_requests()
         await self._count_keys()
@@ -171,7 +173,7 @@ class Maintenance:
     def _due_keys(self, kind: DueKind, now: ClusterTime) -> Iterator[tuple[ClusterTime, KeyRecord]]:
         """Yields a batch of due keys, except those that must wait.
 
-        Those stay first in the queue, so the next batch starts behind them. Otherwise they would block all other keys.
+        Those stay first in the queue, as do keys whose commands are void. So the next batch starts behind them.
         """
         view, has_skipped = self._consensus.view, False
         after = self._resume_after.pop(kind, None)
@@ -187,7 +189,7 @@ class Maintenance:
                 has_skipped = True
             else:
                 yield at, key
-        if len(rows) == BATCH and (has_skipped or after is not None):
+        if len(rows) == BATCH and (has_skipped or after is not None or load_quarantines(view)):
             self._resume_after[kind] = rows[-1][0]
 
     def _must_wait(self, kind: DueKind, at: ClusterTime, key: KeyRecord) -> bool:

@@ -240,6 +240,11 @@ class RequestServer:
         self._aws_closes.set()
         await self.aws.drain(grace_seconds)
 
+    @property
+    def bugs(self) -> int:
+        """The number of this process's requests and connections that an unexpected exception has failed."""
+        return self.dispatch.bugs + sum(api.connections.failed for api in self.apis.values())
+
     def actors(self) -> list[ActorSpec]:
         """Returns the request server's background actors in start order."""
         return [

@@ -24,6 +24,7 @@ from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.audit.seal_changes import record_seal_change
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
+from keycluster.node.consensus.state_check import verify_after_bugs
 from keycluster.node.data_directory import Stores
 from keycluster.node.member import Member
 from keycluster.node.monitoring.listener import MonitoringListener
@@ -74,6 +75,7 @@ class Node:
         """With `config_file`, the node tests its seals and accepts changes of them."""
         self.config = config
         self._network = environment.network
+        self._check_state = partial(verify_after_bugs, stores.state, environment.disk, self._bugs)
         clock = WatchedClock(environment.clock)
         environment = replace(environment, clock=clock)
         sealed_file = SealedFile(secrets, seal, data=config.data, disk=environment.disk, entropy=environment.entropy)
@@ -204,6 +206,7 @@ class Node:
 
     def _actors(self) -> list[ActorSpec]:
         actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors(), *self._seal_actors]
+        actors.append(ActorSpec("state check", self._check_state, OnFailure.STOP_NODE))
         if self.config.balancing.certificate is not None:
             actors.append(ActorSpec("certificate files", self._certificate.run, OnFailure.RESTART))
         if self.pool is not None:
@@ -211,6 +214,10 @@ class Node:
             run = partial(self.pool.run, host, self.member.driver.state.renew)
             actors.append(ActorSpec("request servers", run, OnFailure.STOP_NODE))
         return actors
+
+    def _bugs(self) -> int:
+        others = () if self.pool is None else self.pool.servers
+        return self.request_server.bugs + sum(server.condition.bugs for server in others)
 
     def _secrets(self) -> NodeSecrets:
         return self.member.secrets()

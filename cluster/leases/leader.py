@@ -8,7 +8,7 @@ after an election, requests wait until the leader's own entry is committed, and 
 it has caught up. The later input's clock value was read after the request arrived, as L2 requires.
 """
 
-from typing import Final
+from typing import Final, NamedTuple
 
 from keycluster.cluster.leases.grantor import LeaseGrantor
 from keycluster.cluster.leases.messages import LeaseAsk
@@ -30,6 +30,18 @@ APPLY_STALL_NS: Final = 2 * SECOND
 """Timeout for the leader's apply. It equals the disk timeout (`RaftConfig.disk_stall_ns`) and exceeds a lease."""
 
 
+class Dispute(NamedTuple):
+    """A command that some voters fail at, and that may still become void (decisions/void-commands.md)."""
+
+    command: LogIndex
+    paused: frozenset[NodeId]
+    is_lasting: bool
+
+    def bars(self, applied: LogIndex) -> bool:
+        """Whether a member with this applied index must not serve."""
+        return self.is_lasting and applied >= self.command
+
+
 class LeaderLeases:
     """Decides whether this leader may serve, grant a lease or remove a member at a given instant."""
 
@@ -40,6 +52,7 @@ class LeaderLeases:
         self._lease_ns = lease_ns
         self._asks: dict[NodeId, tuple[LeaseAsk, Instant]] = {}  # Pending requests and their arrival times.
         self._change: WaitingChange | None = None
+        self.dispute: Dispute | None = None
         self._applied = LogIndex(0)
         self._applied_at = now  # When the applied index last rose or equalled the commit index.
         self.book = LeaseGrantor(
@@ -93,8 +106,17 @@ class LeaderLeases:
             and self._core.membership.is_member(member)
             and member not in leaving(self._core.membership)
             and (self._change is None or member not in self._change.leaving)
-            and not self.book.lags_too_far(member, now)
+            and self._is_in_step(member, now)
         )
+
+    def _is_in_step(self, member: NodeId, now: Instant) -> bool:
+        """Whether the member is neither behind nor ahead. A member that a dispute has paused delays no write."""
+        if self.dispute is not None:
+            if member in self.dispute.paused:
+                return True
+            if self.dispute.bars(self.book.applied_at(member)):
+                return False
+        return not self.book.lags_too_far(member, now)
 
     # Membership
 
@@ -151,13 +173,17 @@ class LeaderLeases:
 
     # Stepping aside
 
+    @property
+    def _is_paused(self) -> bool:
+        return self.dispute is not None and self._core.node in self.dispute.paused
+
     def step_aside(self, applied: LogIndex, now: Instant) -> None:
         """Transfers leadership if this leader's own apply hangs.
 
         Nothing is settled before the leader has applied it (L5), so otherwise every write would wait indefinitely. The
         successor is a recently heard voter that has applied more. If there is none, no other leader would do better.
         """
-        if applied > self._applied or applied >= self._core.commit_index:
+        if applied > self._applied or applied >= self._core.commit_index or self._is_paused:
             self._applied, self._applied_at = applied, now
         if now - self._applied_at < APPLY_STALL_NS or self._core.is_handing_over:
             return

@@ -8,7 +8,7 @@ from typing import Final, Protocol
 import structlog
 import trio
 
-from keycluster.cluster.failures import NODE_STOPS_ON, describe_bug
+from keycluster.cluster.failures import MACHINE_FAILURES, describe_bug
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.node.api.limits import ServerLimits
 from keycluster.node.quota import RESERVE_PART, THROTTLED_TEXT, AccountQuota
@@ -25,7 +25,7 @@ FAILURE_LOG_SECONDS: Final = 1.0
 
 _OPEN: Final = "all connections"
 _PROPAGATED: Final[tuple[type[BaseException], ...]] = (
-    *NODE_STOPS_ON,
+    *MACHINE_FAILURES,
     trio.BrokenResourceError,
     trio.ClosedResourceError,
     trio.Cancelled,

@@ -31,7 +31,7 @@ from keycluster.cluster.authorisation.denials import HiddenKeyDenied
 from keycluster.cluster.authorisation.scopes import check_scope
 from keycluster.cluster.authorisation.stored_policies import NotCompiledYet
 from keycluster.cluster.environment import Helpers
-from keycluster.cluster.failures import NODE_STOPS_ON, describe_bug
+from keycluster.cluster.failures import MACHINE_FAILURES, describe_bug
 from keycluster.cluster.schema.commands import (
     COMMAND_BYTES_MAX,
     NO_REQUEST_ID,
@@ -144,6 +144,8 @@ class Dispatch:
         self._issuer_keys = IssuerKeyRefresh(context.node, context.consensus)
         self._slow = SlowWorkPool(helpers, tally.of("slow work"))
         self._room = room or SpoolCapacity()
+        self.bugs = 0
+        """Number of requests that an unexpected exception has failed."""
         self._settles_seconds = settles_seconds
         self.scheduler = FairScheduler(cpu_time=clock.cpu_seconds)
         """Schedules all work for callers: `begin`, and the handlers that `perform` runs, except those for operators."""
@@ -541,8 +543,9 @@ class Dispatch:
 
         A bug becomes an internal error and doesn't stop the node.
         """
-        if isinstance(error, NODE_STOPS_ON):
+        if isinstance(error, MACHINE_FAILURES):
             raise error
+        self.bugs += not isinstance(error, KmsError)
         refusal = error if isinstance(error, KmsError) else KMSInternalException(FAULT_TEXT, detail=describe_bug(error))
         refusal.message = without_grant_tokens(refusal.message)
         self._refusals.note(operation, refusal)

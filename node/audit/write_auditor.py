@@ -21,6 +21,7 @@ from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.audit.recorder import AuditRecorder
 from keycluster.node.audit.spool import RecordNotDurable
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import is_final
 
 LOOK_EVERY_S: Final = 5.0
 STAND_IN_AFTER_S: Final = 30.0
@@ -85,7 +86,7 @@ class WriteAuditor:
 
     async def _stand_in(self, late: Iterable[bytes], sizes: dict[bytes, int]) -> None:
         for events in _in_commands(late, sizes):
-            if self._consensus.leader != self._node:
+            if self._consensus.leader != self._node or not await is_final(self._consensus):
                 return
             changes = {event: change for event in events if (change := load_change(self._consensus.view, event))}
             for event, change in changes.items():

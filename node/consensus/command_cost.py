@@ -27,7 +27,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord, key_row
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateReader, Table, decode_record, encode_record, load
-from keycluster.cluster.schema.region.voids import command_name, load_quarantines
+from keycluster.cluster.schema.region.voids import command_name
 from keycluster.cluster.state_machine.iam.policy_holders import identity_policies_of
 from keycluster.cluster.state_machine.iam.targets import Holder
 from keycluster.cluster.types import AccountId, KeyId
@@ -46,7 +46,7 @@ UNIT_NAMES: Final = 4
 POLICY_CHARACTERS_MAX: Final = 262_144
 """Limits the policies of one principal that the estimate reads. The step budget stops `apply` at about this much."""
 SUSPECT_UNITS: Final = 16
-"""The extra cost of a quarantined command, for which all members pause and vote, or of one that can't be estimated."""
+"""The extra cost of a command that is likely to be void, or whose cost can't be estimated."""
 
 log = structlog.get_logger(__name__)
 
@@ -64,8 +64,8 @@ class CommandCost:
 SMALLEST: Final = CommandCost(units=1, grows=False)
 
 
-def cost_of(command: bytes, state: StateReader) -> CommandCost:
-    """Estimates the cost of an encoded command from this node's applied state."""
+def cost_of(command: bytes, state: StateReader, *, is_suspect: bool = False) -> CommandCost:
+    """Estimates an encoded command's cost from this node's applied state. `is_suspect`: it is likely to be void."""
     try:
         cost = _estimate(command, state)
     except MACHINE_FAILURES:
@@ -74,8 +74,7 @@ def cost_of(command: bytes, state: StateReader) -> CommandCost:
         name, cause = command_name(tag_of(command)), describe_bug(error)
         log.error("cost estimate failed", command=name, cause=cause)  # noqa: TRY400  # The message may have secrets.
         return CommandCost(1 + SUSPECT_UNITS, grows=True)
-    quarantines = load_quarantines(state)
-    return replace(cost, units=cost.units + SUSPECT_UNITS) if quarantines and tag_of(command) in quarantines else cost
+    return replace(cost, units=cost.units + SUSPECT_UNITS) if is_suspect else cost
 
 
 def _estimate(command: bytes, state: StateReader) -> CommandCost:

@@ -47,7 +47,7 @@ from keycluster.node.consensus.commit_delay import CommitDelay
 from keycluster.node.consensus.disk_space import NO_ROOM_TEXT
 from keycluster.node.consensus.interface import MemberStatus, NoLeader, NoSpaceForCopy, StateCache
 from keycluster.node.consensus.state_applier import Touched
-from keycluster.node.consensus.void_backoff import VoidBackoff
+from keycluster.node.consensus.void_backoff import VoidBackoff, VoidSuspects
 from keycluster.node.consensus.write_queues import WAIT_S_MAX, AccountWriteQueues, line_of, share_of
 from keycluster.node.quota import THROTTLED_TEXT, AccountQuota
 
@@ -161,6 +161,7 @@ class Proposals:
         self._lapses = 0
         self._reads = PendingReads(trio.Event)
         self._void_backoff = VoidBackoff()
+        self._suspects = VoidSuspects()
 
     def statistics(self) -> ProposalsStatistics:
         return ProposalsStatistics(
@@ -350,7 +351,7 @@ class Proposals:
         self._retires = False
 
     def _enqueue(self, command: bytes, deliver: Deliver) -> None:
-        cost = cost_of(command, self._view)
+        cost = cost_of(command, self._view, is_suspect=self._suspects.includes(command))
         if cost.grows and not self._may_grow():
             _NO_ROOM.hit()
             deliver(ProposalFailure.NO_ROOM)
@@ -369,6 +370,8 @@ class Proposals:
         def leave_and_deliver(result: Outcome | ProposalFailure) -> None:
             self._proposed.leave(holder, cost.units)
             self._lines.leave(line, cost.units)
+            if result is VOID:
+                self._suspects.add(command)
             deliver(result)
 
         self._lines.enter(line, cost.units, (command, leave_and_deliver))

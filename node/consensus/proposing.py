@@ -28,3 +28,15 @@ async def carry_out(consensus: ServerConsensus, node: NodeId, body: CommandBody)
     reason = "timed out" if refusal is None else refusal.message
     log.info("internal command deferred", command=type(body).__name__, reason=reason)
     return False
+
+
+async def is_final(consensus: ServerConsensus) -> bool:
+    """Waits until no command in the state as of this call can become void. Returns False after a timeout.
+
+    Call it between reading the state and acting on it outside the node.
+    """
+    index = consensus.view.applied_index
+    if consensus.settled_index < index:
+        with trio.move_on_after(PROPOSAL_S):
+            await consensus.settled(index)
+    return consensus.settled_index >= index

@@ -36,6 +36,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import KMS_USER, ChangePassword, HsmCode, HsmRefusal, LogIn, Session, Spread
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import is_final
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.key_stores.access import NoAccess, StoreAccess, open_access
 from keycluster.node.key_stores.connected_stores import all_stores
@@ -165,6 +166,8 @@ class KeyStoreConnector:
                 await self._propose(ChooseKeyStorePassword(store_id, number, self._new_password(store_id)))
                 store = self._current(store_id, number)
             access = open_access(self._consensus.view, self._keyring, store)
+            if not await is_final(self._consensus):
+                raise AttemptSuperseded("the new password isn't settled")
             # No HSM has received a password that was only just chosen, so don't try it.
             tried = access.passwords[-known:]
             await self._change_password(access, tried, lambda: self._current(store_id, number))

@@ -19,6 +19,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm import DeleteKey, Spread
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import is_final
 from keycluster.node.key_stores.sessions import KeyStoreSessions, NoHsmReady, NoHsmResponse
 
 LOOK_EVERY_S: Final = 5.0
@@ -58,6 +59,8 @@ class HsmDeletions:
         after: bytes | None = None
         while self._consensus.leader == self._node:
             rows = self._consensus.view.scan(Table.HSM_DELETIONS, after=after, limit=SCANNED)
+            if rows and not await is_final(self._consensus):
+                return
             names: defaultdict[str, list[bytes]] = defaultdict(list)
             for row, _ in rows:
                 store_id, name = parse_hsm_deletion_row(row)

@@ -89,6 +89,8 @@ class LeaderState:
     rows: Mapping[NodeId, MemberRecord] = field(default_factory=dict)
     rows_at: LogIndex | None = None
     """The applied index at which `rows` was read."""
+    changed_at: int = 0
+    """The applied index at which `rows` was first read with its present content."""
 
 
 class MembershipActor:
@@ -155,8 +157,10 @@ class MembershipActor:
         if core.term_start is None or self._view.applied_index < core.term_start:
             return  # A new leader may not have applied its whole log yet, so its rows may be stale.
         if tenure.rows_at != self._view.applied_index:
-            tenure.rows = {member.node: member for member in load_members(self._view)}
+            known, tenure.rows = tenure.rows, {member.node: member for member in load_members(self._view)}
             tenure.rows_at = self._view.applied_index
+            if tenure.rows != known:
+                tenure.changed_at = tenure.rows_at
         rows = tenure.rows
         if not rows.keys() >= set(membership.members):
             return  # The entries that admitted them are committed, but not applied yet.
@@ -175,6 +179,8 @@ class MembershipActor:
         is_changing = membership != core.committed_membership or membership.is_joint
         if is_changing or self._replica.membership_change_waits or tenure.late.is_news:
             return
+        if self._replica.settled_index < tenure.changed_at:
+            return  # The command that changed the rows may still become void.
         if self._node not in leaving or not self._hand_over(ready - leaving, tenure, now):
             target = next_membership(membership, rows, leader=self._node, ready=ready, awaited=awaited)
             if target is not None and self._may_all_leave(set(membership.members) - set(target.members), rows, now):

@@ -35,7 +35,7 @@ from keycluster.cluster.schema.commands import CommandMalformed, decode_payload,
 from keycluster.cluster.schema.region.members import MemberRecord, MemberState, RecoverRegion, load_members
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.apply import apply_entry
-from keycluster.cluster.state_machine.voiding import DecisionNeeded, apply_as_decided
+from keycluster.cluster.state_machine.voiding import DecisionNeeded, apply_as_decided, name_of
 from keycluster.cluster.store.transaction import StateTx
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex, NodeId, Term, WallTime
 from keycluster.cluster.versions import KNOWN
@@ -63,6 +63,7 @@ class Survivor:
     changed: ClusterTime  # Timestamp of the newest command in the log.
     acknowledged: LogIndex  # The highest index that any member is known to have had on disk.
     others: tuple[MemberRecord, ...]  # The members that recovery would drop.
+    void: tuple[str, ...] = ()  # The names of the commands in the log that this release fails at.
 
 
 @dataclass(frozen=True, slots=True)
@@ -95,6 +96,7 @@ def look_at_survivor(node: NodeId, stores: Stores) -> Survivor:
         changed=end.time,
         acknowledged=max([log.last_index, *(index for _, index in log.witness.values())]),
         others=tuple(member for member in members if member.node != node),
+        void=tuple(name_of(entry) for entry, is_void in _missing_decisions(stores, []) if is_void),
     )
 
 
@@ -147,7 +149,8 @@ def _decide(node: NodeId, stores: Stores, sealed_file: SealedFile, now: WallTime
         Entry(term, LogIndex(index), kind, payload)
         for index, (kind, payload) in enumerate(content, start=log.last_index + 1)
     ]
-    for decision in _missing_decisions(stores, entries):
+    for entry, is_void in _missing_decisions(stores, entries):
+        decision = encode_decision(entry.index, is_void=is_void)
         entries.append(Entry(term, LogIndex(entries[-1].index + 1), EntryKind.DECISION, decision))
     sealed_file.rise_to(version)
     log.bind(node)
@@ -159,15 +162,19 @@ class _DryRunOver(Exception):
     """Rolls back a dry run's transaction."""
 
 
-def _missing_decisions(stores: Stores, appended: list[Entry]) -> list[bytes]:
-    """Dry-runs the rest of the log and `appended`. Returns a decision for each command that would need a vote.
+def _missing_decisions(stores: Stores, appended: list[Entry]) -> list[tuple[Entry, bool]]:
+    """Dry-runs the rest of the log and `appended`. Returns each command that needs a vote, and whether it is void.
 
-    They must be in the log, because members that join later replay it.
+    The decisions must be in the log, because members that join later replay it.
     """
     log, state = stores.log, stores.state
     entries = [*read_all(log, LogIndex(state.view.applied_index + 1), LogIndex(log.last_index + 1)), *appended]
+    while entries and entries[-1].kind is EntryKind.LEADER:  # The store applies these itself, and would commit.
+        entries.pop()
+    if not entries:
+        return []
     decisions = DecisionIndex(entries).committed(log.last_index)
-    missing: list[bytes] = []
+    missing: list[tuple[Entry, bool]] = []
 
     def try_entry(tx: StateTx, entry: Entry) -> None:
         try:
@@ -177,9 +184,9 @@ def _missing_decisions(stores: Stores, appended: list[Entry]) -> list[bytes]:
             if needed.failure is not None and entry in appended:
                 raise RecoveryRefused(f"this release fails to recover: {describe_bug(needed.failure)}") from None
             is_void = decisions[entry.index] = needed.failure is not None
-            missing.append(encode_decision(entry.index, is_void=is_void))
+            missing.append((entry, is_void))
             apply_as_decided(apply_entry, decisions, tx, entry)
-        if entry is appended[-1]:
+        if entry is entries[-1]:
             raise _DryRunOver
 
     try:

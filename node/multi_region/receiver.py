@@ -16,6 +16,7 @@ from keycluster.cluster.schema.multi_region.reports import SharedMaterial
 from keycluster.cluster.state_machine.multi_region.reports import TEXT_CHARACTERS_MAX
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.state_machine.sealed_rows import token_meta
+from keycluster.cluster.state_machine.voiding import VOID
 from keycluster.cluster.types import LogIndex, NodeId
 from keycluster.cluster.wire.errors import (
     DependencyTimeoutException,
@@ -49,7 +50,7 @@ class KeyReceiver:
             raise ValidationException("The message about multi-Region keys is not a request")
         errors = await self.merge(link, request.keys, [LogIndex(0)] * len(request.keys))
         for error in errors:
-            if error is not None and error.retryable:
+            if error is not None and error.retryable and error.message != VOID.error_message:
                 raise error
         if not self._consensus.may_serve():  # A stale state could report a new replica as deleted.
             raise DependencyTimeoutException("This node has no lease.")

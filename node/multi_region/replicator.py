@@ -22,9 +22,11 @@ from keycluster.cluster.schema.multi_region.records import (
     related_keys,
 )
 from keycluster.cluster.schema.records import Table
+from keycluster.cluster.state_machine.voiding import VOID
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId
-from keycluster.cluster.wire.errors import KmsError, ValidationException, error_of
+from keycluster.cluster.wire.errors import DependencyTimeoutException, KmsError, ValidationException, error_of
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.proposing import is_final
 from keycluster.node.consensus.table_watcher import TableWatcher
 from keycluster.node.links.channel import LinkChannel, printable
 from keycluster.node.multi_region import messages
@@ -109,8 +111,9 @@ class KeyReplicator:
         named = [(one.account, one.key_id) for one in responses.keys]
         if not named or named != keys[: len(requests)][: len(named)]:
             raise ValidationException(f"Region {region} has responded about other keys than those requested.")
-        # A refused offer is final. Any other refused request stays in the queue.
+        # A refused offer is final, unless it met a bug. Any other refused request stays in the queue.
         offered = {one.key_id for one in requests if one.report is not None and one.report.offer is not None}
+        offered -= {one.key_id for one in responses.keys if one.refusal and one.refusal.code == VOID.error_code}
         merged = [one for one in responses.keys if one.refusal is None or one.key_id in offered]
         indexes = [update.index if (update := queued[one.key_id]) else LogIndex(0) for one in merged]
         errors = await self._receiver.merge(channel.link, merged, indexes)
@@ -121,6 +124,8 @@ class KeyReplicator:
         return [*zip(merged, errors, strict=True), *refusals]
 
     async def _call(self, channel: LinkChannel, request: messages.Message, expected: type[T]) -> T:
+        if not await is_final(self._consensus):
+            raise DependencyTimeoutException("This region's latest writes aren't settled.")
         response = messages.decode(await channel.call(messages.encode(request)))
         if not isinstance(response, expected):
             raise ValidationException(f"Region {channel.region} has sent the wrong type of response.")

@@ -166,6 +166,7 @@ class Condition(Struct, frozen=True, array_like=True):
     """The reason why the server can't store audit records, or "" if it can."""
     apis: dict[str, ApiLoad] = {}
     cache_bytes: int = 0
+    bugs: int = 0
 
 
 class Report(Message, frozen=True):

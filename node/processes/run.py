@@ -168,6 +168,7 @@ class _Process:
                 server.room.trouble,
                 {name: ApiLoad(api.connections.count, api.in_flight.count) for name, api in apis},
                 cache.statistics().bytes_kept,
+                server.bugs,
             ),
             spooled=server.room.hand_over(),
             recorded=self._asking.hand_over_recorded(),

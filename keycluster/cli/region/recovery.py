@@ -79,6 +79,7 @@ def _facts(config: NodeConfig, survivor: Survivor) -> dict[str, Any]:
         "Applied": survivor.applied_index,
         "NewestChange": survivor.changed / SECOND,
         "EntriesMissing": survivor.acknowledged - survivor.last_index,
+        "VoidCommands": list(survivor.void),
         "Forgets": [
             {"Node": member.node, "Az": member.az, "Role": member.wanted.value, "Address": member.peer_address}
             for member in survivor.others
@@ -93,6 +94,8 @@ def _report(config: NodeConfig, survivor: Survivor) -> Iterator[str]:
     yield f"its log ends   in term {survivor.term} at entry {survivor.last_index}, of {when(survivor.changed / SECOND)}"
     yield f"its state      has all up to entry {survivor.applied_index}; the rest of the log is added"
     yield f"known missing  {f'{missing} entries, which another member had' if missing else 'nothing'}"
+    for name in survivor.void:
+        yield f"is skipped     {name}, which this release fails at. If the others ran another release, use that"
     for member in survivor.others:
         yield f"is forgotten   {member.node}, {member.wanted.value} in {member.az}, at {member.peer_address}"
     yield ""

@@ -47,7 +47,7 @@ from keycluster.node.audit.digests.signing_key import (
 )
 from keycluster.node.audit.directory_store import METADATA_SUFFIX, encode_metadata
 from keycluster.node.consensus.interface import Consensus
-from keycluster.node.consensus.proposing import carry_out
+from keycluster.node.consensus.proposing import carry_out, is_final
 
 EVERY_S: Final = 3600
 """Default digest interval, the same as CloudTrail's."""
@@ -179,6 +179,7 @@ class DigestWriter:
         if region is None or begun is None:
             raise _RetryLater("another node is the leader")
         files = [file for _, file in files_of(view, account, begun)]
+        await self._await_final()
         digest = await self._disk.run(
             partial(make_digest, region.region, account, begun, files, previous=chain.newest, key=key)
         )
@@ -244,6 +245,7 @@ class DigestWriter:
                 record = load_digest_key(self._consensus.view)
                 if record is None:
                     raise _RetryLater("this node hasn't applied the new key yet")
+                await self._await_final()
                 self._key = await self._disk.run(partial(open_digest_key, self._keyring, record))
             return self._key
 
@@ -256,6 +258,10 @@ class DigestWriter:
             except ObjectTaken:
                 log.warning("another file has the name of the digests' public key", name=name)
             self._is_key_stored = True
+
+    async def _await_final(self) -> None:
+        if not await is_final(self._consensus):
+            raise _RetryLater("the latest writes aren't settled")
 
     async def _propose(self, body: CommandBody) -> None:
         if not await carry_out(self._consensus, self._node, body):

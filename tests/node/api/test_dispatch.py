@@ -13,7 +13,6 @@ from trio.testing import MockClock, wait_all_tasks_blocked
 from keycluster.cluster.authorisation.resolve import NO_KEY
 from keycluster.cluster.crypto.blob import parse_blob
 from keycluster.cluster.crypto.hierarchy import Keyring
-from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.commands import NO_REQUEST_ID, Outcome, decode_command, hash_parameters
 from keycluster.cluster.schema.operation import Plane, Service
 from keycluster.cluster.schema.operations import OPERATIONS
@@ -266,9 +265,7 @@ async def test_detail_of_a_refusal_is_for_the_log(region: Region, monkeypatch: p
     assert refused.value.detail
 
 
-@pytest.mark.parametrize(
-    "fault", [StoreDamaged(Path("state.db"), "a row"), InvariantBroken("no"), OSError("disk"), MemoryError()]
-)
+@pytest.mark.parametrize("fault", [StoreDamaged(Path("state.db"), "a row"), OSError("disk"), MemoryError()])
 def test_fault_that_ends_the_node_gets_through(
     region: Region, monkeypatch: pytest.MonkeyPatch, fault: Exception
 ) -> None:

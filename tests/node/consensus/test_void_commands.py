@@ -9,14 +9,15 @@ from random import Random
 import pytest
 import trio
 
+from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.raft.config import RaftConfig
 from keycluster.cluster.raft.messages import EntryKind
 from keycluster.cluster.schema.commands import decode_payload, encode_command
 from keycluster.cluster.schema.iam.groups import CreateGroup, load_group
 from keycluster.cluster.schema.keys.lifecycle import DisableKey
 from keycluster.cluster.schema.records import Table
-from keycluster.cluster.schema.region.clock import Tick
-from keycluster.cluster.schema.region.members import MemberRole
+from keycluster.cluster.schema.region.clock import Tick, load_clock
+from keycluster.cluster.schema.region.members import BeginRemoveMember, MemberRole
 from keycluster.cluster.schema.region.voids import load_quarantines, load_voids
 from keycluster.cluster.state_machine import voiding
 from keycluster.cluster.state_machine.voiding import VOID
@@ -25,6 +26,7 @@ from keycluster.cluster.types import SECOND
 from keycluster.cluster.versions import Versions
 from keycluster.node import member as member_module
 from keycluster.node.consensus import command_cost
+from keycluster.node.consensus.void_backoff import SUSPECT_S
 from keycluster.node.membership import recovery
 from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.region.faults.node_faults import NO_LOG_KEPT
@@ -274,6 +276,74 @@ def test_a_write_that_only_the_leader_applied_waits_for_a_majority():
     play(body)
 
 
+@pytest.mark.parametrize(("spared", "paused"), [("leader", "first"), ("first", "leader")])
+def test_while_the_vote_is_split_only_the_member_that_paused_serves(spared, paused):
+    async def body(scene):
+        scene.second.crash()
+        scene.buggy.remove(getattr(scene, spared))
+        await scene.write_in_vain(scene.leader)
+        noted = []
+        scene.leader.running.request_server.trail.note_change = lambda *change: noted.append(change)
+        for _ in range(200):  # Longer than the leader waits before it audits a write itself.
+            assert getattr(scene, paused).serves
+            assert not getattr(scene, spared).serves
+            await trio.sleep(0.25)
+        assert not [change for _, change in noted if b"g1" in change.command]
+        scene.second.start()
+        await soon(lambda: getattr(scene, spared) in scene.exits)
+        await scene.converge(*scene.buggy, groups=[])
+
+    play(body)
+
+
+def test_an_undecided_removal_keeps_the_voter_that_can_decide_it():
+    async def body(scene):
+        scene.broken = BeginRemoveMember
+        scene.buggy.remove(scene.leader)
+        scene.second.crash()
+        await trio.sleep(3)
+        with trio.move_on_after(3):
+            await scene.region.operate("RemoveNode", node_id=scene.second.name)
+        await trio.sleep(30)
+        scene.second.start()
+        await scene.converge(*scene.buggy, groups=[])
+
+    play(body)
+
+
+def test_a_quarantine_rate_limits_an_account_only_while_its_commands_fail():
+    async def body(scene):
+        async def seconds_for_writes():
+            began = trio.current_time()
+            for _ in range(80):
+                await scene.write(scene.leader)
+            return trio.current_time() - began
+
+        failing = await seconds_for_writes()
+        scene.buggy.clear()
+        await trio.sleep(SUSPECT_S)
+        assert await seconds_for_writes() < failing / 2
+
+    play(body)
+
+
+@pytest.mark.parametrize("is_damaged", [False, True])
+def test_a_broken_invariant_in_a_request_stops_only_a_damaged_node(monkeypatch, is_damaged):
+    def find_damage():
+        raise StoreDamaged(Path("state.db"), "a row is lost")
+
+    async def body(scene):
+        if is_damaged:
+            monkeypatch.setattr(member(scene.first).stores.state, "verify", find_damage)
+        for node in scene.nodes:
+            refusal = node.running.request_server.dispatch.refusal("ListAliases", InvariantBroken("no such alias"))
+            assert refusal.code == "KMSInternalException"
+        await trio.sleep(6)
+        assert list(scene.exits) == [scene.first] * is_damaged
+
+    play(body)
+
+
 @pytest.mark.parametrize("seed", range(60 if FULL else 2))
 def test_crashes_during_votes_leave_equal_states(seed):
     async def body(scene):
@@ -316,6 +386,9 @@ def test_a_failing_internal_command_backs_off():
                 times.append(trio.current_time())
         first, _, third = (later - earlier for earlier, later in pairwise(times))
         assert third > 1.9 * first
+        before = load_clock(view(scene.leader)).running_ns
+        await trio.sleep(30)
+        assert load_clock(view(scene.leader)).running_ns - before > 20 * SECOND
         assert not scene.exits
 
     play(body)

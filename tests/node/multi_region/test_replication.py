@@ -6,13 +6,19 @@ import pytest
 import trio
 
 from keycluster import errors
+from keycluster.cluster.raft.messages import EntryKind
+from keycluster.cluster.schema.commands import decode_payload
 from keycluster.cluster.schema.multi_region.links import LinkState
+from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
+from keycluster.cluster.state_machine.apply import apply_entry
 from keycluster.cluster.wire.operations import Tag
+from keycluster.node.consensus import void_backoff
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.multi_region import messages
 from keycluster.node.system.environment import real_environment
 from tests.support.node.linked_regions import EAST, NEW_KEY, WEST, backup_of, linked_regions, operator_of, until_state
 from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, client_of, region_in_process
+from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
 
@@ -150,3 +156,24 @@ async def test_a_restored_region_fetches_all_that_it_lost_before_its_link_is_act
             assert key.multi_region_configuration.primary_key.region == WEST
             current = await rotated(west, key_id)
             await described(east, key_id, lambda key: key.current_key_material_id == current)
+
+
+def plant_bug(node, is_affected):
+    def apply(state, entry):
+        if entry.kind is EntryKind.COMMAND and is_affected(decode_payload(entry.payload).command.body):
+            raise IndexError
+        return apply_entry(state, entry)
+
+    node.member.driver._apply_entry = apply
+
+
+async def test_a_key_whose_reports_are_void_delays_no_other_key(tmp_path, monkeypatch):
+    monkeypatch.setattr(void_backoff, "PAUSE_FIRST_S", 300.0)
+    async with linked_regions(tmp_path) as regions, operator_of(regions[0]) as east, operator_of(regions[1]) as west:
+        bad, good = await replicated(east, west), await replicated(east, west)
+        node = regions[1].node("n0")
+        plant_bug(node, lambda body: isinstance(body, ReceiveKeyReport) and body.key_id == bad)
+        await east.rotate_key_on_demand(key_id=bad)
+        await until(lambda: "void" in node.member.warnings(), seconds_max=UNTIL_S)
+        await rotated(east, good)
+        await replicated(east, west)
