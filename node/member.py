@@ -66,6 +66,7 @@ from keycluster.node.seals.sealing import SealedFile
 from keycluster.node.system.hardening import Hardening
 from keycluster.node.warnings import (
     clock_warning,
+    correction_warning,
     deletions_held_warning,
     destruction_warning,
     paused_apply_warning,
@@ -367,7 +368,7 @@ class Member:
             "room": self._room.warning(),
             "deletions": deletions_held_warning(view),
             "destruction": destruction_warning(view, median),
-            "time": time_ahead_warning(view, median),
+            "time": time_ahead_warning(view, median) or correction_warning(view),
             "void": void_warning(view),
             "apply": paused_apply_warning(self.replica, self._clock.now()),
             "membership": self._membership.warning(),

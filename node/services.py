@@ -10,7 +10,9 @@ import trio
 from msgspec import Struct
 
 from keycluster.cluster.environment import Bucket, Environment
+from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.members import load_members
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.admin import DeliverAuditRecordsResponse, RequestServerStatus
 from keycluster.cluster.wire.errors import KMSInternalException
@@ -96,7 +98,9 @@ class NodeServices:
             ),
         )
         audit = config.data / AUDIT_FOLDER
-        store, self._store_actors = object_store(config, environment, signing_key=self._signing_key)
+        store, self._store_actors = object_store(
+            config, environment, proven_time=self._proven_time, signing_key=self._signing_key
+        )
         self._directory = None if isinstance(config.audit.objects, Bucket) else str(store)
         self.signer = TrailSigner(
             folder=audit,
@@ -208,6 +212,10 @@ class NodeServices:
             warnings.append("audit records aren't synced ([audit] sync = false): a power failure may lose the newest")
         signed = self._newest_digest.signed_until(self._consensus.cluster_time())
         return AuditStatus(delivery.spooled_bytes, delivery.oldest, signed, tuple(filter(None, warnings)))
+
+    def _proven_time(self) -> int:
+        region, clock = load_region(self._consensus.view), load_clock(self._consensus.view)
+        return 0 if region is None or clock is None else clock.proven_time(region.founded)
 
     def actors(self) -> list[ActorSpec]:
         """Returns the services' actors in start order. They start after the request server's."""

@@ -7,7 +7,7 @@ from keycluster.cluster.cluster_time import CORRECTED_SINCE, STANDSTILL_NS_MAX, 
 from keycluster.cluster.replica import Replica
 from keycluster.cluster.schema.keys.records import parse_due_row
 from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wait_left_ns
-from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.clock import load_clock, load_correction
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.schema.region.voids import command_name, load_quarantines
 from keycluster.cluster.state_machine.region.clock import destruction_held
@@ -16,6 +16,7 @@ from keycluster.cluster.types import SECOND, Instant, WallTime
 from keycluster.node.system.hardening import Hardening
 
 KEYS_NAMED: Final = 5
+CORRECTION_SHOWN_NS: Final = 3_600 * SECOND
 
 
 def void_warning(view: StateView) -> str | None:
@@ -92,7 +93,10 @@ def time_ahead_warning(view: StateView, median: WallTime | None) -> str | None:
     if region is None or clock is None or median is None or clock.time - median <= STANDSTILL_NS_MAX:
         return None
     if region.version < CORRECTED_SINCE:
-        advice = f"it stands still, so nothing expires, until the region has version {CORRECTED_SINCE}"
+        advice = (
+            f"before region version {CORRECTED_SINCE} nothing expires, and release 0.3.0 may destroy keys early. "
+            "Finish the upgrade, and neither go back nor confirm the time"
+        )
     elif region.held_before:
         advice = "it is corrected once the restore is confirmed"
     elif clock.proven - median > STANDSTILL_NS_MAX:
@@ -100,3 +104,14 @@ def time_ahead_warning(view: StateView, median: WallTime | None) -> str | None:
     else:
         advice = "it is corrected once a majority of all voters' clocks agree"
     return f"cluster time is {(clock.time - median) // SECOND:,} s ahead of the voters' clocks: {advice}"
+
+
+def correction_warning(view: StateView) -> str | None:
+    """AWS's SDKs renew a session by its expiry date, which fast clocks have put far ahead, and not after an error."""
+    correction, clock = load_correction(view), load_clock(view)
+    if correction is None or clock is None or clock.time - correction.time > CORRECTION_SHOWN_NS:
+        return None
+    return (
+        f"cluster time was set back by {correction.set_back_ns // SECOND:,} s, which ended all sessions and tokens: "
+        "restart applications that get UnrecognizedClientException"
+    )

@@ -392,7 +392,9 @@ class DescribeRestoreResponse(Shape, frozen=True, kw_only=True):
     public_key: bytes | None = None
     """The key that signs the audit trail's digests (PKCS #1, DER). Absent until there is one."""
     era: int = 0
-    """The backup's era. Writes of a later era followed a correction of cluster time, and may have earlier dates."""
+    """The backup's era. Writes of a later era followed a restore or a time correction, and may have earlier dates."""
+    restored_era: int = 0
+    """The era of the restored region's own writes. It equals `era` before region version 4."""
 
 
 class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):

@@ -5,9 +5,9 @@ trimmed to a common size. So an account that uses no more than an equal share ne
 
 A signed note is written before each removal (`removals.py`). Without the region's digest key, nothing is removed.
 
-Age is measured from the newest file, or from this machine's clock if that is earlier, so a wrong clock alone deletes
-nothing. Files dated 1970 contain records whose time was unknown. They never expire, and are the last to be deleted to
-free space.
+Age is measured from the newest file, this machine's clock or the region's proven time, whichever is earliest, so wrong
+clocks delete nothing. Files dated 1970 contain records whose time was unknown. They never expire, and are the last to
+be deleted to free space.
 
 Only files whose path and name match the trail's layout exactly are deleted.
 """
@@ -92,6 +92,7 @@ class Retention:
         keep_bytes: int | None = None,
         region: str = "",
         signing_key: SigningKey | None = None,
+        proven_time: Callable[[], int] | None = None,
     ) -> None:
         """`owner` names the file of removal notes, which no other node may write.
 
@@ -104,6 +105,7 @@ class Retention:
         self._notes = root / REMOVED / f"{owner}.jsonl"
         self._disk = disk
         self._clock = clock
+        self._proven_time = proven_time or clock.wall
         self._keep_days = keep_days
         self._keep_bytes = keep_bytes
         self._sizes: dict[Path, int] = {}
@@ -137,7 +139,8 @@ class Retention:
         if not days:  # The directory may not exist yet.
             return
         dated = [day for day in days if day.year != TIMELESS]
-        today = min([datetime.fromtimestamp(self._clock.wall() // SECOND, UTC).date(), *dated[-1:]])
+        now = min(self._clock.wall(), self._proven_time())
+        today = min([datetime.fromtimestamp(now // SECOND, UTC).date(), *dated[-1:]])
         for day in dated:
             if (today - day).days > self._keep_days:
                 await self._remove(await self._files_of(days.pop(day)), "keep_days")

@@ -1,5 +1,6 @@
 """Opens the object store for a node's audit records: the directory or bucket in its configuration."""
 
+from collections.abc import Callable
 from pathlib import Path
 
 from keycluster.cluster.environment import Bucket, Environment, ObjectStore
@@ -20,7 +21,11 @@ def place_of(objects: Path | Bucket | None) -> TrailPlace:
 
 
 def object_store(
-    config: NodeConfig, environment: Environment, *, signing_key: SigningKey | None = None
+    config: NodeConfig,
+    environment: Environment,
+    *,
+    signing_key: SigningKey | None = None,
+    proven_time: Callable[[], int] | None = None,
 ) -> tuple[ObjectStore, list[ActorSpec]]:
     """Returns the store and its maintenance actors. Raises `ObjectStoreUnfit`."""
     audit = config.audit
@@ -37,5 +42,6 @@ def object_store(
         keep_bytes=audit.keep_bytes,
         region=config.region,
         signing_key=signing_key,
+        proven_time=proven_time,
     )
     return DirectoryStore(folder, disk), [ActorSpec("audit retention", retention.run, OnFailure.RESTART)]

@@ -61,7 +61,7 @@ def _release_in(folder: str) -> Release:
         """Calls the older `apply_entry`, converting to and from the older package's own types."""
         kind = messages.EntryKind(entry.kind)
         outcome = apply.apply_entry(state, messages.Entry(entry.term, entry.index, kind, entry.payload))
-        return Outcome(*msgspec.structs.astuple(outcome))
+        return msgspec.msgpack.decode(msgspec.msgpack.encode(outcome), type=Outcome)
 
     known = Versions(FIRST, FIRST) if versions is None else Versions(*msgspec.structs.astuple(versions.KNOWN))
     return Release(known, apply_entry)

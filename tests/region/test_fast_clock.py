@@ -53,6 +53,7 @@ def test_a_fast_clock_is_undone(tmp_path, request):
     assert dry_run()["Due"] == []
     machines.run("region", "confirm-time")
     wait_for(lambda: "cluster time was set back" in machines.log("a"))
+    assert "restart applications" in str(machines.status()["a"]["warnings"])
     move_region(31)
     assert [due["Kind"] for due in dry_run()["Due"]] == ["key"]
     machines.run("region", "confirm-time")

@@ -162,6 +162,7 @@ class RelatedKey(Record, frozen=True):
     members: tuple[str, ...] = ()  # The regions that it knows, and so accepts reports from.
     offer: ReplicaOffer | None = None  # Set at the primary until the region has accepted the replica.
     offered_at: int = 0  # The revision that added the region. A report of an earlier one is from a deleted replica.
+    incarnation: Annotated[int, Since(4)] = 0  # The region's `LinkRecord.incarnation`, within which `clock` rises.
 
 
 class MultiRegion(Record, frozen=True):

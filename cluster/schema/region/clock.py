@@ -36,15 +36,26 @@ class ClockRecord(Record, frozen=True):
     proven: Annotated[ClusterTime, Since(4)] = ClusterTime(0)  # The last confirmed time, plus running time since.
     median: Annotated[ClusterTime, Since(4)] = ClusterTime(0)  # The clocks at the newest entry: its stamp.
     era: Annotated[int, Since(4)] = 0  # Cluster time never goes backwards within an era.
+    backup_era: Annotated[int, Since(4)] = 0  # The era of the backup that was restored last.
 
     @property
     def is_correctable(self) -> bool:
         """Whether a command has been applied in version 4 or later."""
         return bool(self.proven)
 
-    def in_new_era(self) -> "ClockRecord":
+    def proven_time(self, founded: ClusterTime) -> ClusterTime:
+        """Returns a time that has passed whatever the clocks say, in any region version."""
+        return self.proven or ClusterTime(min(self.time, founded + self.running_ns))
+
+    def in_new_era(self, start: ClusterTime, *, after_restore: bool) -> "ClockRecord":
         """Eras are numbered by their start in seconds, so that a restored region overtakes those of the lost one."""
-        return replace(self, era=max(self.era + 1, self.time // SECOND))
+        era = max(self.era + 1, start // SECOND)
+        return replace(self, era=era + (follows_restore(era) != after_restore))
+
+
+def follows_restore(era: int) -> bool:
+    """Whether a restore began this era, rather than a correction of cluster time."""
+    return era % 2 == 1
 
 
 class CorrectionRecord(Record, frozen=True):

@@ -186,9 +186,13 @@ def _merge(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, repor
         key = replace(key, public_key=report.public_key)
     key = _follow_config(transition, key, _with_new_materials(transition, key, body.materials))
     known = shared.related_in(region)
-    if report.clock >= known.clock and (is_up_to_date or report.config.revision >= known.offered_at):
+    link = load_link(transition.state, region) if transition.clock.is_correctable else None
+    incarnation = link.peer.incarnation if link is not None and link.peer is not None else 0
+    # A restored region's clock may be lower than the one that fast clocks gave the lost region's report.
+    is_latest = report.clock >= known.clock or incarnation != known.incarnation
+    if is_latest and (is_up_to_date or report.config.revision >= known.offered_at):
         latest = replace(known, clock=report.clock, is_complete=report.is_complete, ready=report.ready, offer=None)
-        key = with_related(key, replace(latest, members=report.config.members))
+        key = with_related(key, replace(latest, members=report.config.members, incarnation=incarnation))
     if not is_up_to_date:
         return key
     has_all = not body.lacks_more and shared.region in report.config.members

@@ -87,13 +87,12 @@ def check_waited(transition: Transition, key_id: KeyId, date: ClusterTime) -> No
 
 def held_until_confirmed(clock: ClockRecord) -> ClockRecord:
     """Returns the clock of a restored region: nothing is destroyed until an operator has confirmed the restore."""
-    return replace(clock, excess_ns=0, held_until_running_ns=FOR_EVER_NS)
+    return replace(clock, excess_ns=0, held_until_running_ns=FOR_EVER_NS, backup_era=clock.era)
 
 
 def held_for_a_day(clock: ClockRecord) -> ClockRecord:
     """Returns the clock after a restore is confirmed: destruction waits 24 running hours, so mistakes can be fixed."""
-    held = replace(clock, held_until_running_ns=clock.running_ns + HOLD_NS)
-    return held.in_new_era() if clock.is_correctable else held
+    return replace(clock, held_until_running_ns=clock.running_ns + HOLD_NS)
 
 
 def confirmed(clock: ClockRecord) -> ClockRecord:
@@ -109,13 +108,15 @@ def advance_clock(
         clock = advance(before, time=time, running_ns=running_ns)
     else:
         clock = _advance_proven(before, region, median=time, running_ns=running_ns)
+        if region.held_before and clock.era == clock.backup_era:  # Not in RestoreRegion, which may run in version 3.
+            clock = clock.in_new_era(time, after_restore=True)
     store(state, Table.CLOCK, ONLY_ROW, clock)
     return clock
 
 
 def _advance_proven(clock: ClockRecord, region: RegionRecord, *, median: ClusterTime, running_ns: int) -> ClockRecord:
     ran = max(0, running_ns - clock.running_ns)
-    before = clock.proven or min(clock.time, region.founded + clock.running_ns)
+    before = clock.proven_time(region.founded)
     proven = min(before + ran, max(median, before + ran - ran // DRIFT_PER_RUNNING))
     return replace(
         clock, time=max(clock.time, median, proven), running_ns=clock.running_ns + ran, proven=proven, median=median

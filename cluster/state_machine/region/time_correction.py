@@ -43,7 +43,7 @@ def correct_time(transition: Transition, body: CorrectTime) -> None:
     now = corrected_time(transition.region, clock, body.time)
     if now is None:
         raise ConflictException("Cluster time needs no correction")
-    store(state, Table.CLOCK, ONLY_ROW, replace(clock, time=now).in_new_era())
+    store(state, Table.CLOCK, ONLY_ROW, replace(clock, time=now).in_new_era(now, after_restore=False))
     correction = CorrectionRecord(transition.index, now, clock.time - now, tuple(map(int, _REPAIRS)))
     store(state, Table.TIME_CORRECTION, ONLY_ROW, correction)
     delete_rows(state, Table.JOIN_TOKENS)
@@ -52,7 +52,7 @@ def correct_time(transition: Transition, body: CorrectTime) -> None:
             store(state, Table.GENERATIONS, generation_row(generation.number), replace(generation, created=now))
     backup = load_last_backup(state)
     if backup is not None and backup.taken > now:
-        store(state, Table.LAST_BACKUP, ONLY_ROW, replace(backup, taken=max(1, backup.taken - correction.set_back_ns)))
+        state.delete(Table.LAST_BACKUP, ONLY_ROW)  # Its age is unknown, so `status` asks for a new one.
 
 
 def needs_sweep(state: StateReader) -> bool:

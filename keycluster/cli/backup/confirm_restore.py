@@ -170,7 +170,9 @@ def _review(options: argparse.Namespace) -> "Review":
             )
         with readings(len(files)) as reading:
             writes = plan_replay(
-                read_writes(files, coverage, since=since, reporter=reading, era=restore.era),
+                read_writes(
+                    files, coverage, since=since, reporter=reading, era=restore.era, restored_era=restore.restored_era
+                ),
                 backup_time=backup_time,
                 restore_time=restore_time,
                 ignored=set(options.ignore),
@@ -189,7 +191,7 @@ def _review(options: argparse.Namespace) -> "Review":
     if all(write.first.is_from(restore_time) for write in writes):
         problems.append(f"the trail has no write of region {restore.region} since the backup, not even the backup")
     warnings = [str(finding) for finding in coverage.findings if not finding.is_damage]
-    return Review(writes, backup_time, coverage.gaps, problems, warnings)
+    return Review(writes, backup_time, coverage.gaps, problems, warnings, earliest)
 
 
 def _times(restore: "DescribeRestoreResponse", since: datetime | None) -> tuple[datetime, datetime]:

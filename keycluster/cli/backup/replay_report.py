@@ -37,6 +37,8 @@ class Review:
     """Descriptions of the audit files that are modified, missing or unreadable."""
     warnings: Sequence[str]
     """Audit records or signatures that were lost before the restore. They don't prevent its confirmation."""
+    earliest: datetime | None = None
+    """The earliest date of a write since the backup. It precedes `backup_time` if cluster time was set back."""
 
     def tasks(self, *statuses: Status) -> list[Task]:
         return [task for write in self.writes for task in write.tasks if task.status in statuses]
@@ -114,8 +116,9 @@ class Review:
         return [write for write in self.writes if write.is_listed]
 
     def _gaps(self) -> list[Gap]:
-        gaps = (gap for gap in self.gaps if gap.end > self.backup_time)
-        return [Gap(max(gap.begin, self.backup_time), gap.end, gap.reason) for gap in gaps]
+        begin = self.earliest or self.backup_time
+        gaps = (gap for gap in self.gaps if gap.end >= begin)
+        return [Gap(max(gap.begin, begin), gap.end, gap.reason) for gap in gaps]
 
 
 def _row(write: Write) -> list[str]:

@@ -13,7 +13,8 @@ from keycluster.node.audit.digests.content import FORK, GAP, TIME_FORMAT
 
 _RESTORE: Final = "RestoreRegion"
 _CONFIRM: Final = "ConfirmRestore"
-_WANTED: Final = re.compile(f'"eventName":"(?:{GAP}|{FORK}|{_RESTORE}|{_CONFIRM})"'.encode())
+_CORRECT: Final = "CorrectTime"
+_WANTED: Final = re.compile(f'"eventName":"(?:{GAP}|{FORK}|{_RESTORE}|{_CONFIRM}|{_CORRECT})"'.encode())
 
 
 class _File(Struct, frozen=True):
@@ -34,6 +35,8 @@ class Incidents:
     lost: dict[str, tuple[datetime, str]] = field(default_factory=dict)
     """The nodes that left without draining their spools, each with its removal time and the file that records it."""
     restores: set[datetime] = field(default_factory=set)
+    repeated: set[tuple[datetime, datetime]] = field(default_factory=set)
+    """The periods that cluster time went through twice, because it was set back from their end to their start."""
     confirmed_until: datetime | None = None
     """An operator has confirmed all restores up to this time."""
 
@@ -62,6 +65,8 @@ class Incidents:
             self._confirm(restored)
         elif event.event_name == _RESTORE:  # Release 0.2.0 recorded only this event and the next.
             self.restores.add(_time(event.event_time))
+        elif event.event_name == _CORRECT:
+            self.repeated.add((datetime.fromisoformat(details["correctedTime"]), _time(event.event_time)))
         elif event.event_name == _CONFIRM:
             self._confirm(_time(event.event_time))
 

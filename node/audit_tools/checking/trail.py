@@ -15,9 +15,10 @@ Nothing excuses a file that differs from its digest.
 import re
 from bisect import bisect_right
 from collections import Counter, defaultdict
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from itertools import zip_longest
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
@@ -25,7 +26,6 @@ from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 from keycluster.node.audit_tools.checking.digest_chain import DIGEST, check_digests, time_of
 from keycluster.node.audit_tools.checking.digest_files import (
     FILE_BYTES_MAX,
-    DigestFile,
     FileDamaged,
     hash_of,
     name_in_trail,
@@ -79,8 +79,8 @@ class _Chain:
     signed_at: list[datetime] = field(default_factory=list)
     """The end times of the trusted digests and of the saved head, in order."""
     digest_findings: list[Finding] = field(default_factory=list)
-    dead_ends: list[tuple[str, datetime, str]] = field(default_factory=list)
-    """Each digest without a successor, when it was signed, and the next digest."""
+    dead_ends: list[tuple[str, str]] = field(default_factory=list)
+    """Each digest without a successor, and the next digest."""
     unnamed: list[str] = field(default_factory=list)
 
 
@@ -175,7 +175,7 @@ class _Check:
             chain.digests, files=self._files, read=self._read_digest, keys=self._keys, noted=chain.noted
         )
         chain.digest_findings = [*self._unexcused(chain, digests.missing), *digests.findings]
-        chain.dead_ends = [(name, _signed_at(name, digests.trusted[name]), later) for name, later in digests.dead_ends]
+        chain.dead_ends = digests.dead_ends
         signed = [*digests.trusted, *([] if chain.noted is None else [name_in_trail(chain.noted.name)])]
         chain.signed_at = sorted(filter(None, map(time_of, signed)))
         self.report.findings += chain.digest_findings
@@ -237,9 +237,7 @@ class _Check:
         """Decides whether a confirmed restore or recent delivery explains each digest without a successor and each file
         without a digest, and reports the rest. `times` are the sorted times in all the trail's file names."""
         incidents = self._incidents[chain.region]
-        for name, end, later in chain.dead_ends:
-            following = time_of(later) or EARLIEST
-            restored = min((time for time in incidents.restores if end <= time <= following), default=None)
+        for name, restored in _forks(chain, incidents, now):
             if restored is None:
                 self._find(name, _DEAD_END)
             elif incidents.is_confirmed(restored):
@@ -315,11 +313,22 @@ class _Check:
         self.report.findings.append(Finding(file, problem, is_damage))
 
 
-def _signed_at(name: str, digest: DigestFile) -> datetime:
-    """Returns a digest's end, or the time of its newest file if fast clocks have left the chain's dates far ahead."""
-    end = time_of(name) or EARLIEST
-    newest = max(filter(None, (time_of(log.s3_object) for log in digest.log_files)), default=end)
-    return newest if newest > DATED and end - newest > SIGNED_WITHIN else end
+def _forks(chain: _Chain, incidents: Incidents, now: datetime) -> Iterator[tuple[str, datetime | None]]:
+    """Yields each digest without a successor, with the restore that explains it, if any.
+
+    That restore is between it and the next digest. But where fast clocks have dated digests, each restore explains one.
+    """
+    spare, misdated = set(incidents.restores), []
+    for name, later in chain.dead_ends:
+        end, following = time_of(name) or EARLIEST, time_of(later) or EARLIEST
+        restored = min((time for time in incidents.restores if end <= time <= following), default=None)
+        is_repeated = any(first <= following and end <= last + SIGNED_WITHIN for first, last in incidents.repeated)
+        if restored is None and (is_repeated or following > now):
+            misdated.append(name)
+        else:
+            spare -= {restored}
+            yield name, restored
+    yield from zip_longest(reversed(misdated), sorted(spare, reverse=True)[: len(misdated)])
 
 
 def _awaited_digest(name: str, chain: _Chain, times: Sequence[datetime], *, at: datetime) -> bool:

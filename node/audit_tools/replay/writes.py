@@ -1,14 +1,15 @@
 """Reads the successful writes of a period from the audit trail, and marks those that are signed."""
 
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from datetime import datetime
 from hashlib import sha256
-from typing import Any, NamedTuple
+from typing import Any, Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
 
+from keycluster.cluster.schema.region.clock import follows_restore
 from keycluster.node.audit_tools.checking.coverage import Coverage
 from keycluster.node.audit_tools.reading.catalogue import EVENT_NAMES, WRITES
 from keycluster.node.audit_tools.reading.events import Event, decode_events, split_records
@@ -36,6 +37,10 @@ class _Details(Struct, rename="camel", frozen=True):
 
 _DETAILS = msgspec.json.Decoder(_Details)
 
+OWN_ERA: Final = 2**62
+"""The relative era of the restored region's own writes, which follow all others whatever their dates."""
+ERA_ROUNDING_S: Final = 2
+
 
 class Moment(NamedTuple):
     """The time of a write. Sorting gives the probable order; `is_after` is true only if the order is certain."""
@@ -48,6 +53,8 @@ class Moment(NamedTuple):
     number: int
     is_exact: bool
     """Whether `time` comes from the Raft log. Otherwise it is the response's time, to the second."""
+    is_foreign: bool = False
+    """Whether the record's era proves that it isn't the restored region's."""
 
     def is_after(self, other: "Moment") -> bool:
         if self.era != other.era:
@@ -60,8 +67,8 @@ class Moment(NamedTuple):
         return bool(self.writer) and self.writer == other.writer and self.number > other.number
 
     def is_from(self, restore_time: datetime) -> bool:
-        """Whether the write may be the restored region's, which stays in the backup's era until it is confirmed."""
-        return self.era == 0 and self.time >= restore_time
+        """Whether the write may be the restored region's. Before region version 4, only its date tells."""
+        return self.era == OWN_ERA or (self.era == 0 and not self.is_foreign and self.time >= restore_time)
 
 
 @dataclass(frozen=True, slots=True)
@@ -76,11 +83,17 @@ class WriteRecord:
 
 
 def read_writes(
-    files: Sequence[TrailFile], coverage: Coverage, *, since: datetime, reporter: Reporter, era: int = 0
+    files: Sequence[TrailFile],
+    coverage: Coverage,
+    *,
+    since: datetime,
+    reporter: Reporter,
+    era: int = 0,
+    restored_era: int = 0,
 ) -> Iterator[WriteRecord]:
     """Yields the writes in all files that `coverage` lists as verified or unsigned.
 
-    A write may have several records. `era` is the backup's.
+    A write may have several records. `era` is the backup's, and `restored_era` the restored region's.
     """
     unsigned = set(coverage.unsigned)
 
@@ -89,13 +102,30 @@ def read_writes(
         if is_signed and sha256(content).hexdigest() != coverage.verified[file.name]:
             raise DamagedFile("it isn't the file that was signed")
         events = zip(decode_events(content), split_records(content), strict=True)
-        return [
-            _record(event, bytes(text), era, is_signed=is_signed) for event, text in events if _is_write(event, since)
-        ]
+        return [_record(event, bytes(text), is_signed=is_signed) for event, text in events if _is_write(event, since)]
 
     wanted = [file for file in files if file.name in coverage.verified or file.name in unsigned]
-    for _, records in read_each(wanted, decode, reporter):
-        yield from records
+    records = [record for _, records in read_each(wanted, decode, reporter) for record in records]
+    return _in_eras(records, era, restored_era)
+
+
+def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int) -> Iterator[WriteRecord]:
+    """Gives each record its era relative to the backup's.
+
+    Unless time was corrected since the backup, dates order the later ones: a rehearsal runs beside the original.
+    """
+    eras = {record.event.chain.era for record in records}
+    is_corrected = any(era > backup_era and not follows_restore(era) for era in eras)
+    has_own_era = restored_era > backup_era
+    for record in records:
+        event, moment = record.event, record.moment
+        if has_own_era and event.chain.era == restored_era:
+            moment = moment._replace(era=OWN_ERA)
+        elif moment.is_exact:
+            era = event.chain.era - backup_era
+            is_late = moment.time.timestamp() > restored_era + ERA_ROUNDING_S and event.operation != "RestoreRegion"
+            moment = moment._replace(era=era if is_corrected else min(era, 0), is_foreign=has_own_era and is_late)
+        yield replace(record, moment=moment)
 
 
 def earliest_date(sources: Sequence[Source], *, region: str, era: int, time: datetime, reporter: Reporter) -> datetime:
@@ -120,7 +150,7 @@ def _is_write(event: Event, since: datetime) -> bool:
     return event.write_time >= since and not (event.is_copy or event.chain.repeat_of or is_dry_run)
 
 
-def _record(event: Event, text: bytes, era: int, *, is_signed: bool) -> WriteRecord:
+def _record(event: Event, text: bytes, *, is_signed: bool) -> WriteRecord:
     try:
         details = _DETAILS.decode(text)
     except (msgspec.MsgspecError, RecursionError) as error:
@@ -130,5 +160,5 @@ def _record(event: Event, text: bytes, era: int, *, is_signed: bool) -> WriteRec
     is_in_order = bool(details.user_agent or details.tls_details)
     writer = f"{chain.incarnation}/{event.recipient_account_id}" if is_in_order else ""
     is_exact = chain.applied_at is not None
-    moment = Moment(chain.era - era if is_exact else 0, event.write_time, writer, chain.number, is_exact)
+    moment = Moment(0, event.write_time, writer, chain.number, is_exact)
     return WriteRecord(event, details.request_parameters or {}, details.response_elements or {}, moment, is_signed)

@@ -207,6 +207,15 @@ async def test_wrong_clock_removes_nothing(autojump_clock: Any) -> None:
     assert left(disk) == {timeless}
 
 
+async def test_a_fast_clock_that_has_dated_a_file_removes_nothing(autojump_clock: Any) -> None:
+    fast = Clock()
+    fast.day = date(2090, 1, 1)
+    kept = {log_path(TODAY - timedelta(days=5)), log_path(fast.day)}
+    disk = filled(*kept, log_path(TODAY - timedelta(days=11)))
+    await Retention(ROOT, owner="n1", disk=disk, clock=fast, keep_days=10, proven_time=Clock().wall).sweep()
+    assert left(disk) == kept
+
+
 async def test_removal_is_noted_before_it_happens(autojump_clock: Any) -> None:
     """After a crash at any point, each file either exists or has a removal note."""
     files = [log_path(TODAY - timedelta(days=age)) for age in (0, 11, 12, 13, 14)]

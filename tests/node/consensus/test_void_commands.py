@@ -315,7 +315,7 @@ def test_a_quarantine_rate_limits_an_account_only_while_its_commands_fail():
     async def body(scene):
         async def seconds_for_writes():
             began = trio.current_time()
-            for _ in range(80):
+            for _ in range(130):  # Twice the burst allowance.
                 await scene.write(scene.leader)
             return trio.current_time() - began
 

@@ -7,12 +7,13 @@ import random
 import pytest
 from msgspec.structs import replace
 
+from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from keycluster.cluster.schema.keys.lifecycle import DisableKey, EnableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.policies import PutKeyPolicy
 from keycluster.cluster.schema.keys.records import DueKind, KeyState, due_prefix
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation, RotateKeyAutomatically
-from keycluster.cluster.schema.multi_region.links import LinkState, link_row
+from keycluster.cluster.schema.multi_region.links import LinkState, link_row, load_link
 from keycluster.cluster.schema.multi_region.records import material_ids
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica
 from keycluster.cluster.schema.records import Table
@@ -300,3 +301,18 @@ def test_a_malformed_report_changes_nothing(fields):
     report = replace(sent.message.report, config=replace(sent.message.report.config, handovers=5, **fields))
     response = regions.deliver(type(sent)(A, B, replace(sent.message, report=report), 0))
     assert (response.message.refusal.code, regions.key(B)) == ("ValidationException", before)
+
+
+def test_a_restored_replica_is_heard_although_fast_clocks_dated_its_last_report():
+    regions = with_replicas(B)
+    for machine in regions.values():
+        if machine.region.version < 4:
+            machine.apply_payload(encode_version(4), EntryKind.VERSION)
+    backup = copy.deepcopy(regions[B].state)
+    regions[B].pass_time(40 * DAY_S, running=False)
+    regions.run(A, regions.rotation())
+    regions[B].pass_time(-40 * DAY_S, running=False)
+    regions[B].state, before = backup, regions.key(A).current.id
+    regions.change_link(A, B, peer=replace(load_link(regions[A].state, B).peer, incarnation=2))
+    regions.run(A, regions.rotation())
+    assert regions.key(B).current.id == regions.key(A).current.id != before

@@ -7,13 +7,15 @@ import msgspec
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resolve import key_arn
+from keycluster.cluster.cluster_time import CORRECTED_SINCE, STANDSTILL_NS_MAX, UNSAFE_TO_CONFIRM
 from keycluster.cluster.schema.keys.records import DueKind, load_key, parse_due_row
 from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wait_left_ns
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.region.clock import ConfirmTime, load_clock
-from keycluster.cluster.types import SECOND
+from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, load_clock
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.types import SECOND, WallTime
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import KeyUnavailableException
+from keycluster.cluster.wire.errors import ConflictException, KeyUnavailableException
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 
 PAGE: Final = 100
@@ -23,10 +25,18 @@ async def describe_time(node: OperatorContext, call: OperatorCall) -> msgspec.St
     return await node.read(partial(_describe, node, call.request.marker or b""))
 
 
-def _describe(node: OperatorContext, marker: bytes, view: StateReader) -> admin.DescribeTimeResponse:
+def _clocks(node: OperatorContext, view: StateReader) -> tuple[WallTime, ClockRecord]:
+    """Returns the median and the stored clock. Raises KmsError if the effect of a confirmation can't be told."""
     median, clock = node.consensus.status().median_clock, load_clock(view)
     if median is None or clock is None:
         raise KeyUnavailableException("This node hasn't received the region's time recently")
+    if region_version(view) < CORRECTED_SINCE and clock.time - median > STANDSTILL_NS_MAX:
+        raise ConflictException(UNSAFE_TO_CONFIRM)
+    return median, clock
+
+
+def _describe(node: OperatorContext, marker: bytes, view: StateReader) -> admin.DescribeTimeResponse:
+    median, clock = _clocks(node, view)
     rows, due = due_destructions(view, median, after=marker, limit=PAGE), []
     clock = replace(clock, median=median)
     for row in rows:
@@ -50,6 +60,7 @@ def _describe(node: OperatorContext, marker: bytes, view: StateReader) -> admin.
 
 
 async def confirm_time(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    _clocks(node, node.consensus.view)
     await node.propose(call, ConfirmTime())
     return admin.ConfirmTimeResponse()
 

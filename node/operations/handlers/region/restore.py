@@ -21,7 +21,8 @@ async def describe_restore(node: OperatorContext, call: OperatorCall) -> msgspec
         restore_time=region.held_before / SECOND or None,
         backup_time=(region.held_before and region.backup_time) / SECOND or None,
         public_key=None if key is None else key.public_key,
-        era=clock.era if clock is not None and region.held_before else 0,
+        era=clock.backup_era if clock is not None and region.held_before else 0,
+        restored_era=clock.era if clock is not None and region.held_before else 0,
     )
 
 

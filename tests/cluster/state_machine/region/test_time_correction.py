@@ -12,7 +12,7 @@ from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.keys.waiting_periods import due_destructions
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey
-from keycluster.cluster.schema.region.clock import ConfirmTime, CorrectTime, Tick
+from keycluster.cluster.schema.region.clock import ConfirmTime, CorrectTime, Tick, follows_restore, load_clock
 from keycluster.cluster.state_machine.region.time_correction import BATCH, needs_sweep
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import errors
@@ -212,3 +212,17 @@ def test_an_unconfirmed_restore_postpones_the_correction(machine):
     machine.ok(restore(machine), caller=machine.region_speaks)
     jump(machine, -40 * DAY)
     assert "restore is confirmed" in time_ahead_warning(machine.state, machine.time)
+
+
+@pytest.mark.parametrize("version", [3, 4])
+def test_a_restored_region_gets_one_era_of_its_own(version):
+    machine = at_version(IdentityMachine(), version)
+    machine.ok(restore(machine), caller=machine.region_speaks)
+    eras = set()
+    for _ in range(2):
+        at_version(machine).pass_time(5)
+        machine.ok(Tick(), caller=machine.region_speaks)
+        eras.add(load_clock(machine.state).era)
+    (era,) = eras
+    assert follows_restore(era)
+    assert load_clock(machine.state).backup_era == 0

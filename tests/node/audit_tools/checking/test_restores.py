@@ -30,11 +30,13 @@ from tests.support.node.audit_tools.checking.small_trail import SmallTrail, dige
 class RestoredTrail(SmallTrail):
     """One digest, a backup, two more digests and an unsigned file; then the restored region's first digest."""
 
-    async def make(self) -> None:
+    async def make(self, *, fast_s: int = 0) -> None:
         machine = self.region.machine
         self.deliver(2)
         await self.sign()
         self.backed_up, backup = self.now, machine.state.get(Table.AUDIT_CHAINS, account_row(ACCOUNT))
+        if fast_s:
+            await self.jump_and_correct(fast_s)
         for _ in range(2):
             self.deliver(2)
             await self.sign()
@@ -45,6 +47,16 @@ class RestoredTrail(SmallTrail):
         self.restored, self.restored_ns = self.now, machine.time
         self.record("Encrypt", account=ACCOUNT)
         await self.sign()
+
+    async def jump_and_correct(self, seconds: int) -> None:
+        machine = self.region.machine
+        machine.pass_time(seconds, running=False)
+        self.deliver(1)
+        await self.sign()
+        machine.pass_time(-seconds, running=False)
+        machine.ok(CorrectTime(machine.time), caller=machine.region_speaks)
+        shown = {"CorrectedTime": iso_time(machine.time)}
+        self.record("CorrectTime", time=machine.time + seconds * SECOND, is_region=True, shown=shown)
 
     @property
     def now(self) -> datetime:
@@ -143,12 +155,7 @@ async def test_coverage_has_the_old_regions_files_before_the_confirmation(trail:
 
 async def test_fast_clocks_before_a_restore_break_no_verification(tmp_path: Path) -> None:
     trail = RestoredTrail(tmp_path)
-    machine = trail.region.machine
-    machine.pass_time(40 * 86_400, running=False)
-    trail.deliver(1)
-    await trail.sign()
-    machine.pass_time(-40 * 86_400, running=False)
-    machine.ok(CorrectTime(machine.time), caller=machine.region_speaks)
+    await trail.jump_and_correct(40 * 86_400)
     await trail.make()
     trail.confirm()
     for _ in range(2):  # The old region has taken the next names.
@@ -156,3 +163,12 @@ async def test_fast_clocks_before_a_restore_break_no_verification(tmp_path: Path
     trail.record("Encrypt", account=ACCOUNT)
     assert problems(trail.check(now=trail.now)) == []
     assert problems(trail.check(now=trail.now, since=trail.backed_up)) == []
+
+
+async def test_a_restore_explains_a_lost_branch_with_future_dates(tmp_path: Path) -> None:
+    trail = RestoredTrail(tmp_path)
+    await trail.make(fast_s=40 * 86_400)
+    assert "no later digest follows on it" in problems(trail.check())
+    trail.confirm()
+    await trail.sign()
+    assert problems(trail.check(now=trail.now)) == problems(trail.check()) == []

@@ -36,7 +36,7 @@ def tag(value):
 
 @pytest.fixture
 def plan(tmp_path):
-    def planned(*records, **options):
+    def planned(*records, restored_era=0, **options):
         write_files(tmp_path, *records)
         files, coverage, heard = list_files([DirectorySource(tmp_path)]), Coverage(), Heard()
         for file in files:
@@ -45,7 +45,7 @@ def plan(tmp_path):
                 coverage.unsigned.append(file.name)
             else:
                 coverage.verified[file.name] = sha256(content).hexdigest()
-        found = read_writes(files, coverage, since=BACKUP - MARGIN, reporter=heard)
+        found = read_writes(files, coverage, since=BACKUP - MARGIN, reporter=heard, restored_era=restored_era)
         writes = plan_replay(found, backup_time=BACKUP, restore_time=RESTORE, **options)
         assert heard.unreadable == {}
         return writes
@@ -221,7 +221,7 @@ def in_era(era, time, operation, **fields):
 
 
 def test_a_revocation_after_a_time_correction_follows_the_backup_and_later_dates(plan):
-    writes = plan(in_era(0, "2025-12-01T11:00:00", "EnableKey"), in_era(7, "2025-12-01T09:59:50", "DisableKey"))
+    writes = plan(in_era(0, "2025-12-01T11:00:00", "EnableKey"), in_era(8, "2025-12-01T09:59:50", "DisableKey"))
     assert replayed(writes) == ["DisableKey"]
 
 
@@ -234,3 +234,15 @@ def test_the_replay_reaches_back_through_all_corrections_since_the_backup(tmp_pa
         write_files(tmp_path, record)
     sources = [DirectorySource(tmp_path)]
     assert earliest_date(sources, region=record["awsRegion"], era=era, time=BACKUP, reporter=Heard()) == expected
+
+
+@pytest.mark.parametrize(("era", "time"), [(8, "2025-12-01T11:00:00"), (0, "2026-01-10T11:00:00")])
+def test_the_restored_regions_writes_follow_corrected_and_future_ones(plan, era, time):
+    own = int(RESTORE.timestamp()) + 1
+    assert replayed(plan(in_era(era, time, "DisableKey"), restored_era=own)) == ["DisableKey"]
+    assert replayed(plan(in_era(own, "2025-12-01T12:05:00", "EnableKey"), restored_era=own)) == []
+
+
+def test_a_rehearsal_supersedes_no_later_revocation(plan):
+    writes = plan(in_era(7, "2025-12-01T10:30:00", "EnableKey"), in_era(0, "2025-12-01T11:00:00", "DisableKey"))
+    assert replayed(writes) == ["DisableKey"]
