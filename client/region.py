@@ -39,7 +39,7 @@ from keycluster.client.login import RefusedAtLogIn, log_in
 from keycluster.client.nodes import KnownNode, NodeStatistics, by_preference, decorrelated, follow_region
 from keycluster.client.runtime import BackgroundTasks, Event, Runtime, TaskFunction, current_runtime
 from keycluster.client.transport import StreamBroken
-from keycluster.cluster.dialling.resolver import excluding_lookups
+from keycluster.cluster.dialling.resolver import RESOLVER, LookupDelay, excluding_lookups
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import KmsError, ThrottlingException, error_of
 from keycluster.cluster.wire.frames import NONCE_BYTES, FrameMalformed, Reply, decode_failure
@@ -128,6 +128,8 @@ class Region:
         """Modified in place, so that calls in flight see new nodes."""
         self._by_name = {node.address.node: node for node in self._nodes}
         """Includes removed nodes, for callers that address them by name."""
+        self._lookup_delays: dict[NodeId, LookupDelay] = {}
+        """For each node's first attempt since `connect` began. Later ones don't count, so that its wait is bounded."""
         self._lost: Event | None = None
         """Set when a node is lost, to trigger discovery. None while no task waits for it."""
         self._background: BackgroundTasks | None = None
@@ -152,13 +154,19 @@ class Region:
             raise
 
     async def connect(self, timeout: float) -> None:
-        """Waits until one node is connected, so that a wrong address, secret or certificate is reported early."""
+        """Waits until one node is connected, so that a wrong address, secret or certificate is reported early.
+
+        The timeout excludes the first lookup of the nodes' host names.
+        """
+        self._lookup_delays.clear()
         tries = _RetryState(self._nodes, self._clock(), timeout)
         while True:
             node = self._choose(tries)
             if await self._connected(node, tries) is not None:
                 return
             tries.failed_at.append(node)
+            delay = max((one.deadline for one in self._lookup_delays.values()), default=0.0)
+            tries.deadline = tries.began + timeout + delay
             await self._before_next(tries, None)
 
     async def aclose(self) -> None:
@@ -305,7 +313,7 @@ class Region:
             raise DeadlineExceeded(f"no response to {operation.name} within the timeout{unknown}") from tries.last_error
         if tries.last_error is not None:
             raise tries.last_error
-        troubles = {node.address.node: node.trouble for node in tries.nodes if node.trouble is not None}
+        troubles = {node.address.node: trouble for node in tries.nodes if (trouble := _trouble_of(node))}
         text = "; ".join(f"{name}: {trouble}" for name, trouble in sorted(troubles.items()))
         if self._are_all_untrusted(tries):
             raise NodeNotTrusted(text)
@@ -403,7 +411,8 @@ class Region:
         """Connects and logs in. On failure, returns None and sets `node.trouble`, and `node.refusal` if permanent."""
         refusal: KmsError | None = None
         trouble: Exception = StreamBroken(f"login timed out after {CONNECT_SECONDS_MAX:g} s")
-        with anyio.move_on_after(CONNECT_SECONDS_MAX) as timeout, excluding_lookups(timeout):
+        self._lookup_delays.setdefault(node.address.node, delay := LookupDelay())
+        with anyio.move_on_after(CONNECT_SECONDS_MAX) as timeout, excluding_lookups(timeout), excluding_lookups(delay):
             try:
                 return await self._connect(node, runtime)
             except (StreamBroken, NodeNotTrusted) as error:
@@ -429,6 +438,12 @@ class Region:
             await stream.aclose()
             raise
         return Connection(stream, welcome, runtime, in_flight_max=self._in_flight_max)
+
+
+def _trouble_of(node: KnownNode) -> str:
+    if node.trouble is None and RESOLVER.is_pending(node.address.host):
+        return f"the name servers haven't resolved {node.address.host} yet"
+    return str(node.trouble or "")
 
 
 def _addresses(answer: ListNodesResponse) -> list[NodeAddress]:

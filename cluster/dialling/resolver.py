@@ -39,6 +39,14 @@ class Timeout(Protocol):
     deadline: float
 
 
+@dataclass(slots=True)
+class LookupDelay:
+    """A `Timeout` that only measures, for a task that waits for another task's attempt."""
+
+    deadline: float = 0.0
+    """The seconds by which lookups postpone a deadline. A pending lookup counts as `LOOKUP_S_MAX`."""
+
+
 _TIMEOUTS: Final = ContextVar[tuple[Timeout, ...]]("timeouts that exclude lookups", default=())
 
 
@@ -75,6 +83,8 @@ class Resolver:
     def __init__(self) -> None:
         self._known: dict[str, Addresses] = {}
         """Each host's addresses, least recently resolved first."""
+        self._inherited: set[str] = set()
+        """The hosts whose addresses come from an earlier process, until their first lookup ends."""
         self.forget_threads()
 
     def forget_threads(self) -> None:
@@ -93,6 +103,7 @@ class Resolver:
         with self._lock, suppress(ValueError, msgspec.MsgspecError):
             for host, addresses in msgspec.json.decode(saved, type=dict[str, Addresses]).items():
                 if addresses and all(map(_is_ip_address, addresses)) and len(self._known) < HOSTS_MAX:
+                    self._inherited |= {host} - self._known.keys()
                     self._known.setdefault(host, addresses)
 
     async def resolve(self, host: str, sleep: Callable[[float], Awaitable[None]]) -> Addresses:
@@ -104,10 +115,14 @@ class Resolver:
         return self._result(host, lookup)
 
     async def refresh(self, host: str, sleep: Callable[[float], Awaitable[None]]) -> None:
-        """Waits for a whole lookup even if the host has known addresses, for callers that can't try again later."""
-        if host in self._known:
+        """Waits for the first lookup of a host with restored addresses, for callers that can't try again later."""
+        if host in self._inherited:
             lookup = self._start(host)
             await lookup.wait(time.monotonic() + LOOKUP_S_MAX, sleep)
+
+    def is_pending(self, host: str) -> bool:
+        """Whether the host has no address yet, and a lookup is in flight."""
+        return host in self._lookups and host not in self._known
 
     def resolve_blocking(self, host: str, timeout_s: float) -> Addresses:
         """Like `resolve`, but blocks, for at most `timeout_s`."""
@@ -144,6 +159,7 @@ class Resolver:
         finally:
             with self._lock:
                 del self._lookups[host]
+                self._inherited.discard(host)
             lookup.done.set()
         self._save_changes()
 

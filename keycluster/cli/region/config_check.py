@@ -22,6 +22,7 @@ from msgspec import Struct
 
 from keycluster.cli.common.output import reason
 from keycluster.cli.region.seal_check import check_seals
+from keycluster.cluster.dialling.trio_resolver import use_resolver
 from keycluster.cluster.environment import Bucket, Disk, FolderInUse
 from keycluster.node.addresses import split_address
 from keycluster.node.config import (
@@ -54,8 +55,6 @@ from keycluster.node.system.environment import RealClock, RealDisk
 
 OTHERS_WRITE: Final = 0o022
 _EVERYWHERE: Final = frozenset({"0.0.0.0", "::"})  # noqa: S104  # Only compared, never bound.
-LISTEN_SECONDS: Final = 5.0
-"""The timeout for resolving a host name and binding a port."""
 
 _PLACES: Final = (re.compile(r"at `(\w+)"), re.compile(r"missing required field `(\w+)`"), re.compile(r"(\w+)[.:]"))
 """Patterns that extract the offending setting's name from a configuration error."""
@@ -202,14 +201,13 @@ def _is_loopback(address: str) -> bool:
 async def _listening_problem(address: str) -> str | None:
     """Tries to listen at the address. Returns the reason for a failure, or None."""
     host, port = split_address(address)
+    use_resolver()  # It limits the wait, as it does for a node.
     try:
-        with trio.move_on_after(LISTEN_SECONDS):
-            for listener in await trio.open_tcp_listeners(port, host=host):
-                await listener.aclose()
-            return None
+        for listener in await trio.open_tcp_listeners(port, host=host):
+            await listener.aclose()
     except OSError as error:
         return f"can't listen at {address}: {error.strerror or error}"
-    return f"can't listen at {address}: resolving the host name timed out"
+    return None
 
 
 # Files and directories.

@@ -3,12 +3,17 @@
 import socket
 import ssl
 import threading
+from contextlib import closing
 from types import SimpleNamespace
 
 import anyio
 import pytest
 import trio
 
+from keycluster import KeyClient, SyncKeyClient
+from keycluster.cli.region import config_check
+from keycluster.client.endpoints import Credentials, Endpoints, NodeAddress
+from keycluster.client.errors import NodeNotTrusted, NodesUnreachable
 from keycluster.client.hsm.connection import Connection, ConnectionLost
 from keycluster.client.transport import SecureStream, StreamBroken
 from keycluster.cluster.dialling import resolver
@@ -144,6 +149,46 @@ async def test_a_listener_waits_for_its_new_address(dns):
         address = await nursery.start(RealNetwork().serve_plain, f"{HOST}:0", lambda stream: stream.aclose())
         await (await trio.open_tcp_stream(*LOOPBACK, int(address.rpartition(":")[2]))).aclose()
         nursery.cancel_scope.cancel()
+
+
+async def test_listeners_wait_for_one_lookup_of_their_host(dns):
+    RESOLVER.restore(b'{"issuer.test": ["127.0.0.1"]}')
+    dns.addresses = ()
+    for _ in range(3):
+        await RESOLVER.refresh(HOST, trio.sleep)
+    assert dns.asked == [HOST]
+
+
+async def test_a_configuration_check_waits_as_long_as_a_node(dns, autojump_clock):
+    dns.responds.clear()
+    threading.Timer(0.2, dns.responds.set).start()
+    assert await config_check._listening_problem(f"{HOST}:0") is None
+
+
+def endpoints_of(server, directory, count=1):
+    """Nodes whose names the server's certificate lacks, so that `NodeNotTrusted` proves a connection."""
+    (directory / "ca").write_text(ssl.DER_cert_to_PEM_cert(server.ca))
+    nodes = tuple(NodeAddress(f"n{n}", "a", f"n{n}.test", server.port) for n in range(count))
+    return Endpoints("on-prem-1", nodes, Credentials("id", "secret"), str(directory / "ca"))
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("count", [1, 3])
+async def test_opening_a_client_outlasts_a_slow_lookup(dns, server, tmp_path, count):
+    dns.responds.clear()
+    threading.Timer(3.5, dns.responds.set).start()
+    with pytest.raises(NodeNotTrusted):
+        await KeyClient(endpoints_of(server, tmp_path, count), timeout=3).open()
+
+
+@pytest.mark.slow
+def test_a_call_keeps_its_timeout_and_names_the_pending_lookup(dns, server, tmp_path):
+    dns.responds.clear()
+    with (
+        closing(SyncKeyClient(endpoints_of(server, tmp_path))) as client,
+        pytest.raises(NodesUnreachable, match=r"haven't resolved n0\.test"),
+    ):
+        client.list_keys(timeout=1)
 
 
 def test_hosts_threads_and_waits_are_bounded(dns, monkeypatch):
