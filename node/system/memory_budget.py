@@ -16,11 +16,13 @@ PACKING_BYTES: Final = 80 << 20
 """The process that packs a full spool segment."""
 JOB_BYTES: Final = 12 << 20
 """A short-lived process that checks a private key or sums rows."""
+SEAL_BYTES: Final = 48 << 20
+"""The process that tests a seal, measured with boto3. Seals take turns."""
 MEMORY_PER_JOB: Final = 512 << 20
 JOBS_MAX: Final = 16
 REPORT_CACHE_PART: Final = 64
 READER_BYTES_MIN: Final = 64 << 20
-"""A reader gets this much even beyond the budget. With less it couldn't read the smallest trail."""
+"""A reader gets this much even beyond the budget. It suffices for the file of a full spool segment."""
 READER_BYTES_AMPLE: Final = 512 << 20
 """Reports run concurrently only if each reader still gets this much."""
 
@@ -38,9 +40,10 @@ class MemoryBudget:
         return self.reserved_bytes + lookup.cache_bytes + (1 + lookup.reports) * lookup.process_bytes
 
 
-def divide_memory(memory: int, *, processes: int, cache_bytes: int) -> MemoryBudget:
+def divide_memory(memory: int, *, processes: int, cache_bytes: int, has_seal_helper: bool = False) -> MemoryBudget:
     """Returns the shares of a node with these settings in `[serve]`."""
     reserved = processes * SERVER_BYTES + cache_bytes + PACKING_BYTES + jobs_max(memory) * JOB_BYTES * processes
+    reserved += SEAL_BYTES if has_seal_helper else 0
     largest = LookupLimits()
     report_cache = min(memory // REPORT_CACHE_PART, largest.cache_bytes)
     left = memory - reserved - report_cache

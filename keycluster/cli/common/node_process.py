@@ -30,7 +30,7 @@ from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import describe
 from keycluster.node.api import IS_COMPILED
-from keycluster.node.config import NodeConfig
+from keycluster.node.config import NodeConfig, SealKind
 from keycluster.node.consensus.peers import RejectedByPeer
 from keycluster.node.data_directory import Stores, holds_node, lock_data, open_stores
 from keycluster.node.monitoring.sealed import SealedListener
@@ -100,7 +100,8 @@ def open_node(
             opened.callback(children.close)
             environment = replace(environment, children=children)
         cache_bytes = config.cache_bytes or processes * default_cache_bytes(memory // processes)
-        budget = divide_memory(memory, processes=processes, cache_bytes=cache_bytes)
+        has_helper = any(seal.kind not in (SealKind.KEY_FILE, SealKind.PASSPHRASE) for seal in config.seal.each)
+        budget = divide_memory(memory, processes=processes, cache_bytes=cache_bytes, has_seal_helper=has_helper)
         if budget.total_bytes > memory:
             log.warning(
                 "the node may run out of memory: raise its limit, or lower `processes` or `cache_bytes` in [serve]",

@@ -4,8 +4,9 @@ Anyone with write access to the store can put anything there, so these files are
 """
 
 import zlib
-from collections.abc import Iterable
+from collections.abc import Iterable, Iterator
 from hashlib import sha256
+from io import BytesIO
 from typing import Final
 
 import msgspec
@@ -70,17 +71,24 @@ def name_in_trail(name: str) -> str:
 
 def unpack(content: bytes) -> bytes:
     """Decompresses a file, which must be exactly one gzip member. Raises `FileDamaged`."""
+    return b"".join(unpack_blocks(content))
+
+
+def unpack_blocks(content: bytes) -> Iterator[bytes]:
+    """Like `unpack`, block by block."""
+    size, source = 0, BytesIO(content)
     try:
-        unpacked, rest = inflate(content, FILE_BYTES_MAX + 1)
+        for block in inflate(source):
+            size += len(block)
+            if size > FILE_BYTES_MAX:
+                raise FileDamaged(f"has more than {FILE_BYTES_MAX:,} bytes when unpacked")
+            yield block
     except zlib.error:
         raise FileDamaged("can't be unpacked") from None
-    if len(unpacked) > FILE_BYTES_MAX:
-        raise FileDamaged(f"has more than {FILE_BYTES_MAX:,} bytes when unpacked")
-    if rest is None:
-        raise FileDamaged("was cut off")
-    if rest:
+    except EOFError:
+        raise FileDamaged("was cut off") from None
+    if source.tell() < len(content):
         raise FileDamaged("was changed: something was added at its end")
-    return unpacked
 
 
 def decode_digest(content: bytes) -> DigestFile:

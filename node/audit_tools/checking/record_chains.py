@@ -58,15 +58,16 @@ class ChainSegment(NamedTuple):
     file: str
 
 
-def pieces_in(name: str, content: bytes) -> tuple[list[ChainSegment], int]:
-    """Returns the chain segments in an uncompressed file, and its number of records. Raises `FileDamaged`.
+def pieces_in(name: str, content: bytes | Iterable[bytes]) -> tuple[list[ChainSegment], int]:
+    """Returns the chain segments in a file's JSON or its parts, and its number of records. Raises `FileDamaged`.
 
     An intact file has one segment.
     """
     pieces: list[ChainSegment] = []
+    parts, count = [content] if isinstance(content, bytes) else content, 0
     try:
-        records = _FILE.decode(content).records
-        for text in records:
+        for text in (text for part in parts for text in _FILE.decode(part).records):
+            count += 1
             at = _RECORD.decode(text).additional.keycluster
             link = sha256(text).hexdigest()
             before = pieces[-1] if pieces else None
@@ -80,7 +81,7 @@ def pieces_in(name: str, content: bytes) -> tuple[list[ChainSegment], int]:
                 pieces.append(ChainSegment(at.incarnation, at.number, at.number, at.previous, link, at.node, name))
     except (msgspec.DecodeError, UnicodeDecodeError, RecursionError):
         raise FileDamaged("has something else than records") from None
-    return pieces, len(records)
+    return pieces, count
 
 
 def is_timeless(content: bytes) -> bool:

@@ -40,7 +40,9 @@ class SplitFile:
 class FileCache:
     """Split files by name, least recently used first."""
 
-    def __init__(self, bytes_max: int = CACHE_BYTES_MAX) -> None:
+    def __init__(self, bytes_max: int = CACHE_BYTES_MAX, *, file_bytes_max: int = 0) -> None:
+        self.file_bytes_max = file_bytes_max
+        """A larger file is searched in parts, and isn't cached."""
         self._files: dict[str, SplitFile] = {}
         self._bytes_max = bytes_max
 
@@ -52,16 +54,7 @@ class FileCache:
 
     def split(self, file: TrailFile, content: bytes) -> SplitFile:
         """Splits a file's uncompressed JSON, and caches the result. Raises `DamagedFile`."""
-        try:
-            dated = _DATED_FILE.decode(content).records
-        except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
-            raise DamagedFile(f"it isn't a file of the trail: {error}") from None
-        by_time, by_second = defaultdict[datetime, list[Raw]](list), defaultdict[int, list[Raw]](list)
-        for record, text in zip(dated, split_records(content), strict=True):
-            by_time[record.time].append(text)
-        for moment, texts in by_time.items():
-            by_second[second_of(file, moment)] += texts
-        split = SplitFile(by_second, is_plain(content), len(content))
+        split = split_by_second(file, content)
         if split.size >= FILE_BYTES_MIN:
             self._files[file.name] = split
             while sum(one.size for one in self._files.values()) > self._bytes_max:
@@ -70,3 +63,17 @@ class FileCache:
 
     def clear(self) -> None:
         self._files.clear()
+
+
+def split_by_second(file: TrailFile, content: bytes) -> SplitFile:
+    """Splits the JSON of a file, or of one of its parts. Raises `DamagedFile`."""
+    try:
+        dated = _DATED_FILE.decode(content).records
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
+        raise DamagedFile(f"it isn't a file of the trail: {error}") from None
+    by_time, by_second = defaultdict[datetime, list[Raw]](list), defaultdict[int, list[Raw]](list)
+    for record, text in zip(dated, split_records(content), strict=True):
+        by_time[record.time].append(text)
+    for moment, texts in by_time.items():
+        by_second[second_of(file, moment)] += texts
+    return SplitFile(by_second, is_plain(content), len(content))

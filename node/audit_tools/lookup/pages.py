@@ -7,8 +7,8 @@ the state of the search, so any node with the same store can continue it.
 
 import heapq
 import time
-from collections import Counter
-from collections.abc import Iterable, Iterator, Sequence
+from collections import Counter, deque
+from collections.abc import Callable, Iterable, Iterator, Sequence
 from datetime import date
 from typing import Final, NamedTuple
 
@@ -17,12 +17,13 @@ from msgspec import Struct
 
 from keycluster.cluster.wire.trail import EventCount, LookupEventsRequest, LookupEventsResponse
 from keycluster.node.audit.lookup_messages import SearchPage
-from keycluster.node.audit_tools.lookup.file_cache import FileCache, SplitFile
+from keycluster.node.audit_tools.lookup.file_cache import FileCache, SplitFile, split_by_second
 from keycluster.node.audit_tools.lookup.matching import NEVER, EventFilter, describe, moment_of
 from keycluster.node.audit_tools.lookup.summaries import RECORDS_PER_STEP, Summaries
 from keycluster.node.audit_tools.reading.catalogue import UNLOGGED_WRITES, WRITES
 from keycluster.node.audit_tools.reading.events import Event, decode_event, is_plain
 from keycluster.node.audit_tools.reading.files import FILE_SPAN, DamagedFile, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.sources import RECORDS, ROOT, FileTooLarge, Source, Span
 
 PAGE_BYTES_MAX: Final = 400_000
@@ -34,6 +35,8 @@ WORK_MIN: Final = 4 << 20
 FILE_WORK: Final = WORK_MIN // 128
 LISTING_WORK: Final = WORK_MIN // 32
 """The bytes that opening a file and listing a day count as."""
+PARTS_KEPT: Final = 8
+"""The parts of a large file that are in memory together."""
 _SPAN_S: Final = int(FILE_SPAN.total_seconds())
 
 Position = tuple[int, str, int, str]
@@ -221,7 +224,7 @@ class _Page:
             return summary.minutes
         return [
             (second, len(matches), sum(bool(match.event.error_code) for match in matches))
-            for second, matches, _ in self._matches(file)
+            for second, matches in self._matches(file, lambda: wanted.first)
             if matches
         ]
 
@@ -234,51 +237,75 @@ class _Page:
     def _newest(self, file: TrailFile, count: int) -> list[_Match]:
         """Returns the file's newest matches that haven't been returned yet, in descending order."""
         found: dict[Position, _Match] = {}
-        for _, matches, ends_second in self._matches(file):
+        first = self._wanted.first
+
+        def earliest() -> int:
+            return first
+
+        for _, matches in self._matches(file, earliest):
             found.update((match.position, match) for match in matches if match.position < self._cursor.returned)
             if len(found) >= count:
-                if ends_second:
-                    break
                 found = dict(heapq.nlargest(count, found.items()))
+                first = min(found)[0]
         return [match for _, match in heapq.nlargest(count, found.items())]
 
-    def _matches(self, file: TrailFile) -> Iterator[tuple[int, list[_Match], bool]]:
-        """Yields the file's matches second by second, newest first, and decodes them only then. Raises OSError.
+    def _matches(self, file: TrailFile, earliest: Callable[[], int]) -> Iterator[tuple[int, list[_Match]]]:
+        """Yields the file's matches in batches, each with its second, and decodes them only then. Raises OSError.
 
-        A busy second comes in several batches. The flag marks its last one.
+        Seconds before `earliest()` are skipped. The newest tend to come first, so that the caller can raise it soon.
         """
-        wanted = self._wanted
-        last = min(wanted.last, self._cursor.returned[0])
         try:
-            if (split := self._split(file)) is None:
-                return
-            for second in sorted((one for one in split.by_second if wanted.first <= one <= last), reverse=True):
-                records = split.by_second[second]
-                for first in range(0, len(records), RECORDS_PER_STEP):
-                    texts: Iterable[bytes] = map(bytes, batch := records[first : first + RECORDS_PER_STEP])
-                    if wanted.has_words and split.is_plain:
-                        texts = filter(wanted.may_match, texts) if wanted.may_match(b"".join(batch)) else ()
-                    decoded = ((decode_event(text), text) for text in texts)
-                    matches = [
-                        _Match(_position(one, second), one, text) for one, text in decoded if wanted.matches(one)
-                    ]
-                    yield second, matches, first + len(batch) == len(records)
+            for split in self._splits(file, earliest):
+                for second in sorted(self._seconds_in(split), reverse=True):
+                    if second < earliest():
+                        break
+                    yield from ((second, matches) for matches in self._matches_at(split, second))
         except FileNotFoundError:  # Retention has deleted it.
             return
         except (DamagedFile, FileTooLarge):
             self._unreadable += 1
 
-    def _split(self, file: TrailFile) -> SplitFile | None:
-        """Returns the file's records, or None if none can match. Raises OSError and `DamagedFile`."""
+    def _seconds_in(self, split: SplitFile) -> list[int]:
+        last = min(self._wanted.last, self._cursor.returned[0])
+        return [second for second in split.by_second if self._wanted.first <= second <= last]
+
+    def _matches_at(self, split: SplitFile, second: int) -> Iterator[list[_Match]]:
+        wanted, records = self._wanted, split.by_second[second]
+        for first in range(0, len(records), RECORDS_PER_STEP):
+            texts: Iterable[bytes] = map(bytes, batch := records[first : first + RECORDS_PER_STEP])
+            if wanted.has_words and split.is_plain:
+                texts = filter(wanted.may_match, texts) if wanted.may_match(b"".join(batch)) else ()
+            decoded = ((decode_event(text), text) for text in texts)
+            yield [_Match(_position(one, second), one, text) for one, text in decoded if wanted.matches(one)]
+
+    def _splits(self, file: TrailFile, earliest: Callable[[], int]) -> Iterable[SplitFile]:
+        """Returns the file, or its parts, if they can match. Raises OSError and `DamagedFile`."""
         self._work += FILE_WORK
         if (cached := self._cache.get(file)) is not None:
             self._work += cached.size
-            return cached
-        content = file.read()
-        self._work += len(content)
-        if self._wanted.has_words and is_plain(content) and not self._wanted.may_match(content):
-            return None
-        return self._cache.split(file, content)
+            return [cached]
+        parts = file.parts(self._cache.file_bytes_max)
+        self._work += parts.size
+        if parts.whole is None:
+            return self._split_parts(file, parts, earliest)
+        return [self._cache.split(file, parts.whole)] if self._may_contain(parts.whole) else []
+
+    def _split_parts(self, file: TrailFile, parts: FileParts, earliest: Callable[[], int]) -> Iterator[SplitFile]:
+        """Yields the last parts first. They usually fill the page; otherwise the file is decompressed again."""
+        newest: dict[int, int] = {}
+        kept = deque[SplitFile](maxlen=PARTS_KEPT)
+        for number, part in enumerate(parts):
+            if self._may_contain(part) and (seconds := self._seconds_in(split := split_by_second(file, part))):
+                newest[number] = max(seconds)
+                kept.append(split)
+        while kept:
+            newest.popitem()
+            yield kept.pop()
+        if needed := {number for number, second in newest.items() if second >= earliest()}:
+            yield from (split_by_second(file, part) for number, part in enumerate(parts) if number in needed)
+
+    def _may_contain(self, content: bytes) -> bool:
+        return not (self._wanted.has_words and is_plain(content)) or self._wanted.may_match(content)
 
 
 def _position(event: Event, second: int) -> Position:

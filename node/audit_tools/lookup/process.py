@@ -38,7 +38,7 @@ from keycluster.node.audit_tools.lookup import file_cache, summaries
 from keycluster.node.audit_tools.lookup.file_cache import FileCache
 from keycluster.node.audit_tools.lookup.pages import AccountFiles, search_page
 from keycluster.node.audit_tools.lookup.summaries import Summaries
-from keycluster.node.audit_tools.reading.events import each_event
+from keycluster.node.audit_tools.reading.events import decode_events
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
 from keycluster.node.audit_tools.reading.filters import NeverMatches
 from keycluster.node.audit_tools.reading.scratch import ScratchFailed, SortedTable, open_scratch
@@ -47,6 +47,8 @@ from keycluster.node.system.helper_process import has_message, receive_message, 
 
 TWO_FILES_BYTES: Final = 320 << 20
 """The memory that it takes to search one large file while another is being summarised."""
+BASE_BYTES: Final = 80 << 20
+"""Only memory beyond this is used to search files whole, which is faster than in parts."""
 BUFFER_PART: Final = 16
 """Summaries, and files that are prefetched from a bucket, each get this part of the process's memory."""
 QUIET_S: Final = 0.2
@@ -64,6 +66,10 @@ DENIED_TEXT: Final = (
 )
 UNREADABLE_TEXT: Final = "This node can't read the audit store at the moment."
 TOO_LARGE_TEXT: Final = "The audit trail is too large for a node to read. Ask an operator to read its files."
+TOO_MANY_FILES_TEXT: Final = (
+    "This period's audit trail is too large for a node to verify. Choose fewer days, or ask an operator to run "
+    "`keycluster audit verify`."
+)
 PRICES_TEXT: Final = "This node's price file is missing or invalid. The region's operators find the cause in its log."
 
 
@@ -97,7 +103,10 @@ class Worker:
         self._resources = resources
         self._source: Source | None = None
         self._summaries = Summaries(min(memory_bytes // BUFFER_PART, summaries.CACHE_BYTES_MAX))
-        self.cache = FileCache(min(max(0, memory_bytes - TWO_FILES_BYTES) * 2 // 3, file_cache.CACHE_BYTES_MAX))
+        self.cache = FileCache(
+            min(max(0, memory_bytes - TWO_FILES_BYTES) * 2 // 3, file_cache.CACHE_BYTES_MAX),
+            file_bytes_max=(min(memory_bytes, TWO_FILES_BYTES) - BASE_BYTES) * 2 // 3,
+        )
         self._summarising = deque[tuple[str, Iterator[bool | None]]]()
         """The accounts whose files are being summarised. They take turns file by file, so only one is in memory."""
 
@@ -111,7 +120,8 @@ class Worker:
             return Failed(InvalidLookupAttributesException.code, str(error))
         except (MemoryError, ScratchFailed) as error:
             detail = str(error) or f"it needs more than {self._memory_bytes >> 20} MiB, its share of the node's memory"
-            return Failed(OperationNotPermittedException.code, TOO_LARGE_TEXT, detail)
+            text = TOO_MANY_FILES_TEXT if isinstance(task.question, Verify) else TOO_LARGE_TEXT
+            return Failed(OperationNotPermittedException.code, text, detail)
         except (OSError, SourceFailed, ObjectStoreUnfit) as error:
             if getattr(error, "errno", None) == errno.EACCES or "AccessDenied" in str(error):
                 return Failed(OperationNotPermittedException.code, DENIED_TEXT, str(error))
@@ -149,7 +159,8 @@ class Worker:
                 for file in day:
                     if self._summaries.get(file) is None:
                         with suppress(DamagedFile, FileNotFoundError, MemoryError):
-                            yield from self._summaries.add(file, each_event(file.read()))
+                            events = (event for part in file.parts() for event in decode_events(part))
+                            yield from self._summaries.add(file, events)
                     summary = self._summaries.get(file)
                     records, count = records + (0 if summary is None else summary.records), count + 1
                     if records >= SUMMARISED_RECORDS_MAX or count >= SUMMARISED_FILES_MAX:

@@ -2,7 +2,7 @@
 
 - `sources`: the interface for sources of files, and its implementation for directories
 - `buckets`: the implementation for buckets
-- `files`: lists and decompresses files
+- `files`: lists and decompresses files; `parts` divides large ones
 - `events`: the record fields that are searched and counted
 - `catalogue`, `filters`: event names, and parsers for search filters
 - `query`: searches records in time order; `sessions` follows an access key into its role sessions

@@ -23,8 +23,6 @@ CALL: Final = "AwsApiCall"
 KEY: Final = "AWS::KMS::Key"
 RETRIES_WITHIN: Final = timedelta(minutes=3)
 """The region deduplicates writes by request id for at least this long."""
-DECODED_BYTES_MAX: Final = 4 << 20
-"""`each_event` decodes a larger file record by record."""
 BITMAP_RECORDS: Final = 1_024
 
 Time = Annotated[datetime, Meta(tz=True)]
@@ -218,13 +216,6 @@ def decode_events(content: bytes) -> list[Event]:
         return _EVENTS.decode(content).records
     except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError) as error:
         raise DamagedFile(f"it isn't a file of the trail: {error}") from None
-
-
-def each_event(content: bytes) -> Iterator[Event]:
-    """Like `decode_events`, in bounded memory. It may yield some records before it raises `DamagedFile`."""
-    if len(content) <= DECODED_BYTES_MAX:
-        return iter(decode_events(content))
-    return map(decode_event, split_records(content))
 
 
 def split_records(content: bytes) -> list[Raw]:

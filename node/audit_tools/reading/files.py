@@ -11,10 +11,12 @@ import zlib
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from io import BytesIO
 from itertools import islice
 from typing import Final, Protocol, TypeVar
 
+from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.sources import RECORDS, Source, spans_of
 
 T = TypeVar("T")
@@ -33,6 +35,7 @@ _NAME: Final = re.compile(r"\d{12}_CloudTrail_[a-z0-9-]+_(\d{4})(\d\d)(\d\d)T(\d
 _SUFFIX: Final = ".json.gz"
 _GZIP: Final = zlib.MAX_WBITS | 16  # zlib then also verifies the trailing checksum.
 _INFLATE_BYTES: Final = 1 << 16
+BLOCK_BYTES_MAX: Final = 1 << 18
 
 
 class DamagedFile(Exception):
@@ -84,6 +87,10 @@ class TrailFile:
         """Returns the file's uncompressed JSON. Raises OSError and `DamagedFile`."""
         return unpack(self.source.read(self.name, FILE_BYTES_MAX))
 
+    def parts(self, whole_bytes_max: int = 0) -> FileParts:
+        """Like `read`, in bounded memory."""
+        return FileParts(partial(_blocks, self.source.read(self.name, FILE_BYTES_MAX)), whole_bytes_max=whole_bytes_max)
+
 
 class Reporter(Protocol):
     """Receives progress and errors while files are read."""
@@ -101,18 +108,24 @@ def read_each(
     files: Sequence[TrailFile], decode: Callable[[TrailFile, bytes], T], reporter: Reporter
 ) -> Iterator[tuple[TrailFile, T]]:
     """Yields each readable file with the result of calling `decode` on its JSON."""
+    return read_parts(files, decode, reporter, whole_bytes_max=FILE_BYTES_MAX)
+
+
+def read_parts(
+    files: Sequence[TrailFile], decode: Callable[[TrailFile, bytes], T], reporter: Reporter, *, whole_bytes_max: int = 0
+) -> Iterator[tuple[TrailFile, T]]:
+    """Like `read_each`, but yields a large file once for each of its parts."""
     for source in {file.source for file in files}:
         source.expect([file.name for file in files if file.source is source])
     for file in files:
         reporter.reads(file)
         try:
-            decoded = decode(file, file.read())
+            for part in file.parts(whole_bytes_max):
+                yield file, decode(file, part)
         except DamagedFile as damage:
             reporter.cannot_read(file, str(damage))
         except OSError as error:
             reporter.cannot_read(file, error.strerror or str(error))
-        else:
-            yield file, decoded
 
 
 def list_files(
@@ -163,34 +176,34 @@ def unpack(content: bytes) -> bytes:
 
     Nodes write one gzip member per file, but tools that recompress files may write several.
     """
-    parts: list[bytes] = []
-    room = FILE_BYTES_MAX
+    return b"".join(_blocks(content))
+
+
+def _blocks(content: bytes) -> Iterator[bytes]:
+    room, source = FILE_BYTES_MAX, BytesIO(content)
     if len(content) > room:
         raise DamagedFile(f"it has more than {FILE_BYTES_MAX:,} bytes")
-    while content:
-        try:
-            part, rest = inflate(content, room + 1)
-        except zlib.error as error:
-            raise DamagedFile(f"it can't be unpacked: {error}") from None
-        room -= len(part)
-        if room < 0:
-            raise DamagedFile(f"it has more than {FILE_BYTES_MAX:,} bytes when unpacked")
-        if rest is None:
-            raise DamagedFile("its end is missing")
-        parts.append(part)
-        content = rest
-    return b"".join(parts)
+    try:
+        while source.tell() < len(content):
+            for block in inflate(source):
+                room -= len(block)
+                if room < 0:
+                    raise DamagedFile(f"it has more than {FILE_BYTES_MAX:,} bytes when unpacked")
+                yield block
+    except zlib.error as error:
+        raise DamagedFile(f"it can't be unpacked: {error}") from None
+    except EOFError:
+        raise DamagedFile("its end is missing") from None
 
 
-def inflate(content: bytes, bytes_max: int) -> tuple[bytes, bytes | None]:
-    """Returns up to `bytes_max` of a gzip member's data, and the input after its end, if that was reached.
-
-    One call of zlib would briefly hold the data twice. Raises `zlib.error`.
-    """
-    member, source, inflated = zlib.decompressobj(_GZIP), BytesIO(content), BytesIO()
-    while not member.eof and inflated.tell() < bytes_max and (part := source.read(_INFLATE_BYTES)):
-        inflated.write(member.decompress(part, bytes_max - inflated.tell()))
-    return inflated.getvalue(), member.unused_data + source.read() if member.eof else None
+def inflate(source: BytesIO) -> Iterator[bytes]:
+    """Yields one gzip member's data in blocks, and leaves `source` at its end. Raises `zlib.error` and EOFError."""
+    member = zlib.decompressobj(_GZIP)
+    while not member.eof:
+        if not (packed := member.unconsumed_tail or source.read(_INFLATE_BYTES)):
+            raise EOFError
+        yield member.decompress(packed, BLOCK_BYTES_MAX)
+    source.seek(source.tell() - len(member.unused_data))
 
 
 def batched(values: Iterable[T], size: int) -> Iterator[list[T]]:

@@ -22,7 +22,7 @@ from keycluster.node.audit_tools.reading.events import (
     is_plain,
     split_records,
 )
-from keycluster.node.audit_tools.reading.files import ALWAYS, Period, Reporter, TrailFile, read_each
+from keycluster.node.audit_tools.reading.files import ALWAYS, Period, Reporter, TrailFile, read_parts
 from keycluster.node.audit_tools.reading.filters import (
     CallerFilter,
     NeverMatches,
@@ -198,7 +198,7 @@ def search(
     waiting: dict[int, list[MatchedRecord]] = {}
     """Buffered records, by minute since the epoch."""
     ordered = files[::-1] if newest_first else files
-    for file, matching in read_each(ordered, partial(matching_records, question), reporter):
+    for file, matching in read_parts(ordered, partial(matching_records, question), reporter):
         bound = _minute(file.newest if newest_first else file.oldest)
         settled = [minute for minute in waiting if (minute > bound if newest_first else minute < bound)]
         yield from _take(waiting, settled, newest_first=newest_first)

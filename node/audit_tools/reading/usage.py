@@ -23,8 +23,8 @@ from keycluster.cluster.schema.iam.services import is_managed
 from keycluster.cluster.wire.errors import DisabledException, KMSInvalidStateException
 from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.record import REFUSALS
-from keycluster.node.audit_tools.reading.events import CALL, Event, SeenEvents, each_event, is_plain
-from keycluster.node.audit_tools.reading.files import Period, Reporter, TrailFile, batched, read_each
+from keycluster.node.audit_tools.reading.events import CALL, Event, SeenEvents, decode_events, is_plain
+from keycluster.node.audit_tools.reading.files import Period, Reporter, TrailFile, batched, read_parts
 from keycluster.node.audit_tools.reading.lifecycles import EVENTS, REPLAY, KeyHistory, Month, full_hour, next_hour
 from keycluster.node.audit_tools.reading.restores import Restore
 from keycluster.node.audit_tools.reading.scratch import SortedTable, open_scratch
@@ -157,7 +157,7 @@ def count_months(
     oldest: datetime | None = None
     for batch in batched(files, FILES_PER_BATCH):
         oldest = oldest or batch[0].newest
-        for _ in read_each(batch, counter.count, reporter):
+        for _ in read_parts(batch, counter.count, reporter):
             pass
     counter.flush()
     for month in months:
@@ -211,11 +211,11 @@ class _Counter:
         )
 
     def count(self, file: TrailFile, content: bytes) -> None:
-        """Counts a file's records, skipping duplicates. Raises `DamagedFile`."""
+        """Counts the records in a part of a file, skipping duplicates. Raises `DamagedFile`."""
         self._seen.turn_to(file)
         if not file.may_have(self._period) and not any(word in content for word in _WORDS) and is_plain(content):
             return
-        for event in each_event(content):
+        for event in decode_events(content):
             if self._seen.is_first(event):
                 key = _key_of(event)
                 if (time := file.time_of(event.event_time)) in self._period:

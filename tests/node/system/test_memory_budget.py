@@ -1,5 +1,6 @@
 """A node's processes share its memory, and those that read the trail work within their shares."""
 
+import os
 import time
 import zlib
 
@@ -8,16 +9,17 @@ import pytest
 
 from keycluster.cli.common.node_process import default_cache_bytes, default_processes
 from keycluster.cluster.environment import LookupLimits
-from keycluster.cluster.wire.trail import GetUsageResponse, LookupEventsRequest
+from keycluster.cluster.wire.trail import GetUsageResponse, LookupEventsRequest, VerifyTrailResponse
 from keycluster.node.audit import lookup_messages as messages
 from keycluster.node.audit_tools.reading import scratch
 from keycluster.node.system.helper_process import open_helper
-from keycluster.node.system.memory_budget import READER_BYTES_MIN, divide_memory
+from keycluster.node.system.memory_budget import READER_BYTES_MIN, SEAL_BYTES, divide_memory
+from tests.support.region import large_trail
 from tests.support.region.large_trail import RARE_USER, REGION, write_trail
 
 MIB = 1 << 20
 ACCOUNT = "111122223333"
-RECORDS = 45_000
+RECORDS = 60_000
 
 
 @pytest.mark.parametrize("cores", [1, 2, 64])
@@ -36,6 +38,13 @@ def test_settings_that_do_not_fit_leave_readers_the_minimum():
     assert budget.total_bytes > 1_024 * MIB
 
 
+def test_a_seal_helper_takes_its_share_from_the_readers():
+    plain, sealed = (
+        divide_memory(1_024 * MIB, processes=2, cache_bytes=0, has_seal_helper=has) for has in (False, True)
+    )
+    assert 2 * (plain.lookup.process_bytes - sealed.lookup.process_bytes) == SEAL_BYTES
+
+
 def test_the_temporary_file_has_a_limit(monkeypatch):
     monkeypatch.setattr(scratch, "FILE_BYTES_MAX", MIB)
     with pytest.raises(scratch.ScratchFailed, match="TMPDIR"), scratch.open_scratch() as database:
@@ -44,9 +53,11 @@ def test_the_temporary_file_has_a_limit(monkeypatch):
 
 @pytest.fixture(scope="module")
 def trail(tmp_path_factory):
-    """Three files of 18 MB, in which nearly every record has another key."""
+    """One file that is larger than a reader's smallest share, in which nearly every record has another key."""
     directory = tmp_path_factory.mktemp("trail")
-    write_trail(directory, ACCOUNT, records=RECORDS, seconds=300, keys=1_000_000)
+    with pytest.MonkeyPatch.context() as patch:
+        patch.setattr(large_trail, "NODES", ("a",))
+        write_trail(directory, ACCOUNT, records=RECORDS, seconds=300, keys=1_000_000)
     return directory
 
 
@@ -60,8 +71,10 @@ async def replies(trail, question, memory_mib):
 
 
 @pytest.mark.slow
-async def test_a_report_needs_little_more_memory_than_one_file(trail):
-    *_, part, last = await replies(trail, messages.CountUsage(ACCOUNT, time.time(), (), may_refresh=True), 80)
+async def test_a_report_needs_less_memory_than_one_file(trail):
+    *_, part, last = await replies(
+        trail, messages.CountUsage(ACCOUNT, time.time(), (), may_refresh=True), READER_BYTES_MIN // MIB
+    )
     assert last == messages.Finished()
     report = msgspec.msgpack.decode(zlib.decompress(part.content), type=GetUsageResponse)
     assert sum(month.calls for month in report.months) == RECORDS
@@ -70,5 +83,21 @@ async def test_a_report_needs_little_more_memory_than_one_file(trail):
 @pytest.mark.slow
 async def test_a_search_works_within_its_share_and_fails_cleanly_beyond(trail):
     search = messages.Search(ACCOUNT, LookupEventsRequest(principal=f"user/{RARE_USER}"))
-    assert len((await replies(trail, search, 64))[-1].response.events) == 1
-    assert "too large" in (await replies(trail, search, 36))[-1].message
+    assert len((await replies(trail, search, READER_BYTES_MIN // MIB))[-1].response.events) == 1
+    assert "too large" in (await replies(trail, search, 24))[-1].message
+
+
+@pytest.mark.slow
+async def test_a_verification_needs_less_memory_than_one_file(trail):
+    *_, part, last = await replies(trail, messages.Verify(ACCOUNT, time.time(), 2, None, None), READER_BYTES_MIN // MIB)
+    assert last == messages.Finished()
+    report = msgspec.msgpack.decode(zlib.decompress(part.content), type=VerifyTrailResponse)
+    assert (report.files, report.findings) == (1, ())
+
+
+@pytest.mark.slow
+async def test_a_verification_beyond_its_share_gives_advice(tmp_path):
+    write_trail(tmp_path, ACCOUNT, records=3, seconds=300, keys=1)
+    os.truncate(next(tmp_path.rglob("*.gz")), 100 * MIB)
+    *_, last = await replies(tmp_path, messages.Verify(ACCOUNT, time.time(), 2, None, None), 64)
+    assert "fewer days" in last.message

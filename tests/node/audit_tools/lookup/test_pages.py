@@ -111,6 +111,17 @@ def test_counts_from_summaries_equal_those_from_files(trail):
     assert sum(count.events for page in cold for count in page.counts) == len(records) + 6
 
 
+@pytest.mark.slow
+@pytest.mark.parametrize("name", ["none", "several", "until", "from"])
+@pytest.mark.parametrize("paging", [{"max_results": 2}, {"interval_seconds": 3_600}])
+def test_a_search_in_parts_equals_one_in_whole_files(trail, monkeypatch, name, paging):
+    whole = list(all_pages(trail[0], Summaries(), **paging, **FILTERS[name][0]))
+    for limit in ("parts.WHOLE_BYTES_MAX", "parts.PART_BYTES", "files.BLOCK_BYTES_MAX"):
+        monkeypatch.setattr(f"keycluster.node.audit_tools.reading.{limit}", 500)
+    monkeypatch.setattr(pages, "PARTS_KEPT", 2)
+    assert list(all_pages(trail[0], Summaries(), **paging, **FILTERS[name][0])) == whole
+
+
 def test_summaries_spare_reading_files_without_a_match(trail, monkeypatch):
     source, _ = trail
     summaries = summarised(source)

@@ -7,7 +7,8 @@ import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 
-from keycluster.node.audit_tools.reading import files
+from keycluster.node.audit_tools.reading import files, parts
+from keycluster.node.audit_tools.reading.events import split_records
 from keycluster.node.audit_tools.reading.files import ALWAYS, DamagedFile, Period, list_files, newest_in, unpack
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import deliver
@@ -90,3 +91,19 @@ def test_files_have_a_largest_size(monkeypatch: pytest.MonkeyPatch) -> None:
     for content in (gzip.compress(CONTENT + b"x"), PACKED + gzip.compress(b"x"), b"x" * (len(CONTENT) + 1)):
         with pytest.raises(DamagedFile, match="more than 5,120 bytes"):
             unpack(content)
+
+
+@pytest.mark.parametrize("size", [1, 7, 50, 200])
+def test_parts_keep_each_record_whole_and_a_corrupt_file_has_none(tmp_path, monkeypatch, size):
+    for module, limit in ((parts, "WHOLE_BYTES_MAX"), (parts, "PART_BYTES"), (files, "BLOCK_BYTES_MAX")):
+        monkeypatch.setattr(module, limit, size)
+    records = [b'{"additionalEventData":"1.11"}', b'{"additionalEventData":1,"a":[{},{"additionalEventData":2}]}'] * 30
+    packed = gzip.compress(b'{"Records":[%s]}' % b",".join(records))
+    file = files.TrailFile(DirectorySource(tmp_path), "file", ALWAYS.end)
+    (tmp_path / "file").write_bytes(packed)
+    found = list(file.parts())
+    assert len(found) > 1
+    assert [bytes(text) for part in found for text in split_records(part)] == records
+    (tmp_path / "file").write_bytes(packed[:-8] + bytes(4) + packed[-4:])
+    with pytest.raises(DamagedFile):
+        file.parts()

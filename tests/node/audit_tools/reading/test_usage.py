@@ -24,7 +24,7 @@ PARAMETERS = {"Decrypt": 3, "GenerateDataKey": 4, "DescribeKey": 1, "ListKeys": 
 @pytest.fixture(autouse=True, params=["in memory", "streamed"])
 def _limits(request, monkeypatch):
     if request.param == "streamed":
-        for name in ("events.DECODED_BYTES_MAX", "usage.COUNTERS_MAX", "usage.FILES_PER_BATCH"):
+        for name in ("parts.WHOLE_BYTES_MAX", "parts.PART_BYTES", "usage.COUNTERS_MAX", "usage.FILES_PER_BATCH"):
             monkeypatch.setattr(f"keycluster.node.audit_tools.reading.{name}", 2)
 
 
