@@ -21,8 +21,10 @@ SEAL_BYTES: Final = 48 << 20
 MEMORY_PER_JOB: Final = 512 << 20
 JOBS_MAX: Final = 16
 REPORT_CACHE_PART: Final = 64
-READER_BYTES_MIN: Final = 64 << 20
+READER_BYTES_MIN: Final = 72 << 20
 """A reader gets this much even beyond the budget. It suffices for the file of a full spool segment."""
+BUCKET_READER_BYTES_MIN: Final = 96 << 20
+"""The same with an S3 client, which also holds a compressed file twice."""
 READER_BYTES_AMPLE: Final = 512 << 20
 """Reports run concurrently only if each reader still gets this much."""
 
@@ -40,7 +42,9 @@ class MemoryBudget:
         return self.reserved_bytes + lookup.cache_bytes + (1 + lookup.reports) * lookup.process_bytes
 
 
-def divide_memory(memory: int, *, processes: int, cache_bytes: int, has_seal_helper: bool = False) -> MemoryBudget:
+def divide_memory(
+    memory: int, *, processes: int, cache_bytes: int, has_seal_helper: bool = False, has_bucket: bool = False
+) -> MemoryBudget:
     """Returns the shares of a node with these settings in `[serve]`."""
     reserved = processes * SERVER_BYTES + cache_bytes + PACKING_BYTES + jobs_max(memory) * JOB_BYTES * processes
     reserved += SEAL_BYTES if has_seal_helper else 0
@@ -48,7 +52,8 @@ def divide_memory(memory: int, *, processes: int, cache_bytes: int, has_seal_hel
     report_cache = min(memory // REPORT_CACHE_PART, largest.cache_bytes)
     left = memory - reserved - report_cache
     reports = largest.reports if left >= (1 + largest.reports) * READER_BYTES_AMPLE else 1
-    reader = max(READER_BYTES_MIN, min(left // (1 + reports), largest.process_bytes))
+    least = BUCKET_READER_BYTES_MIN if has_bucket else READER_BYTES_MIN
+    reader = max(least, min(left // (1 + reports), largest.process_bytes))
     return MemoryBudget(reserved, LookupLimits(process_bytes=reader, reports=reports, cache_bytes=report_cache))
 
 

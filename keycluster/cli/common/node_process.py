@@ -22,7 +22,7 @@ from keycluster.cli.common.output import CommandFailed, reason
 from keycluster.cli.common.seal_wait import Unsealed, wait_for_seal
 from keycluster.cli.common.server_process import SWITCH_S, Logging, run_until_signal, spare_collector
 from keycluster.cluster.dialling.proxy import ProxyMalformed, configured_proxy
-from keycluster.cluster.environment import Environment, FolderInUse, ObjectStoreUnfit
+from keycluster.cluster.environment import Bucket, Environment, FolderInUse, ObjectStoreUnfit
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.replica import StateDiverged
 from keycluster.cluster.store.errors import StoreError
@@ -101,7 +101,13 @@ def open_node(
             environment = replace(environment, children=children)
         cache_bytes = config.cache_bytes or processes * default_cache_bytes(memory // processes)
         has_helper = any(seal.kind not in (SealKind.KEY_FILE, SealKind.PASSPHRASE) for seal in config.seal.each)
-        budget = divide_memory(memory, processes=processes, cache_bytes=cache_bytes, has_seal_helper=has_helper)
+        budget = divide_memory(
+            memory,
+            processes=processes,
+            cache_bytes=cache_bytes,
+            has_seal_helper=has_helper,
+            has_bucket=isinstance(config.audit.objects, Bucket),
+        )
         if budget.total_bytes > memory:
             log.warning(
                 "the node may run out of memory: raise its limit, or lower `processes` or `cache_bytes` in [serve]",

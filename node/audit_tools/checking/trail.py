@@ -12,12 +12,14 @@ Only signed evidence excuses a finding: a removal note excuses absent files, and
 Nothing excuses a file that differs from its digest.
 """
 
+import hashlib
 import re
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import dataclass, field
 from datetime import UTC, datetime, timedelta
+from functools import partial
 from itertools import zip_longest
 from typing import Final
 
@@ -27,9 +29,9 @@ from keycluster.node.audit_tools.checking.digest_chain import DIGEST, check_dige
 from keycluster.node.audit_tools.checking.digest_files import (
     FILE_BYTES_MAX,
     FileDamaged,
-    hash_of,
     name_in_trail,
     unpack,
+    unpack_blocks,
 )
 from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
@@ -38,6 +40,7 @@ from keycluster.node.audit_tools.checking.record_chains import ChainSegment, bre
 from keycluster.node.audit_tools.checking.removal_notes import EARLIEST, Removals, check_notes
 from keycluster.node.audit_tools.checking.report import ConfirmedRestore, Finding, LostNode, Report
 from keycluster.node.audit_tools.reading.files import DATED
+from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
 
 __all__ = ["AFTER_RESTORE", "DELIVERED_WITHIN", "EARLIEST", "SIGNED_WITHIN", "Finding", "Report", "check_trail"]
@@ -219,14 +222,16 @@ class _Check:
 
         `expected` is its hash, if a trusted digest lists it. Raises `FileDamaged` or OSError.
         """
-        content = self._read(name)
-        if expected is not None and hash_of(content) != expected:
+        hashed = hashlib.sha256()
+        parts = FileParts(partial(unpack_blocks, self._read(name)), on_block=hashed.update)
+        if expected is not None and hashed.hexdigest() != expected:
             raise FileDamaged("was changed: it isn't the file that was signed")
-        pieces, count = pieces_in(name, content)
+        pieces, count = pieces_in(name, parts)
         self.report.records += count
-        self._incidents[region].read(name, content, is_signed=expected is not None)
+        for part in parts:
+            self._incidents[region].read(name, part, is_signed=expected is not None)
         self._checked(name, expected)
-        if expected is None and _is_before(name, DATED) and is_timeless(content):
+        if expected is None and _is_before(name, DATED) and all(map(is_timeless, parts)):
             self._timeless.add(name)
         if pieces and (time := time_of(name)) is not None:
             writer = region, pieces[0].node
@@ -296,10 +301,10 @@ class _Check:
 
     def _read_digest(self, name: str) -> bytes:
         self.report.digests += 1
-        return self._read(name)
+        return unpack(self._read(name))
 
     def _read(self, name: str) -> bytes:
-        """Returns a file's uncompressed content. Raises `FileDamaged` or OSError."""
+        """Returns a file's compressed content. Raises `FileDamaged` or OSError."""
         self._progress(self.report.digests + self.report.logs)
         try:
             content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
@@ -307,7 +312,7 @@ class _Check:
             raise FileDamaged(f"has more than {FILE_BYTES_MAX:,} bytes") from None
         for copy in self._files.others(name, content):
             self._find(copy, "differs from another copy of the same file")
-        return unpack(content)
+        return content
 
     def _find(self, file: str, problem: str, *, is_damage: bool = True) -> None:
         self.report.findings.append(Finding(file, problem, is_damage))

@@ -19,7 +19,7 @@ from tests.support.region.large_trail import RARE_USER, REGION, write_trail
 
 MIB = 1 << 20
 ACCOUNT = "111122223333"
-RECORDS = 60_000
+RECORDS = 66_000
 
 
 @pytest.mark.parametrize("cores", [1, 2, 64])
@@ -43,6 +43,10 @@ def test_a_seal_helper_takes_its_share_from_the_readers():
         divide_memory(1_024 * MIB, processes=2, cache_bytes=0, has_seal_helper=has) for has in (False, True)
     )
     assert 2 * (plain.lookup.process_bytes - sealed.lookup.process_bytes) == SEAL_BYTES
+
+
+def test_the_smallest_container_is_too_small_to_read_a_bucket():
+    assert divide_memory(512 * MIB, processes=1, cache_bytes=64 * MIB, has_bucket=True).total_bytes > 512 * MIB
 
 
 def test_the_temporary_file_has_a_limit(monkeypatch):
