@@ -129,7 +129,7 @@ class Region:
         self._by_name = {node.address.node: node for node in self._nodes}
         """Includes removed nodes, for callers that address them by name."""
         self._lookup_delays: dict[NodeId, LookupDelay] = {}
-        """For each node's first attempt since `connect` began. Later ones don't count, so that its wait is bounded."""
+        """The delay of each node's first attempt in `connect`. Later ones don't count, so its wait is bounded."""
         self._lost: Event | None = None
         """Set when a node is lost, to trigger discovery. None while no task waits for it."""
         self._background: BackgroundTasks | None = None
