@@ -255,12 +255,11 @@ class _Check:
         confirmed = sorted(filter(incidents.is_confirmed, incidents.restores))
         unproven = []
         for name in chain.unnamed:
+            is_past = _is_before(name, now) and not _is_before(name, DATED)
             restored = next((time for time in confirmed if _awaited_digest(name, chain, times, at=time)), None)
             if restored is not None and name not in self._timeless:
                 self._restore(chain.region, restored).never_signed.append(name)
-            elif name in self._timeless or _awaited_digest(
-                name, chain, times, at=now if _is_before(name, now) else _LATEST
-            ):
+            elif name in self._timeless or _awaited_digest(name, chain, times, at=now if is_past else _LATEST):
                 self.report.unsigned.append(name)
             else:
                 unproven.append(name)
