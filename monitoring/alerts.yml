@@ -95,7 +95,10 @@ groups:
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: a seal fails, so the node may not restart"}
       - alert: KeyclusterCannotRestart
         expr: |
-          2 * (sum by (job) (keycluster_voter_locked_out) > 0) >= max by (job) (keycluster_members{role="voter"})
+          2 * (
+            count by (job) (keycluster_members{role="voter"} unless on (job, instance) keycluster_voter == 0)
+            - (sum by (job) (keycluster_voter_locked_out) > 0)
+          ) <= max by (job) (keycluster_members{role="voter"})
           or sum by (job) (keycluster_hsm_seals{state="failed"} > 0) == sum by (job) (keycluster_hsm_seals)
         for: 5m
         labels: {severity: critical}

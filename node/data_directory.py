@@ -2,7 +2,8 @@
 
     node.sealed   the node's secrets, encrypted under its seal (sealing.py)
     node.resealed the secrets under a new seal; exists only during a seal change (seals/change.py)
-    pin-rejected.NAME  identifies a PIN file that the token of seal NAME has rejected (seal_devices.py)
+    pin-rejected.NAME  identifies a PIN file that the token of seal NAME has rejected (seals/devices.py)
+    seal-addresses.NAME  the last known IP addresses of the key service of seal NAME
     log/ state/   the stores, each with its own lock
     lock          locked by the process that uses the directory: a running node, `init` or `join`
     unfinished    a marker; exists only while `init` or `join` is creating the node

@@ -110,6 +110,7 @@ METRICS: Final = (
         ("state",),
         lambda seen: {(state,): count for state, count in seen.duties.seals().counts().items()},
     ),
+    _one("voter", "1 if the node is a voter", lambda seen: seen.config.node in seen.core.membership.voters),
     _one(
         "voter_locked_out",
         "1 if the node is a voter and all its seals fail, so that it couldn't restart",

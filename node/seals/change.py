@@ -9,6 +9,9 @@ The configuration names the seals, so two files have to change, and one rename c
 
 After a power cut the configured seals open one of the two files, and the next command to open the node keeps that one
 (`settle_change`, `Unsealer`).
+
+A change must not cost the node a way to restart. So a kept seal has to open its present slot, and if a restart may lose
+the new configuration or all new seals, slots are only added. A later `--sync` of the stopped node drops the others.
 """
 
 import re
@@ -31,22 +34,30 @@ from keycluster.node.seals.sealing import (
     SEALED_NAME,
     Seal,
     SealError,
-    create_key_file,
-    new_passphrase_seal,
     open_bytes,
-    open_key_file,
     open_secrets,
     read_sealed,
     refuse_inside,
     seal_bytes,
 )
-from keycluster.node.seals.slots import Unsealer, enrol, pair_slots, slots_of
-from keycluster.node.seals.source import HasSeal, opens, owner_of, unenrolled
+from keycluster.node.seals.slots import (
+    Slot,
+    SlotKey,
+    Unsealer,
+    extended,
+    pair_slots,
+    seal_with,
+    slot_keys,
+    slots_of,
+)
+from keycluster.node.seals.source import HasSeal, owner_of, unenrolled
+from keycluster.node.seals.volatile import is_volatile
 
 _HEADER: Final = r"^[ \t]*\[\[?[ \t]*seal[ \t]*\]\]?"
 _SEAL_TABLE: Final = re.compile(rf"{_HEADER}(.*\n)((?:(?![ \t]*\[(?![ \t]*seal[ \t]*\.)).*\n)*)", re.MULTILINE)
 """Matches a seal's table with its subtables. The groups are the rest of the header's line, and the following lines."""
 _SETTING: Final = re.compile(r"^[ \t]*[^#\s].*\n", re.MULTILINE)
+_SAME_PASSPHRASE: Final = "the new passphrase is the same as the current one"  # noqa: S105
 
 
 def change_seal(
@@ -92,17 +103,19 @@ def change_seal(
     if isinstance(config, NodeConfig):
         open_secrets(old, region=config.region, node=config.node, data=config.data, disk=disk)
     sealed = read_sealed(config.data, disk)
-    enrolled = pair_slots(config.seal, slots_of(sealed))
+    kept = _kept_slots(config, wanted, renewed, disk)
 
     def passphrase(seal: SealConfig) -> bytes:
-        if seal.name in enrolled and seal in config.seal.each and seal.name not in renewed:
-            unsealer.test(seal, SEALED_NAME)  # A typo must not become the new passphrase.
+        if seal.name in kept:
             return ask_old()
         if config.seal.is_simple and config.seal.kind is SealKind.PASSPHRASE and ask_new() == ask_old():
-            raise SealError("the new passphrase is the same as the current one")
+            raise SealError(_SAME_PASSPHRASE)
         return ask_new()
 
-    new = _new_seal(config, wanted, passphrase, disk=disk, entropy=entropy)
+    volatile = config_file if new_text is not None and is_volatile(config_file, data=config.data) else None
+    new = _new_seal(config, wanted, passphrase, kept=kept, volatile=volatile, disk=disk, entropy=entropy)
+    if isinstance(new, tuple):
+        new = extended(old, new, entropy)
     if new == old:
         raise SealError(f"{wanted.path} has the same key as the old seal: name a file that doesn't exist yet")
     _commit(seal_bytes(open_bytes(sealed, old), new, entropy=entropy), new_text, config, config_file, disk)
@@ -120,44 +133,103 @@ def change_running(
     entropy: Entropy,
     renewed: Collection[str] | None,
     invoked_by: str,
+    is_passphrase_lost: bool = False,
 ) -> bool:
-    """Like `change_seal`, for a running node, which needs none of its old seals."""
+    """Like `change_seal`, for a running node, which needs none of its old seals.
+
+    Before a new passphrase it reads the old one whenever `change_seal` would, unless `is_passphrase_lost`.
+    """
     is_sync = wanted == config.seal and renewed is not None and not renewed
     renewed = _renewed_by_default(wanted) if renewed is None else renewed
     with control.connect(config.data):  # Fails before a key file is created or a passphrase is read.
         pass
     old_text = config_file.read_bytes()
     text = old_text if wanted == config.seal else _text_with(wanted, config, config_file, disk)
-    is_key_lost = wanted.is_simple and wanted.kind is SealKind.KEY_FILE and not opens(config, b"", disk=disk)
+    is_same_key_file = wanted == config.seal and wanted.is_simple and wanted.kind is SealKind.KEY_FILE
+    is_key_lost = is_same_key_file and not _opens(config, wanted, bytes, disk)
     if is_key_lost and is_sync:  # A new key file could be hidden by the device that is mounted over it later.
         raise SealError(f"{wanted.path} doesn't open the node: mount its device, or enrol that path with --key-file")
     if wanted == config.seal and not renewed and not is_key_lost and _is_in_sync(config, disk):
         return False
-    enrolled = pair_slots(config.seal, slots_of(read_sealed(config.data, disk)))
+    kept = {} if is_key_lost else _kept_slots(config, wanted, renewed, disk)
+    ask_new = cache(ask_new)
+    old, new = _passphrase_in(config.seal), _passphrase_in(wanted)
+    if old and new and new.name not in kept and old.name in pair_slots(config.seal, _slots(config, disk)):
+        in_order = sorted(config.seal.each, key=lambda seal: seal == old)
+        if not is_passphrase_lost and not any(_opens(config, seal, ask_old, disk) for seal in in_order):
+            with suppress(SealError):
+                if wanted == config.seal and _opens(config, old, ask_new, disk):
+                    return False  # An earlier call has finished this change.
+            raise SealError("wrong passphrase: give the old one first, or use --lost-passphrase")
+        if config.seal.is_simple and _opens(config, old, ask_new, disk):
+            raise SealError(_SAME_PASSPHRASE)
 
     def passphrase(seal: SealConfig) -> bytes:
-        if seal.name in enrolled and seal in config.seal.each and seal.name not in renewed:
-            kept = ask_old()
-            Unsealer(config.seal, owner_of(config, disk), passphrase=lambda _: kept).test(seal, SEALED_NAME)
-            return kept
-        new = ask_new()
-        if config.seal.kind is SealKind.PASSPHRASE and opens(config, new, disk=disk):
-            raise SealError("the new passphrase is the same as the current one; a running node needs only the new one")
-        return new
+        return ask_old() if seal.name in kept else ask_new()
 
-    seal = _new_seal(config, wanted, passphrase, disk=disk, entropy=entropy)
+    volatile = _volatile_file(wanted, config_file, config.data)
+    seal = _new_seal(config, wanted, passphrase, kept=kept, volatile=volatile, disk=disk, entropy=entropy)
     path = config_file.resolve()
     request = control.Prepare(seal, text, bytes(path), b"", invoked_by)
     with control.prepared(request, config.data, disk, config.seal, wanted) as node:
         if path.read_bytes() != old_text:
             raise SealError(f"{config_file} was edited meanwhile: run the command again")
-        if text != old_text:
-            try:
+        if _is_abandoned(seal, config, disk):
+            raise SealError("the seals are unchanged, because the node stopped waiting: run the command again")
+        try:
+            if text != old_text:
                 disk.replace(path, text)
-            except OSError as error:
-                raise SealError(f"{config_file} can't be written: {error.strerror}; edit it, and use --sync") from None
-        control.call(node, control.Settle())
+            control.call(node, control.Settle())
+        except OSError as error:
+            raise SealError(f"{config_file} can't be written: {error.strerror}; edit it, and use --sync") from None
+        finally:
+            if old_text != text == path.read_bytes() and _is_abandoned(seal, config, disk):
+                disk.replace(path, old_text)
     return True
+
+
+def _is_abandoned(new: Seal | tuple[SlotKey, ...], config: HasSeal, disk: Disk) -> bool:
+    """Whether the node has discarded a prepared change. Its files decide, because its response may be lost."""
+    if disk.size(config.data / RESEALED_NAME):
+        return False
+    sealed = read_sealed(config.data, disk)
+    if isinstance(new, tuple):
+        return new[0].slot.name not in {slot.name for slot in slots_of(sealed)}
+    with suppress(SealError):
+        open_bytes(sealed, new)
+        return False
+    return True
+
+
+def _volatile_file(wanted: SealConfig, config_file: Path, data: Path) -> Path | None:
+    """Returns a file in memory, if the wanted seals can't start the node once all such files are lost."""
+    if is_volatile(config_file, data=data):
+        return config_file
+    files = [seal.path if seal.kind is SealKind.KEY_FILE else seal.pin_file or seal.endpoints for seal in wanted.each]
+    return files[0] if all(file and is_volatile(file, data=data) for file in files) else None
+
+
+def _slots(config: HasSeal, disk: Disk) -> tuple[Slot, ...]:
+    return slots_of(read_sealed(config.data, disk))
+
+
+def _kept_slots(config: HasSeal, wanted: SealConfig, renewed: Collection[str], disk: Disk) -> dict[str, Slot]:
+    """Returns the slots of the wanted seals that are neither added, edited nor renewed, by the seal's name."""
+    slots = pair_slots(config.seal, _slots(config, disk))
+    staying = (seal for seal in wanted.each if seal in config.seal.each and seal.name not in renewed)
+    return {seal.name: slot for seal in staying if (slot := slots.get(seal.name)) and slot.has_key_of(seal)}
+
+
+def _passphrase_in(seals: SealConfig) -> SealConfig | None:
+    return next((seal for seal in seals.each if seal.kind is SealKind.PASSPHRASE), None)
+
+
+def _opens(config: HasSeal, seal: SealConfig, ask: Callable[[], bytes], disk: Disk) -> bool:
+    passphrase = ask() if seal.kind is SealKind.PASSPHRASE else b""
+    with suppress(SealError):
+        Unsealer(config.seal, owner_of(config, disk), passphrase=lambda _: passphrase).test(seal, SEALED_NAME)
+        return True
+    return False
 
 
 def _renewed_by_default(wanted: SealConfig) -> list[str]:
@@ -186,15 +258,26 @@ def _is_in_sync(config: HasSeal, disk: Disk) -> bool:
 
 
 def _new_seal(
-    config: HasSeal, wanted: SealConfig, passphrase: Callable[[SealConfig], bytes], *, disk: Disk, entropy: Entropy
-) -> Seal:
-    if not wanted.is_simple:
-        return enrol(wanted, owner_of(config, disk), passphrase=passphrase, entropy=entropy)
-    if wanted.kind is SealKind.PASSPHRASE:
-        return new_passphrase_seal(passphrase(wanted), entropy=entropy)
-    assert wanted.path is not None
-    create_key_file(wanted.path, data=config.data, disk=disk, entropy=entropy)
-    return open_key_file(wanted.path, data=config.data, disk=disk)
+    config: HasSeal,
+    wanted: SealConfig,
+    passphrase: Callable[[SealConfig], bytes],
+    *,
+    kept: dict[str, Slot],
+    volatile: Path | None,
+    disk: Disk,
+    entropy: Entropy,
+) -> Seal | tuple[SlotKey, ...]:
+    """Returns the new seal or, if the change depends on a `volatile` file, only the slots to add."""
+    added = {seal.name for seal in wanted.each} - kept.keys()
+    if volatile and (not added or added & {slot.name for slot in _slots(config, disk)}):
+        raise SealError(
+            f"{volatile} is in memory (tmpfs), so all seals stay enrolled: --add one with a new name, or edit the "
+            "configuration's source and use --sync before the next start"
+        )
+    keys = slot_keys(wanted, owner_of(config, disk), kept=kept, passphrase=passphrase, entropy=entropy)
+    if volatile:
+        return tuple(key for key in keys if key.slot.name in added)
+    return keys[0].key if wanted.is_simple else seal_with(keys, entropy)
 
 
 def seals_in(table: dict[str, object], *, folder: Path, data: Path) -> SealConfig:

@@ -21,6 +21,7 @@ from keycluster.cluster.environment import Disk
 from keycluster.cluster.wire.admin import SealStatus
 from keycluster.node.seal_config import SealConfig
 from keycluster.node.seals.sealing import Seal, SealError, read_sealed
+from keycluster.node.seals.slots import SlotKey
 
 MESSAGE_BYTES_MAX: Final = 160 << 10
 """Enough for the largest configuration file and eight slots."""
@@ -39,7 +40,8 @@ class Retest(Struct, frozen=True, tag=True):
 class Prepare(Struct, frozen=True, tag=True):
     """Asks the node to write `node.resealed` under `seal`, and to test the seals in `config` on it."""
 
-    seal: Seal
+    seal: Seal | tuple[SlotKey, ...]
+    """The new seal, or slots to add to the present ones."""
     config: bytes
     """The configuration file's future content."""
     config_file: bytes

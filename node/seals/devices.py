@@ -2,6 +2,7 @@
 
 import os
 from collections.abc import Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
 from pathlib import Path
 from typing import Final
@@ -10,7 +11,7 @@ import msgspec
 
 from keycluster.cluster.environment import Disk
 from keycluster.node.seal_config import SealConfig, SealKind, is_in_keycluster, key_region, sealing_regions
-from keycluster.node.seals.programs import HelperRequest, HelperResponse, PinRejected, call_helper
+from keycluster.node.seals.programs import RESPONSE_BYTES_MAX, HelperRequest, HelperResponse, PinRejected, call_helper
 from keycluster.node.seals.sealing import SealError
 
 CONTEXT_REGION: Final = "keycluster:seal:region"
@@ -31,16 +32,23 @@ class SealOwner:
     disk: Disk
     rejected_pins: set[bytes] = field(default_factory=set, compare=False)
     """The versions of rejected PIN files, in case the disk can't store them."""
+    pins_in_doubt: set[bytes] = field(default_factory=set, compare=False)
+    """The versions of PIN files with which an attempt has timed out, and none has succeeded since."""
 
 
 def encrypt_secret(seal: SealConfig, owner: SealOwner, secret: bytes) -> HelperResponse:
     """Encrypts the secret. A token's key is generated if it is missing. Raises `SealError`."""
-    return _call(seal, owner, secret, encrypts=True)
+    return _call(seal, owner, secret, encrypts=True, asks_sealed_by=True)
 
 
 def decrypt_secret(seal: SealConfig, owner: SealOwner, ciphertext: bytes, *, is_enrolled: bool = False) -> bytes:
     """`is_enrolled`: the ciphertext was created with these settings. Raises `SealError`."""
     return _call(seal, owner, ciphertext, encrypts=False, is_enrolled=is_enrolled).content
+
+
+def reuse_secret(seal: SealConfig, owner: SealOwner, ciphertext: bytes) -> HelperResponse:
+    """Decrypts the key of a slot that a change keeps. The response serves `refuse_cycle` too. Raises `SealError`."""
+    return _call(seal, owner, ciphertext, encrypts=False, is_enrolled=True, asks_sealed_by=True)
 
 
 def refuse_own_region(seal: SealConfig, region: str) -> None:
@@ -55,7 +63,7 @@ def refuse_own_region(seal: SealConfig, region: str) -> None:
 def refuse_cycle(seals: SealConfig, region: str, responses: Sequence[HelperResponse | None]) -> None:
     """Raises `SealError` if every seal is a key in a region with a node that needs `region` to start.
 
-    `responses` has an entry for each seal: its encryption's response, or None if it has no helper.
+    `responses` has an entry for each seal: its helper's response, or None if it has no helper.
     """
     if all(response is not None and (region,) in response.sealed_by for response in responses):
         raise SealError(
@@ -75,17 +83,28 @@ def is_pin_rejected(seal: SealConfig, data: Path, disk: Disk) -> bool:
 
 
 def _call(
-    seal: SealConfig, owner: SealOwner, content: bytes, *, encrypts: bool, is_enrolled: bool = False
+    seal: SealConfig,
+    owner: SealOwner,
+    content: bytes,
+    *,
+    encrypts: bool,
+    is_enrolled: bool = False,
+    asks_sealed_by: bool = False,
 ) -> HelperResponse:
     request = HelperRequest(encrypts=encrypts, content=content, key=seal.key, seconds=seal.timeout_seconds)
     if seal.kind is SealKind.PKCS11:
         settings = {"module": str(seal.module), "token": seal.token, "pin_file": str(seal.pin_file)}
         return _call_token(seal, owner, msgspec.structs.replace(request, **settings))
-    return call_helper(
+    file, known = owner.data / f"seal-addresses.{seal.name}", b""
+    with suppress(OSError):
+        known = (owner.disk.read(file) or b"")[:RESPONSE_BYTES_MAX]
+    response = call_helper(
         seal,
         msgspec.structs.replace(
             request,
             is_enrolled_alias=is_enrolled and "alias/" in seal.key,
+            asks_sealed_by=asks_sealed_by,
+            addresses=known,
             endpoints=str(seal.endpoints or ""),
             region=key_region(seal),
             url=seal.url,
@@ -93,6 +112,10 @@ def _call(
             variables={} if seal.endpoints else aws_variables(seal, os.environ),
         ),
     )
+    if response.addresses not in (b"", known):
+        with suppress(OSError):  # A new node may have no data directory yet.
+            owner.disk.replace(file, response.addresses)
+    return response
 
 
 def aws_variables(seal: SealConfig, environment: Mapping[str, str]) -> dict[str, str]:
@@ -117,7 +140,7 @@ def _call_token(seal: SealConfig, owner: SealOwner, request: HelperRequest) -> H
     if version in owner.rejected_pins or owner.disk.read(record) == version:
         raise PinRejected(message)
     try:
-        return call_helper(seal, request)
+        response = call_helper(seal, msgspec.structs.replace(request, is_pin_in_doubt=version in owner.pins_in_doubt))
     except PinRejected:
         owner.rejected_pins.add(version)
         try:
@@ -125,6 +148,12 @@ def _call_token(seal: SealConfig, owner: SealOwner, request: HelperRequest) -> H
         except OSError:
             raise SealError(f"token {seal.token!r} rejected the PIN in {seal.pin_file}") from None
         raise PinRejected(message) from None
+    except SealError as error:
+        if isinstance(error.__cause__, TimeoutError):
+            owner.pins_in_doubt.add(version)
+        raise
+    owner.pins_in_doubt.discard(version)
+    return response
 
 
 def _pin_version(seal: SealConfig) -> bytes:

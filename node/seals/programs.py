@@ -5,6 +5,9 @@ memory, and one mechanism enforces every timeout. Secrets travel through pipes, 
 All functions block.
 """
 
+import base64
+import errno
+import hashlib
 import os
 import re
 import selectors
@@ -53,6 +56,17 @@ _LIKE_A_MESSAGE: Final = re.compile(
 )
 _NO_WORDS: Final = re.compile(rb"-----(?:BEGIN|END) [A-Z ]+-----|\b[0-9a-fA-F]{2,}[ \t]+")
 """Spaces that encodings of secrets have: in PEM's armour, and in the output of `od` or `sha256sum`."""
+_ERRNO_NAMES: Final = "|".join(name for name in errno.errorcode.values() if len(name) >= len("ENOENT"))
+_ERROR_CODE: Final = re.compile(rf"\b(?:CKR_[A-Z_]{{8,}}|ENOTFOUND|EAI_AGAIN|{_ERRNO_NAMES})\b".encode())
+_REPEATED: Final = re.compile(rb"(.{1,7}?)\1{2,}", re.DOTALL)
+_HASHES_OF_NOTHING: Final = tuple(
+    hashlib.new(name, nothing, usedforsecurity=False).digest()
+    for name in ("md5", "sha1", "sha224", "sha256", "sha384", "sha512", "sha3_256", "sha3_512", "blake2b")
+    for nothing in (b"", b"\n", b"null", b"null\n")
+)
+"""The output of a pipeline that hashes the result of a failed program."""
+_PLAIN_TEXT: Final = re.compile(rb"[ -~\s]{24,}")
+"""Random bytes match less than once in 10⁹ times."""
 _TEXT_SHARE: Final = 0.9
 """Output is text if this share of it is printable ASCII. Of 32 random bytes that is true once in 10⁹ times."""
 
@@ -66,6 +80,11 @@ class HelperRequest(Struct, frozen=True, kw_only=True):
     seconds: int
     is_enrolled_alias: bool = False
     """Whether `key` is the alias under which `content` was encrypted. It may name another key by now."""
+    asks_sealed_by: bool = False
+    addresses: bytes = b""
+    """The `addresses` of the last response."""
+    is_pin_in_doubt: bool = False
+    """Whether an attempt with this PIN has timed out, so that the token may have rejected it."""
     module: str = ""
     token: str = ""
     pin_file: str = ""
@@ -92,7 +111,9 @@ class HelperResponse(Struct, frozen=True, kw_only=True):
     content: bytes = b""
     reason: str = ""
     sealed_by: tuple[tuple[str, ...], ...] = ()
-    """After an encryption by a Keycluster region: the `sealing_regions` of each of its nodes."""
+    """If requested from a Keycluster region: the `sealing_regions` of each of its nodes."""
+    addresses: bytes = b""
+    """The IP addresses of the key service's hosts, as a JSON object. Empty if it has no host names."""
 
     def __repr__(self) -> str:
         return f"HelperResponse({self.outcome.name})"
@@ -129,7 +150,22 @@ def command_secret(seal: SealConfig) -> bytes:
 
 
 def is_message(output: bytes) -> bool:
-    """Whether a program's output looks like a message or a document, rather than raw or encoded random bytes."""
+    """Whether a program's output is a message, a document or a constant, even in hex or Base64, and so no secret."""
+    compact, decoded = b"".join(output.split()), []
+    with suppress(ValueError):
+        decoded.append(bytes.fromhex(compact.decode()))
+    with suppress(ValueError):
+        decoded.append(base64.b64decode(compact + b"=" * (-len(compact) % 4), b"-_", validate=True))
+    texts = (output, *filter(_PLAIN_TEXT.fullmatch, decoded))
+    return any(map(_is_constant, (output, compact, *decoded))) or any(map(_is_text, texts))
+
+
+def _is_constant(output: bytes) -> bool:
+    is_hash = any(digest in output or digest.hex().encode() in output.lower() for digest in _HASHES_OF_NOTHING)
+    return is_hash or bool(_REPEATED.fullmatch(output) or _ERROR_CODE.search(output))
+
+
+def _is_text(output: bytes) -> bool:
     with suppress(UnicodeDecodeError):
         if not output.decode().isascii():
             return True
@@ -203,8 +239,8 @@ def _run(
         raise kind(f"{Path(error.filename or command[0])} can't be run: {error.strerror}") from None
     try:
         output, errors = _communicate(process, given, seconds=seal.timeout_seconds, output_max=output_max)
-    except TimeoutError:
-        raise SealUnavailable(f"{label} didn't finish within {seal.timeout_seconds} s") from None
+    except TimeoutError as error:
+        raise SealUnavailable(f"{label} didn't finish within {seal.timeout_seconds} s") from error
     finally:
         with suppress(ProcessLookupError, PermissionError):
             os.killpg(process.pid, signal.SIGKILL)

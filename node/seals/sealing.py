@@ -35,6 +35,7 @@ from keycluster.cluster.crypto.hierarchy import GENERATION_BYTES, GENERATION_MAX
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity, WrapError, WrapKeyPair
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.versions import FIRST, KNOWN, Since, encode
+from keycluster.node.seals.volatile import is_volatile
 
 SEALED_NAME = "node.sealed"
 PENDING_NAME = "join.sealed"
@@ -229,6 +230,8 @@ def create_key_file(path: Path, *, data: Path, disk: Disk, entropy: Entropy) -> 
     """
     refuse_inside(path, data)
     is_there = disk.read(path) is not None
+    if not is_there and is_volatile(path, data=data):
+        raise SealError(f"{path} is in memory (tmpfs), so a key generated there would be lost: use a durable path")
     try:
         disk.make_folder(path.parent)  # If the file already exists, this makes sure that it is durable.
         if not is_there:
@@ -293,6 +296,10 @@ class SealedContent:
         self._disk = disk
         self._entropy = entropy
         self._writing = threading.Lock()  # The log and a snapshot may be stored concurrently.
+
+    @property
+    def seal(self) -> Seal:
+        return self._seal
 
     def begin_change(self, seal: Seal) -> None:
         """Writes `node.resealed` under `seal`. Raises `SealError` or `OSError`."""

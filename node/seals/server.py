@@ -26,6 +26,7 @@ from keycluster.node.seals import control
 from keycluster.node.seals.control import Prepare, Request, Response, Retest
 from keycluster.node.seals.monitor import SealHealth, SealMonitor
 from keycluster.node.seals.sealing import RESEALED_NAME, SealedContent, SealError
+from keycluster.node.seals.slots import extended
 
 EVENT_NAME: Final = "ChangeSeals"
 RECORD_S_MAX: Final = 10.0
@@ -102,6 +103,8 @@ class SealServer:
             else:
                 wanted = await self._disk.run(partial(self._check, request))
                 names = tuple(f"{seal.name} ({seal.kind})" for seal in wanted.each)
+                if isinstance(request.seal, tuple):
+                    names += ("all earlier seals",)
                 change = SealChange(user_id, process_id, request.invoked_by, names)
                 async with self._monitor.lock:
                     await self._change(client, request, wanted, change)
@@ -131,7 +134,9 @@ class SealServer:
         if not await self._audit(change):  # First, because the new seals open `node.resealed` even if the rest fails.
             raise SealError("the seals are unchanged, because the node can't write the audit record")
         try:
-            await self._disk.run(partial(self._file.begin_change, request.seal))
+            new = request.seal
+            seal = extended(self._file.seal, new, self._entropy) if isinstance(new, tuple) else new
+            await self._disk.run(partial(self._file.begin_change, seal))
             results = await self._confirm(client, wanted)
         except (SealError, OSError):
             await self._disk.run(self._file.abandon_change)
@@ -149,7 +154,10 @@ class SealServer:
         await _send(client, Response(results))
         await _receive(client)
         if await self._monitor.configured() != wanted:
-            raise SealError("the seals are unchanged, because the configuration doesn't name the new ones")
+            raise SealError(
+                "the seals are unchanged, because the node doesn't see the new configuration: if that file is mounted "
+                "on its own, edit it in place, and use --sync"
+            )
         return results
 
     async def _audit(self, change: SealChange) -> bool:

@@ -7,14 +7,14 @@ file of its own (sealing.py), under the slot's key:
     command                SHA-256 of the program's output
     pkcs11, kms            32 random bytes, which the slot holds encrypted by the token's or the service's key
 
-The slots are part of the file's AAD. Every change of seals draws a new secret, so a removed seal opens no later file,
-even together with an earlier one. All functions block.
+The slots are part of the file's AAD. A change that drops a slot draws a new secret, so a removed seal opens no later
+file, even together with an earlier one. All functions block.
 """
 
 import codecs
 import hashlib
 import json
-from collections.abc import Callable, Iterator, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
 from typing import Annotated, Final
 
@@ -24,7 +24,14 @@ from msgspec import Meta, Struct
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.text import read_text
 from keycluster.node.seal_config import SEALS_MAX, SealConfig, SealKind
-from keycluster.node.seals.devices import SealOwner, decrypt_secret, encrypt_secret, refuse_cycle, refuse_own_region
+from keycluster.node.seals.devices import (
+    SealOwner,
+    decrypt_secret,
+    encrypt_secret,
+    refuse_cycle,
+    refuse_own_region,
+    reuse_secret,
+)
 from keycluster.node.seals.programs import HelperResponse, command_secret, is_message
 from keycluster.node.seals.sealing import (
     RESEALED_NAME,
@@ -59,6 +66,20 @@ class Slot(Struct, frozen=True, array_like=True):
     def is_current(self, seal: SealConfig) -> bool:
         """Whether the slot was created with these settings."""
         return not self.fingerprint or (self.name, self.fingerprint) == (seal.name, _fingerprint(seal))
+
+    def has_key_of(self, seal: SealConfig) -> bool:
+        """Like `is_current`, but the seal may have been renamed."""
+        return self.fingerprint in (b"", _fingerprint(seal))
+
+
+class SlotKey(Struct, frozen=True):
+    """A slot that holds no secret yet, and its key."""
+
+    slot: Slot
+    key: Seal
+
+    def holding(self, secret: bytes, entropy: Entropy) -> Slot:
+        return msgspec.structs.replace(self.slot, sealed_secret=seal_bytes(secret, self.key, entropy=entropy))
 
 
 _SLOTS: Final = msgspec.msgpack.Decoder(Annotated[tuple[Slot, ...], Meta(min_length=1, max_length=SEALS_MAX)])
@@ -110,16 +131,58 @@ def enrolment_problems(seals: SealConfig, slots: Sequence[Slot]) -> Iterator[str
 
 def enrol(seals: SealConfig, owner: SealOwner, *, passphrase: PassphraseSource, entropy: Entropy) -> Seal:
     """Generates a secret with a slot for each seal, and verifies that each seal opens its slot. Raises `SealError`."""
-    secret, slots, responses = entropy.random_bytes(SEAL_BYTES), [], []
-    for seal in seals.each:
+    return seal_with(slot_keys(seals, owner, kept={}, passphrase=passphrase, entropy=entropy), entropy)
+
+
+def slot_keys(
+    seals: SealConfig, owner: SealOwner, *, kept: Mapping[str, Slot], passphrase: PassphraseSource, entropy: Entropy
+) -> tuple[SlotKey, ...]:
+    """Returns a verified key for each seal. Those in `kept` must open that slot, and keep its key.
+
+    Raises `SealError`.
+    """
+    keys, responses = {}, []
+    for seal in sorted(seals.each, key=lambda seal: seal.name not in kept):
         with _named(seal):
-            key, response = _new_slot_key(seal, owner, passphrase, entropy)
-        encrypted_key = b"" if response is None else response.content
-        sealed_secret = seal_bytes(secret, key, entropy=entropy)
-        slots.append(Slot(seal.name, seal.kind, encrypted_key, sealed_secret, _fingerprint(seal)))
+            if slot := kept.get(seal.name):
+                key, response = _kept_slot_key(seal, slot, owner, passphrase)
+                encrypted_key = slot.encrypted_key
+            else:
+                key, response = _new_slot_key(seal, owner, passphrase, entropy)
+                encrypted_key = b"" if response is None else response.content
+        keys[seal.name] = SlotKey(Slot(seal.name, seal.kind, encrypted_key, b"", _fingerprint(seal)), key)
         responses.append(response)
     refuse_cycle(seals, owner.region, responses)
-    return Seal(SealTag.SLOTS, secret, slots=msgspec.msgpack.encode(slots))
+    return tuple(keys[seal.name] for seal in seals.each)
+
+
+def seal_with(keys: Sequence[SlotKey], entropy: Entropy) -> Seal:
+    """Generates a secret that exactly these keys open."""
+    secret = entropy.random_bytes(SEAL_BYTES)
+    return Seal(SealTag.SLOTS, secret, slots=msgspec.msgpack.encode([key.holding(secret, entropy) for key in keys]))
+
+
+def extended(current: Seal, added: Sequence[SlotKey], entropy: Entropy) -> Seal:
+    """Adds slots, and keeps all present ones without using their seals. Raises `SealError`."""
+    if current.tag is not SealTag.SLOTS:
+        kind = _KINDS[current.tag]
+        current = seal_with([SlotKey(Slot(kind.value, kind, b"", b""), current)], entropy)
+    slots = [*_SLOTS.decode(current.slots), *(key.holding(current.secret, entropy) for key in added)]
+    if len(slots) > SEALS_MAX:
+        raise SealError(f"with the seals that must stay enrolled, the node would have more than {SEALS_MAX}")
+    return Seal(SealTag.SLOTS, current.secret, slots=msgspec.msgpack.encode(slots))
+
+
+def _kept_slot_key(
+    seal: SealConfig, slot: Slot, owner: SealOwner, passphrase: PassphraseSource
+) -> tuple[Seal, HelperResponse | None]:
+    response = reuse_secret(seal, owner, slot.encrypted_key) if slot.encrypted_key else None
+    typed = passphrase(seal) if seal.kind is SealKind.PASSPHRASE else b""
+    for key in [Seal(SealTag.KEY_FILE, response.content)] if response else _candidate_keys(seal, slot, owner, typed):
+        with suppress(SealError):
+            open_bytes(slot.sealed_secret, key)
+            return key, response
+    raise SealError(f"it does not open {SEALED_NAME}: {_WRONG.get(seal.kind, 'wrong key')}")
 
 
 def _new_slot_key(
@@ -136,8 +199,8 @@ def _new_slot_key(
         key = _command_key(output)
         if is_message(output) and not _is_enrolled(key, owner):
             raise SealError(
-                f"{seal.command[0]} printed text that may be an error message: it must print only random bytes, raw "
-                "or in hex or Base64, and exit with a status other than 0 if it fails"
+                f"{seal.command[0]} printed text that may be an error message or a constant: it must print only "
+                "random bytes, raw or in hex or Base64, and exit with a status other than 0 if it fails"
             )
         if command_secret(seal) != output:
             raise SealError(f"{seal.command[0]} printed two different secrets: it must print the same one every time")
@@ -224,20 +287,26 @@ class Unsealer:
         return slot
 
     def _open_and_settle(self, seal: SealConfig) -> Seal:
-        """After an interrupted change, keeps the file that the seal opens, and prefers the new one.
+        """After an interrupted change, keeps the file that the seal opens.
 
+        If it opens both, that is the new one, unless only the old one has exactly the configured seals.
         The other file must be removed: it would retain domain keys that the node erases later.
         """
         disk, resealed = self._owner.disk, self._owner.data / RESEALED_NAME
         if not disk.size(resealed):
             return self.test(seal, SEALED_NAME)
-        name, opened = self._open_first(seal, (RESEALED_NAME, SEALED_NAME))
+        name, opened = self._open_first(seal, sorted((RESEALED_NAME, SEALED_NAME), key=self._has_other_seals))
         if name == RESEALED_NAME:
             disk.rename(resealed, self._owner.data / SEALED_NAME)
             self.has_finished_change = True
         else:
             disk.remove(resealed)
         return opened
+
+    def _has_other_seals(self, name: str) -> bool:
+        with suppress(SealError):
+            return any(enrolment_problems(self._seals, slots_of(read_sealed(self._owner.data, self._owner.disk, name))))
+        return True
 
     def _open_first(self, seal: SealConfig, names: Sequence[str]) -> tuple[str, Seal]:
         with _named(seal):
@@ -254,7 +323,7 @@ class Unsealer:
         sealed = read_sealed(self._owner.data, self._owner.disk, name)
         slot = self.slot(seal, sealed, name)
         tag, encoded = header_of(sealed)
-        for key in self._slot_keys(seal, slot, passphrase):
+        for key in _candidate_keys(seal, slot, self._owner, passphrase):
             with suppress(SealError):
                 secret = open_bytes(slot.sealed_secret, key)
                 opened = Seal(tag, secret, slots=encoded) if tag is SealTag.SLOTS else key
@@ -262,18 +331,19 @@ class Unsealer:
                 return opened
         raise SealError(f"it does not open {name}: {_WRONG.get(seal.kind, 'wrong key')}, or the file was altered")
 
-    def _slot_keys(self, seal: SealConfig, slot: Slot, passphrase: bytes) -> Iterator[Seal]:
-        if seal.kind is SealKind.PASSPHRASE:
-            for form in dict.fromkeys((passphrase, decoded_passphrase(passphrase))):
-                yield passphrase_seal_for(slot.sealed_secret, form)
-        elif seal.kind is SealKind.KEY_FILE:
-            assert seal.path is not None
-            yield open_key_file(seal.path, data=self._owner.data, disk=self._owner.disk)
-        elif seal.kind is SealKind.COMMAND:
-            yield _command_key(command_secret(seal))
-        else:
-            is_enrolled = slot.fingerprint == _fingerprint(seal)
-            yield Seal(SealTag.KEY_FILE, decrypt_secret(seal, self._owner, slot.encrypted_key, is_enrolled=is_enrolled))
+
+def _candidate_keys(seal: SealConfig, slot: Slot, owner: SealOwner, passphrase: bytes) -> Iterator[Seal]:
+    if seal.kind is SealKind.PASSPHRASE:
+        for form in dict.fromkeys((passphrase, decoded_passphrase(passphrase))):
+            yield passphrase_seal_for(slot.sealed_secret, form)
+    elif seal.kind is SealKind.KEY_FILE:
+        assert seal.path is not None
+        yield open_key_file(seal.path, data=owner.data, disk=owner.disk)
+    elif seal.kind is SealKind.COMMAND:
+        yield _command_key(command_secret(seal))
+    else:
+        is_enrolled = slot.fingerprint == _fingerprint(seal)
+        yield Seal(SealTag.KEY_FILE, decrypt_secret(seal, owner, slot.encrypted_key, is_enrolled=is_enrolled))
 
 
 def decoded_passphrase(line: bytes) -> bytes:

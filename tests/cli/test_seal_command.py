@@ -99,7 +99,7 @@ def add(tables: str, *words: str) -> int:
 
 @pytest.mark.slow
 def test_seals_are_added_tested_and_removed(typed: list[str], capsys: pytest.CaptureFixture[str]) -> None:
-    Path("secret").write_text("s" * 32)
+    Path("secret").write_text("0123456789abcdef" * 2)
     typed += ["the spare passphrase"] * 2
     assert add(command_seal("tang", "cat secret") + '[[seal]]\nkind = "passphrase"\n') == 0
     assert listed(capsys) == dict.fromkeys(("key-file", "tang", "passphrase"), "enrolled")
@@ -158,7 +158,7 @@ def test_config_check_fails_only_if_no_seal_can_work(typed: list[str]) -> None:
     def about_seals() -> list[bool]:
         return [finding.is_error for finding in check_config(FILE) if finding.text.startswith("seal")]
 
-    Path("unseal").write_text(f"#!/bin/sh\necho {'s' * 32}\n")
+    Path("unseal").write_text(f"#!/bin/sh\necho {'0123456789abcdef' * 2}\n")
     Path("unseal").chmod(0o700)
     assert add('[seal]\nkind = "command"\ncommand = ["./unseal"]\n[seal.variables]\nA = "b"\n') == 0
     assert about_seals() == []

@@ -282,7 +282,7 @@ def test_the_backup_job_needs_a_recovery_key_and_then_works(chart):
 
 def test_an_upgrade_keeps_the_credentials_and_pods_restart_at_new_addresses(chart):
     before, credentials = chart.status(), chart.runner.secret("keycluster-operator")
-    seal = {"kind": "command", "command": ["echo", "a spare seal for this test, of 32 bytes or more"]}
+    seal = {"kind": "command", "command": ["echo", "0123456789abcdef" * 4]}
     chart.install("--set", "config.audit.keep_days=30", "--set-json", f"seal.others={json.dumps([seal])}")
     assert chart.runner.secret("keycluster-operator") == credentials
     address = chart.pods[PODS[0]].address

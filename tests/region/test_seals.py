@@ -3,15 +3,26 @@
 import gzip
 import json
 import os
+import re
 import socket
 from dataclasses import replace
 
 import psutil
 import pytest
+import trio
 
 from keycluster import SyncKeyClient
+from keycluster.node.seals.monitor import SealMonitor
 from keycluster.node.seals.sealing import SealUnavailable
-from tests.support.node.identity.seals import SECRETS, command_seal, key_file_seal, sealed_node, secrets_in
+from tests.support.node.identity.seals import (
+    DISK,
+    SECRETS,
+    command_seal,
+    key_file_seal,
+    sealed_node,
+    secrets_in,
+    slow_name_server,
+)
 from tests.support.region.sealed_machines import sealed_machines
 from tests.support.waiting import wait_for
 
@@ -82,6 +93,11 @@ def test_a_key_in_another_region_seals_a_node(tmp_path):
             by_alias = sealed_node(tmp_path / "alias", table)
             client.update_alias(alias_name="alias/seal", target_key_id=client.create_key().key_metadata.arn)
             assert secrets_in(by_alias) == SECRETS
+            (tmp_path / "spare.toml").write_text(key_file_seal("spare"))
+            root.run("seal", "change", "--config", "../alias/node.toml", "--add", "../spare.toml")
+            held = SealMonitor(replace(by_alias, hold_version=3), tmp_path / "alias/node.toml", DISK)
+            trio.run(held.refresh)
+            assert "not in release 0.3.0" in held.health.seals[0].reason  # So the change has kept the enrolled key.
             client.disable_key(key_id=key)
             with pytest.raises(SealUnavailable, match="the key is disabled"):
                 secrets_in(config)
@@ -120,3 +136,38 @@ def test_a_running_node_reports_its_dead_seal_and_gets_a_new_one(tmp_path):
 
         wait_for(lambda: sorted(change["stage"] for change in changes()) == ["completed", "requested"])
         assert {(change["userId"], *change["seals"]) for change in changes()} == {(os.geteuid(), "new (key-file)")}
+
+
+def test_a_key_in_another_region_needs_no_fast_name_server(tmp_path, monkeypatch):
+    with sealed_machines(tmp_path / "root") as root:
+        file = root.prepare("r", region="root-1") / "node.toml"
+        file.write_text(
+            re.sub(r'\[native\]\nlisten = ".*:(\d+)"', r'\g<0>\nadvertised = "localhost:\1"', file.read_text())
+        )
+        root.init("r")
+        root.start("r")
+        root.until_ready_says("r")
+        with SyncKeyClient.from_endpoints(root.endpoints) as client:
+            key = client.create_key().key_metadata.arn
+        config = sealed_node(tmp_path, f'[seal]\nkind = "kms"\nkey = "{key}"\nendpoints = "{root.endpoints}"\n')
+        (config.data / "seal-addresses.kms").write_text('{"localhost": ["127.0.0.2"]}')  # Outdated.
+        for seconds, address in ((6, "127.0.0.1"), (0, None)):
+            slow_name_server(tmp_path, monkeypatch, seconds=seconds, address=address)
+            assert secrets_in(config) == SECRETS
+
+
+def test_a_running_node_takes_the_old_passphrase_first(tmp_path):
+    old, new, typo = b"the old passphrase\n", b"the new passphrase\n", b"the old passphrasr\n"
+    with sealed_machines(tmp_path) as machines:
+        machines.prepare("a")
+        machines.set_seals("a", '[seal]\nkind = "passphrase"\n')
+        machines.init("a", old)
+        machines.start("a", old)
+        machines.until_ready_says("a")
+        change = ("seal", "change", *machines.config("a"), "--passphrase")
+        assert "wrong passphrase" in machines.run(*change, given=typo + new, status=1)
+        machines.run(*change, given=old + new)
+        assert "nothing was changed" in machines.run(*change, given=old + new)
+        assert "got two" in machines.run(*change, "--lost-passphrase", given=typo + old, status=1)
+        machines.run(*change, "--lost-passphrase", given=old)
+        machines.run("seal", "test", *machines.config("a"), "passphrase", given=old)

@@ -8,21 +8,26 @@ move. Only if that is denied does it name the alias, for policies that test `kms
 """
 
 import os
+import socket
 import ssl
 from contextlib import suppress
-from typing import Final
+from typing import Any, Final
 
+import msgspec
 import trio
 
 from keycluster.client import errors
 from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.key_client import KeyClient
+from keycluster.cluster.dialling.resolver import RESOLVER, Addresses
 from keycluster.node.seals.programs import HelperRequest, HelperResponse, serve_helper
 from keycluster.node.seals.sealing import SealError, SealUnavailable
 from keycluster.node.system.hardening import harden
 
 CALL_SHARE: Final = 1 / 6
 """The part of the seal's timeout that one call gets, so that the helper reports its own error before it is killed."""
+LOOKUP_SHARE: Final = 1 / 2
+"""The part for name resolution, which precedes the calls. After it, the last known addresses are used."""
 
 _WRONG_KEY: Final = {
     "IncorrectKeyException": "another key sealed this node; if this is a moved alias, allow kms:Decrypt on the old key",
@@ -38,10 +43,52 @@ _REMEDIES: Final = {
 
 
 def handle(request: HelperRequest) -> HelperResponse:
-    return _call_keycluster(request) if request.endpoints else _call_aws(request)
+    found: dict[str, Addresses] = {}
+    response = (_call_keycluster if request.endpoints else _call_aws)(request, found)
+    named = {host: sorted(addresses) for host, addresses in sorted(found.items()) if host not in addresses}
+    return msgspec.structs.replace(response, addresses=msgspec.json.encode(named) if named else b"")
 
 
-def _call_keycluster(request: HelperRequest) -> HelperResponse:
+async def _resolve(endpoints: Endpoints, request: HelperRequest, found: dict[str, Addresses]) -> None:
+    """Waits for whole lookups, because none outlives this process to correct an outdated address."""
+
+    async def resolve(host: str) -> None:
+        with suppress(OSError):  # The client reports it, if no other node responds.
+            with trio.move_on_after(request.seconds * LOOKUP_SHARE):
+                await RESOLVER.refresh(host, trio.sleep)
+                await RESOLVER.resolve(host, trio.sleep)
+            found[host] = RESOLVER.resolve_blocking(host, 0)
+
+    RESOLVER.restore(request.addresses)
+    async with trio.open_nursery() as nursery:
+        for node in endpoints.nodes:
+            nursery.start_soon(resolve, node.host)
+
+
+def _fall_back_to_known_addresses(request: HelperRequest, found: dict[str, Addresses]) -> None:
+    """Wraps this process's `getaddrinfo`, because boto3 has no hook. Its timeouts already exclude lookups."""
+    look_up, known = socket.getaddrinfo, {}
+    with suppress(ValueError, msgspec.MsgspecError):
+        known = msgspec.json.decode(request.addresses, type=dict[str, Addresses])
+
+    def getaddrinfo(host: Any, *arguments: Any, **options: Any) -> list[Any]:
+        if host not in found:
+            try:
+                found[host] = tuple(str(one[4][0]) for one in look_up(host, None, type=socket.SOCK_STREAM))
+            except socket.gaierror:
+                if host not in known:
+                    raise
+                found[host] = known[host]
+        results = []
+        for address in found[host]:
+            with suppress(socket.gaierror):  # The caller wants another address family.
+                results += look_up(address, *arguments, **options)
+        return results
+
+    socket.getaddrinfo = getaddrinfo
+
+
+def _call_keycluster(request: HelperRequest, found: dict[str, Addresses]) -> HelperResponse:
     try:
         endpoints = read_endpoints(request.endpoints, request.region)
         client = KeyClient(endpoints, timeout=request.seconds * CALL_SHARE, discover_nodes=False)
@@ -51,6 +98,7 @@ def _call_keycluster(request: HelperRequest) -> HelperResponse:
         raise SealError(f"{error.filename or f'the CA file of {request.endpoints}'}: {error.strerror}") from None
     except ValueError as error:
         raise SealError(str(error)) from None
+    trio.run(_resolve, endpoints, request, found)
     try:
         return trio.run(_use_client, client, endpoints, request)
     except errors.KmsError as error:
@@ -62,20 +110,20 @@ def _call_keycluster(request: HelperRequest) -> HelperResponse:
         ) from None
 
 
+async def _use_key(client: KeyClient, request: HelperRequest) -> bytes:
+    content, context = request.content, request.context
+    if request.encrypts:
+        return (await client.encrypt(key_id=request.key, plaintext=content, encryption_context=context)).ciphertext_blob
+    if request.is_enrolled_alias:
+        with suppress(errors.AccessDeniedException):
+            return (await client.decrypt(ciphertext_blob=content, encryption_context=context)).plaintext or b""
+    decrypted = await client.decrypt(ciphertext_blob=content, key_id=request.key, encryption_context=context)
+    return decrypted.plaintext or b""
+
+
 async def _use_client(client: KeyClient, endpoints: Endpoints, request: HelperRequest) -> HelperResponse:
     async with client:
-        if request.is_enrolled_alias:
-            with suppress(errors.AccessDeniedException):
-                decrypted = await client.decrypt(ciphertext_blob=request.content, encryption_context=request.context)
-                return HelperResponse(content=decrypted.plaintext or b"")
-        if not request.encrypts:
-            decrypted = await client.decrypt(
-                ciphertext_blob=request.content, key_id=request.key, encryption_context=request.context
-            )
-            return HelperResponse(content=decrypted.plaintext or b"")
-        encrypted = await client.encrypt(
-            key_id=request.key, plaintext=request.content, encryption_context=request.context
-        )
+        content = await _use_key(client, request)
         sealed_by: list[tuple[str, ...]] = []
 
         async def ask(node: str) -> None:
@@ -83,12 +131,13 @@ async def _use_client(client: KeyClient, endpoints: Endpoints, request: HelperRe
                 sealed_by.append((await client.at(node).list_nodes()).sealed_by or ())
 
         async with trio.open_nursery() as nursery:
-            for node in endpoints.nodes:
+            for node in endpoints.nodes if request.asks_sealed_by else ():
                 nursery.start_soon(ask, node.node)
-        return HelperResponse(content=encrypted.ciphertext_blob, sealed_by=tuple(sealed_by))
+        return HelperResponse(content=content, sealed_by=tuple(sealed_by))
 
 
-def _call_aws(request: HelperRequest) -> HelperResponse:
+def _call_aws(request: HelperRequest, found: dict[str, Addresses]) -> HelperResponse:
+    _fall_back_to_known_addresses(request, found)
     os.environ.update(request.variables)  # Set here, so that /proc/PID/environ shows no credentials.
     try:
         import boto3

@@ -2,7 +2,9 @@
 
 import argparse
 import os
-from contextlib import ExitStack
+import select
+import sys
+from contextlib import ExitStack, suppress
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
@@ -15,12 +17,14 @@ if TYPE_CHECKING:
     from keycluster.node.seals.slots import Slot
     from keycluster.node.seals.source import HasSeal
 
+NEXT_LINE_S: Final = 1.0
+"""The time to wait for a surplus line if standard input stays open."""
 CHANGE_DESCRIPTION: Final = (
     "Re-encrypts a node's secrets under other seals, and updates its configuration. All seals that it keeps or gets "
     "must be available. A stopped node also needs one current seal; a running node needs none, and audits the change. "
-    "Passphrases are read from the terminal, or as lines of standard input: first the old one, if needed, then the new "
-    "one. If it is interrupted, the node still starts, and running it again resumes. Earlier copies of the disk still "
-    "open with the old seals. Run it as root or the node's user."
+    "In both cases passphrases are read from the terminal, or as lines of standard input: first the old one, if it is "
+    "kept or no other seal works, then the new one. If it is interrupted, the node still starts, and running it again "
+    "resumes. Earlier copies of the disk still open with the old seals. Run it as root or the node's user."
 )
 LIST_DESCRIPTION: Final = (
     "Lists the seals in a node's configuration and in its data directory, without using them. The node may be running."
@@ -72,6 +76,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     change.add_argument(
         "--remove", action="append", default=[], metavar="NAME", help="remove this seal; repeatable, also with --add"
+    )
+    change.add_argument(
+        "--lost-passphrase", action="store_true", help="read only the new passphrase; for a running node"
     )
     change.add_argument(
         "--pipe",
@@ -207,17 +214,18 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     from keycluster.cluster.environment import FolderInUse
     from keycluster.node.data_directory import lock_data
     from keycluster.node.seals.change import change_running, change_seal
-    from keycluster.node.seals.sealing import SealError
-    from keycluster.node.seals.source import ask_passphrase
+    from keycluster.node.seals.sealing import SealError, read_sealed
+    from keycluster.node.seals.slots import pair_slots, slots_of
 
     config, environment = _load(options.config)
     wanted = _replacement(options, config.seal) if replaces else _edited(options, config, environment)
     invoked_by = printable(os.environ.get("SUDO_USER") or f"uid {os.getuid()}")[:64]
     become_owner(config.data)
+    passphrases = _Passphrases(config.seal, is_lost=options.lost_passphrase)
     arguments: dict[str, Any] = {
         "config_file": options.config,
-        "ask_old": ask_passphrase,
-        "ask_new": _ask_new,
+        "ask_old": passphrases.old,
+        "ask_new": passphrases.new,
         "disk": environment.disk,
         "entropy": environment.entropy,
         "renewed": None if replaces else [seal.name for seal in wanted.each if seal.name in options.remove],
@@ -227,16 +235,26 @@ def _change(options: argparse.Namespace, output: Output) -> None:
             try:
                 locked.callback(lock_data(config.data, environment.disk))
             except FolderInUse:
-                is_changed = change_running(config, wanted, invoked_by=invoked_by, **arguments)
+                is_changed = change_running(
+                    config, wanted, invoked_by=invoked_by, is_passphrase_lost=options.lost_passphrase, **arguments
+                )
             else:
                 is_changed = change_seal(config, wanted, **arguments)
+        slots = slots_of(read_sealed(config.data, environment.disk))
     except SealError as error:
         raise CommandFailed(str(error)) from None
-    _report_change(options, output, config, wanted, is_changed=is_changed)
+    retained = [slot.name for slot in slots if slot not in pair_slots(wanted, slots).values()]
+    _report_change(options, output, config, wanted, is_changed=is_changed, retained=retained)
 
 
 def _report_change(
-    options: argparse.Namespace, output: Output, config: "HasSeal", wanted: "SealConfig", *, is_changed: bool
+    options: argparse.Namespace,
+    output: Output,
+    config: "HasSeal",
+    wanted: "SealConfig",
+    *,
+    is_changed: bool,
+    retained: list[str],
 ) -> None:
     from keycluster.node.seal_config import SealKind
 
@@ -248,13 +266,18 @@ def _report_change(
     if wanted != config.seal:
         lines.append(f"updated [seal] in {options.config}")
     kept_paths = {seal.path for seal in wanted.each}
-    for seal in config.seal.each:
+    if retained:
+        lines.append(
+            f"still enrolled, because this change depends on files in memory: {', '.join(retained)}. Put the new seals "
+            "in the configuration's source, such as Helm's values; --sync before the next start removes the others"
+        )
+    for seal in () if retained else config.seal.each:
         if seal.kind is SealKind.KEY_FILE and seal.path not in kept_paths:
             lines.append(f"erase {seal.path} and its copies: it still opens earlier copies of this disk")
         elif seal.kind is not SealKind.KEY_FILE and seal.name not in names:
             lines.append(f"seal {seal.name} still opens earlier copies of this disk")
     result = {"Node": config.node, "Kind": wanted.kind.value, "KeyFile": key_file, "Changed": is_changed}
-    output.result(result | {"Seals": names}, lines=lines)
+    output.result(result | {"Seals": names + retained}, lines=lines)
 
 
 def _replacement(options: argparse.Namespace, present: "SealConfig") -> "SealConfig":
@@ -307,11 +330,33 @@ def _edited(options: argparse.Namespace, config: "HasSeal", environment: "Enviro
         raise CommandFailed(str(error), hint="to replace a seal, give --remove NAME too") from None
 
 
-def _ask_new() -> bytes:
-    from keycluster.node.seals.sealing import SealError
-    from keycluster.node.seals.source import ask_passphrase
+class _Passphrases:
+    """Reads the passphrases of `seal change`. Its methods raise `SealError`."""
 
-    try:
-        return ask_passphrase("New passphrase: ", confirm=True)
-    except SealError as error:
-        raise SealError(f"the seal is unchanged, because no new passphrase was read: {error}") from None
+    def __init__(self, present: "SealConfig", *, is_lost: bool) -> None:
+        self._is_lost = is_lost
+        self._is_old_unread = any(seal.kind == "passphrase" for seal in present.each)
+
+    def old(self) -> bytes:
+        from keycluster.node.seals.sealing import SealError
+        from keycluster.node.seals.source import ask_passphrase
+
+        if self._is_lost:
+            raise SealError("a lost passphrase can't be kept, and can't open a stopped node")
+        self._is_old_unread = False
+        return ask_passphrase()
+
+    def new(self) -> bytes:
+        from keycluster.node.seals.sealing import SealError
+        from keycluster.node.seals.source import ask_passphrase
+
+        try:
+            new = following = ask_passphrase("New passphrase: ", confirm=True)
+        except SealError as error:
+            raise SealError(f"the seal is unchanged, because no new passphrase was read: {error}") from None
+        if self._is_old_unread and not sys.stdin.isatty() and select.select([sys.stdin], [], [], NEXT_LINE_S)[0]:
+            with suppress(SealError):
+                following = ask_passphrase()
+        if following != new:  # The first line was meant as the old passphrase.
+            raise SealError("the seal is unchanged: this change reads only the new passphrase, but got two")
+        return new

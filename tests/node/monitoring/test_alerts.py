@@ -28,8 +28,11 @@ CASES = [
     ({'seals{state="failed"}': 0, 'seals{state="untested"}': 1}, None),
     ({'seals{state="failed"}': 1}, "KeyclusterSealFails"),
     ({'hsm_seals{state="failed"}': 1, 'hsm_seals{state="ok"}': 1}, "KeyclusterSealFails"),
-    ({"voter_locked_out": 1, 'members{role="voter"}': 5}, "KeyclusterCannotRestart"),
-    ({"voter_locked_out": 1, 'members{role="voter"}': 7}, None),
+    ({"voter_locked_out": (1, 1, 0), 'members{role="voter"}': 3}, "KeyclusterCannotRestart"),
+    ({"voter_locked_out": (1, 0, 0), 'members{role="voter"}': 3}, None),
+    ({"voter_locked_out": (1, 0, 0), 'members{role="voter"}': 5}, "KeyclusterCannotRestart"),  # Two are down.
+    ({"voter_locked_out": (1, 0, 0), "voter": (1, 1, 0), 'members{role="voter"}': 3}, "KeyclusterCannotRestart"),
+    ({"voter_locked_out": 0, 'members{role="voter"}': 7}, None),
 ]
 
 
@@ -45,8 +48,8 @@ def test_each_unprotected_state_fires_exactly_its_alert(tmp_path: Path) -> None:
             "interval": "1m",
             "input_series": [
                 {"series": series(name, node), "values": f"{value}+0x90"}
-                for name, value in values.items()
-                for node in "abc"
+                for name, each in values.items()
+                for node, value in zip("abc", each if isinstance(each, tuple) else [each] * 3, strict=True)
             ],
             "promql_expr_test": [
                 {

@@ -3,6 +3,7 @@
 import json
 import os
 import socket
+from contextlib import suppress
 from dataclasses import replace
 
 import boto3
@@ -16,8 +17,9 @@ from keycluster.node.seals import devices, programs
 from keycluster.node.seals.devices import aws_variables, refuse_cycle
 from keycluster.node.seals.programs import HelperResponse
 from keycluster.node.seals.sealing import SealError, SealUnavailable
+from keycluster.node.seals.source import owner_of
 from tests.support.node.hsm.token import tokens
-from tests.support.node.identity.seals import REGION, SECRETS, sealed_node, secrets_in
+from tests.support.node.identity.seals import DISK, REGION, SECRETS, sealed_node, secrets_in, slow_name_server
 from tests.support.node.system.s3_server import moto_server, without_proxies
 
 
@@ -51,6 +53,18 @@ def test_a_token_opens_the_node_and_gets_each_wrong_pin_once(tmp_path, monkeypat
     assert len(logins) == 1
     pin_file.write_bytes(pin)
     assert secrets_in(config) == SECRETS
+
+    def too_slow(*call):
+        with suppress(programs.PinRejected):
+            call_helper(*call)
+        call_helper(replace(call[0], timeout_seconds=0), call[1])
+
+    monkeypatch.setattr(devices, "call_helper", too_slow)
+    pin_file.write_text("another-wrong-pin")
+    owner = owner_of(config, DISK)
+    for reason in ("didn't finish", "counts a wrong PIN"):
+        with pytest.raises(SealUnavailable, match=reason):
+            devices.decrypt_secret(config.seal, owner, b"")
 
     usage, access = tokens.shown_keys(module, pin)["seal"]
     assert usage == "encrypt, decrypt"
@@ -114,3 +128,12 @@ def test_boto3_gets_neither_the_endpoint_of_the_bucket_nor_unrelated_variables()
     assert aws_variables(SealConfig(SealKind.KMS), environment) == {"AWS_ROLE_ARN": "role", "HOME": "/home"}
     own = SealConfig(SealKind.KMS, variables=(("AWS_PROFILE", "seal"),))
     assert aws_variables(own, environment) == {"AWS_PROFILE": "seal", "HOME": "/home"}
+
+
+@pytest.mark.slow
+def test_boto3_falls_back_to_known_addresses(tmp_path, aws_seal, monkeypatch):
+    with moto_server() as url:
+        key = boto3.Session().client("kms", endpoint_url=url, region_name="eu-west-1").create_key()["KeyMetadata"]
+        config = sealed_node(tmp_path, aws_seal(key["Arn"], url.replace("127.0.0.1", "localhost")))
+        slow_name_server(tmp_path, monkeypatch, seconds=0, address=None)
+        assert secrets_in(config) == SECRETS

@@ -5,6 +5,7 @@ import socket
 from contextlib import asynccontextmanager
 from functools import partial
 from pathlib import Path
+from tempfile import TemporaryDirectory
 
 import psutil
 import pytest
@@ -12,12 +13,12 @@ import trio
 
 from keycluster.node.config import SealConfig, SealKind, load_config, parse_config
 from keycluster.node.seals import control, devices, monitor
-from keycluster.node.seals.change import change_running
+from keycluster.node.seals.change import change_running, change_seal
 from keycluster.node.seals.monitor import SealMonitor
 from keycluster.node.seals.programs import PinRejected
 from keycluster.node.seals.sealing import RESEALED_NAME, SealedFile, SealError
 from keycluster.node.seals.server import SealServer
-from keycluster.node.seals.source import new_seal, open_seal, opens
+from keycluster.node.seals.source import new_seal, open_seal, opens, unenrolled
 from tests.support.node.identity.seals import (
     BY_PASSPHRASE,
     DISK,
@@ -111,7 +112,7 @@ async def test_passphrases_and_credentials_are_untested(tmp_path, monkeypatch):
         with pytest.raises(SealError, match="wrong passphrase"):
             await node.change(tables + A, b"a typo in the kept one")
         assert await node.change(BY_PASSPHRASE)
-        with pytest.raises(SealError, match="needs only the new one"):
+        with pytest.raises(SealError, match="same as the current one"):
             await node.change(BY_PASSPHRASE)
     assert opens(load_config(node.path), PASSPHRASE, disk=DISK)
 
@@ -198,3 +199,62 @@ async def test_another_user_gets_no_response(tmp_path: Path):
             await in_thread(control.call, own, control.Retest())
             with pytest.raises(SealError, match="didn't respond"):
                 await in_thread(control.call, other, control.Retest())
+
+
+async def test_a_start_keeps_the_file_with_the_configured_seals(tmp_path):
+    async with running(tmp_path, A) as node:
+        node.file.begin_change(node.prepare(A + B).seal)
+    assert secrets_in(node.config(A)) == SECRETS
+    assert not unenrolled(node.config(A), DISK)
+
+
+async def test_a_change_that_the_node_abandons_restores_the_configuration(tmp_path):
+    async with running(tmp_path, A) as node:
+        node.monitor.configured = partial(in_thread, lambda: node.config(A).seal)  # As with a file's bind mount.
+        with pytest.raises(SealError, match="unchanged"):
+            await node.change(B)
+    assert node.path.read_text() == TEXT % A
+
+
+@pytest.mark.slow
+async def test_a_seal_fails_without_its_credential_or_pipe(tmp_path, monkeypatch):
+    (tmp_path / "secret").write_text(SECRET)
+    os.mkfifo(tmp_path / "pipe")
+    async with running(tmp_path, A) as node:
+        monkeypatch.setenv("CREDENTIALS_DIRECTORY", str(tmp_path))
+        request = node.prepare(command_seal("creds", 'cat "${CREDENTIALS_DIRECTORY:?}/secret"'))
+        monkeypatch.delenv("CREDENTIALS_DIRECTORY")
+        with pytest.raises(SealError, match="must have loaded the credential"):
+            await node.call(request)
+        assert await node.change(BY_PASSPHRASE + 'path = "pipe"\n')
+        (tmp_path / "pipe").unlink()
+        await node.monitor.refresh()
+        assert node.states() == ["failed"]
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("old", [A, command_seal("a", "cat a.key")], ids=["simple", "slots"])
+@pytest.mark.parametrize("is_source_updated", [False, True])
+async def test_a_configuration_in_memory_keeps_the_old_seal_until_the_next_start(tmp_path, old, is_source_updated):
+    with TemporaryDirectory(dir="/dev/shm") as name:
+        runtime = Path(name)
+        (runtime / "data").symlink_to(tmp_path)
+        (runtime / "a.key").write_text(SECRET[:32])
+        async with running(runtime, old) as node:
+            (runtime / "a.key").rename(runtime / "away")
+            with pytest.raises(SealError, match="would be lost"):
+                await node.change(B)
+            (runtime / "b.key").write_bytes(os.urandom(32))
+            assert await node.change(B)
+            with pytest.raises(SealError, match="all seals stay enrolled"):
+                await node.change(B)
+        if not is_source_updated:
+            (runtime / "away").rename(runtime / "a.key")
+            (runtime / "b.key").unlink()
+            node.path.write_text(TEXT % old)
+        config = load_config(node.path)
+        assert change_seal(
+            config, config.seal, config_file=node.path, ask_old=bytes, ask_new=bytes, disk=DISK, entropy=ENTROPY
+        )
+        assert secrets_in(config) == SECRETS
+        assert not unenrolled(config, DISK)

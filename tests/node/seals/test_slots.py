@@ -1,6 +1,7 @@
 """Any one of a node's seals opens it, and a change of seals survives a power cut at any step."""
 
 import base64
+import hashlib
 import random
 from contextlib import closing, suppress
 from itertools import count, product
@@ -102,7 +103,7 @@ def test_an_interrupted_join_resumes_with_the_same_secret(tmp_path):
 @pytest.mark.slow
 def test_only_a_wrong_secret_is_permanent(tmp_path):
     secret = tmp_path / "secret"
-    secret.write_text("s" * 32)
+    secret.write_text("0123456789abcdef" * 2)
     config = sealed_node(tmp_path, command_seal("tang", "cat secret"))
     assert secrets_in(config) == SECRETS
     secret.write_text("t" * 32)
@@ -165,6 +166,12 @@ def test_power_may_fail_at_any_step(before, after):
         b'{"errors":["permission denied: invalid token"]}',
         b'{"status":503,"request":"0123456789abcdef"}',
         b"<html><body><h1>502</h1></body></html>",
+        hashlib.sha256().hexdigest().encode() + b"  -",
+        base64.encodebytes(b"Error: permission denied for this token"),
+        b"0" * 64,
+        b"null\n" * 8,
+        b"connect:ECONNREFUSED:127.0.0.1:8200",
+        b"CKR_TOKEN_NOT_PRESENT:CKR_DEVICE_REMOVED",
         b"The service is down for maintenance",
         b"ERROR_ACCESS_TOKEN_SCOPE_INSUFFICIENT",
         "Der Schlüssel ist zur Zeit gesperrt".encode("latin-1"),
@@ -194,3 +201,14 @@ def test_a_text_that_an_earlier_release_enrolled_survives_a_change(tmp_path, mon
     wanted, file = parse_config((TEXT % (table + A)).encode(), folder=tmp_path), tmp_path / "node.toml"
     assert change_seal(config, wanted.seal, config_file=file, ask_old=bytes, ask_new=bytes, disk=DISK, entropy=ENTROPY)
     assert secrets_in(config) == SECRETS
+
+
+@pytest.mark.parametrize("tables", [A, A + B])
+def test_a_kept_key_file_must_open_its_slot(tmp_path, tables):
+    config = sealed_node(tmp_path, A + B + C)
+    (tmp_path / "a.key").unlink()
+    with pytest.raises(SealError, match="is missing"):
+        change(config, tables, file=tmp_path / "node.toml", disk=DISK)
+    (tmp_path / "a.key").write_bytes(bytes(32))
+    with pytest.raises(SealError, match="wrong key file"):
+        change(config, tables, file=tmp_path / "node.toml", disk=DISK)

@@ -28,7 +28,7 @@ def handle(request: HelperRequest) -> HelperResponse:
     try:
         with TokenFiles(request.token).turn():
             module = Module(request.module)
-            session = _log_in(module, request.token, pin)
+            session = _log_in(module, request.token, pin, is_in_doubt=request.is_pin_in_doubt)
         label = (CKA.LABEL, request.key.encode())
         keys = module.find_objects(session, ((CKA.CLASS, CKO.SECRET_KEY), (CKA.KEY_TYPE, CKK.AES), label))
         if not request.encrypts:
@@ -60,11 +60,14 @@ def _read_pin(path: str) -> bytes:
     return pin
 
 
-def _log_in(module: Module, token: str, pin: bytes) -> int:
+def _log_in(module: Module, token: str, pin: bytes, *, is_in_doubt: bool) -> int:
     slots = labelled_slots(module, token)
     if len(slots) != 1:
         raise SealUnavailable(f"the module has {len(slots) or 'no'} tokens labelled {token!r}")
-    if module.token_info(slots[0]).flags & TokenFlag.USER_PIN_FINAL_TRY:
+    flags = module.token_info(slots[0]).flags
+    if is_in_doubt and flags & TokenFlag.USER_PIN_COUNT_LOW:
+        raise SealUnavailable(f"token {token!r} timed out and counts a wrong PIN: rewrite the PIN file to try again")
+    if flags & TokenFlag.USER_PIN_FINAL_TRY:
         raise SealUnavailable(f"one more wrong PIN locks token {token!r}, so none is tried: log in with another tool")
     session = module.open_session(slots[0])
     try:

@@ -1,6 +1,7 @@
 """Sample node secrets and seals."""
 
 import json
+import os
 from pathlib import Path
 
 from keycluster.cluster.types import NodeId
@@ -69,3 +70,19 @@ def sealed_node(folder: Path, tables: str) -> NodeConfig:
 
 def secrets_in(config: NodeConfig) -> NodeSecrets:
     return open_secrets(open_seal(config, disk=DISK), region=REGION, node=NODE, data=config.data, disk=DISK)
+
+
+def slow_name_server(folder: Path, monkeypatch, *, seconds: float, address: str | None) -> None:
+    """Delays the lookups of `localhost` in new Python processes. They fail if `address` is None."""
+    site = folder / f"site-{seconds}-{address}"
+    site.mkdir()
+    (site / "sitecustomize.py").write_text(f"""import socket, time
+def getaddrinfo(host, *arguments, real=socket.getaddrinfo, **options):
+    if host == "localhost":
+        time.sleep({seconds})
+        if (host := {address!r}) is None:
+            raise socket.gaierror(socket.EAI_AGAIN, "Temporary failure")
+    return real(host, *arguments, **options)
+socket.getaddrinfo = getaddrinfo
+""")
+    monkeypatch.setenv("PYTHONPATH", str(site), prepend=os.pathsep)
