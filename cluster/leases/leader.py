@@ -63,10 +63,16 @@ class LeaderLeases:
             applied=core.applied_index,
         )
 
+    @property
+    def _votes_alone(self) -> bool:
+        """Whether this leader is the only voter. No other can be elected then, however long its process pauses."""
+        core = self._core
+        return core.membership.has_quorum([core.node]) and core.committed_membership.has_quorum([core.node])
+
     def may_serve(self, applied: LogIndex, now: Instant) -> bool:
         """Whether the leader may serve: its term's first entry is applied and its quorum lease is valid (L4)."""
         own_entry = self._core.term_start
-        return own_entry is not None and applied >= own_entry and self._quorum_lease_lives(now)
+        return own_entry is not None and applied >= own_entry and (self._quorum_lease_lives(now) or self._votes_alone)
 
     def _quorum_lease_lives(self, now: Instant) -> bool:
         """Whether this leader is surely the only one at `now` (L2, L4). False once it has sent TimeoutNow (L8)."""

@@ -614,3 +614,12 @@ def test_every_rule_left_out_has_a_scenario() -> None:
     caught = {what for case in CASES for what in case.catches}
     assert caught == {left.what for left in RULES_LEFT_OUT}
     assert {left.rule for left in RULES_LEFT_OUT} == {f"L{number}" for number in range(1, 11)}
+
+
+@pytest.mark.parametrize("voters", [1, 3])
+def test_only_a_sole_voter_serves_right_after_a_pause(voters: int) -> None:
+    world = region(voters=voters)
+    leader = leader_of(world)
+    world.pause(leader.node)
+    world.run_for(SECOND)
+    assert replica_of(leader).may_serve(leader.now(world.t)) == (voters == 1)
