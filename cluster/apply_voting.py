@@ -148,6 +148,7 @@ class ApplyVoting:
     def is_outvoted(self, final: LogIndex) -> bool:
         """Whether this member waits in vain for a decision, because a majority has applied the log up to `final`."""
         core, own = self._core, self.own
-        if own is None or own.index in core.decisions.by_command:
+        # A quarantined command always gets a decision, which may arrive after the news that it was applied.
+        if own is None or own.is_quarantined or own.index in core.decisions.by_command:
             return False
         return own.index <= final <= core.commit_index

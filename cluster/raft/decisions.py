@@ -65,12 +65,11 @@ class DecisionIndex:
         return index
 
     def unambiguous(self, index: LogIndex) -> LogIndex:
-        """Lowers `index` until no command precedes it without its decision.
+        """Lowers `index` until no void command precedes it without its decision.
 
-        Between the two, an applied index doesn't tell whether the member has skipped the command. And a member
-        that lacks the decision would take the index for proof that there is none.
+        Between the two, an applied index doesn't tell whether the member has skipped the command.
         """
         for decision in sorted(self.by_command.values(), reverse=True):
-            if decision.command <= index < decision.at:
+            if decision.is_void and decision.command <= index < decision.at:
                 index = LogIndex(decision.command - 1)
         return index

@@ -27,7 +27,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord, key_row
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.schema.records import StateReader, Table, decode_record, encode_record, load
-from keycluster.cluster.schema.region.voids import command_name
+from keycluster.cluster.schema.region.voids import command_name, load_quarantines
 from keycluster.cluster.state_machine.iam.policy_holders import identity_policies_of
 from keycluster.cluster.state_machine.iam.targets import Holder
 from keycluster.cluster.types import AccountId, KeyId
@@ -45,6 +45,8 @@ UNIT_NAMES: Final = 4
 """
 POLICY_CHARACTERS_MAX: Final = 262_144
 """Limits the policies of one principal that the estimate reads. The step budget stops `apply` at about this much."""
+VOTE_UNITS: Final = 3
+"""The extra cost of a quarantined command. Votes take turns, and later writes and a new leader wait for them."""
 SUSPECT_UNITS: Final = 16
 """The extra cost of a command that is likely to be void, or whose cost can't be estimated."""
 
@@ -74,7 +76,10 @@ def cost_of(command: bytes, state: StateReader, *, is_suspect: bool = False) -> 
         name, cause = command_name(tag_of(command)), describe_bug(error)
         log.error("cost estimate failed", command=name, cause=cause)  # noqa: TRY400  # The message may have secrets.
         return CommandCost(1 + SUSPECT_UNITS, grows=True)
-    return replace(cost, units=cost.units + SUSPECT_UNITS) if is_suspect else cost
+    quarantines = load_quarantines(state)
+    if not quarantines or tag_of(command) not in quarantines:
+        return cost
+    return replace(cost, units=cost.units + (SUSPECT_UNITS if is_suspect else VOTE_UNITS))
 
 
 def _estimate(command: bytes, state: StateReader) -> CommandCost:

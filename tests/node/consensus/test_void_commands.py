@@ -311,7 +311,7 @@ def test_an_undecided_removal_keeps_the_voter_that_can_decide_it():
     play(body)
 
 
-def test_a_quarantine_rate_limits_an_account_only_while_its_commands_fail():
+def test_a_quarantine_rate_limits_an_account_most_while_its_commands_fail():
     async def body(scene):
         async def seconds_for_writes():
             began = trio.current_time()
@@ -323,6 +323,25 @@ def test_a_quarantine_rate_limits_an_account_only_while_its_commands_fail():
         scene.buggy.clear()
         await trio.sleep(SUSPECT_S)
         assert await seconds_for_writes() < failing / 2
+
+    play(body)
+
+
+def test_a_quarantined_write_is_acknowledged_while_later_ones_are_voted_on():
+    async def body(scene):
+        await scene.write(scene.leader)
+        scene.buggy.clear()
+        await trio.sleep(SUSPECT_S)
+        acknowledged = set()
+
+        async def write():
+            await scene.write(scene.leader)
+            acknowledged.add(member(scene.leader).replica.settled_index)
+
+        async with trio.open_nursery() as nursery:
+            for _ in range(8):
+                nursery.start_soon(write)
+        assert len(acknowledged) > 4
 
     play(body)
 
