@@ -29,6 +29,7 @@ from keycluster.cluster.schema.region.rotation import load_authority
 from keycluster.cluster.types import MILLISECOND, AccountId, KeyId, NodeId
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.operations import CreateKeyRequest
+from keycluster.cluster.wire.struct_types import learn_struct_types
 from keycluster.node.config import AuditConfig, ListenerConfig, NodeConfig, SealConfig, SealKind, TimingConfig
 from keycluster.node.data_directory import lock_data, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
@@ -364,3 +365,6 @@ async def client_of(
     credentials = Credentials(access_key.access_key_id, access_key.secret)
     async with KeyClient(Endpoints(config.region, (address,), credentials, str(ca_file))) as client:
         yield client
+
+
+learn_struct_types()  # As a node's process does, because these nodes decode in threads too.
