@@ -7,6 +7,7 @@ from collections.abc import Collection, Iterable, Sequence
 from dataclasses import dataclass, field
 from datetime import datetime, timedelta
 from enum import StrEnum
+from itertools import combinations
 from typing import Final
 
 from keycluster.cluster.schema.declaration import Effect
@@ -21,7 +22,7 @@ from keycluster.node.audit_tools.reading.events import CALL
 from keycluster.node.audit_tools.replay.effects import RULES, Incomplete, Rule, Step
 from keycluster.node.audit_tools.replay.materials import follow_materials
 from keycluster.node.audit_tools.replay.renames import DELETIONS, WITH_PRINCIPALS, Ambiguous, Entry, follow_renames
-from keycluster.node.audit_tools.replay.writes import Moment, WriteRecord
+from keycluster.node.audit_tools.replay.writes import OWN_ERA, Moment, WriteRecord
 
 MARGIN: Final = timedelta(minutes=1)
 """Writes this long before the backup are read too, because a record from region version 2 has the time of one node's
@@ -46,6 +47,7 @@ _AMBIGUOUS: Final = (
     "unique id for {name}, and the replay may give that name to another. Instead of using --ignore, check whom it "
     'meant, and confirm without --trail: see "Reused names" in docs/operate/restore-replay.md'
 )
+_UNORDERED: Final = "certain order relative to {event}, which another copy of the region wrote"
 _UNKNOWN: Final = Rule(Effect.UNKNOWN)
 
 
@@ -190,13 +192,29 @@ def plan_replay(
             for step in () if write.is_ignored else steps:
                 slots.setdefault(step.slot, []).append((write, step))
     for entries in slots.values():
-        _plan_slot(entries, accepts_unsigned=accepts_unsigned)
+        if not _mark_unordered(entries):
+            _plan_slot(entries, accepts_unsigned=accepts_unsigned)
     _link_tasks(recent)
     checks = {step: write for write in recent for step in _key_policies_to_check(write, restore_time)}
     for step, write in checks.items():
         last = step._replace(name=ROOT_MANAGES if step.target in root_manages else CHECK_ADMINISTRATOR)
         write.tasks.append(Task(last, write.record.event.event_id, Status.NOTHING_TO_REVOKE, is_dependent=True))
     return writes
+
+
+def _mark_unordered(entries: Sequence[tuple[Write, Step]]) -> bool:
+    """Leaves it to the operator if several copies of the region set a slot differently, in an unknown order."""
+    if any(write.last.era == OWN_ERA and write.is_signed for write, _ in entries):
+        return False
+    others = (entry for entry in entries if not entry[0].is_in_backup and entry[0].last.era != OWN_ERA)
+    newest = {write.last.timeline: (write, step) for write, step in others}
+    is_unordered = False
+    for (one, step), (other, other_step) in combinations(newest.values(), 2):
+        if step != other_step and other.last.may_precede(one.last):
+            one.missing = _UNORDERED.format(event=other.record.event.event_id)
+            other.missing = _UNORDERED.format(event=one.record.event.event_id)
+            is_unordered = True
+    return is_unordered
 
 
 def _key_policies_to_check(write: Write, restore_time: datetime) -> list[Step]:

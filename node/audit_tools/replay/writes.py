@@ -1,5 +1,6 @@
 """Reads the successful writes of a period from the audit trail, and marks those that are signed."""
 
+from bisect import bisect_right
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass, replace
 from datetime import datetime
@@ -55,6 +56,14 @@ class Moment(NamedTuple):
     """Whether `time` comes from the Raft log. Otherwise it is the response's time, to the second."""
     is_foreign: bool = False
     """Whether the record's era proves that it isn't the restored region's."""
+    timeline: int = 0
+    """The number of other restores between the backup's era and this one."""
+    is_era_ahead: bool = False
+    """Whether its era claims to have begun after the present restore."""
+
+    def may_precede(self, earlier: "Moment") -> bool:
+        """Whether its order after a write of a lower era is in doubt: copies of a region may run side by side."""
+        return self.timeline != earlier.timeline and (self.time <= earlier.time or self.is_era_ahead)
 
     def is_after(self, other: "Moment") -> bool:
         if self.era != other.era:
@@ -110,21 +119,23 @@ def read_writes(
 
 
 def _in_eras(records: Sequence[WriteRecord], backup_era: int, restored_era: int) -> Iterator[WriteRecord]:
-    """Gives each record its era relative to the backup's.
-
-    Unless time was corrected since the backup, dates order the later ones: a rehearsal runs beside the original.
-    """
-    eras = {record.event.chain.era for record in records}
-    is_corrected = any(era > backup_era and not follows_restore(era) for era in eras)
+    """Gives each record its era and timeline, relative to the backup's."""
+    eras = {record.event.chain.era for record in records} - {restored_era}
+    restores = sorted(era for era in eras if era > backup_era and follows_restore(era))
     has_own_era = restored_era > backup_era
     for record in records:
         event, moment = record.event, record.moment
         if has_own_era and event.chain.era == restored_era:
             moment = moment._replace(era=OWN_ERA)
         elif moment.is_exact:
-            era = event.chain.era - backup_era
+            era = event.chain.era
             is_late = moment.time.timestamp() > restored_era + ERA_ROUNDING_S and event.operation != "RestoreRegion"
-            moment = moment._replace(era=era if is_corrected else min(era, 0), is_foreign=has_own_era and is_late)
+            moment = moment._replace(
+                era=era - backup_era,
+                is_foreign=has_own_era and is_late,
+                timeline=bisect_right(restores, era),
+                is_era_ahead=has_own_era and era > restored_era,
+            )
         yield replace(record, moment=moment)
 
 

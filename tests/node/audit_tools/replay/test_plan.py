@@ -243,6 +243,25 @@ def test_the_restored_regions_writes_follow_corrected_and_future_ones(plan, era,
     assert replayed(plan(in_era(own, "2025-12-01T12:05:00", "EnableKey"), restored_era=own)) == []
 
 
-def test_a_rehearsal_supersedes_no_later_revocation(plan):
-    writes = plan(in_era(7, "2025-12-01T10:30:00", "EnableKey"), in_era(0, "2025-12-01T11:00:00", "DisableKey"))
-    assert replayed(writes) == ["DisableKey"]
+OWN = int(RESTORE.timestamp()) + 1
+
+
+@pytest.mark.parametrize(
+    ("enabled", "disabled"),
+    [
+        pytest.param((9, "2025-12-01T10:30:00"), (0, "2025-12-01T11:00:00"), id="a rehearsal"),
+        pytest.param((9, "2025-12-01T10:30:00"), (8, "2025-12-01T11:00:00"), id="a rehearsal after a correction"),
+        pytest.param((0, "2026-01-10T10:30:00"), (9, "2025-12-01T11:00:00"), id="lost with fast clocks"),
+        pytest.param((OWN + 864_000, "2026-01-10T10:30:00"), (0, "2025-12-01T11:00:00"), id="a restore with them"),
+    ],
+)
+def test_the_operator_orders_conflicting_writes_of_two_copies(plan, enabled, disabled):
+    enabling = in_era(*enabled, "EnableKey")
+    writes = plan(enabling, in_era(*disabled, "DisableKey"), restored_era=OWN)
+    assert [one.status for one in writes] == 2 * [Status.INCOMPLETE]
+    assert replayed(plan(restored_era=OWN, ignored={enabling["eventID"]})) == ["DisableKey"]
+
+
+def test_successive_copies_need_no_operator(plan):
+    first, second = in_era(0, "2025-12-01T10:30:00", "EnableKey"), in_era(9, "2025-12-01T11:00:00", "DisableKey")
+    assert replayed(plan(first, second, restored_era=OWN)) == ["DisableKey"]
