@@ -122,6 +122,8 @@ _CREATE_BACKUP = reading("CreateBackup", admin.CreateBackupResponse)
 _READ_BACKUP = reading("ReadBackup", admin.ReadBackupResponse)
 _RECORD_BACKUP = changing("RecordBackup", admin.RecordBackupResponse)
 _SET_RECOVERY_KEY = changing("SetRecoveryKey", admin.SetRecoveryKeyResponse)
+_RELEASE_KEY_MATERIAL = changing("ReleaseKeyMaterial", admin.ReleaseKeyMaterialResponse)
+_STOP_ARCHIVE = changing("StopArchive", admin.StopArchiveResponse)
 _DESCRIBE_RESTORE = reading("DescribeRestore", admin.DescribeRestoreResponse)
 _CONFIRM_RESTORE = changing("ConfirmRestore", admin.ConfirmRestoreResponse)
 _ROTATE_DOMAIN_KEY = changing("RotateDomainKey", admin.RotateDomainKeyResponse)
@@ -1422,6 +1424,16 @@ class Operations(Calls):
             public_key=public_key, authentication_key=authentication_key, replace=replace
         )
         return await self._call(_SET_RECOVERY_KEY, request, timeout)
+
+    async def release_key_material(self, *, timeout: float | None = None) -> admin.ReleaseKeyMaterialResponse:
+        """Lets key material that waits for the archive be used, although a disaster would lose it."""
+        request = admin.ReleaseKeyMaterialRequest()
+        return await self._call(_RELEASE_KEY_MATERIAL, request, timeout)
+
+    async def stop_archive(self, *, timeout: float | None = None) -> admin.StopArchiveResponse:
+        """Ends the archive, once no node has the `[archive]` setting any more."""
+        request = admin.StopArchiveRequest()
+        return await self._call(_STOP_ARCHIVE, request, timeout)
 
     async def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
         """Returns the times of an unconfirmed restore and of its backup."""

@@ -1367,6 +1367,14 @@ class SyncOperations(BlockingMethods[Operations]):
             )
         )
 
+    def release_key_material(self, *, timeout: float | None = None) -> admin.ReleaseKeyMaterialResponse:
+        """Lets key material that waits for the archive be used, although a disaster would lose it."""
+        return self._run(lambda client: client.release_key_material(timeout=timeout))
+
+    def stop_archive(self, *, timeout: float | None = None) -> admin.StopArchiveResponse:
+        """Ends the archive, once no node has the `[archive]` setting any more."""
+        return self._run(lambda client: client.stop_archive(timeout=timeout))
+
     def describe_restore(self, *, timeout: float | None = None) -> admin.DescribeRestoreResponse:
         """Returns the times of an unconfirmed restore and of its backup."""
         return self._run(lambda client: client.describe_restore(timeout=timeout))

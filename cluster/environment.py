@@ -587,6 +587,14 @@ class ObjectReader(Protocol):
         ...
 
 
+class ArchiveStore(ObjectStore, ObjectReader, Protocol):
+    """A store for the region's archive, which nodes also list and prune."""
+
+    async def remove(self, name: str) -> None:
+        """Removes the object if it exists. Raises `ObjectStoreFailed`, also if that isn't permitted."""
+        ...
+
+
 class ObjectTooLarge(Exception):
     """The object is larger than the reader's `bytes_max`."""
 
@@ -644,6 +652,10 @@ class Environment:
     """Opens a bucket for delivery, without connecting yet. Raises `ObjectStoreUnfit`."""
     read_bucket: Callable[[Bucket], ObjectReader] = no_buckets
     """Opens a bucket for reading, without connecting yet. Raises `ObjectStoreUnfit`."""
+    archive_disk: Disk | None = None
+    """Like `objects_disk`, for the archive's directory. If None, `disk` is used."""
+    open_archive: Callable[[Bucket], ArchiveStore] = no_buckets
+    """Opens the archive's bucket, without connecting yet. Raises `ObjectStoreUnfit`."""
     children: Children | None = None
     """Starts request server processes. If None, the node runs as one process regardless of its configuration."""
     dial_https: DialHttps = no_https

@@ -89,6 +89,7 @@ DELIVER_SECONDS_MAX = 3_600
 KEEP_DAYS_DEFAULT = 400
 """Default retention of audit files. Audits cover a year and take a few weeks."""
 KEEP_DAYS_MAX = 36_500
+ARCHIVE_DAYS_DEFAULT = 14
 KEEP_BYTES_MIN = 1_000_000
 KEEP_BYTES_MAX = 1 << 60
 
@@ -171,6 +172,15 @@ class AuditConfig:
 
 
 @dataclass(frozen=True, slots=True)
+class ArchiveConfig:
+    """Settings for the region's continuous archive."""
+
+    objects: Path | Bucket
+    strict: bool = False
+    keep_days: int = ARCHIVE_DAYS_DEFAULT
+
+
+@dataclass(frozen=True, slots=True)
 class MetricsConfig:
     """The listener for monitoring systems. It has no authentication."""
 
@@ -205,6 +215,7 @@ class NodeConfig:
     balancing: BalancingConfig = BalancingConfig()
     hold_version: int | None = None
     """The region version above which this node doesn't let its region rise, or None."""
+    archive: ArchiveConfig | None = None
 
 
 class ListenerTable(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -275,6 +286,17 @@ class _Audit(Struct, forbid_unknown_fields=True, kw_only=True):
     they show only calls and key-hours."""
 
 
+class _Archive(Struct, forbid_unknown_fields=True, kw_only=True):
+    """The region's [continuous archive](../operate/backups.md#the-archive). Give all nodes the same settings."""
+
+    objects: str
+    """`s3://BUCKET[/PREFIX]`, or a directory that all nodes share and that outlives their disks."""
+    strict: bool = False
+    """Whether a new key can be used only once it is archived. Rotated material always waits for that."""
+    keep_days: int = ARCHIVE_DAYS_DEFAULT
+    """Number of days for which every point in time stays restorable, up to 36500."""
+
+
 class _Metrics(Struct, forbid_unknown_fields=True, kw_only=True):
     """The port for monitoring systems ([operate/monitoring.md](../operate/monitoring.md)). It has no authentication."""
 
@@ -322,13 +344,14 @@ class _File(Struct, forbid_unknown_fields=True, kw_only=True):
     aws: _AwsListener
     timing: _Timing = msgspec.field(default_factory=_Timing)
     audit: _Audit = msgspec.field(default_factory=_Audit)
+    archive: _Archive | UnsetType = UNSET
     metrics: _Metrics | UnsetType = UNSET
     serve: _Serve = msgspec.field(default_factory=_Serve)
 
 
 NODE_TABLES: dict[str, type[Struct]] = {
     "": _File, "seal": SealTable, "peer": ListenerTable, "native": ListenerTable, "aws": _AwsListener,
-    "timing": _Timing, "audit": _Audit, "metrics": _Metrics, "serve": _Serve,
+    "timing": _Timing, "audit": _Audit, "archive": _Archive, "metrics": _Metrics, "serve": _Serve,
 }  # fmt: skip
 
 
@@ -413,7 +436,7 @@ def write_config(config: NodeConfig) -> str:
     lines.append("\n[timing]\n")
     for name in ("lease", "election", "heartbeat"):
         lines.append(toml_line(f"{name}_ms", getattr(config.timing, f"{name}_ns") // MILLISECOND))
-    lines += [*_audit_lines(config.audit), *_metrics_lines(config.metrics)]
+    lines += [*_audit_lines(config.audit), *_archive_lines(config.archive), *_metrics_lines(config.metrics)]
     serve = {"cache_bytes": config.cache_bytes, "processes": config.processes}
     if said := [toml_line(name, value) for name, value in serve.items() if value is not None]:
         lines += ["\n[serve]\n", *said]
@@ -449,6 +472,14 @@ def _audit_lines(audit: AuditConfig) -> Iterator[str]:
     yield toml_line("digest_seconds", audit.digest_seconds)
     if audit.prices is not None:
         yield toml_line("prices", str(audit.prices))
+
+
+def _archive_lines(archive: ArchiveConfig | None) -> Iterator[str]:
+    if archive is not None:
+        yield "\n[archive]\n"
+        yield toml_line("objects", str(archive.objects))
+        yield toml_line("strict", archive.strict)
+        yield toml_line("keep_days", archive.keep_days)
 
 
 def _metrics_lines(metrics: MetricsConfig | None) -> Iterator[str]:
@@ -515,6 +546,7 @@ def _checked(file: _File, folder: Path) -> NodeConfig:
         processes=_optional("serve.processes", file.serve.processes, 1, PROCESSES_MAX),
         balancing=_balancing(file.aws, folder),
         hold_version=_optional("hold_version", file.hold_version, KNOWN.oldest, KNOWN.newest),
+        archive=None if isinstance(file.archive, UnsetType) else _archive(file.archive, folder, data),
     )
 
 
@@ -681,6 +713,17 @@ def _audit(audit: _Audit, folder: Path) -> AuditConfig:
         digest_seconds=audit.digest_seconds,
         prices=None if isinstance(audit.prices, UnsetType) else checked_path("audit.prices", audit.prices, folder),
     )
+
+
+def _archive(archive: _Archive, folder: Path, data: Path) -> ArchiveConfig:
+    objects = parse_objects("archive.objects", archive.objects, folder)
+    if isinstance(objects, Path):
+        objects = Path(os.path.normpath(objects))  # The nodes compare their places as strings.
+        if objects.is_relative_to(os.path.normpath(data)):
+            raise ConfigError("archive.objects: must be outside the data directory, whose loss it is meant to survive")
+    if not 1 <= archive.keep_days <= KEEP_DAYS_MAX:
+        raise ConfigError(f"archive.keep_days: must be 1 to {KEEP_DAYS_MAX}, not {archive.keep_days}")
+    return ArchiveConfig(objects, archive.strict, archive.keep_days)
 
 
 def _optional(place: str, said: int | UnsetType, least: int, most: int) -> int | None:

@@ -42,6 +42,7 @@ LOG_FOLDER = "log"
 STATE_FOLDER = "state"
 INCOMING_NAME = "snapshot.in"
 BACKUP_NAME = "backup.out"
+ARCHIVE_NAME = "archive.out"
 
 MARK = b"keycluster init or join did not finish here: run it again\n"
 
@@ -109,7 +110,7 @@ class Stores:
 
         They are deleted before the node runs (security.md, 3).
         """
-        written = (self.outgoing, self.backup)
+        written = (self.outgoing, self.backup, self.folder / ARCHIVE_NAME)
         return [self.incoming, *written, *(path.with_name(path.name + ".unfinished") for path in written)]
 
 

@@ -35,6 +35,7 @@ from keycluster.cluster.state_machine.keys.imports import expiry_commands
 from keycluster.cluster.state_machine.policy_review import needs_recheck
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
+from keycluster.cluster.state_machine.region.archive import releasable_keys
 from keycluster.cluster.state_machine.region.clock import destruction_held
 from keycluster.cluster.state_machine.region.time_correction import corrected_time, needs_sweep
 from keycluster.cluster.state_machine.requests import has_expired
@@ -136,7 +137,8 @@ class Maintenance:
             return []
         ended = [ForgetImportTokens(key.key_id) for _, key in self._due_keys(DueKind.IMPORT_TOKEN, now)]
         view = self._consensus.view
-        ticks = [Tick()] if needs_cleanup(view) or needs_sweep(view) else []  # Each does one batch.
+        has_backlog = needs_cleanup(view) or needs_sweep(view) or releasable_keys(view, limit=1)
+        ticks = [Tick()] if has_backlog else []  # Each does one batch.
         return [*self._deletions(now), *self._rotations(now), *ended, *ticks]
 
     def _leads(self) -> bool:

@@ -21,11 +21,13 @@ from keycluster.cluster.store.errors import StoreError
 from keycluster.cluster.wire.admin import RequestServerStatus
 from keycluster.cluster.witness import RolledBack
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
+from keycluster.node.archive.archiver import Archiver
+from keycluster.node.archive.segment_writer import LogSource
 from keycluster.node.audit.seal_changes import record_seal_change
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
 from keycluster.node.consensus.state_check import verify_after_bugs
-from keycluster.node.data_directory import Stores
+from keycluster.node.data_directory import ARCHIVE_NAME, Stores
 from keycluster.node.member import Member
 from keycluster.node.monitoring.listener import MonitoringListener
 from keycluster.node.monitoring.snapshot import MetricsSnapshot
@@ -120,6 +122,8 @@ class Node:
             tally=ALONE if self.pool is None else self.pool.tally,
             aws_identity=certificate.identity,
         )
+        self.archiver = self._wire_archive(stores, environment)
+        """None if the node has no `[archive]` setting."""
         self.duties: NodeServices = NodeServices(
             config,
             environment=environment,
@@ -130,8 +134,22 @@ class Node:
             servers=self._servers,
             cut_other_spools=None if self.pool is None else self.pool.cut_spools,
             seals=SealHealth if seals is None else lambda: seals.health,
+            archiver=lambda: None if self.archiver is None else self.archiver.condition(),
         )
         self._seal_actors = [] if seals is None else self._wire_seals(seals, sealed_file, environment)
+
+    def _wire_archive(self, stores: Stores, environment: Environment) -> Archiver | None:
+        if self.config.archive is None:
+            return None
+        return Archiver(
+            self.config.archive,
+            LogSource(stores.log, stores.state.digest_at, self.member.driver.unwanted),
+            node=self.config.node,
+            copy=stores.folder / ARCHIVE_NAME,
+            consensus=self.member.consensus,
+            keyring=stores.keyring,
+            environment=environment,
+        )
 
     def _wire_seals(self, monitor: SealMonitor, file: SealedFile, environment: Environment) -> list[ActorSpec]:
         record = partial(record_seal_change, self.request_server.trail, self.member.consensus, self._clock)
@@ -206,6 +224,8 @@ class Node:
 
     def _actors(self) -> list[ActorSpec]:
         actors = [*self.member.actors(), *self.request_server.actors(), *self.duties.actors(), *self._seal_actors]
+        if self.archiver is not None:
+            actors += self.archiver.actors()
         actors.append(ActorSpec("state check", self._check_state, OnFailure.STOP_NODE))
         if self.config.balancing.certificate is not None:
             actors.append(ActorSpec("certificate files", self._certificate.run, OnFailure.RESTART))

@@ -17,6 +17,7 @@ from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.admin import DeliverAuditRecordsResponse, RequestServerStatus
 from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.actors import ActorSpec, OnFailure
+from keycluster.node.archive.status import ArchiverCondition
 from keycluster.node.audit.delivery import Delivery
 from keycluster.node.audit.digests.newest import NewestDigest
 from keycluster.node.audit.digests.signer import TrailSigner
@@ -65,6 +66,7 @@ class NodeServices:
         servers: Callable[[], tuple[RequestServerStatus, ...]],
         cut_other_spools: Callable[[], Awaitable[None]] | None = None,
         seals: Callable[[], SealHealth] = SealHealth,
+        archiver: Callable[[], ArchiverCondition | None] = lambda: None,
     ) -> None:
         """`other_spools` returns the audit spool segment that each other process is still writing. `servers` lists the
         request servers for `NodeStatus`."""
@@ -72,6 +74,7 @@ class NodeServices:
         self._config = config
         self._consensus = consensus
         self.seals = seals
+        self.archiver = archiver
         self._room = server.room
         keyring = server.context.keyring
         self._connector = KeyStoreConnector(
@@ -161,6 +164,7 @@ class NodeServices:
             links=self.links.describe,
             precheck_warnings=self._precheck.warnings,
             seals=lambda: seals().seals,
+            archiver=archiver,
         )
         self._admitter = Admitter(
             secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)

@@ -296,6 +296,11 @@ def stamp(command: bytes, time: ClusterTime, running_ns: int) -> bytes:
     return _STAMP.pack(STAMP_VERSION, time, running_ns) + command
 
 
+def time_of(payload: bytes) -> int:
+    """Returns the time in a log payload's stamp, without decoding the command. 0 if it has no stamp."""
+    return int(_STAMP.unpack_from(payload)[1]) if len(payload) >= STAMP_BYTES else 0
+
+
 def decode_payload(payload: bytes, version: int = KNOWN.newest) -> Payload:
     """Decodes a log payload by the rules of the given region version. Raises `CommandMalformed`."""
     if len(payload) < STAMP_BYTES:

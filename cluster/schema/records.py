@@ -77,6 +77,8 @@ class Table(IntEnum):
     ORGANISATION_ACCOUNTS = 88  # account 12. It is in `organisations.py`, from version 3 on.
     RECOVERY_KEY = 50  # empty: there is only one row.
     LAST_BACKUP = 51  # empty: there is only one row. It is in `backups.py`. From version 3 on.
+    ARCHIVE = 52  # empty: there is at most one row. Tables 52 and 53: `region/archive.py`, from version 4 on.
+    UNARCHIVED = 53  # log index u64 ‖ key id; the row is empty. Keys whose held material waits for the archive.
     FORGOTTEN = 55  # node id
     ROTATION = 56  # empty: there is only one row. It is in `region/rotation.py`.
     VOIDS = 58  # empty: there is at most one row. It is in `region/voids.py`, from version 4 on.

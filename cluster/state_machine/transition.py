@@ -56,9 +56,11 @@ from keycluster.cluster.schema.keys.waiting_periods import WaitingPeriod, destru
 from keycluster.cluster.schema.multi_region.records import region_key_row, rotates_itself
 from keycluster.cluster.schema.operation import Operation
 from keycluster.cluster.schema.records import EMPTY_ROW, StateWriter, Table, encode_record, store
+from keycluster.cluster.schema.region.archive import load_archive, unarchived_row
 from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine import row_charges
+from keycluster.cluster.state_machine.keys.material import put_material
 from keycluster.cluster.state_machine.multi_region.settle import settle
 from keycluster.cluster.state_machine.quotas import count_key, in_blocks
 from keycluster.cluster.state_machine.sealed_rows import generation_claimed
@@ -185,6 +187,7 @@ class Transition:
 
         A multi-Region key is also queued for the regions that need to know of the write.
         """
+        key = self._awaiting_archive(key)
         if key.multi_region is not None:
             key = settle(self.state, key, replacing, self.now, self.index)
         old = set() if replacing is None else _index_rows(replacing)
@@ -198,6 +201,13 @@ class Transition:
         self.state.put(Table.KEYS, key_row(key.key_id), row)
         self.changed = self.arn(key)
         self._count(key, keys=int(replacing is None), growth=in_blocks(row) - before)
+
+    def _awaiting_archive(self, key: KeyRecord) -> KeyRecord:
+        """Marks the held material that this command adds, if the region has an archive."""
+        for material in key.materials if key.held else ():
+            if material.held and material.token and material.index == self.index and load_archive(self.state):
+                key = put_material(key, replace(material, awaits_archive=True))
+        return key
 
     def change_key(self, key: KeyRecord, **fields: Any) -> None:
         """Writes the key's row with `fields` changed."""
@@ -307,6 +317,9 @@ def _index_rows(key: KeyRecord) -> set[tuple[Table, bytes]]:
         rows.add((Table.DUE, due_row(DueKind.DELETION, key.deletion_at, key.key_id)))
     if key.rotation_next is not None and key.state is KeyState.ENABLED and rotates_itself(key):
         rows.add((Table.DUE, due_row(DueKind.ROTATION, key.rotation_next, key.key_id)))
+    for material in key.backing_keys:
+        if material.awaits_archive:
+            rows.add((Table.UNARCHIVED, unarchived_row(material.index, key.key_id)))
     if key.multi_region is not None:
         rows.update((Table.RELATED_KEYS, region_key_row(region, key.key_id)) for region in key.multi_region.others)
     if key.imported is not None:

@@ -49,6 +49,24 @@ class RequestServerStatus(Shape, frozen=True, kw_only=True):
     restarts: int
 
 
+class ArchiveStatus(Shape, frozen=True, kw_only=True):
+    """The region's continuous archive, as the responding node sees it."""
+
+    place: str
+    """The archive's directory or bucket."""
+    timeline: str | None = None
+    """The path of the region's own objects below `place`."""
+    strict: bool
+    archived_index: int | None = None
+    """The log index up to which the region can be restored. Absent until the archive has a snapshot."""
+    archived_at: UnixSeconds | None = None
+    last_snapshot: UnixSeconds | None = None
+    lag_seconds: float | None = None
+    """The time for which the oldest write has waited for the archive. Absent if this node doesn't archive."""
+    waiting_keys: int
+    """The number of keys whose rotation waits for the archive, counted up to 1,000."""
+
+
 class BackupStatus(Shape, frozen=True, kw_only=True):
     """The region's recovery key and its newest verified backup."""
 
@@ -59,6 +77,8 @@ class BackupStatus(Shape, frozen=True, kw_only=True):
     """Whether the region records its backups. False below region version 3, where `last_backup` is unknown."""
     last_backup: UnixSeconds | None = None
     """The time of the state in the newest verified backup for this recovery key. Absent if there is none."""
+    archive: ArchiveStatus | None = None
+    """Absent if the region has no archive."""
 
 
 class RegionLink(Shape, frozen=True, kw_only=True):
@@ -365,6 +385,22 @@ class RecordBackupRequest(Shape, frozen=True, kw_only=True):
 
 class RecordBackupResponse(Shape, frozen=True, kw_only=True):
     """The backup is recorded. NodeStatus shows it, unless a newer one was recorded."""
+
+
+class ReleaseKeyMaterialRequest(Shape, frozen=True, kw_only=True):
+    """Releases the key material that exists now. Later material waits for the archive again."""
+
+
+class ReleaseKeyMaterialResponse(Shape, frozen=True, kw_only=True):
+    """New keys can be used immediately, and rotations finish within seconds."""
+
+
+class StopArchiveRequest(Shape, frozen=True, kw_only=True):
+    """Ends the archive. A node that still has the `[archive]` setting starts it again."""
+
+
+class StopArchiveResponse(Shape, frozen=True, kw_only=True):
+    """The region has no archive any more. The archived objects stay."""
 
 
 class SetRecoveryKeyRequest(Shape, frozen=True, kw_only=True):

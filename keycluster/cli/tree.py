@@ -12,7 +12,7 @@ from keycluster.cli.access import (
     service_commands,
 )
 from keycluster.cli.audit import audit_commands, usage_command
-from keycluster.cli.backup import backup_commands, confirm_restore
+from keycluster.cli.backup import archive_commands, backup_commands, confirm_restore
 from keycluster.cli.dev import dev_command
 from keycluster.cli.hsm import hsm_commands, key_store_commands
 from keycluster.cli.keys import data_commands, key_commands, signature_commands
@@ -54,8 +54,8 @@ MODULES: Final = (
     key_commands, data_commands, signature_commands,
     iam_commands, grant_commands, account_commands, organisation_commands, service_commands,
     audit_commands, usage_command,
-    node_commands, backup_commands, confirm_restore, admin_commands, confirm_time, ready_command, rotation_commands,
-    link_commands, config_commands, seal_command, endpoints_command, kubernetes_commands,
+    node_commands, backup_commands, confirm_restore, archive_commands, admin_commands, confirm_time, ready_command,
+    rotation_commands, link_commands, config_commands, seal_command, endpoints_command, kubernetes_commands,
     hsm_commands, key_store_commands,
     bench_command, simulate_command, torture_command,
 )  # fmt: skip

@@ -72,7 +72,7 @@ from keycluster.node.issuers.refresh import IssuerKeyRefresh
 from keycluster.node.issuers.web_identity import UnknownSigningKey
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.caches.credential import Credential
-from keycluster.node.operations.framework.invocation import Invocation, carry_out, check_write
+from keycluster.node.operations.framework.invocation import Invocation, NotArchivedYet, carry_out, check_write
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 from keycluster.node.operations.framework.node_context import NodeContext
 from keycluster.node.operations.framework.operator_context import OperatorCall
@@ -89,6 +89,9 @@ from keycluster.node.system.suspension import WatchedClock
 T = TypeVar("T")
 
 SETTLES_SECONDS: Final = 3.0
+ARCHIVE_WAIT_SECONDS: Final = 3.0
+"""The time for which the first use of a new key waits for a strict archive, before it fails with a retryable error."""
+ARCHIVE_POLL_SECONDS: Final = 0.01
 NOT_SERVING_TEXT: Final = "This node can't serve at the moment. Try another node of the region."
 DEADLINE_TEXT: Final = "The request could not be completed in time. It can be retried with the same request id."
 EMPTY_RESPONSE: Final = b"\x80"  # msgpack's empty map.
@@ -243,7 +246,7 @@ class Dispatch:
                 if not isinstance(response, KeyStoreRequest):
                     return CallResult(number, operation, caller, response, None, request, details=details)
                 ask = response
-        except (NotSettledYet, NotComputedYet, NotCompiledYet):
+        except (NotSettledYet, NotComputedYet, NotCompiledYet, NotArchivedYet):
             pass
         except HiddenKeyDenied as error:
             unseen = DelayedRefusal(self.refusal(operation, error), self._clock.read_at)
@@ -356,7 +359,7 @@ class Dispatch:
     async def _handle(self, waiting: PendingRequest, handler: Callable[[], T]) -> T:
         """Runs a handler through the scheduler. Whenever the handler requests a slow computation, runs that in a worker
         thread and then reruns the handler."""
-        account, slices = waiting.caller.account, 0
+        account, slices, archive_wait_s = waiting.caller.account, 0, 0.0
         while True:
             try:
                 return await self.scheduler.run(account, handler)
@@ -365,6 +368,12 @@ class Dispatch:
             except NotCompiledYet as uncompiled:
                 job = compilation(uncompiled, is_first=not waiting.computed)
                 waiting.computed[job.name] = await self._slow.run(account, job)
+            except NotArchivedYet as early:
+                if archive_wait_s >= ARCHIVE_WAIT_SECONDS:
+                    raise waiting.route.unavailable(str(early)) from None
+                pause_s = max(ARCHIVE_POLL_SECONDS, archive_wait_s / 4)
+                archive_wait_s += pause_s
+                await trio.sleep(pause_s)
             except SliceDone:
                 slices += 1
                 await trio.sleep(0 if slices % SLICES_PER_PAUSE else SLICE_PAUSE_SECONDS)
@@ -382,7 +391,7 @@ class Dispatch:
                 self._check_serving(waiting)
                 return self._body(waiting, terms)
             return self._use_now(waiting)
-        except (NotSettledYet, NotComputedYet, NotCompiledYet):  # A key, alias or policy changed. A retry will work.
+        except (NotSettledYet, NotComputedYet, NotCompiledYet, NotArchivedYet):  # A key, alias or policy has changed.
             raise waiting.route.unavailable(NOT_SERVING_TEXT) from None
 
     async def _read(self, waiting: PendingRequest) -> msgspec.Struct:

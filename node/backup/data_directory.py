@@ -8,7 +8,6 @@ guarantee.
 from collections.abc import Iterator
 from contextlib import contextmanager
 from pathlib import Path
-from typing import Final
 
 import msgspec
 
@@ -19,10 +18,9 @@ from keycluster.cluster.schema.records import ONLY_ROW, Table, decode_record
 from keycluster.cluster.schema.region.backups import RecoveryKeyRecord
 from keycluster.cluster.store.state import StateStore, read_unverified
 from keycluster.node.backup.format import BackupRefused, OpenedBackup
+from keycluster.node.backup.state_files import snapshot_as_backup
 from keycluster.node.data_directory import BACKUP_NAME, STATE_FOLDER, lock_data
 from keycluster.node.identity.recovery_key import OpenRecoveryKey, open_authentication_key, open_generations
-
-READ_BYTES: Final = 1 << 20
 
 
 def read_recovery_key(data: Path, disk: Disk) -> RecoveryKeyRecord:
@@ -61,17 +59,10 @@ def opened_folder(data: Path, key: OpenRecoveryKey, *, region: str, environment:
             raise BackupRefused(f"it can't be decrypted: it was modified, or doesn't belong to region {region}")
         state = StateStore.open(disk, data / STATE_FOLDER, keyring.state_keys(keyring.newest))
         try:
-            if not state.fits_copy(data):
-                raise BackupRefused("its disk has too little free space for a copy of the state")
-            snapshot = state.write_snapshot(copy)
+            backup = snapshot_as_backup(state, copy, region, generations, disk)
         finally:
             state.close()
-
-        def content() -> Iterator[bytes]:
-            for offset in range(0, disk.size(copy), READ_BYTES):
-                yield disk.read_at(copy, offset, READ_BYTES)
-
-        yield OpenedBackup(region, snapshot, disk.size(copy), generations, content)
+        yield backup
     finally:
         disk.remove(copy)
         unlock()

@@ -162,7 +162,7 @@ def begin_backup(
     )
     encoded = encode(head)
     beginning = MAGIC + _LENGTH.pack(len(encoded)) + encoded
-    return beginning, _cipher(secrets.fresh, key.authentication_key, beginning)
+    return beginning, part_cipher(secrets.fresh, key.authentication_key, beginning, LABEL)
 
 
 def head_length(prefix: bytes) -> int:
@@ -206,15 +206,16 @@ def open_backup(beginning: bytes, key: OpenRecoveryKey, *, entropy: Entropy) -> 
         secrets = _secrets.decode(entropy.unwrap(head.wrapped, key_pair=key.key_pair, info=_wrap_info(head.region)))
     except (WrapError, msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
         raise BackupRefused("it can't be decrypted: its header was modified") from None
-    return secrets, _cipher(secrets.fresh, key.authentication_key, beginning)
+    return secrets, part_cipher(secrets.fresh, key.authentication_key, beginning, LABEL)
 
 
 def _wrap_info(region: str) -> bytes:
     return LABEL + region.encode()
 
 
-def _cipher(fresh: bytes, authentication_key: bytes, beginning: bytes) -> PartCipher:
-    derivation = HKDF(algorithm=SHA256(), length=32, salt=sha256(beginning).digest(), info=LABEL)
+def part_cipher(fresh: bytes, authentication_key: bytes, beginning: bytes, label: bytes) -> PartCipher:
+    """Derives the cipher for a file that begins with these bytes. Each format has its own `label`."""
+    derivation = HKDF(algorithm=SHA256(), length=32, salt=sha256(beginning).digest(), info=label)
     return PartCipher(AESGCM(derivation.derive(fresh + authentication_key)))
 
 

@@ -92,7 +92,7 @@ class BackupProducer:
             if not self._consensus.may_serve():
                 raise KMSInternalException("This node can't serve at the moment. Try another node of the region.")
             view = self._consensus.view
-            key, version, clock = self._recovery_key(view), region_version(view), load_clock(view)
+            key, version, clock = current_recovery_key(view, self._keyring), region_version(view), load_clock(view)
             region = load_region(view)
             try:
                 snapshot, generations = await self._copy()
@@ -146,6 +146,11 @@ class BackupProducer:
                 if self._backup is not None and not self._is_fetched(self._backup):
                     await self._erase()
 
+    async def discard(self) -> None:
+        """Erases the copy of the state now."""
+        async with self._turn:
+            await self._erase()
+
     def _is_fetched(self, backup: Backup) -> bool:
         """Whether a client is still downloading the backup."""
         return not backup.is_read and trio.current_time() - backup.read_at <= KEPT_S
@@ -154,11 +159,13 @@ class BackupProducer:
         self._backup = None
         await self._disk.run(lambda: self._disk.remove(self._path))
 
-    def _recovery_key(self, view: StateReader) -> RecoveryKey:
-        record = load_recovery_key(view)
-        if record is None:
-            raise ConflictException("The region has no recovery key yet: first run `keycluster recovery-key create`")
-        try:
-            return RecoveryKey(record.public_key, open_authentication_key(record, self._keyring))
-        except (TokenInvalid, GenerationUnknown) as error:
-            raise KMSInternalException("", detail=f"the recovery key: {error}") from None
+
+def current_recovery_key(view: StateReader, keyring: Keyring) -> RecoveryKey:
+    """Returns the key to which backups are encrypted now. Raises KmsError."""
+    record = load_recovery_key(view)
+    if record is None:
+        raise ConflictException("The region has no recovery key yet: first run `keycluster recovery-key create`")
+    try:
+        return RecoveryKey(record.public_key, open_authentication_key(record, keyring))
+    except (TokenInvalid, GenerationUnknown) as error:
+        raise KMSInternalException("", detail=f"the recovery key: {error}") from None

@@ -34,6 +34,7 @@ from keycluster.cluster.raft.messages import Entry, EntryKind, SnapshotMeta, dec
 from keycluster.cluster.replica import NO_STAMP, Replica, ReplicaPersist
 from keycluster.cluster.schema.commands import Outcome
 from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.voiding import DecisionNeeded, apply_as_decided, failed_alone, name_of
@@ -67,7 +68,7 @@ class LogRetention:
     kept: int = 4096
     """Number of applied entries that are always kept."""
     kept_longest: int = 16 * 4096
-    """Up to this many entries are kept while a responsive member, or a snapshot in progress, still needs them."""
+    """Up to this many entries are kept while a responsive member, a snapshot or the archive still needs them."""
     slack: int = 256
     """The log is compacted by at least this many entries at a time, because each compaction delays its writes."""
 
@@ -383,7 +384,7 @@ class RaftDriver:
             if upto is not None:
                 async with self._log_lock:
                     await self._work.run(lambda upto=upto: self._stores.log.compact(upto))  # type: ignore[misc]
-            if self._scrub_due and not self._unwanted():
+            if self._scrub_due and not self.unwanted():
                 self._scrub_due = False  # Cleared before the scrub, during which it may be set again.
                 if not await self._scrub():
                     self._scrub_due = True
@@ -395,14 +396,16 @@ class RaftDriver:
         unneeded = min(applied, self.replica.core.retain_above)
         if self._snapshots.begun is not None:
             unneeded = min(unneeded, self._snapshots.begun)
+        if (archive := load_archive(self._stores.state.view)) is not None:
+            unneeded = min(unneeded, archive.log_needed_above)
         upto = applied - self.retention.kept
         if applied - log.first_index < self.retention.kept_longest:
             upto = min(upto, unneeded)
-        if 0 < self._unwanted() <= unneeded:
-            return max(LogIndex(upto), self._unwanted())
+        if 0 < self.unwanted() <= unneeded:
+            return max(LogIndex(upto), self.unwanted())
         return LogIndex(upto) if upto - log.first_index + 1 >= self.retention.slack else None
 
-    def _unwanted(self) -> LogIndex:
+    def unwanted(self) -> LogIndex:
         """Returns the index up to which the log must be erased regardless of `retention`, or 0 if there is none.
 
         This includes all entries before a region version upgrade: they may hold data that the new version no longer

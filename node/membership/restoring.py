@@ -32,13 +32,14 @@ from keycluster.cluster.store.state import StateStore
 from keycluster.cluster.types import AccountId, ClusterTime, LogIndex, Term, WallTime
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.backup.format import OpenedBackup
+from keycluster.node.backup.state_files import install_backup
 from keycluster.node.config import ConfigError, NodeConfig
 from keycluster.node.data_directory import INCOMING_NAME, LOG_FOLDER, STATE_FOLDER, new_data_folder
 from keycluster.node.identity.access_keys import AccessKeySecret, check_access_key, seal_access_key
 from keycluster.node.identity.certificates import open_authority
 from keycluster.node.identity.pki import AuthorityName
-from keycluster.node.membership.bootstrap import NO_MEMBERSHIP, FoundedRegion, first_member, new_secrets
-from keycluster.node.seals.sealing import write_secrets
+from keycluster.node.membership.bootstrap import FoundedRegion, first_member, new_secrets
+from keycluster.node.seals.sealing import Seal, write_secrets
 from keycluster.node.seals.source import new_seal
 
 SCANNED: Final = 1_000
@@ -57,6 +58,7 @@ class RestoredRegion(FoundedRegion):
     """Time of the last write in the backup."""
     last_digest: ClusterTime
     """End time of the newest audit trail digest recorded in the backup, or 0 if there is none."""
+    last_index: int = 0
 
 
 def restore_region(
@@ -66,8 +68,11 @@ def restore_region(
     account: AccountId,
     access_key: AccessKeySecret,
     environment: Environment,
+    seal: Seal | None = None,
 ) -> RestoredRegion:
     """Creates the region's first node, a voter, in the configured data directory. Blocking: run it in a thread.
+
+    `seal` replaces the configured one.
 
     After an interruption, the next attempt clears the directory. A directory that already holds a node is rejected.
     Raises `RestoreFailed`, `DirectoryTaken`, `SealError`, `InvalidAccessKey`, `ConfigError`, `StoreError` or `OSError`,
@@ -81,21 +86,10 @@ def restore_region(
     disk, entropy = environment.disk, environment.entropy
     with new_data_folder(config.data, disk, keep_pending=False):
         _check_room(config.data, backup, environment)
-        seal = new_seal(config, disk=disk, entropy=entropy)
+        seal = seal or new_seal(config, disk=disk, entropy=entropy)
         keyring = Keyring(config.region, dict(backup.generations), backup.generations[-1][0])
-        copy = config.data / INCOMING_NAME
-        disk.remove(copy)
-        offset = 0
-        for part in backup.content():
-            disk.write_at(copy, offset, part)
-            offset += len(part)
-        state = StateStore.create(
-            disk, config.data / STATE_FOLDER, keyring.state_keys(keyring.newest), membership=NO_MEMBERSHIP
-        )
+        state = install_backup(backup, keyring, config.data / INCOMING_NAME, config.data / STATE_FOLDER, disk)
         try:
-            state.install_snapshot(copy, backup.snapshot)
-            state.refresh()
-            disk.remove(copy)
             region = _region_of(state.view)
             clock = load_clock(state.view)
             last_change = ClusterTime(0) if clock is None else clock.time
@@ -124,7 +118,7 @@ def restore_region(
         finally:
             state.close()
         write_secrets(secrets, seal, data=config.data, disk=disk, entropy=entropy)
-    return RestoredRegion(access_key, secrets.client_ca, last_change, last_digest)
+    return RestoredRegion(access_key, secrets.client_ca, last_change, last_digest, backup.snapshot.index)
 
 
 def _check_room(data: Path, backup: OpenedBackup, environment: Environment) -> None:

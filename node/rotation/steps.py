@@ -90,13 +90,19 @@ def _new_generation(state: StateReader, active: int, keyring: Keyring, entropy: 
     return ActivateDomainKey(number, active, wraps, recovery.public_key, wrapped)
 
 
-def _resealed(secret: SealedSecret, generation: int, keyring: Keyring, entropy: Entropy) -> bytes:
-    nonce = entropy.random_bytes(NONCE_BYTES)
+def unsealed(secret: SealedSecret, keyring: Keyring) -> bytes:
+    """Decrypts a stored secret. Raises `TokenInvalid` or `GenerationUnknown`."""
     if isinstance(secret.bound_to, TokenMeta):
-        backing = open_backing_key(keyring, secret.sealed, secret.bound_to)
-        return seal_backing_key(keyring, generation, backing, meta=secret.bound_to, nonce=nonce)
+        return open_backing_key(keyring, secret.sealed, secret.bound_to)
     purpose, owner = secret.bound_to
-    opened = open_secret(keyring, purpose, secret.sealed, owner=owner)
+    return open_secret(keyring, purpose, secret.sealed, owner=owner)
+
+
+def _resealed(secret: SealedSecret, generation: int, keyring: Keyring, entropy: Entropy) -> bytes:
+    nonce, opened = entropy.random_bytes(NONCE_BYTES), unsealed(secret, keyring)
+    if isinstance(secret.bound_to, TokenMeta):
+        return seal_backing_key(keyring, generation, opened, meta=secret.bound_to, nonce=nonce)
+    purpose, owner = secret.bound_to
     return seal_secret(keyring, generation, purpose, secret=opened, owner=owner, nonce=nonce)
 
 

@@ -40,10 +40,18 @@ log = structlog.get_logger(__name__)
 class S3Bucket:
     """Implements `ObjectStore` for an S3 bucket."""
 
-    def __init__(self, bucket: Bucket, environment: Mapping[str, str], *, request_s_max: float = REQUEST_S_MAX) -> None:
+    def __init__(
+        self,
+        bucket: Bucket,
+        environment: Mapping[str, str],
+        *,
+        request_s_max: float = REQUEST_S_MAX,
+        content_type: str = CONTENT_TYPE,
+    ) -> None:
         """Validates the settings without connecting. Raises `ObjectStoreUnfit`."""
         self._bucket = bucket
         self._request_s_max = request_s_max
+        self._content_type = content_type
         self._limiter = trio.CapacityLimiter(THREADS_MAX)
         self._keeps_objects: bool | None = None
         """Whether the store honours conditional puts. None until it has been probed."""
@@ -98,7 +106,7 @@ class S3Bucket:
 
     def _put(self, name: str, content: bytes, metadata: Mapping[str, str], *, mode: str = "") -> bool:
         """Puts an object. Returns False if it exists, perhaps from an earlier attempt whose response was lost."""
-        attributes = {"Content-Type": CONTENT_TYPE, **metadata}
+        attributes = {"Content-Type": self._content_type, **metadata}
         options: dict[str, Any] = {"mode": mode or self._mode, "attributes": attributes}
         try:
             # A multipart upload would need more permissions.

@@ -32,6 +32,7 @@ from cryptography.hazmat.primitives.hpke import (
 
 from keycluster.cluster.crypto import key_pairs
 from keycluster.cluster.environment import (
+    ArchiveStore,
     Bucket,
     Environment,
     FolderInUse,
@@ -381,7 +382,9 @@ def real_environment() -> Environment:
         helpers=RealHelpers(),
         audit_disk=RealDisk(),
         objects_disk=RealDisk(abandons=True),
+        archive_disk=RealDisk(abandons=True),
         open_bucket=_open_bucket,
+        open_archive=_open_archive,
         read_bucket=read_bucket,
         dial_https=dial_https,
         open_helper=open_helper,
@@ -395,6 +398,14 @@ def _open_bucket(bucket: Bucket) -> ObjectStore:
     except ImportError:
         raise _package_missing(bucket) from None
     return S3Bucket(bucket, os.environ)
+
+
+def _open_archive(bucket: Bucket) -> ArchiveStore:
+    try:
+        from keycluster.node.system.bucket_archive import S3Archive  # noqa: PLC0415
+    except ImportError:
+        raise _package_missing(bucket) from None
+    return S3Archive(bucket, os.environ)
 
 
 def read_bucket(bucket: Bucket) -> ObjectReader:

@@ -67,6 +67,7 @@ class BackingKey(Record, frozen=True):
     """Whether it waits to become current. It decrypts already, because a related key may be one step ahead."""
     description: Annotated[str | None, Since(3)] = None  # This and `valid_to`: see `KeyRecord.materials`.
     valid_to: Annotated[ClusterTime | None, Since(3)] = None
+    awaits_archive: Annotated[bool, Since(4)] = False  # Whether the region's archive must get it before it is current.
 
     @property
     def is_bound(self) -> bool:

@@ -53,7 +53,9 @@ def is_replica(key: KeyRecord) -> bool:
 
 def rotates_itself(key: KeyRecord) -> bool:
     """Whether this region may start a rotation: the key is no replica, and no rotation is in progress."""
-    return key.multi_region is None or (key.multi_region.is_primary and not key.multi_region.config.pending)
+    if key.multi_region is None:
+        return not any(one.is_bound for one in key.held)
+    return key.multi_region.is_primary and not key.multi_region.config.pending
 
 
 def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
@@ -66,9 +68,9 @@ def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
 
 
 def ready_material(key: KeyRecord) -> bytes:
-    """Returns the id of the pending material if this key has it, and otherwise empty bytes."""
+    """Returns the id of the pending material if this key has it, in its region's archive too, or else empty bytes."""
     pending = None if key.multi_region is None else key.backing_key(key.multi_region.config.pending)
-    return pending.id if pending is not None and pending.token else b""
+    return pending.id if pending is not None and pending.token and not pending.awaits_archive else b""
 
 
 def material_ids(key: KeyRecord) -> tuple[bytes, ...]:

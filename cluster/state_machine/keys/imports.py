@@ -38,6 +38,7 @@ from keycluster.cluster.schema.keys.records import (
     load_key,
 )
 from keycluster.cluster.schema.multi_region.records import check_not_restoring, is_replica, replicas_have
+from keycluster.cluster.schema.region import archive
 from keycluster.cluster.schema.region.rotation import change_rotation
 from keycluster.cluster.state_machine.keys.descriptions import (
     current_material_id,
@@ -137,7 +138,8 @@ def import_key_material(transition: Transition, body: ImportKeyMaterial) -> oper
         raise IncorrectKeyMaterialException("The key material is not the one that KeyMaterialId names.")
     new = transition.accept(NewBackingKey(backing_id, material.token), RotationType.INITIAL, key.spec)
     if known is not None and transition.version >= SEVERAL_SINCE:
-        new = replace(known, token=new.token, index=new.index)
+        is_renewal = transition.version >= archive.SINCE and known.is_usable(now)  # The archive needn't get it again.
+        new = replace(known, token=new.token, index=known.index if is_renewal else new.index)
     description = body.key_material_description
     if description is None and known is not None:
         description = known.description

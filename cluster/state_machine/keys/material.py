@@ -2,7 +2,8 @@
 
 A backing key is *current* (it encrypts), *held* (it waits for a rotation) or neither. All of them decrypt. Adding
 material and encrypting with it are separate steps for imported material, which waits for RotateKeyOnDemand, and for
-multi-Region keys, whose material must reach every related key first. Both need region version 3.
+multi-Region keys, whose material must reach every related key first. Both need region version 3. From version 4 on,
+rotated material also waits for the region's archive.
 """
 
 from collections.abc import Iterable

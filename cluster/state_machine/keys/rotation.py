@@ -14,6 +14,7 @@ from keycluster.cluster.schema.keys.rotation import (
 )
 from keycluster.cluster.schema.limits import ON_DEMAND_ROTATIONS_MAX, check_rotation_period
 from keycluster.cluster.schema.multi_region.records import rotates_itself
+from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.state_machine.keys.descriptions import days_from
 from keycluster.cluster.state_machine.keys.imports import rotate_to_pending
 from keycluster.cluster.state_machine.keys.lifecycle import may_be_outdated
@@ -45,8 +46,11 @@ def disable_key_rotation(transition: Transition, body: DisableKeyRotation) -> op
 
 
 def rotate_key_on_demand(transition: Transition, body: RotateKeyOnDemand) -> operations.RotateKeyOnDemandResponse:
-    """Rotates a key. Only a multi-Region key's rotation can be in progress: it waits until all replicas are ready."""
+    """Rotates a key. The rotation stays in progress until the archive and all replicas, if any, have the material."""
     key = _key_to_rotate(transition, body.key)
+    if any(held.awaits_archive for held in key.held):
+        # The error is retryable, because that usually takes milliseconds.
+        raise DependencyTimeoutException(f"{transition.arn(key)} has new key material that isn't archived yet.")
     if any(held.is_bound for held in key.held) or not (key.imported is not None or rotates_itself(key)):
         raise ConflictException(f"{transition.arn(key)} is being rotated, and waits for its replicas.")
     if key.on_demand_rotations >= ON_DEMAND_ROTATIONS_MAX:
@@ -96,9 +100,11 @@ def _key_to_rotate(transition: Transition, reference: str) -> KeyRecord:
 
 
 def _rotated(transition: Transition, key: KeyRecord, backing: NewBackingKey, rotation: RotationType) -> KeyRecord:
-    """Returns the key with new material. A multi-Region key holds it, and `put_key` decides when it encrypts."""
+    """Returns the key with new material. It is held if it must first reach the archive or the key's replicas."""
     rotated = transition.add_backing_key(key, backing, rotation)
-    return rotated if key.multi_region is None else hold(key, rotated.backing_keys[-1])
+    if key.multi_region is None and load_archive(transition.state) is None:
+        return rotated
+    return hold(key, rotated.backing_keys[-1])
 
 
 HANDLERS: Final[Handlers] = {

@@ -92,7 +92,7 @@ def _has_configured_materials(key: KeyRecord, before: KeyRecord | None) -> bool:
 
 def _finish_rotation(key: KeyRecord) -> KeyRecord:
     for held in key.held:
-        if held.is_bound and replicas_have(key, held.id):
+        if held.is_bound and not held.awaits_archive and replicas_have(key, held.id):
             return make_current(key, held.id)
     return key
 

@@ -13,6 +13,7 @@ from keycluster.cluster.schema.region.backups import (
     recovery_key_id,
 )
 from keycluster.cluster.schema.region.rotation import WRAPPED_BYTES, load_generations
+from keycluster.cluster.state_machine.region.archive import discard_chain
 from keycluster.cluster.state_machine.region.members import HYBRID_KEY_BYTES
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.wire import admin
@@ -36,6 +37,7 @@ def set_recovery_key(transition: Transition, body: SetRecoveryKey) -> admin.SetR
         raise ConflictException("The region has a recovery key already")
     record = RecoveryKeyRecord(body.public_key, body.authentication_sealed, transition.now, body.wraps)
     store(transition.state, Table.RECOVERY_KEY, ONLY_ROW, record)
+    discard_chain(transition)  # The old shares must open no later write.
     return admin.SetRecoveryKeyResponse()
 
 

@@ -25,6 +25,7 @@ from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, Tic
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine.iam import session_rows
 from keycluster.cluster.state_machine.keys import grants
+from keycluster.cluster.state_machine.region.archive import release_some
 from keycluster.cluster.state_machine.region.time_correction import sweep
 from keycluster.cluster.state_machine.requests import forget_some
 from keycluster.cluster.state_machine.transition import Handlers, Transition
@@ -45,6 +46,7 @@ def tick(transition: Transition, body: Tick) -> None:
     session_rows.clean_up(transition)
     grants.drop_left_grants(transition)
     sweep(transition)
+    release_some(transition)
 
 
 def confirm_time(transition: Transition, body: ConfirmTime) -> admin.ConfirmTimeResponse:

@@ -39,6 +39,7 @@ OLD_REGIONS: Final = (
     Table.FORGOTTEN,
     Table.AUDIT_SPOOLS,
     Table.LAST_BACKUP,
+    Table.ARCHIVE,
 )
 """The tables that a restore empties."""
 _DATED: Final[dict[Table, type[AccessKeyRecord | UserRecord | RoleRecord | GroupRecord]]] = {

@@ -10,7 +10,7 @@ from datetime import timedelta
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
-from keycluster.cli.common.arguments import duration_seconds, positive, real_number
+from keycluster.cli.common.arguments import duration_seconds, moment_of, positive, real_number, whole_number
 from keycluster.cli.common.connection import endpoints_file, read_region, region_command, with_client
 from keycluster.cli.common.node_setup import DEFAULT_ACCOUNT, config_and_environment, hardened
 from keycluster.cli.common.nouns import noun
@@ -21,10 +21,14 @@ from keycluster.cli.common.trail_files import parse_place
 if TYPE_CHECKING:
     from keycluster import KeyClient
     from keycluster.cluster.environment import Bucket, Environment
+    from keycluster.node.archive.plan import Until
     from keycluster.node.backup.file import BackupFile
     from keycluster.node.backup.format import BackupHead, OpenedBackup
     from keycluster.node.config import NodeConfig
     from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
+
+    Source = tuple[str, Callable[[OpenRecoveryKey], AbstractContextManager[OpenedBackup]]]
+    """The id of the recovery key that a restore needs, and a function that opens the state with that key."""
 
 COPY_S: Final = 300.0
 """The timeout for a node to copy its state."""
@@ -39,20 +43,21 @@ CREATE_DESCRIPTION: Final = (
     "Writes a snapshot of a running region, encrypted to its recovery key. Give either FILE or --to."
 )
 RESTORE_DESCRIPTION: Final = (
-    "Creates the first node of a new region from a backup, with the same keys, ARNs and policies. Prompts for the "
-    "shares of the recovery key. If it is interrupted, run it again to resume."
+    "Creates the first node of a new region from an archive or a backup, with the same keys, ARNs and policies. "
+    "Prompts for the shares of the recovery key. If it is interrupted, run it again to resume."
 )
 
 
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     _add_backup(commands)
     restore = noun(commands, "region").add_parser(
-        "restore", help="create a new region from a backup", description=RESTORE_DESCRIPTION
+        "restore", help="create a new region from an archive or a backup", description=RESTORE_DESCRIPTION
     )
     restore.add_argument(
         "backup",
         metavar="BACKUP",
-        help="a file, s3://BUCKET/NAME, or the data directory of a stopped node whose seal is lost",
+        help="an archive's directory or s3://BUCKET[/PREFIX], or one of its timelines; a backup file or "
+        "s3://BUCKET/NAME; or the data directory of a stopped node whose seal is lost",
     )
     restore.add_argument(
         "--config", type=Path, required=True, metavar="FILE", help="the configuration of the region's first node (TOML)"
@@ -70,6 +75,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         metavar="DIGITS",
         help=f"the 12-digit account whose root user owns that access key (default: {DEFAULT_ACCOUNT})",
     )
+    _add_archive_options(restore)
     add_asking_options(restore)
     restore.add_argument("--json", action="store_true", help="print JSON")
     restore.set_defaults(run=_restore)
@@ -88,6 +94,31 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         action="store_true",
         help="replace the current recovery key; existing backups still need the old shares",
     )
+
+
+def _add_archive_options(restore: argparse.ArgumentParser) -> None:
+    group = restore.add_argument_group("archives")
+    group.add_argument(
+        "--until",
+        type=_until,
+        metavar="POINT",
+        help="stop at a log index, or at a time such as 2026-12-20T04:00 (UTC) or 2h (ago); default: the archive's end",
+    )
+    group.add_argument(
+        "--lose-later-keys", action="store_true", help="with --until: accept that later keys and material are left out"
+    )
+    group.add_argument(
+        "--partial", action="store_true", help="if objects are missing or damaged, restore the last point before them"
+    )
+
+
+def _until(text: str) -> "Until":
+    from keycluster.cluster.types import ClusterTime, LogIndex
+    from keycluster.node.archive.plan import Until
+
+    if text.isascii() and text.isdigit():
+        return Until(index=LogIndex(whole_number(text)))
+    return Until(time=ClusterTime(round(moment_of(text).timestamp() * 10**6) * 1_000))
 
 
 def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
@@ -116,15 +147,20 @@ def _add_backup(commands: "argparse._SubParsersAction[argparse.ArgumentParser]")
         metavar="N",
         help="with --to: keep this region's newest N backups and delete its older ones",
     )
-    verify = region_command(group, VERIFY, "check a backup's integrity, and show its region and time", _backup)
+    verify = region_command(group, VERIFY, "check a backup or an archive, and show its region and time", _backup)
     verify.add_argument(
-        "words", nargs=1, action="extend", default=[VERIFY], metavar="FILE", help="the backup file, or s3://BUCKET/NAME"
+        "words",
+        nargs=1,
+        action="extend",
+        default=[VERIFY],
+        metavar="FILE",
+        help="a backup file or an archive's directory, or the s3:// URL of either",
     )
     verify.add_argument(
         "--decrypt",
         dest="open",
         action="store_true",
-        help="decrypt the backup with the recovery key and check its authenticity",
+        help="decrypt it with the recovery key and check its authenticity; with an archive, rehearse a whole restore",
     )
     verify.add_argument(
         "--record",
@@ -268,6 +304,8 @@ def _verify(name: str, options: argparse.Namespace, output: Output) -> None:
         _protect_secrets()
     from keycluster.cli.backup.destinations import local_copy
 
+    if _verify_archive(_address(name), options, output):
+        return
     with local_copy(_address(name), output) as path:
         file = _read(path, name)
         if options.open:
@@ -276,6 +314,24 @@ def _verify(name: str, options: argparse.Namespace, output: Output) -> None:
         _record(file.head, options)
     proven = "whole, authentic, and opens with these shares" if options.open else "whole"
     _report(file.head, name, output, f"{name} is {proven}: a backup of region {file.head.region}")
+
+
+def _verify_archive(place: "Path | Bucket", options: argparse.Namespace, output: Output) -> bool:
+    """Returns False if the place is no archive."""
+    from keycluster.client import system
+
+    if system.PLATFORM != "linux" or (isinstance(place, Path) and not place.is_dir()):  # A replay runs a node's code.
+        return False
+    from keycluster.cli.backup.archive_access import timelines_at
+    from keycluster.cli.backup.archive_verification import verify_archive
+    from keycluster.node.system.environment import real_environment
+
+    environment = real_environment()
+    if timelines := timelines_at(place, environment):
+        verify_archive(timelines, options, output, environment)
+    elif isinstance(place, Path):
+        raise CommandFailed(f"{place} is a directory without an archive")
+    return bool(timelines)
 
 
 def _open_all(file: "BackupFile", name: str, options: argparse.Namespace) -> None:
@@ -343,15 +399,28 @@ def _hours(text: str) -> timedelta:
 
 def _restore(options: argparse.Namespace, output: Output) -> None:
     hardened()
+    from keycluster.cli.backup.archive_access import scratch_directory, timelines_at
+    from keycluster.cli.backup.archive_restore import ArchiveRestore
     from keycluster.cli.backup.destinations import local_copy
 
     config, environment = config_and_environment(options)
-    with local_copy(_address(options.backup), output) as path:
-        _restore_from(path, config, environment, options, output)
+    place = _address(options.backup)
+    if timelines := timelines_at(place, environment):
+        with scratch_directory() as folder:
+            archive = ArchiveRestore(timelines, options, region=config.region, folder=folder, environment=environment)
+            _check_region(archive.plan.snapshot.head, config)
+            _restore_from(
+                (archive.plan.snapshot.head.recovery_key, archive.opened), config, environment, options, output
+            )
+        return
+    if options.until is not None or options.partial or options.lose_later_keys:
+        raise CommandFailed(f"{place} is no archive: --until, --lose-later-keys and --partial need one", status=2)
+    with local_copy(place, output) as path:
+        _restore_from(_source(path, options.backup, config, environment), config, environment, options, output)
 
 
 def _restore_from(
-    path: Path, config: "NodeConfig", environment: "Environment", options: argparse.Namespace, output: Output
+    source: "Source", config: "NodeConfig", environment: "Environment", options: argparse.Namespace, output: Output
 ) -> None:
     from keycluster.cli.common.bootstrap import begin_region
     from keycluster.cli.common.recovery_shares import ask_for_recovery_key
@@ -359,7 +428,7 @@ def _restore_from(
     from keycluster.node.identity.access_keys import AccessKeySecret
     from keycluster.node.membership.restoring import RestoredRegion, restore_region
 
-    recovery_key, opened = _source(path, options.backup, config, environment)
+    recovery_key, opened = source
     restored: list[RestoredRegion] = []
 
     def make(access_key: AccessKeySecret) -> RestoredRegion:
@@ -376,7 +445,7 @@ def _restore_from(
     lines = [f"region {config.region} is restored; its first node is {config.node}"]
     for region in restored:
         change, digest = region.last_change / SECOND_NS, region.last_digest / SECOND_NS or None
-        result |= {"LastChange": change, "LastDigest": digest}
+        result |= {"LastChange": change, "LastIndex": region.last_index, "LastDigest": digest}
         lines.append(f"it contains no writes after {when(change)}")
         if digest is not None:
             lines.append(f"its newest audit digest ended at {when(digest)}")
@@ -389,10 +458,8 @@ def _restore_from(
     output.result(result, lines=lines)
 
 
-def _source(
-    path: Path, name: str, config: "NodeConfig", environment: "Environment"
-) -> "tuple[str, Callable[[OpenRecoveryKey], AbstractContextManager[OpenedBackup]]]":
-    """Returns the id of the recovery key for a backup file or a node's data directory, and a function that opens it.
+def _source(path: Path, name: str, config: "NodeConfig", environment: "Environment") -> "Source":
+    """Prepares the restore of a backup file or a node's data directory.
 
     Raises CommandFailed if the source can't be restored, so that this is known before the share holders are called in.
     """
@@ -415,12 +482,16 @@ def _source(
         file.check_version()
     except BackupRefused as refusal:
         raise CommandFailed(f"{name}: {refusal}") from None
-    if file.head.region != config.region:
+    _check_region(file.head, config)
+    return file.head.recovery_key, lambda key: nullcontext(file.open(key, disk=disk, entropy=entropy))
+
+
+def _check_region(head: "BackupHead", config: "NodeConfig") -> None:
+    if head.region != config.region:
         raise CommandFailed(
-            f"this is a backup of region {file.head.region}, and the configuration is for {config.region}",
+            f"this is a backup of region {head.region}, and the configuration is for {config.region}",
             hint="the region's name can't change, because it is part of every key's ARN",
         )
-    return file.head.recovery_key, lambda key: nullcontext(file.open(key, disk=disk, entropy=entropy))
 
 
 def _recovery_key_status(options: argparse.Namespace, output: Output) -> None:

@@ -6,7 +6,7 @@ closed. Writes get an invocation too, but `apply` makes their checks.
 """
 
 from collections.abc import Callable, Hashable
-from typing import Any
+from typing import Any, Final
 
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.resolve import key_arn, resolve
@@ -17,15 +17,26 @@ from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.keys.states import check_key, check_key_state
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
 from keycluster.cluster.schema.operation import KeyStates, Operation
+from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import AccessDeniedException, InvalidArnException
 from keycluster.node.audit.call_result import BOTH, Audience, CallDetails
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.node_context import NodeContext
 
+WITHOUT_LASTING_RESULT: Final = frozenset({"Decrypt", "DescribeKey", "Verify", "VerifyMac"})
+"""The operations that a strict archive doesn't delay, because they return nothing that will need the key later."""
+
 
 class AuthorisationSkipped(Exception):
     """A handler responded without checking the caller's permissions and the key's state. This is always a bug."""
+
+
+class NotArchivedYet(Exception):
+    """A strict archive doesn't have the key's material yet. Run the handler again later."""
+
+    def __init__(self, arn: str) -> None:
+        super().__init__(f"{arn} can't be used until the region has archived it. If this lasts, tell its operator.")
 
 
 class Invocation:
@@ -123,7 +134,10 @@ class Invocation:
         return key
 
     def check_state(self, key: CachedKey) -> None:
-        """Raises DisabledException or KMSInvalidStateException unless the key's state allows the operation."""
+        """Raises DisabledException or KMSInvalidStateException unless the key's state allows the operation.
+
+        Raises `NotArchivedYet` if the operation's result could outlive the key.
+        """
         if key is not self.authorised:
             raise AuthorisationSkipped(self.operation.name)
         record, state = key.record, key.record.state
@@ -132,7 +146,16 @@ class Invocation:
         elif record.imported is not None or record.multi_region is not None:
             state = record.state_at(self.node.now())
         check_key_state(self.operation, state, key.arn)
+        if not key.is_released:
+            self._check_released(key)
         self.clearances += 1
+
+    def _check_released(self, key: CachedKey) -> None:
+        archive = load_archive(self.node.view)
+        if archive is None or (key.record.backing_keys and not archive.withholds(key.record.current.index)):
+            key.is_released = True
+        elif self.operation.name not in WITHOUT_LASTING_RESULT:
+            raise NotArchivedYet(key.arn)
 
     def record(self, reference: str) -> KeyRecord:
         """Returns the record for a key id or key ARN, after checking the caller's permission and the key's state."""

@@ -17,6 +17,7 @@ from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import ClusterTime, RunningTime
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import KMSInternalException
+from keycluster.node.archive.status import ArchiverCondition
 from keycluster.node.backup.producer import BackupProducer
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.operations.framework.node_context import NodeContext
@@ -67,6 +68,8 @@ class OperatorContext:
     links: Callable[[], tuple[admin.RegionLink, ...]] = tuple
     precheck_warnings: Callable[[], tuple[str, ...]] = tuple
     seals: Callable[[], tuple[admin.SealStatus, ...]] = tuple
+    archiver: Callable[[], ArchiverCondition | None] = lambda: None
+    """Returns None if this node has no `[archive]` setting."""
 
     async def read(self, look: Callable[[StateView], T]) -> T:
         """Calls `look` with the applied state, and returns its result once every serving node has applied that state

@@ -30,7 +30,15 @@ from keycluster.cluster.types import MILLISECOND, AccountId, KeyId, NodeId
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.operations import CreateKeyRequest
 from keycluster.cluster.wire.struct_types import learn_struct_types
-from keycluster.node.config import AuditConfig, ListenerConfig, NodeConfig, SealConfig, SealKind, TimingConfig
+from keycluster.node.config import (
+    ArchiveConfig,
+    AuditConfig,
+    ListenerConfig,
+    NodeConfig,
+    SealConfig,
+    SealKind,
+    TimingConfig,
+)
 from keycluster.node.data_directory import lock_data, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.identity.pki import AuthorityName, to_pem
@@ -97,6 +105,8 @@ class RegionInProcess:
         """A test may replace a node's environment here before the node starts."""
         self.versions: dict[str, Versions] = {}
         """Overrides the versions that a node supports, from its next start."""
+        self.archive: ArchiveConfig | None = None
+        """The archive's settings for the nodes that are configured from now on."""
 
     # Nodes
 
@@ -283,6 +293,7 @@ class RegionInProcess:
             aws=replace(aws, tls=False),
             timing=TIMING,
             audit=AuditConfig(digest_seconds=1),
+            archive=self.archive,
         )
         return self._configs[name]
 

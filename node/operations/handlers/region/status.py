@@ -10,6 +10,7 @@ from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire import admin
+from keycluster.node.archive.status import archive_status, archive_warnings
 from keycluster.node.backup.status import backup_status
 from keycluster.node.issuers.status import issuer_warnings
 from keycluster.node.links.supervisor import link_warnings
@@ -23,6 +24,7 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
     members = list(load_members(context.view))
     own = next((member for member in members if member.node == context.node), None)
     audit, links = node.audit(), node.links()
+    own_warnings = (*status.warnings, *audit.warnings, *archive_warnings(context.view, node.archiver()))
     reports_region = status.leader in (None, context.node)
     of_region: tuple[str, ...] = ()
     if reports_region:
@@ -44,7 +46,7 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
             if member.state is not MemberState.REMOVED
         ),
         lease_holders=status.lease_holders,
-        warnings=tuple(dict.fromkeys((*status.warnings, *audit.warnings, *of_region, *node.precheck_warnings()))),
+        warnings=tuple(dict.fromkeys((*own_warnings, *of_region, *node.precheck_warnings()))),
         version=region_version(context.view),
         audit_bytes=audit.bytes,
         audit_oldest=None if audit.oldest is None else audit.oldest / SECOND,
@@ -53,7 +55,7 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
         answered_by=call.server,
         audit_drained=tuple(drained_nodes(context.view)),
         region_id=context.region_record.region_id or None,
-        backups=backup_status(context.view),
+        backups=backup_status(context.view, archive_status(context.view, node.archiver())),
         links=links,
         seals=node.seals(),
     )

@@ -1,0 +1,181 @@
+"""The rows, commands and operations for the region's continuous archive (docs/internals/decisions/archive.md)."""
+
+from typing import Any, ClassVar, Final
+
+from keycluster.cluster.schema.command_parts import Body
+from keycluster.cluster.schema.declaration import (
+    AfterRestore,
+    Effect,
+    SentBy,
+    audited_internal,
+    no_details,
+    size_only,
+    unaudited_internal,
+    write,
+)
+from keycluster.cluster.schema.operation import operator_operation
+from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
+from keycluster.cluster.types import ClusterTime, KeyId, LogIndex
+
+SINCE: Final = 4
+_INDEX_BYTES: Final = 8
+
+
+class ArchivedSnapshot(Record, frozen=True):
+    """A complete snapshot in the archive."""
+
+    id: str
+    index: LogIndex
+    time: ClusterTime
+
+
+class ArchivedSegment(Record, frozen=True):
+    """A range of log entries in the archive. It continues the segment or snapshot with the id `after`."""
+
+    id: str
+    after: str
+    first: LogIndex
+    last: LogIndex
+
+
+class ArchiveChain(Record, frozen=True):
+    """The part of the archive from which the newest state can be restored."""
+
+    snapshot: ArchivedSnapshot  # The newest one.
+    end_id: str  # The id of the last segment or, if there is none, of the chain's first snapshot.
+    end: LogIndex
+    segment: ArchivedSegment | None = None  # The last one.
+
+
+class ArchiveRecord(Record, frozen=True):
+    """The settings and the progress of the region's archive. A region without this row has no archive."""
+
+    place: str
+    is_strict: bool
+    timeline: str  # Empty after a recovery, until the leader has chosen a new one.
+    epoch: LogIndex  # The entry that last discarded the chain. A snapshot that was begun earlier doesn't count.
+    released: LogIndex  # Material up to this index is archived, or an operator has released it.
+    strict_since: LogIndex = LogIndex(0)  # Strict mode doesn't stop material that was in use before.
+    chain: ArchiveChain | None = None
+    time: ClusterTime = ClusterTime(0)  # When the chain last grew.
+
+    @property
+    def log_needed_above(self) -> LogIndex:
+        """The index after which the archive still needs the log's entries."""
+        return self.epoch if self.chain is None else self.chain.end
+
+    def withholds(self, index: LogIndex) -> bool:
+        """Whether strict mode forbids the use of material that the entry at `index` created."""
+        return self.is_strict and index > max(self.released, self.strict_since)
+
+
+def load_archive(state: StateReader) -> ArchiveRecord | None:
+    return load(state, Table.ARCHIVE, ONLY_ROW, ArchiveRecord)
+
+
+def unarchived_row(index: LogIndex, key_id: KeyId) -> bytes:
+    return index.to_bytes(_INDEX_BYTES, "big") + key_id.encode()
+
+
+def unarchived_keys(state: StateReader, *, limit: int) -> list[tuple[LogIndex, KeyId]]:
+    """Returns the keys whose held material waits for the archive, oldest first, each with that material's index."""
+    return [
+        (LogIndex(int.from_bytes(row[:_INDEX_BYTES], "big")), KeyId(row[_INDEX_BYTES:].decode()))
+        for row, _ in state.scan(Table.UNARCHIVED, limit=limit)
+    ]
+
+
+class ConfigureArchive(Body, frozen=True, tag=165):
+    """Internal: starts the archive, or changes its settings. A new place or timeline begins with a snapshot."""
+
+    since: ClassVar[int] = SINCE
+
+    epoch: LogIndex  # As the proposer saw it, or 0 if the region had no archive.
+    place: str
+    is_strict: bool
+    timeline: str
+    discards_chain: bool  # The chain's objects are missing, so the archive needs a new snapshot.
+
+
+class RecordArchivedSnapshot(Body, frozen=True, tag=166):
+    """Internal: a snapshot is in the archive."""
+
+    since: ClassVar[int] = SINCE
+
+    epoch: LogIndex
+    snapshot: ArchivedSnapshot
+    begins_chain: bool  # Whether the log no longer has the entries between the chain's end and the snapshot.
+
+
+class RecordArchivedSegment(Body, frozen=True, tag=167):
+    """Internal: a segment is in the archive."""
+
+    since: ClassVar[int] = SINCE
+
+    segment: ArchivedSegment
+
+
+class ReleaseKeyMaterial(Body, frozen=True, tag=168):
+    """An operator lets all existing key material be used, although the archive may lack it."""
+
+    since: ClassVar[int] = SINCE
+
+
+class StopArchive(Body, frozen=True, tag=169):
+    """An operator ends the archive. Its objects stay."""
+
+    since: ClassVar[int] = SINCE
+
+
+def _configuration_details(body: ConfigureArchive) -> dict[str, Any]:
+    return {
+        "Place": body.place,
+        "Strict": body.is_strict,
+        "Timeline": body.timeline,
+        "ObjectsMissing": body.discards_chain,
+    }
+
+
+_NO_REPLAY: Final = AfterRestore(Effect.NEITHER, has_steps=False)
+
+DECLARATIONS: Final = (
+    write(
+        ReleaseKeyMaterial,
+        operator_operation(
+            "ReleaseKeyMaterial",
+            "Lets key material that waits for the archive be used, although a disaster would lose it.",
+            scopes=(),
+            shown=(),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={},
+        resources=(),
+        details=no_details,
+        restore=_NO_REPLAY,
+    ),
+    write(
+        StopArchive,
+        operator_operation(
+            "StopArchive", "Ends the archive, once no node has the `[archive]` setting any more.", scopes=(), shown=()
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={},
+        resources=(),
+        details=no_details,
+        restore=_NO_REPLAY,
+    ),
+    audited_internal(
+        ConfigureArchive,
+        grows=False,
+        cost=size_only,
+        event="ConfigureArchive",
+        details=_configuration_details,
+        restore=_NO_REPLAY,
+    ),
+    unaudited_internal(RecordArchivedSnapshot, grows=False, cost=size_only),
+    unaudited_internal(RecordArchivedSegment, grows=False, cost=size_only),
+)

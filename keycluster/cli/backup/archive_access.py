@@ -1,0 +1,64 @@
+"""Finds the timelines in an archive, for `region restore` and `backup verify`, and reports the errors of reading it."""
+
+import tempfile
+from collections.abc import Iterator
+from contextlib import contextmanager
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from keycluster.cli.backup.destinations import SUFFIX
+from keycluster.cli.common.output import CommandFailed, reason, when
+from keycluster.cluster.environment import Bucket, Environment, ObjectStoreFailed, ObjectStoreUnfit
+from keycluster.cluster.store.errors import DiskFull, StoreError
+from keycluster.cluster.types import SECOND
+from keycluster.node.archive.directory import open_archive
+from keycluster.node.archive.plan import BeforeOldestSnapshot
+from keycluster.node.archive.timeline import Timeline, find_timelines
+from keycluster.node.backup.format import BackupRefused
+from keycluster.node.membership.restoring import RestoreFailed
+
+DENIED: Final = ("AccessDenied", "403 Forbidden")
+SPACE_HINT: Final = "set TMPDIR to a directory with free space for five times the region's state"
+
+
+def timelines_at(place: Path | Bucket, environment: Environment) -> list[Timeline]:
+    """Returns the timelines at a place, or none if it is no archive. Raises CommandFailed."""
+    if isinstance(place, Path):
+        if not place.is_dir():
+            return []
+        place = place.resolve()
+    elif place.prefix.endswith(SUFFIX):
+        return []
+    try:
+        return trio.run(find_timelines, open_archive(place, environment))
+    except ObjectStoreUnfit as error:
+        raise CommandFailed(str(error)) from None
+    except ObjectStoreFailed as error:
+        if isinstance(place, Bucket) and place.prefix and str(error) in DENIED:
+            return []  # It may be a backup under another name, which can be read without the permission to list.
+        raise CommandFailed(f"{place} can't be listed: {error}") from None
+
+
+@contextmanager
+def reading(timeline: Timeline) -> Iterator[None]:
+    """Converts the errors of reading and replaying a timeline to CommandFailed."""
+    try:
+        yield
+    except BeforeOldestSnapshot as refusal:
+        raise CommandFailed(f"{timeline}: {refusal}, and is from {when(refusal.time / SECOND)}") from None
+    except (BackupRefused, RestoreFailed) as refusal:
+        raise CommandFailed(f"{timeline}: {refusal}") from None
+    except ObjectStoreFailed as error:
+        raise CommandFailed(f"{timeline} can't be read: {error}") from None
+    except StoreError as error:
+        raise CommandFailed(str(error), hint=SPACE_HINT if isinstance(error, DiskFull) else None) from None
+    except OSError as error:
+        raise CommandFailed(reason(error), hint=SPACE_HINT) from None
+
+
+@contextmanager
+def scratch_directory() -> Iterator[Path]:
+    with tempfile.TemporaryDirectory(prefix="keycluster-") as name:
+        yield Path(name)

@@ -1,0 +1,158 @@
+"""Opens a point of an archive as a backup, for `keycluster region restore`."""
+
+import argparse
+import sys
+from collections.abc import Iterator, Sequence
+from contextlib import closing, contextmanager
+from pathlib import Path
+
+import trio
+
+from keycluster.cli.backup.archive_access import reading
+from keycluster.cli.common.output import CommandFailed, printable, when
+from keycluster.cli.common.progress import file_progress
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.schema.region.clock import applied_time
+from keycluster.cluster.state_machine.keys.descriptions import key_material_id
+from keycluster.cluster.types import SECOND
+from keycluster.node.archive.names import REGION_DIRECTORY
+from keycluster.node.archive.plan import RestorePlan, Until, plan_restore
+from keycluster.node.archive.replay import Replay, later_materials
+from keycluster.node.archive.timeline import Timeline
+from keycluster.node.backup.file import Progress
+from keycluster.node.backup.format import BackupRefused, OpenedBackup
+from keycluster.node.identity.recovery_key import OpenRecoveryKey
+
+
+class ArchiveRestore:
+    """A planned restore. Creating it finds every obstacle that shows without the shares."""
+
+    def __init__(
+        self,
+        timelines: Sequence[Timeline],
+        options: argparse.Namespace,
+        *,
+        region: str,
+        folder: Path,
+        environment: Environment,
+    ) -> None:
+        """`folder` is for temporary files. Raises CommandFailed."""
+        self._timeline = _only_timeline(timelines, region)
+        self._options = options
+        self._folder = folder
+        self._environment = environment
+        with reading(self._timeline):
+            self.plan = planned(self._timeline, options.until or Until(), folder / "point.kcbackup", environment)
+        for line in self.plan.skipped:
+            warn(f"using an older snapshot, because of {line}")
+        if self.plan.falls_short and not options.partial:
+            raise self._stopped_short(f"index {self.plan.path.end}", self.plan.obstacle)
+
+    @contextmanager
+    def opened(self, key: OpenRecoveryKey) -> Iterator[OpenedBackup]:
+        """Replays the archive, and yields the resulting state. Raises CommandFailed."""
+        with (
+            reading(self._timeline),
+            closing(Replay(self.plan, key, self._folder / "point", self._environment)) as replay,
+        ):
+            if (obstacle := replayed(replay, self.plan)) is not None:
+                if not self._options.partial:
+                    raise self._stopped_short(point_of(replay), obstacle)
+                warn(f"the restore stops at {point_of(replay)}: {obstacle}")
+            if not self.plan.until.is_end:
+                self._check_later_keys(replay, key)
+            backup = replay.as_backup()
+        yield backup
+
+    def _stopped_short(self, point: str, obstacle: str) -> CommandFailed:
+        return CommandFailed(
+            f"{self._timeline}: the last point that can be restored is {point}: {obstacle}",
+            hint="add --partial to restore that point, and lose all later writes",
+        )
+
+    def _check_later_keys(self, replay: Replay, key: OpenRecoveryKey) -> None:
+        """Lists the key material that the restore leaves out. Raises CommandFailed unless its loss is accepted."""
+        count, doubt = 0, None
+        try:
+            plan = planned(self._timeline, Until(), self._folder / "end.kcbackup", self._environment)
+            with closing(Replay(plan, key, self._folder / "end", self._environment)) as end:
+                doubt = replayed(end, plan)
+                for one in later_materials(replay.view, end.view):
+                    count += 1
+                    kind = "key" if one.is_new_key else "material of key"
+                    material = key_material_id(one.key_id, one.material_id)
+                    line = f"{kind} {one.key_id}  account {one.account}  {when(one.created / SECOND)}  {material}"
+                    print(f"later: {line}", file=sys.stderr)
+        except BackupRefused as refusal:
+            doubt = str(refusal)
+        if not count and doubt is None:
+            return
+        loss = f"the restore leaves out {count:,} later key material{'s' * (count != 1)}, and the data under it"
+        if doubt is not None:
+            loss += f". There may be more, because the archive's end can't be read: {doubt}"
+        if not self._options.lose_later_keys:
+            raise CommandFailed(loss, hint="add --lose-later-keys to accept that; the archive keeps the material")
+        warn(loss)
+
+
+def planned(timeline: Timeline, until: Until, path: Path, environment: Environment) -> RestorePlan:
+    with counting("fetching a snapshot", None) as count:
+        return trio.run(plan_restore, timeline, until, path, environment.disk, count)
+
+
+def replayed(replay: Replay, plan: RestorePlan) -> str | None:
+    """Runs a replay with a progress bar. Returns the reason if it stops short."""
+    with counting("applying changes", len(plan.path.segments)) as count:
+        return trio.run(replay.run, count)
+
+
+def point_of(replay: Replay) -> str:
+    return f"index {replay.index} ({when(applied_time(replay.view) / SECOND)})"
+
+
+@contextmanager
+def counting(title: str, total: int | None) -> Iterator[Progress]:
+    """Shows progress in objects."""
+    with file_progress(title, total, prints=False) as show:
+        done = 0
+
+        def count(more: int) -> None:
+            nonlocal done
+            done += more
+            show(done)
+
+        yield count
+
+
+def warn(text: str) -> None:
+    print(f"warning: {printable(text)}", file=sys.stderr)
+
+
+def _only_timeline(timelines: Sequence[Timeline], region: str) -> Timeline:
+    """Never chooses among a region's timelines: the newest may be a rehearsal's, and the oldest long superseded."""
+    own = [timeline for timeline in timelines if _region_of(timeline) in (None, region)]
+    if not own:
+        found = ", ".join(sorted({_region_of(timeline) or "" for timeline in timelines}))
+        raise CommandFailed(
+            f"this is an archive of region {found}, and the configuration is for {region}",
+            hint="the region's name can't change, because it is part of every key's ARN",
+        )
+    if len(own) == 1:
+        return own[0]
+    for timeline in own:
+        with reading(timeline):
+            print(f"timeline: {printable(str(timeline))}  {trio.run(_activity, timeline)}", file=sys.stderr)
+    raise CommandFailed(
+        f"the archive has {len(own)} timelines of region {region}: each restore, recovery and rehearsal begins one",
+        hint="name the lost region's timeline as BACKUP; `keycluster backup verify` shows when each one ends",
+    )
+
+
+def _region_of(timeline: Timeline) -> str | None:
+    found = REGION_DIRECTORY.fullmatch(timeline.prefix.partition("/")[0])
+    return None if found is None else found[1]
+
+
+async def _activity(timeline: Timeline) -> str:
+    snapshots = [listed.snapshot for listed in await timeline.snapshots() if listed.is_complete]
+    return f"last snapshot: {when(snapshots[-1].time / SECOND) if snapshots else 'none'}"

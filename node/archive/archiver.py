@@ -1,0 +1,239 @@
+"""Runs a node's part of the archive: applies its settings, schedules snapshots and upkeep, and reports the status."""
+
+from math import inf
+from pathlib import Path
+from typing import Final
+
+import structlog
+import trio
+
+from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.environment import Environment, ObjectStoreFailed
+from keycluster.cluster.schema.limits import DAY
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.archive import SINCE, ArchiveChain, ArchiveRecord, ConfigureArchive, load_archive
+from keycluster.cluster.schema.region.backups import load_recovery_key
+from keycluster.cluster.schema.region.clock import applied_time, load_clock
+from keycluster.cluster.schema.region.records import load_region, region_version
+from keycluster.cluster.types import ClusterTime, LogIndex, NodeId
+from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.actors import ActorSpec, OnFailure
+from keycluster.node.archive import names
+from keycluster.node.archive.destination import ChainFault, Destination
+from keycluster.node.archive.directory import open_archive
+from keycluster.node.archive.segment_writer import LogSource, SegmentWriter
+from keycluster.node.archive.snapshot_writer import SnapshotWriter
+from keycluster.node.archive.status import ArchiverCondition
+from keycluster.node.archive.upkeep import check_chain, prune
+from keycluster.node.backup.producer import BackupProducer
+from keycluster.node.config import ArchiveConfig
+from keycluster.node.consensus.interface import Consensus
+from keycluster.node.consensus.table_watcher import TableWatcher
+
+SNAPSHOT_EVERY_NS: Final = DAY
+CHECK_END_EVERY_S: Final = 300.0
+UPKEEP_EVERY_S: Final = 3_600.0
+STAND_IN_S: Final = 60.0
+"""The time for which a snapshot is overdue before a node other than the leader takes it."""
+GAP_S: Final = 6.0
+"""The time that a node whose log lacks the next entries leaves to the others, before it begins a new chain."""
+LOOK_EVERY_S: Final = 5.0
+RETRY_S: Final = 0.25
+STORE_RETRY_S_MAX: Final = 2.0
+SNAPSHOT_RETRY_S_MAX: Final = 300.0
+FAULT_SHOWN_S: Final = 24 * 3_600.0
+
+log = structlog.get_logger(__name__)
+
+
+class Archiver:
+    """The archive's actors on a node with the `[archive]` setting."""
+
+    def __init__(
+        self,
+        config: ArchiveConfig,
+        source: LogSource,
+        *,
+        node: NodeId,
+        copy: Path,
+        consensus: Consensus,
+        keyring: Keyring,
+        environment: Environment,
+    ) -> None:
+        """`copy` is the file for a snapshot's copy of the state. Raises `ObjectStoreUnfit`."""
+        self._config = config
+        self._consensus = consensus
+        self._entropy = entropy = environment.entropy
+        store = open_archive(config.objects, environment)
+        self._destination = Destination(store, place=str(config.objects), node=node, consensus=consensus)
+        self._watcher = TableWatcher(Table.REGION, Table.RECOVERY_KEY)
+        self._segments = SegmentWriter(
+            self._destination, source, consensus=consensus, keyring=keyring, entropy=entropy, on_fault=self._check_soon
+        )
+        producer = BackupProducer(
+            region=keyring.region,
+            path=copy,
+            consensus=consensus,
+            keyring=keyring,
+            entropy=entropy,
+            disk=environment.disk,
+        )
+        self._snapshots = SnapshotWriter(
+            self._destination, self._segments, producer=producer, consensus=consensus, entropy=entropy
+        )
+        consensus.subscribe(self._watcher)
+        consensus.subscribe(self._segments)
+        self._failure: str | None = None
+        self._repaired: tuple[ChainFault, float] | None = None
+        self._check_end_at = -inf
+        self._upkeep_at = -inf
+        self._snapshot_at = -inf  # The earliest time for the next attempt.
+        self._snapshot_failure: str | None = None
+        self._snapshot_backoff = Backoff(first_s=2 * RETRY_S, longest_s=SNAPSHOT_RETRY_S_MAX)
+        self._overdue: tuple[object, float] | None = None  # The position that needs a snapshot, and since when.
+
+    def actors(self) -> list[ActorSpec]:
+        return [
+            ActorSpec("archive segments", self._segments.run, OnFailure.RESTART),
+            ActorSpec("archive snapshots", self._run, OnFailure.RESTART),
+        ]
+
+    def condition(self) -> ArchiverCondition:
+        is_recent = self._repaired is not None and trio.current_time() - self._repaired[1] < FAULT_SHOWN_S
+        return ArchiverCondition(
+            self._config,
+            lag_s=self._segments.lag_s,
+            failure=self._segments.failure or self._failure or self._snapshot_failure,
+            repaired=self._repaired[0].value if self._repaired is not None and is_recent else None,
+        )
+
+    def _check_soon(self) -> None:
+        self._check_end_at = -inf
+        self._watcher.ring()
+
+    async def _run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        backoff = Backoff(first_s=RETRY_S, longest_s=STORE_RETRY_S_MAX)
+        while True:
+            try:
+                wait_s = await self._step() if self._consensus.may_serve() else RETRY_S / 5
+            except ObjectStoreFailed as error:
+                if self._failure != str(error):
+                    log.warning("can't use the archive", place=self._destination.place, reason=str(error))
+                self._failure = str(error)
+                await trio.sleep(backoff.take())
+            else:
+                backoff.reset()
+                await self._watcher.wait(wait_s)
+
+    async def _step(self) -> float:
+        """Does the most urgent work, and returns the time until the next step."""
+        view = self._consensus.view
+        if region_version(view) < SINCE:
+            return LOOK_EVERY_S
+        if self._needs_configuration():
+            return 0 if await self._configure(None) else RETRY_S
+        archive = self._destination.archive()
+        if archive is None or load_recovery_key(view) is None:
+            return LOOK_EVERY_S
+        return await self._keep_chain(archive)
+
+    async def _keep_chain(self, archive: ArchiveRecord) -> float:
+        view, chain = self._consensus.view, archive.chain
+        if chain is None or not self._segments.has_entries_after(chain.end):
+            wait_s = GAP_S if chain is not None and len(view.membership.members) > 1 else 0
+            return await self._snapshot_after(wait_s, archive, begins_chain=True)
+        if (fault := await self._check(archive, chain)) is not None:
+            return await self._repair(fault, archive)
+        if abs(applied_time(view) - chain.snapshot.time) >= SNAPSHOT_EVERY_NS:
+            return await self._snapshot_after(0, archive, begins_chain=False)
+        self._overdue = self._snapshot_failure = None
+        return LOOK_EVERY_S
+
+    def _needs_configuration(self) -> bool:
+        """Any node starts the archive. If the nodes' settings differ, the leader's apply."""
+        archive, place = load_archive(self._consensus.view), self._destination.place
+        if archive is None or not archive.timeline:
+            return True
+        return self._destination.is_leader and (archive.place, archive.is_strict) != (place, self._config.strict)
+
+    async def _configure(self, fault: ChainFault | None) -> bool:
+        view = self._consensus.view
+        archive = load_archive(view)
+        timeline = "" if archive is None or fault is ChainFault.DIVERGED else archive.timeline
+        command = ConfigureArchive(
+            epoch=LogIndex(0) if archive is None else archive.epoch,
+            place=self._destination.place,
+            is_strict=self._config.strict,
+            timeline=timeline
+            or names.new_timeline(self._consensus.cluster_time() or applied_time(view), self._entropy),
+            discards_chain=fault is not None,
+        )
+        return await self._destination.record(command)
+
+    async def _check(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
+        """Compares the store with the chain, if that is due. The leader prunes only a store that has passed."""
+        now, timeline = trio.current_time(), self._destination.timeline(archive)
+        is_upkeep_due = self._destination.is_leader and now >= self._upkeep_at
+        if now < self._check_end_at and not is_upkeep_due:
+            return None
+        fault = await self._destination.check_end(archive, chain)
+        if fault is None and is_upkeep_due:
+            fault = await check_chain(timeline, chain)
+        if fault is not None:
+            return fault
+        self._failure, self._check_end_at = None, now + CHECK_END_EVERY_S
+        if is_upkeep_due:
+            self._upkeep_at = now + UPKEEP_EVERY_S
+            await self._prune(archive, chain)
+        return None
+
+    async def _repair(self, fault: ChainFault, archive: ArchiveRecord) -> float:
+        """Begins a new chain. Another node only reports the fault, because its own view of the store may be wrong."""
+        if not self._destination.is_leader:
+            self._failure = fault.value
+            return LOOK_EVERY_S
+        current = self._destination.archive()
+        if current is None or current.epoch != archive.epoch or not await self._configure(fault):
+            return RETRY_S
+        log.error("the archive begins again with a snapshot", place=self._destination.place, reason=fault.value)
+        self._repaired = fault, trio.current_time()
+        return 0
+
+    async def _prune(self, archive: ArchiveRecord, chain: ArchiveChain) -> None:
+        """Ages count in proven time, so a clock jump deletes nothing until an operator confirms it."""
+        region, clock = load_region(self._consensus.view), load_clock(self._consensus.view)
+        if region is None or clock is None or not self._consensus.may_serve():
+            return
+        before = ClusterTime(min(clock.proven_time(region.founded), clock.median) - self._config.keep_days * DAY)
+        try:
+            removed = await prune(self._destination.store, self._destination.timeline(archive), chain, before=before)
+        except ObjectStoreFailed as error:  # The operator may have withheld the permission.
+            log.info("can't prune the archive", place=self._destination.place, reason=str(error))
+        else:
+            if removed:
+                log.info("archive pruned", place=self._destination.place, objects=removed)
+
+    async def _snapshot_after(self, wait_s: float, archive: ArchiveRecord, *, begins_chain: bool) -> float:
+        """Takes a snapshot once it has been overdue for `wait_s`, without any progress by another node."""
+        now, chain = trio.current_time(), archive.chain
+        position = archive.epoch, chain and chain.snapshot, begins_chain and chain and chain.end
+        if self._overdue is None or self._overdue[0] != position:
+            self._overdue = position, now
+        due = max(self._overdue[1] + (wait_s if self._destination.is_leader else STAND_IN_S), self._snapshot_at)
+        if now < due:
+            return min(due - now, 2 * RETRY_S)
+        # Copying the state is expensive, so first see whether the store responds.
+        await self._destination.probe(archive)
+        self._failure = None
+        try:
+            if await self._snapshots.take(archive, begins_chain=begins_chain):
+                self._snapshot_failure = None
+                self._snapshot_backoff.reset()
+                return 0
+        except (ObjectStoreFailed, KmsError) as error:
+            log.warning("can't archive a snapshot", place=self._destination.place, reason=str(error))
+            self._snapshot_failure = str(error)
+        self._snapshot_at = trio.current_time() + self._snapshot_backoff.take()
+        return 0

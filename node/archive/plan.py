@@ -1,0 +1,91 @@
+"""Chooses the snapshot and the segments from which a point of a timeline is restored."""
+
+from dataclasses import dataclass
+from pathlib import Path
+
+from keycluster.cluster.environment import Disk
+from keycluster.cluster.types import ClusterTime, LogIndex
+from keycluster.node.archive import names
+from keycluster.node.archive.reading import fetch_snapshot
+from keycluster.node.archive.timeline import ListedSnapshot, SegmentPath, Timeline, follow
+from keycluster.node.backup.file import BackupFile, Progress
+from keycluster.node.backup.format import BackupRefused
+
+
+@dataclass(frozen=True, slots=True)
+class Until:
+    """The point to restore: the last entry up to an index or a time. By default, the end of the timeline."""
+
+    index: LogIndex | None = None
+    time: ClusterTime | None = None
+
+    @property
+    def is_end(self) -> bool:
+        return self.index is None and self.time is None
+
+    def includes(self, index: LogIndex, time: int) -> bool:
+        return (self.index is None or index <= self.index) and (self.time is None or time <= self.time)
+
+
+@dataclass(frozen=True, slots=True)
+class RestorePlan:
+    """A snapshot that was fetched, and the segments that follow it."""
+
+    timeline: Timeline
+    until: Until
+    snapshot: BackupFile
+    path: SegmentPath
+    known_end: LogIndex
+    """The highest index that any object of the timeline names."""
+    skipped: tuple[str, ...]
+    """A line for each newer snapshot that is unusable."""
+
+    @property
+    def obstacle(self) -> str:
+        """The reason why the plan reaches no further than its path."""
+        if self.path.is_forked:
+            return "two copies of the region have continued this timeline in different ways"
+        if self.path.end < self.known_end:
+            return f"the next entries are missing, although the archive has objects up to index {self.known_end}"
+        return "the archive ends there"
+
+    @property
+    def falls_short(self) -> bool:
+        """Whether the names alone show that the plan doesn't reach its point. For a time, only a replay can tell."""
+        if self.until.time is not None:
+            return False
+        return self.path.end < (self.known_end if self.until.index is None else self.until.index)
+
+
+class BeforeOldestSnapshot(BackupRefused):
+    """The requested point precedes everything in the timeline."""
+
+    def __init__(self, oldest: ListedSnapshot) -> None:
+        super().__init__(f"its oldest snapshot is later than that: it has index {oldest.snapshot.index}")
+        self.time = oldest.snapshot.time
+
+
+async def plan_restore(timeline: Timeline, until: Until, path: Path, disk: Disk, progress: Progress) -> RestorePlan:
+    """Fetches the snapshot from which the segments reach furthest towards `until`, to `path`. Needs no key.
+
+    Raises `BackupRefused`, `ObjectStoreFailed` or OSError.
+    """
+    snapshots = await timeline.snapshots()
+    if not snapshots:
+        raise BackupRefused("it has no snapshot")
+    candidates = [one for one in reversed(snapshots) if until.includes(one.snapshot.index, one.snapshot.time)]
+    if not candidates:
+        raise BeforeOldestSnapshot(snapshots[0])
+    skipped = []
+    # An older snapshot never gets further than a newer one, since it needs the same segments and more.
+    for listed in candidates:
+        try:
+            file = await fetch_snapshot(timeline, listed, path, disk, progress)
+        except BackupRefused as refusal:
+            skipped.append(f"{names.snapshot_directory(listed.snapshot)}: {refusal}")
+            continue
+        file.check_version()
+        segments = await timeline.segments(beyond=listed.snapshot.index)
+        known_end = max(snapshots[-1].snapshot.index, max((one.last for one in segments), default=LogIndex(0)))
+        return RestorePlan(timeline, until, file, follow(listed.snapshot.index, segments), known_end, tuple(skipped))
+    raise BackupRefused(f"it has no usable snapshot: {skipped[0]}")

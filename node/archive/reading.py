@@ -1,0 +1,118 @@
+"""Reads an archive's objects, and checks each against its name and its timeline."""
+
+from collections.abc import AsyncIterator, Sequence
+from contextlib import asynccontextmanager
+from functools import partial
+from pathlib import Path
+from typing import Final
+
+import trio
+
+from keycluster.cluster.environment import Disk, ObjectStoreFailed, ObjectTooLarge
+from keycluster.cluster.schema.region.archive import ArchivedSegment
+from keycluster.node.archive import names
+from keycluster.node.archive.segment import SEGMENT_BYTES_MAX, SegmentHead, SegmentOrigin, read_segment_head
+from keycluster.node.archive.snapshot_writer import OBJECT_BYTES_MAX
+from keycluster.node.archive.timeline import ListedSnapshot, Timeline
+from keycluster.node.backup.file import BackupFile, Progress
+from keycluster.node.backup.format import BackupRefused
+
+READ_AHEAD: Final = 8
+
+
+def named_origin(timeline: Timeline) -> tuple[str | None, str | None]:
+    """Returns the region id and the timeline that the path names. A copy of the directory may have lost them."""
+    parent, _, name = str(timeline).rpartition("/")
+    region = names.REGION_DIRECTORY.fullmatch(parent.rpartition("/")[2])
+    return region and region[2], name if names.TIMELINE.fullmatch(name) else None
+
+
+async def fetch_snapshot(
+    timeline: Timeline, listed: ListedSnapshot, path: Path, disk: Disk, progress: Progress
+) -> BackupFile:
+    """Copies a snapshot to `path`, and verifies it as far as that is possible without a key.
+
+    Raises `BackupRefused`, `ObjectStoreFailed` or OSError.
+    """
+    if not listed.is_complete:
+        raise BackupRefused(f"it has only {len(listed.parts):,} of its {listed.parts[0].total:,} parts")
+    offset = 0
+    for part in listed.parts:
+        content = await _read(timeline, names.part_name(part), OBJECT_BYTES_MAX)
+        await disk.run(partial(disk.write_at, path, offset, content))
+        offset += len(content)
+        progress(1)
+    file = await disk.run(partial(BackupFile.read, path, disk))
+    if named_origin(timeline)[0] not in (None, file.head.region_id):
+        raise BackupRefused(f"it belongs to {file.head.origin}")
+    if file.head.index != listed.snapshot.index:
+        raise BackupRefused(f"it is the snapshot of index {file.head.index}, under another one's name")
+    return file
+
+
+def checked_head(content: bytes, segment: ArchivedSegment, origin: SegmentOrigin | None) -> SegmentHead:
+    """Returns a segment's header, if it is the one that its name and its timeline promise. Raises `BackupRefused`."""
+    head = read_segment_head(content)
+    if origin is not None and head.origin != origin:
+        raise BackupRefused(f"it belongs to {head.origin}")
+    if head.position != segment:
+        raise BackupRefused(f"it has the entries {head.position.first} to {head.position.last}, under another name")
+    return head
+
+
+class SegmentDownload:
+    """A segment that is being read."""
+
+    def __init__(self, segment: ArchivedSegment) -> None:
+        self.segment = segment
+        self._result: bytes | BackupRefused | ObjectStoreFailed = b""
+        self._is_done = trio.Event()
+
+    async def content(self) -> bytes:
+        """Waits for the segment. Raises `BackupRefused` or `ObjectStoreFailed`."""
+        await self._is_done.wait()
+        if isinstance(self._result, Exception):
+            raise self._result
+        return self._result
+
+    async def run(self, timeline: Timeline) -> None:
+        try:
+            self._result = await _read(timeline, names.segment_name(self.segment), SEGMENT_BYTES_MAX)
+        except (BackupRefused, ObjectStoreFailed) as error:
+            self._result = error
+        self._is_done.set()
+
+
+@asynccontextmanager
+async def downloads(
+    timeline: Timeline, segments: Sequence[ArchivedSegment]
+) -> AsyncIterator[trio.MemoryReceiveChannel[SegmentDownload]]:
+    """Yields a channel of the segments in their order, and reads up to `READ_AHEAD` of them concurrently."""
+    send, receive = trio.open_memory_channel[SegmentDownload](READ_AHEAD - 1)
+
+    async def start_all(nursery: trio.Nursery) -> None:
+        with send:
+            for segment in segments:
+                download = SegmentDownload(segment)
+                await send.send(download)
+                nursery.start_soon(download.run, timeline)
+
+    try:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(start_all, nursery)
+            yield receive
+            nursery.cancel_scope.cancel()
+    except BaseExceptionGroup as group:
+        if len(group.exceptions) != 1:
+            raise
+        raise group.exceptions[0] from None  # The block's own exception, since a download raises none.
+
+
+async def _read(timeline: Timeline, name: str, bytes_max: int) -> bytes:
+    try:
+        found = await timeline.store.read(timeline.prefix + name, bytes_max=bytes_max)
+    except ObjectTooLarge:
+        raise BackupRefused("it is larger than any that a node writes") from None
+    if found is None:
+        raise BackupRefused("it was deleted while the archive was read")
+    return found.content

@@ -1,0 +1,65 @@
+"""Rehearses a restore in a temporary directory, without starting the node, so that it contacts nobody."""
+
+from pathlib import Path
+from typing import Final
+
+from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
+from keycluster.cluster.crypto.token import TokenInvalid
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.schema.records import StateReader, Table
+from keycluster.cluster.schema.region.members import MemberRole
+from keycluster.cluster.state_machine.sealed_rows import sealed_rows
+from keycluster.cluster.types import AccountId, NodeId
+from keycluster.node.archive.replay import Replay
+from keycluster.node.backup.format import BackupRefused
+from keycluster.node.config import ListenerConfig, NodeConfig, SealConfig, SealKind
+from keycluster.node.identity.access_keys import generate_access_key
+from keycluster.node.membership.restoring import restore_region
+from keycluster.node.rotation.steps import unsealed
+from keycluster.node.seals.sealing import Seal, SealTag
+
+SEAL_BYTES: Final = 32
+_UNUSED: Final = ListenerConfig("localhost:1", "localhost:1", tls=True, connections_max=1)
+
+
+def rehearse(replay: Replay, folder: Path, environment: Environment) -> int:
+    """Restores the replayed state below `folder`, and decrypts each of its secrets. Returns the number of keys.
+
+    The node's seal exists only in memory, so the files that are left open nothing. Blocking. Raises `BackupRefused`,
+    and the errors of `restore_region`.
+    """
+    backup = replay.as_backup()
+    keys = _open_secrets(replay.view, Keyring(backup.region, dict(backup.generations), backup.generations[-1][0]))
+    config = NodeConfig(
+        region=backup.region,
+        node=NodeId("rehearsal"),
+        az="rehearsal",
+        role=MemberRole.VOTER,
+        data=folder,
+        seal=SealConfig(SealKind.KEY_FILE),
+        peer=_UNUSED,
+        native=_UNUSED,
+        aws=_UNUSED,
+    )
+    restore_region(
+        config,
+        backup,
+        account=AccountId("0" * 12),
+        access_key=generate_access_key(environment.entropy),
+        environment=environment,
+        seal=Seal(SealTag.KEY_FILE, environment.entropy.random_bytes(SEAL_BYTES)),
+    )
+    return keys
+
+
+def _open_secrets(state: StateReader, keyring: Keyring) -> int:
+    keys = 0
+    for row in sealed_rows(state):
+        keys += row.table is Table.KEYS
+        for secret in row.secrets():
+            try:
+                if secret.sealed:  # Deleted material, and material in an HSM, is empty.
+                    unsealed(secret, keyring)
+            except (TokenInvalid, GenerationUnknown):
+                raise BackupRefused(f"a secret in table {row.table.name} can't be decrypted") from None
+    return keys

@@ -1,0 +1,158 @@
+"""Rebuilds a region's state from its archive, by applying the segments' entries to a snapshot."""
+
+from collections.abc import Collection, Iterator, Sequence
+from dataclasses import dataclass
+from functools import partial
+from itertools import takewhile
+from pathlib import Path
+from typing import Final
+
+from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.failures import describe_bug
+from keycluster.cluster.leases.messages import digests_differ
+from keycluster.cluster.raft.messages import Entry, EntryKind
+from keycluster.cluster.schema.commands import time_of
+from keycluster.cluster.schema.keys.records import KeyRecord, load_key
+from keycluster.cluster.schema.records import SCAN_ROWS, StateReader, Table, decode_record
+from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.schema.region.backups import load_recovery_key
+from keycluster.cluster.schema.region.rotation import load_generations
+from keycluster.cluster.state_machine.apply import apply_entry
+from keycluster.cluster.state_machine.voiding import apply_as_decided
+from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.types import ClusterTime, KeyId, LogIndex
+from keycluster.node.archive import names
+from keycluster.node.archive.plan import RestorePlan
+from keycluster.node.archive.reading import checked_head, downloads, named_origin
+from keycluster.node.archive.segment import SegmentContent, SegmentOrigin, open_segment
+from keycluster.node.backup.file import Progress
+from keycluster.node.backup.format import BackupRefused, OpenedBackup
+from keycluster.node.backup.state_files import install_backup, snapshot_as_backup
+from keycluster.node.identity.recovery_key import OpenRecoveryKey, open_generations
+
+COPY_NAME: Final = "snapshot"
+BATCH_ENTRIES: Final = 512
+
+
+@dataclass(frozen=True, slots=True)
+class LaterMaterial:
+    """Key material that a state lacks, and a later one has."""
+
+    account: str
+    key_id: KeyId
+    material_id: bytes
+    created: ClusterTime
+    is_new_key: bool
+
+
+class Replay:
+    """A state that is rebuilt in a directory of its own. Call `close` afterwards."""
+
+    def __init__(self, plan: RestorePlan, key: OpenRecoveryKey, folder: Path, environment: Environment) -> None:
+        """Decrypts and verifies the plan's snapshot. Blocking. Raises `BackupRefused`, `StoreError` or OSError."""
+        self._plan = plan
+        self._key = key
+        self._folder = folder
+        self._environment = environment
+        backup = plan.snapshot.open(key, disk=environment.disk, entropy=environment.entropy)
+        self._keyring = Keyring(backup.region, dict(backup.generations), backup.generations[-1][0])
+        environment.disk.make_folder(folder)
+        self._state = install_backup(backup, self._keyring, folder / COPY_NAME, folder, environment.disk)
+        archive, named = load_archive(self.view), named_origin(plan.timeline)[1]
+        if archive is None or named not in (None, archive.timeline):
+            self.close()
+            raise BackupRefused(f"its snapshot of index {backup.snapshot.index} belongs to another timeline")
+        self._origin = SegmentOrigin(backup.region, plan.snapshot.head.region_id, archive.timeline)
+
+    @property
+    def view(self) -> StateReader:
+        return self._state.view
+
+    @property
+    def index(self) -> LogIndex:
+        return self._state.view.applied_index
+
+    async def run(self, progress: Progress) -> str | None:
+        """Applies the plan's segments. Returns None at the plan's point, or else the reason for stopping before it.
+
+        Raises `BackupRefused` if the state became unusable, `ObjectStoreFailed`, `StoreError` or OSError.
+        """
+        plan, until = self._plan, self._plan.until
+        async with downloads(plan.timeline, plan.path.segments) as pending:
+            async for download in pending:
+                if self.index == until.index:
+                    break
+                segment = download.segment
+                try:
+                    sealed = await download.content()
+                    head = checked_head(sealed, segment, self._origin)
+                    content = open_segment(sealed, head, self._key, entropy=self._environment.entropy)
+                except BackupRefused as refusal:
+                    return f"{names.segment_name(segment)}: {refusal}"
+                await self._environment.disk.run(partial(self._apply, content))
+                if self.index < segment.last:
+                    return None
+                progress(1)
+        has_arrived = self.index == (plan.known_end if until.is_end else until.index)
+        return None if has_arrived else plan.obstacle
+
+    def _apply(self, content: SegmentContent) -> None:
+        before, until = self.index, self._plan.until
+        later = (entry for entry in content.entries if entry.index > before)
+        entries = list(takewhile(lambda entry: until.includes(entry.index, _time(entry)), later))
+        for start in range(0, len(entries), BATCH_ENTRIES):
+            self._apply_batch(entries[start : start + BATCH_ENTRIES], content.voids, before)
+        if self.index == content.entries[-1].index and digests_differ(self._state.view.digest, content.digest):
+            raise BackupRefused(_stop_at(before, f"the state at index {self.index} differs from the region's"))
+
+    def _apply_batch(self, entries: Sequence[Entry], voids: Collection[LogIndex], before: LogIndex) -> None:
+        decisions = {entry.index: entry.index in voids for entry in entries}
+        try:
+            self._state.apply(entries, partial(apply_as_decided, apply_entry, decisions))
+        except (StoreError, OSError):
+            raise
+        except Exception as bug:  # noqa: BLE001  # The operator still needs a way to restore the earlier entries.
+            reason = f"this release can't apply the entries {entries[0].index} to {entries[-1].index}"
+            raise BackupRefused(_stop_at(before, f"{reason} ({describe_bug(bug)})")) from None
+        self._state.refresh()
+
+    def as_backup(self) -> OpenedBackup:
+        """Returns the state as a backup, which is valid until the directory is removed. Blocking.
+
+        Domain keys that are newer than the snapshot come from the state, which has them wrapped to the recovery key.
+        """
+        region, disk, state = self._origin.region, self._environment.disk, self._state
+        in_use, record = [one.number for one in load_generations(self.view)], load_recovery_key(self.view)
+        if record is not None:
+            for number, key in open_generations(record, self._key, region=region, entropy=self._environment.entropy):
+                self._keyring.add(number, key)
+        while state.view.generation < in_use[0]:  # The restored node must not need a retired domain key.
+            state.move_to(in_use[-1])
+        generations = tuple(held for held in self._keyring.export() if held[0] >= in_use[0])
+        return snapshot_as_backup(state, self._folder / COPY_NAME, region, generations, disk)
+
+    def close(self) -> None:
+        self._state.close()
+
+
+def later_materials(state: StateReader, later: StateReader) -> Iterator[LaterMaterial]:
+    """Yields the key material that only the `later` state has, including the keys of custom key stores."""
+    after: bytes | None = None
+    while rows := later.scan(Table.KEYS, after=after, limit=SCAN_ROWS):
+        for _, row in rows:
+            key = decode_record(row, KeyRecord)
+            earlier = load_key(state, key.key_id)
+            for material in key.backing_keys:
+                known = None if earlier is None else earlier.backing_key(material.id)
+                if known is None or (material.token and not known.token):
+                    yield LaterMaterial(key.account, key.key_id, material.id, material.created, earlier is None)
+        after = rows[-1][0]
+
+
+def _time(entry: Entry) -> int:
+    return time_of(entry.payload) if entry.kind is EntryKind.COMMAND else 0
+
+
+def _stop_at(index: LogIndex, reason: str) -> str:
+    return f"{reason}. The last point that can be restored is --until {index}"

@@ -1,0 +1,119 @@
+"""The format of a segment: consecutive log entries, encrypted to the recovery key like a backup (`backup/format.py`).
+
+    segment = magic 8 ‖ length u32 ‖ head ‖ content, as one encrypted part ‖ SHA-256 of all before it 32
+
+The head wraps 32 fresh bytes to the recovery key. The part key depends on them, on the whole head and on the
+authentication key. So only the region's nodes can write a segment, and none can be moved to another position or
+timeline. The label `keycluster/archive/1` takes the place of the backup's.
+"""
+
+from hashlib import sha256
+from typing import Final
+
+import msgspec
+from msgspec import Struct
+
+from keycluster.cluster.environment import Entropy, WrapError
+from keycluster.cluster.raft.messages import Entry
+from keycluster.cluster.schema.region.archive import ArchivedSegment
+from keycluster.cluster.schema.region.backups import recovery_key_id
+from keycluster.cluster.types import LogIndex
+from keycluster.cluster.versions import KNOWN, encode
+from keycluster.node.backup.format import HASH_BYTES, PREFIX_BYTES, SECRET_BYTES, BackupRefused, part_cipher
+from keycluster.node.identity.recovery_key import OpenRecoveryKey, RecoveryKey
+
+MAGIC: Final = b"KCARCH\x00\x01"
+LABEL: Final = b"keycluster/archive/1"
+ENTRIES_MAX: Final = 4_096
+ENTRIES_BYTES_MAX: Final = 2 << 20
+SEGMENT_BYTES_MAX: Final = 2 * ENTRIES_BYTES_MAX
+_DECODING_ERRORS: Final = (msgspec.MsgspecError, UnicodeDecodeError, RecursionError)
+
+
+class SegmentOrigin(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """The history that a segment belongs to."""
+
+    region: str
+    region_id: str
+    timeline: str
+
+    def __str__(self) -> str:
+        return f"timeline {self.timeline} of region {self.region} with id {self.region_id}"
+
+
+class SegmentHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=True):
+    """A segment's header, which is readable without a key."""
+
+    origin: SegmentOrigin
+    position: ArchivedSegment
+    version: int  # The region's version. Only a release that supports it can apply the entries.
+    time: int  # The newest stamp among the entries, or 0 if none is a command.
+    recovery_key: str  # The recovery key's id.
+    wrapped: bytes
+
+
+class SegmentContent(Struct, frozen=True, array_like=True):
+    entries: tuple[Entry, ...]
+    voids: tuple[LogIndex, ...]  # The void commands among the entries. Their decisions may be in a later segment.
+    digest: bytes  # The state's digest after the last entry, or empty if the writer no longer knew it.
+
+
+_heads: Final = msgspec.msgpack.Decoder(SegmentHead)
+_contents: Final = msgspec.msgpack.Decoder(SegmentContent)
+
+
+def seal_segment(
+    content: SegmentContent,
+    *,
+    origin: SegmentOrigin,
+    position: ArchivedSegment,
+    version: int,
+    time: int,
+    key: RecoveryKey,
+    entropy: Entropy,
+) -> bytes:
+    fresh = entropy.random_bytes(SECRET_BYTES)
+    wrapped = entropy.wrap(fresh, to=key.public_key, info=LABEL + origin.region.encode())
+    head = encode(SegmentHead(origin, position, version, time, recovery_key_id(key.public_key), wrapped))
+    beginning = MAGIC + len(head).to_bytes(PREFIX_BYTES - len(MAGIC), "big") + head
+    sealed = beginning + part_cipher(fresh, key.authentication_key, beginning, LABEL).seal(0, encode(content))
+    return sealed + sha256(sealed).digest()
+
+
+def read_segment_head(segment: bytes) -> SegmentHead:
+    """Verifies everything that can be verified without a key. Raises `BackupRefused`."""
+    if segment.startswith(MAGIC[:-1]) and len(segment) > len(MAGIC) and not segment.startswith(MAGIC):
+        raise BackupRefused("it has a format that this release doesn't support: install a newer one")
+    if sha256(segment[:-HASH_BYTES]).digest() != segment[-HASH_BYTES:]:
+        raise BackupRefused("it is truncated or damaged: its checksum doesn't match")
+    if not segment.startswith(MAGIC):
+        raise BackupRefused("it is not a segment of an archive")
+    try:
+        return _heads.decode(segment[PREFIX_BYTES : _head_end(segment)])
+    except _DECODING_ERRORS:
+        raise BackupRefused("its header is damaged") from None
+
+
+def open_segment(segment: bytes, head: SegmentHead, key: OpenRecoveryKey, *, entropy: Entropy) -> SegmentContent:
+    """Authenticates and decrypts a segment whose header `read_segment_head` has returned. Raises `BackupRefused`."""
+    if head.recovery_key != recovery_key_id(key.key_pair.public):
+        raise BackupRefused("it is encrypted to another recovery key than its snapshot")
+    try:
+        fresh = entropy.unwrap(head.wrapped, key_pair=key.key_pair, info=LABEL + head.origin.region.encode())
+    except WrapError:
+        raise BackupRefused("it can't be decrypted: its header was modified") from None
+    end = _head_end(segment)
+    plain = part_cipher(fresh, key.authentication_key, segment[:end], LABEL).open(0, segment[end:-HASH_BYTES])
+    if head.version > KNOWN.newest:
+        raise BackupRefused(f"it has region version {head.version}, which this release doesn't support")
+    try:
+        content = _contents.decode(plain)
+    except _DECODING_ERRORS:
+        raise BackupRefused("its content is malformed") from None
+    if [entry.index for entry in content.entries] != list(range(head.position.first, head.position.last + 1)):
+        raise BackupRefused("its content doesn't match its header")
+    return content
+
+
+def _head_end(segment: bytes) -> int:
+    return PREFIX_BYTES + int.from_bytes(segment[len(MAGIC) : PREFIX_BYTES], "big")

@@ -1,0 +1,255 @@
+"""Writes the log's settled entries to the archive.
+
+The leader does that. Any other node stands in once a write has waited for `STAND_IN_S`, so the archive continues
+although the leader can't reach the store, lacks the setting, or no longer has the entries.
+"""
+
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass
+from math import inf
+from typing import Final
+
+import structlog
+import trio
+
+from keycluster.cluster.backoff import Backoff
+from keycluster.cluster.crypto.hierarchy import Keyring
+from keycluster.cluster.environment import Entropy, ObjectStoreFailed
+from keycluster.cluster.raft.decisions import decode_decision
+from keycluster.cluster.raft.messages import Entry, EntryKind, entry_bytes
+from keycluster.cluster.schema.commands import time_of
+from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.archive import (
+    ArchiveChain,
+    ArchivedSegment,
+    ArchiveRecord,
+    RecordArchivedSegment,
+    unarchived_keys,
+)
+from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.store.log import LogStore
+from keycluster.cluster.types import LogIndex
+from keycluster.cluster.wire.errors import KmsError
+from keycluster.node.archive import names
+from keycluster.node.archive.destination import Destination
+from keycluster.node.archive.segment import ENTRIES_BYTES_MAX, ENTRIES_MAX, SegmentContent, seal_segment
+from keycluster.node.backup.producer import current_recovery_key
+from keycluster.node.consensus.interface import Consensus
+
+INTERVAL_S: Final = 1.0
+"""The shortest time between segments, which limits the number of objects."""
+URGENT_INTERVAL_S: Final = 0.05
+"""The same while key material waits for the archive."""
+STAND_IN_S: Final = (2.0, 2.5)
+QUIET_ENTRIES_MAX: Final = 720
+"""An idle region's ticks are archived once there are this many, which is hourly."""
+RETRY_S: Final = 0.1
+RETRY_S_MAX: Final = 2.0
+LOOK_EVERY_S: Final = 5.0
+SETTLED_S_MAX: Final = 3.0
+READ_BYTES: Final = 256 << 10
+"""The log is read on the event loop, in slices of this size."""
+QUIET_TABLES: Final = frozenset({Table.CLOCK, Table.ARCHIVE})
+"""Writes to only these tables don't cause a segment. Otherwise each tick and each recorded segment would."""
+
+log = structlog.get_logger(__name__)
+
+
+@dataclass(frozen=True, slots=True)
+class LogSource:
+    """The member's log, as the archive needs it."""
+
+    log: LogStore
+    digest_at: Callable[[LogIndex], bytes | None]
+    purge_upto: Callable[[], LogIndex]
+    """Returns the index up to which the member wants to erase its log, and so waits for the archive."""
+
+
+class SegmentWriter:
+    """Archives the writes that the state's changes announce. Subscribe it as a `StateCache`."""
+
+    def __init__(
+        self,
+        destination: Destination,
+        source: LogSource,
+        *,
+        consensus: Consensus,
+        keyring: Keyring,
+        entropy: Entropy,
+        on_fault: Callable[[], None],
+    ) -> None:
+        """`on_fault` is called if the chain can't be continued from this node."""
+        self._destination = destination
+        self._source = source
+        self._consensus = consensus
+        self._keyring = keyring
+        self._entropy = entropy
+        self._on_fault = on_fault
+        self._stand_in_s = entropy.jitter().uniform(*STAND_IN_S)
+        self.failure: str | None = None
+        """The store's error at the last attempt, until the archive advances."""
+        self._wanted = consensus.view.applied_index  # The newest entry that must be archived.
+        self._key_written = self._wanted  # The newest entry that may have created key material.
+        self._waiting: tuple[LogIndex, float] | None = None  # The oldest such entry that isn't archived, and its time.
+        self._woken = trio.Event()
+        self._own_end = ""  # The id of the last segment that this node wrote, after which it needn't check the store.
+        self._voids: set[LogIndex] = set()
+        self._voids_upto = LogIndex(0)
+
+    @property
+    def lag_s(self) -> float:
+        """The time for which the oldest write has waited for the archive."""
+        return 0.0 if self._waiting is None else trio.current_time() - self._waiting[1]
+
+    def has_entries_after(self, index: LogIndex) -> bool:
+        return self._source.log.first_index <= index + 1
+
+    def invalidate(self, touched: Iterable[tuple[int, bytes]]) -> None:
+        tables, index = {table for table, _ in touched}, self._consensus.view.applied_index
+        if Table.KEYS in tables:
+            self._key_written = index
+            if self._destination.is_leader:
+                self._woken.set()
+        self.want(self._wanted if tables <= QUIET_TABLES else index)
+
+    def clear(self) -> None:
+        self.want(self._consensus.view.applied_index)
+
+    def want(self, index: LogIndex) -> None:
+        """Asks for the entries up to `index` to be archived soon."""
+        self._wanted = max(self._wanted, index)
+        archive = self._destination.archive()
+        end = 0 if archive is None or archive.chain is None else archive.chain.end
+        if self._waiting is not None and self._waiting[0] <= end:
+            self._waiting, self.failure = None, None
+        if self._waiting is None and self._wanted > end:
+            self._waiting = self._wanted, trio.current_time()
+            self._woken.set()
+
+    async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
+        task_status.started()
+        backoff, began = Backoff(first_s=RETRY_S, longest_s=RETRY_S_MAX), -inf
+        while True:
+            self._woken = trio.Event()
+            wait_s = self._due_in_s(began)
+            if wait_s > 0:
+                with trio.move_on_after(wait_s):
+                    await self._woken.wait()
+                continue
+            began = trio.current_time()
+            if await self._try_segment():
+                backoff.reset()
+            else:
+                await trio.sleep(backoff.take())
+
+    def _due_in_s(self, began: float) -> float:
+        """Returns the time until this node should write a segment, or look again. `began` is its last attempt."""
+        archive, view = self._destination.archive(), self._consensus.view
+        if archive is None:
+            return LOOK_EVERY_S
+        if archive.chain is None:
+            return INTERVAL_S / 10 if self._destination.is_leader else INTERVAL_S
+        is_long = view.applied_index - archive.chain.end >= QUIET_ENTRIES_MAX
+        self.want(view.applied_index if is_long else min(self._source.purge_upto(), view.applied_index))
+        if self._waiting is None:
+            return LOOK_EVERY_S
+        if not self._destination.is_leader:  # It may become the leader meanwhile.
+            return min(self._stand_in_s - self.lag_s, INTERVAL_S / 2)
+        may_withhold = archive.is_strict or unarchived_keys(view, limit=1)
+        is_urgent = may_withhold and self._key_written > archive.chain.end
+        return began + (URGENT_INTERVAL_S if is_urgent else INTERVAL_S) - trio.current_time()
+
+    async def _try_segment(self) -> bool:
+        """Returns whether the archive has advanced."""
+        archive = self._destination.archive()
+        if archive is None or archive.chain is None or not await self._is_settled():
+            return False
+        if not self.has_entries_after(archive.chain.end):
+            self._on_fault()
+            return False
+        try:
+            if archive.chain.end_id != self._own_end:
+                await self._check_end(archive, archive.chain)
+            return await self._write(archive, archive.chain)
+        except (ObjectStoreFailed, KmsError) as error:
+            if self.failure != str(error):
+                log.warning("can't archive", place=self._destination.place, reason=str(error))
+            self.failure = str(error)
+            return False
+
+    async def _check_end(self, archive: ArchiveRecord, chain: ArchiveChain) -> None:
+        if (fault := await self._destination.check_end(archive, chain)) is not None:
+            self._on_fault()
+            raise ObjectStoreFailed(fault.value)
+
+    async def _is_settled(self) -> bool:
+        """Waits until the present state, and so the end of the chain in it, is settled."""
+        with trio.move_on_after(SETTLED_S_MAX):
+            await self._consensus.settled(self._consensus.view.applied_index)
+            return self._consensus.may_serve()
+        return False
+
+    async def _write(self, archive: ArchiveRecord, chain: ArchiveChain) -> bool:
+        content = await self._read(LogIndex(chain.end + 1))
+        current = self._destination.archive()
+        if content is None or current is None or current.chain is None or current.chain.end_id != chain.end_id:
+            return False
+        # The chain is unchanged, so the recovery key still is the one for these entries.
+        view, entries = self._consensus.view, content.entries
+        position = ArchivedSegment(names.new_id(self._entropy), chain.end_id, entries[0].index, entries[-1].index)
+        commands = (entry for entry in reversed(entries) if entry.kind is EntryKind.COMMAND)
+        sealed = seal_segment(
+            content,
+            origin=self._destination.origin(archive),
+            position=position,
+            version=region_version(view),
+            time=next((time_of(entry.payload) for entry in commands), 0),
+            key=current_recovery_key(view, self._keyring),
+            entropy=self._entropy,
+        )
+        await self._destination.create(archive, names.segment_name(position), sealed)
+        self._own_end, self.failure = position.id, None
+        return await self._destination.record(RecordArchivedSegment(position))
+
+    async def _read(self, first: LogIndex) -> SegmentContent | None:
+        """Returns the next segment's content, or None if the log has none of it now."""
+        stored, settled = self._source.log, self._consensus.settled_index
+        with trio.move_on_after(SETTLED_S_MAX):
+            while not self._is_stored(settled):  # noqa: ASYNC110  # It lasts one sync, and no event marks its end.
+                await trio.sleep(URGENT_INTERVAL_S / 10)
+            entries: list[Entry] = []
+            end, bytes_left = LogIndex(min(settled + 1, first + ENTRIES_MAX)), ENTRIES_BYTES_MAX
+            while bytes_left > 0 and (
+                some := stored.entries(LogIndex(first + len(entries)), end, min(READ_BYTES, bytes_left))
+            ):
+                entries += some
+                bytes_left -= sum(map(entry_bytes, some))
+                await trio.lowlevel.checkpoint()
+            if entries and await self._find_voids(first, settled):
+                last = entries[-1].index
+                voids = tuple(sorted(index for index in self._voids if index <= last))
+                return SegmentContent(tuple(entries), voids, self._source.digest_at(last) or b"")
+        return None
+
+    def _is_stored(self, index: LogIndex) -> bool:
+        """Whether the stored log is final up to `index`. It may still have a deposed leader's entries."""
+        stored, view = self._source.log, self._consensus.view
+        is_in_log = max(index, stored.first_index - 1) <= view.applied_index <= stored.last_index
+        return is_in_log and stored.term(view.applied_index) == view.applied_term
+
+    async def _find_voids(self, first: LogIndex, settled: LogIndex) -> bool:
+        """Collects the void commands from `first` on. Those up to a settled index have their decisions up to it.
+
+        Returns False if the log was compacted meanwhile.
+        """
+        self._voids = {index for index in self._voids if index >= first}
+        self._voids_upto = max(self._voids_upto, LogIndex(first - 1))
+        while self._voids_upto < settled:
+            some = self._source.log.entries(LogIndex(self._voids_upto + 1), LogIndex(settled + 1), READ_BYTES)
+            if not some:
+                return False
+            decisions = (decode_decision(entry) for entry in some if entry.kind is EntryKind.DECISION)
+            self._voids.update(one.command for one in decisions if one.is_void and one.command >= first)
+            self._voids_upto = some[-1].index
+            await trio.lowlevel.checkpoint()
+        return True

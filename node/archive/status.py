@@ -1,0 +1,76 @@
+"""Reports the archive's progress and its problems, for `status`, metrics and the console."""
+
+from collections.abc import Iterator
+from dataclasses import dataclass
+from typing import Final
+
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.archive import SINCE, load_archive, unarchived_keys
+from keycluster.cluster.schema.region.backups import load_recovery_key
+from keycluster.cluster.schema.region.records import load_region, region_version
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.admin import ArchiveStatus
+from keycluster.node.archive.names import timeline_prefix
+from keycluster.node.config import ArchiveConfig
+
+WAITING_COUNTED_MAX: Final = 1_000
+LAG_WARNED_S: Final = 15.0
+
+
+@dataclass(frozen=True, slots=True)
+class ArchiverCondition:
+    """The condition of a node with the `[archive]` setting."""
+
+    config: ArchiveConfig
+    lag_s: float
+    failure: str | None
+    """The reason why this node's last access to the store failed."""
+    repaired: str | None
+    """The reason why this node has recently begun a new chain."""
+
+
+def archive_status(state: StateReader, condition: ArchiverCondition | None) -> ArchiveStatus | None:
+    """Returns None if the region has no archive. `condition` is None if this node lacks the setting."""
+    archive, region = load_archive(state), load_region(state)
+    if archive is None or region is None:
+        return None
+    chain = archive.chain
+    is_here = condition is not None and str(condition.config.objects) == archive.place
+    return ArchiveStatus(
+        place=archive.place,
+        timeline=timeline_prefix(region.region, region.region_id, archive.timeline)[:-1] if archive.timeline else None,
+        strict=archive.is_strict,
+        archived_index=None if chain is None else chain.end,
+        archived_at=None if chain is None else archive.time / SECOND,
+        last_snapshot=None if chain is None else chain.snapshot.time / SECOND,
+        lag_seconds=condition.lag_s if condition is not None and is_here else None,
+        waiting_keys=len(unarchived_keys(state, limit=WAITING_COUNTED_MAX)),
+    )
+
+
+def archive_warnings(state: StateReader, condition: ArchiverCondition | None) -> Iterator[str]:
+    archive = load_archive(state)
+    if condition is None:
+        if archive is not None:
+            yield (
+                f"the region archives to {archive.place}, but this node has no [archive] setting: add it, or remove it "
+                "everywhere and run `keycluster region archive stop`"
+            )
+        return
+    config = condition.config
+    if region_version(state) < SINCE:
+        yield f"the archive begins only with region version {SINCE}: upgrade all nodes, without hold_version"
+    elif archive is not None and (archive.place, archive.is_strict) != (str(config.objects), config.strict):
+        mode = "strict" if archive.is_strict else "not strict"
+        yield f"this node's [archive] settings differ from the region's ({archive.place}, {mode}): the leader's apply"
+    elif load_recovery_key(state) is None:
+        yield "the archive needs a recovery key, and rotations wait for it: run `keycluster recovery-key create`"
+    elif condition.failure is not None:
+        yield f"this node can't archive to {config.objects}: {condition.failure}"
+    elif condition.lag_s >= LAG_WARNED_S:
+        yield f"the archive in {config.objects} is behind: a disaster would lose the newest writes"
+    if condition.repaired is not None:
+        yield (
+            f"the archive began again with a snapshot, because {condition.repaired}: all nodes must see the same "
+            f"{config.objects}, and nothing else may modify it"
+        )

@@ -1,0 +1,141 @@
+"""Lists a timeline's objects, and follows the links between its segments."""
+
+from collections import defaultdict
+from collections.abc import AsyncGenerator, Iterable, Sequence
+from contextlib import aclosing
+from dataclasses import dataclass
+from typing import Final
+
+from keycluster.cluster.environment import ObjectReader
+from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
+from keycluster.cluster.types import LogIndex
+from keycluster.node.archive import names
+from keycluster.node.archive.names import CHANGES, SNAPSHOTS, SnapshotPart
+from keycluster.node.archive.segment import ENTRIES_MAX
+
+PAGE_NAMES: Final = 1_000
+
+
+@dataclass(frozen=True, slots=True)
+class ListedSnapshot:
+    """A snapshot, and those of its parts that exist."""
+
+    snapshot: ArchivedSnapshot
+    parts: tuple[SnapshotPart, ...]
+
+    @property
+    def is_complete(self) -> bool:
+        return all((part.number, part.total) == (number, len(self.parts)) for number, part in enumerate(self.parts, 1))
+
+
+@dataclass(frozen=True, slots=True)
+class SegmentPath:
+    """The linked segments that continue a state furthest."""
+
+    segments: tuple[ArchivedSegment, ...]
+    end: LogIndex
+    is_forked: bool = False
+    """Whether two copies of the region have continued it in different ways after `end`."""
+
+
+@dataclass(frozen=True, slots=True)
+class Timeline:
+    """The objects of one history of a region. All methods raise `ObjectStoreFailed`."""
+
+    store: ObjectReader
+    prefix: str
+    """The timeline's path in the store: empty, or ending with `/`."""
+
+    def __str__(self) -> str:
+        return f"{self.store}/{self.prefix}".removesuffix("/")
+
+    async def snapshots(self) -> list[ListedSnapshot]:
+        """Returns the snapshots, oldest first."""
+        parts: defaultdict[ArchivedSnapshot, list[SnapshotPart]] = defaultdict(list)
+        async with aclosing(self._pages(SNAPSHOTS, "")) as pages:
+            async for page in pages:
+                for part in filter(None, map(names.parse_part, page)):
+                    parts[part.snapshot].append(part)
+        return [ListedSnapshot(snapshot, tuple(listed)) for snapshot, listed in parts.items()]
+
+    async def segments(self, *, beyond: int = 0, count: int | None = None) -> list[ArchivedSegment]:
+        """Returns the segments with an entry beyond that index, by their first index, or at least `count` of them."""
+        found: list[ArchivedSegment] = []
+        async with aclosing(self._pages(CHANGES, names.segments_from(max(0, beyond - ENTRIES_MAX)))) as pages:
+            async for page in pages:
+                found += [one for one in map(names.parse_segment, page) if one is not None and one.last > beyond]
+                if count is not None and len(found) >= count:
+                    break
+        return found
+
+    async def first_names(self, directory: str, *, after: str = "", count: int) -> list[str]:
+        """Returns the first names in a directory of the timeline that sort after `after`, relative to the timeline."""
+        page = await self.store.names(self.prefix + directory, after=after and self.prefix + after, count=count)
+        return [name.removeprefix(self.prefix) for name in page]
+
+    async def _pages(self, directory: str, after: str) -> AsyncGenerator[list[str], None]:
+        while page := await self.first_names(directory, after=after, count=PAGE_NAMES):
+            yield page
+            if len(page) < PAGE_NAMES:
+                return
+            after = page[-1]
+
+
+async def find_timelines(store: ObjectReader) -> list[Timeline]:
+    """Returns the timelines in a store, which may be a whole archive, a region's directory in it, or one timeline."""
+
+    async def below(prefix: str) -> list[Timeline]:
+        found = []
+        for folder in await store.folders(prefix):
+            name = folder.removeprefix(prefix).removesuffix("/")
+            if not prefix and f"{name}/" in (SNAPSHOTS, CHANGES):
+                timeline = Timeline(store, "")
+                if await timeline.snapshots() or await timeline.segments(count=1):
+                    return [timeline]
+            elif names.TIMELINE.fullmatch(name):
+                found.append(Timeline(store, folder))
+            elif not prefix and names.REGION_DIRECTORY.fullmatch(name):
+                found += await below(folder)
+        return found
+
+    return await below("")
+
+
+def follow(index: LogIndex, segments: Sequence[ArchivedSegment]) -> SegmentPath:
+    """Returns the segments that continue the state at `index` furthest.
+
+    Several nodes may continue the same segment. The region records one of these, and only that one gets successors.
+    """
+    successors: defaultdict[tuple[str, int], list[ArchivedSegment]] = defaultdict(list)
+    for segment in segments:
+        successors[segment.after, segment.first].append(segment)
+    candidates = [segment for segment in segments if segment.first <= index + 1 <= segment.last]
+    return max(
+        (_follow_from(index, siblings, successors) for siblings in _by_predecessor(candidates)),
+        key=lambda path: path.end,
+        default=SegmentPath((), index),
+    )
+
+
+def _by_predecessor(segments: Iterable[ArchivedSegment]) -> Iterable[list[ArchivedSegment]]:
+    groups: defaultdict[str, list[ArchivedSegment]] = defaultdict(list)
+    for segment in segments:
+        groups[segment.after].append(segment)
+    return groups.values()
+
+
+def _follow_from(
+    index: LogIndex, siblings: list[ArchivedSegment], successors: dict[tuple[str, int], list[ArchivedSegment]]
+) -> SegmentPath:
+    recorded: list[ArchivedSegment] = []
+    furthest, depth = siblings[0], 0
+    while siblings:
+        continued = [one for one in siblings if (one.id, one.last + 1) in successors]
+        if len(continued) > 1:
+            return SegmentPath(tuple(recorded), recorded[-1].last if recorded else index, is_forked=True)
+        longest = max(siblings, key=lambda one: one.last)
+        if longest.last >= furthest.last:
+            furthest, depth = longest, len(recorded)
+        recorded += continued
+        siblings = successors[continued[0].id, continued[0].last + 1] if continued else []
+    return SegmentPath((*recorded[:depth], furthest), furthest.last)

@@ -1,0 +1,104 @@
+"""Checks all objects of a timeline and the links between them, without a key."""
+
+from collections.abc import Sequence
+from dataclasses import dataclass, field
+from pathlib import Path
+
+from keycluster.cluster.environment import Disk
+from keycluster.cluster.schema.region.archive import ArchivedSegment
+from keycluster.cluster.types import LogIndex
+from keycluster.node.archive import names
+from keycluster.node.archive.reading import checked_head, downloads, fetch_snapshot, named_origin
+from keycluster.node.archive.segment import SegmentOrigin
+from keycluster.node.archive.timeline import ListedSnapshot, Timeline, follow
+from keycluster.node.backup.file import Progress
+from keycluster.node.backup.format import BackupHead, BackupRefused
+
+
+@dataclass(frozen=True, slots=True)
+class RestorableRange:
+    """A range in which every point can be restored."""
+
+    first: LogIndex
+    first_time: int
+    last: LogIndex
+    last_time: int
+    recovery_key: str
+
+
+@dataclass(slots=True)
+class TimelineReport:
+    """The result of checking one timeline."""
+
+    newest: BackupHead | None = None
+    """The header of the newest intact snapshot."""
+    ranges: list[RestorableRange] = field(default_factory=list)
+    problems: list[str] = field(default_factory=list)
+
+
+async def verify_timeline(
+    timeline: Timeline,
+    snapshots: Sequence[ListedSnapshot],
+    segments: Sequence[ArchivedSegment],
+    *,
+    path: Path,
+    disk: Disk,
+    progress: Progress,
+) -> TimelineReport:
+    """Reads the listed objects. `path` takes one snapshot at a time. Raises `ObjectStoreFailed` or OSError.
+
+    A gap before a snapshot is no problem by itself: a long outage of the store or a new recovery key leaves one.
+    """
+    report, heads = TimelineReport(), []
+    continued = {segment.after for segment in segments}
+    for listed in snapshots:
+        try:
+            heads.append((await fetch_snapshot(timeline, listed, path, disk, progress)).head)
+        except BackupRefused as refusal:
+            if listed.is_complete or listed.snapshot.id in continued:  # Otherwise its upload was interrupted.
+                report.problems.append(f"{names.snapshot_directory(listed.snapshot)}: {refusal}")
+    if not heads:
+        report.problems.append("it has no usable snapshot")
+        return report
+    report.newest = heads[-1]
+    times = await _read_segments(timeline, segments, report, progress)
+    intact = [segment for segment in segments if segment in times]
+    for head in heads:
+        if not report.ranges or head.index > report.ranges[-1].last:
+            report.ranges.append(_range_from(head, intact, times, report))
+    known = {one.id for one in segments} | {one.snapshot.id for one in snapshots}
+    orphans = {one.first for one in segments if one.after not in known and one.first > heads[0].index + 1}
+    report.problems += [
+        f"the segment or snapshot that ends at index {first - 1} is missing" for first in sorted(orphans)
+    ]
+    return report
+
+
+async def _read_segments(
+    timeline: Timeline, segments: Sequence[ArchivedSegment], report: TimelineReport, progress: Progress
+) -> dict[ArchivedSegment, int]:
+    """Returns the time of each intact segment, and adds a problem for each other."""
+    times: dict[ArchivedSegment, int] = {}
+    origin, name = None, named_origin(timeline)[1]
+    if name is not None and report.newest is not None:
+        origin = SegmentOrigin(report.newest.region, report.newest.region_id, name)
+    async with downloads(timeline, segments) as pending:
+        async for download in pending:
+            try:
+                head = checked_head(await download.content(), download.segment, origin)
+            except BackupRefused as refusal:
+                report.problems.append(f"{names.segment_name(download.segment)}: {refusal}")
+            else:
+                origin, times[download.segment] = head.origin, head.time
+            progress(1)
+    return times
+
+
+def _range_from(
+    head: BackupHead, segments: Sequence[ArchivedSegment], times: dict[ArchivedSegment, int], report: TimelineReport
+) -> RestorableRange:
+    path = follow(head.index, segments)
+    if path.is_forked:
+        report.problems.append(f"two copies of the region have continued it in different ways after index {path.end}")
+    last_time = next(filter(None, (times[segment] for segment in reversed(path.segments))), head.taken)
+    return RestorableRange(head.index, head.taken, path.end, last_time, head.recovery_key)
