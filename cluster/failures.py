@@ -4,8 +4,12 @@ from typing import Final
 
 from keycluster.cluster.store.errors import StoreError
 
-MACHINE_FAILURES: Final = (StoreError, OSError, MemoryError)
-"""Failures of one machine's disk or memory. They say nothing about the request that met them."""
+MACHINE_FAILURES: Final = (StoreError, MemoryError)
+"""Failures of one machine's disk or memory. They say nothing about the request that met them.
+
+Requests and commands reach the disk only through the stores and the audit spool, which translate its errors. So any
+other OSError is a bug, such as a date out of range, and would recur on every node.
+"""
 
 
 def describe_bug(error: BaseException) -> str:

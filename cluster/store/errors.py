@@ -84,8 +84,9 @@ class SnapshotRefused(StoreError):
         self.path = path
 
 
-# apsw raises UnicodeDecodeError where damage has turned a value's type from blob into text.
-READ_ERRORS = (apsw.Error, UnicodeDecodeError)
+# apsw raises UnicodeDecodeError where damage has turned a value's type from blob into text, and passes on
+# the OSError of a VFS.
+READ_ERRORS = (apsw.Error, UnicodeDecodeError, OSError)
 
 
 def translated(error: Exception, path: Path) -> Exception:
@@ -105,5 +106,5 @@ def store_errors(path: Path) -> Iterator[None]:
     """Raises errors of SQLite and the disk from its block as a `StoreError` (see `translated`)."""
     try:
         yield
-    except (*READ_ERRORS, OSError) as error:
+    except READ_ERRORS as error:
         raise translated(error, path) from error

@@ -123,6 +123,7 @@ class RowReader:
         `get`. Use them only to rule rows out, as if they were missing, and read the others with `get`.
         """
         values = (table, len(prefix) + 1, index, prefix + after, prefix + b"\xff", limit)
+        _check_types(values)
         found = []
         try:
             for row in self._cursor.execute(_PEEK, values):
@@ -150,6 +151,7 @@ class RowReader:
             raise StoreDamaged(self._path, f"its meta record is not authentic: {error}") from None
 
     def _select(self, statement: str, values: Sequence[int | bytes]) -> list[Any]:
+        _check_types(values)
         try:
             return self._cursor.execute(statement, values).fetchall()
         except READ_ERRORS as error:
@@ -215,6 +217,13 @@ def read_meta(
     """Returns the verified meta record and the authenticator for its generation. Raises `StoreDamaged`."""
     rows = RowReader(connection, path, authentication)
     return rows.meta(), rows.authentication
+
+
+def _check_types(values: Sequence[object]) -> None:
+    """Raises TypeError for a caller's bug that would otherwise fail in SQLite or at a row's MAC, as damage does."""
+    for value in values:
+        if not isinstance(value, (int, bytes)):
+            raise TypeError(f"rows are selected by integers and bytes, not by {type(value).__name__}")
 
 
 def _end_of(prefix: bytes) -> bytes | None:

@@ -177,7 +177,7 @@ class StateTx:
     def _execute(self, statement: str, values: tuple[int | bytes, ...]) -> None:
         try:
             self._connection.execute(statement, values)
-        except apsw.Error as error:
+        except (apsw.Error, OSError) as error:
             raise translated(error, self._path) from error
 
 

@@ -4,6 +4,7 @@ import threading
 from collections.abc import Callable
 from pathlib import Path
 from typing import Any
+from unittest.mock import Mock
 
 import apsw
 import pytest
@@ -565,3 +566,26 @@ def test_state_that_a_failing_disk_cut_off_takes_no_further_change(disk: CrashDi
     disk.fails = False
     with pytest.raises(StoreFailed):
         apply(put(b"k", b"v"))
+
+
+@pytest.mark.parametrize(
+    "bug",
+    [
+        lambda tx: tx.scan(TABLE, limit=5 / 2),
+        lambda tx: tx.scan(TABLE, limit=None),
+        lambda tx: tx.scan(str(TABLE), limit=1),
+        lambda tx: tx.get(float(TABLE), b"k"),
+    ],
+)
+def test_state_wrong_argument_is_no_damage(apply: Applier, bug: Change) -> None:
+    apply(put(b"k", b"v"))
+    with pytest.raises(TypeError):
+        apply(bug)
+    apply(delete(b"k"))
+
+
+def test_state_read_translates_an_os_error(store: StateStore, monkeypatch) -> None:
+    """Callers take any other exception for a bug."""
+    monkeypatch.setattr(store.view._rows, "_cursor", Mock(**{"execute.side_effect": OSError()}))
+    with pytest.raises(StoreFailed):
+        store.view.get(TABLE, b"k")

@@ -79,7 +79,16 @@ async def test_a_bug_closes_one_aws_connection_without_a_response(owner, name):
     check_aftermath(region.aws_server, spool, lines)
 
 
-@pytest.mark.parametrize("error", [StoreDamaged(Path("state.db"), "a test"), OSError(), MemoryError()])
+async def test_an_os_error_outside_the_stores_is_a_bug():
+    region = Region()
+    async with connected(region) as client:
+        with failing(recorder, "AuditRecord", OSError()):
+            await client.raw.send(http(sign("ListKeys")))
+            assert await client.is_closed()
+    assert region.aws_server.connections.failed == 1
+
+
+@pytest.mark.parametrize("error", [StoreDamaged(Path("state.db"), "a test"), MemoryError()])
 async def test_a_failing_machine_still_stops_the_node(error):
     with failing(recorder, "AuditRecord", error), pytest.RaisesGroup(type(error), flatten_subgroups=True):
         async with connected(Region()) as client:

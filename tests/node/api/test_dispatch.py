@@ -265,13 +265,17 @@ async def test_detail_of_a_refusal_is_for_the_log(region: Region, monkeypatch: p
     assert refused.value.detail
 
 
-@pytest.mark.parametrize("fault", [StoreDamaged(Path("state.db"), "a row"), OSError("disk"), MemoryError()])
+@pytest.mark.parametrize("fault", [StoreDamaged(Path("state.db"), "a row"), MemoryError()])
 def test_fault_that_ends_the_node_gets_through(
     region: Region, monkeypatch: pytest.MonkeyPatch, fault: Exception
 ) -> None:
     """A corrupt store stops the node instead of becoming an error response."""
     with pytest.raises(type(fault)):
         inline(region, monkeypatch, fault)
+
+
+async def test_os_error_of_a_handler_is_a_bug(region: Region) -> None:
+    assert region.dispatch.refusal("DescribeKey", OSError()).code == "KMSInternalException"
 
 
 async def test_damaged_store_found_by_a_read_ends_the_server(region: Region, monkeypatch: pytest.MonkeyPatch) -> None:

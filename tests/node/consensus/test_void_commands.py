@@ -1,5 +1,6 @@
 """A bug in a handler fails one request (docs/internals/decisions/void-commands.md). Whole nodes, simulated machines."""
 
+import errno
 from dataclasses import replace
 from functools import partial
 from itertools import count, pairwise
@@ -385,7 +386,8 @@ def test_crashes_during_votes_leave_equal_states(seed):
 
 
 @pytest.mark.parametrize(
-    ("error", "version"), [(StoreDamaged(Path("state.db"), "a test"), 4), (OSError(), 4), (IndexError(), 3)]
+    ("error", "version"),
+    [(StoreDamaged(Path("state.db"), "a test"), 4), (MemoryError(), 4), (IndexError(), 3)],
 )
 def test_machine_failures_and_regions_of_version_3_void_nothing(error, version):
     async def body(scene):
@@ -394,6 +396,17 @@ def test_machine_failures_and_regions_of_version_3_void_nothing(error, version):
         assert type(error).__name__ in scene.exits[scene.leader]
 
     play(body, release=replace(THIS_RELEASE, versions=Versions(1, version)))
+
+
+def test_a_bug_that_raises_an_os_error_is_void():
+    """`datetime.fromtimestamp` raises it for nanoseconds."""
+
+    async def body(scene):
+        scene.error = OSError(errno.EOVERFLOW, "Value too large for defined data type")
+        assert await scene.write(scene.first) == VOID
+        await scene.converge(groups=[])
+
+    play(body)
 
 
 def test_a_failing_internal_command_backs_off():
