@@ -148,10 +148,12 @@ class ClusterClock:
         return None
 
     def _fresh(self, membership: Membership, now: Instant) -> dict[NodeId, WallTime]:
+        """Returns the voters' recent clocks. A sole voter's never expires: a pause must not cost it the time."""
+        votes_alone = membership.has_quorum([self._node])
         return {
             voter: _advanced(heard, now)
             for voter in membership.all_voters
-            if (heard := self._clocks.get(voter)) is not None and now - heard[1] <= OBSERVATION_NS_MAX
+            if (heard := self._clocks.get(voter)) is not None and (votes_alone or now - heard[1] <= OBSERVATION_NS_MAX)
         }
 
     def _heard(self, membership: Membership, now: Instant) -> WallTime | None:

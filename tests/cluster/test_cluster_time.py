@@ -250,3 +250,8 @@ def test_only_the_applied_state_sets_time_back():
     assert (clock.time(THREE, Instant(0)), clock.stamp(THREE, Instant(0))) == (ahead, START)
     clock.stamp_applied(START, 0, Instant(0))
     assert clock.time(THREE, Instant(0)) == START
+
+
+def test_a_sole_voter_knows_the_time_after_a_pause() -> None:
+    pause = 2 * OBSERVATION_NS_MAX
+    assert leading_clock(n1=0).time(Membership(voters=(N1,), learners=(LEARNER,)), Instant(pause)) == START + pause
