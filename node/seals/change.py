@@ -51,7 +51,7 @@ from keycluster.node.seals.slots import (
     slots_of,
 )
 from keycluster.node.seals.source import HasSeal, owner_of, unenrolled
-from keycluster.node.seals.volatile import is_volatile
+from keycluster.node.seals.volatile import is_volatile, volatile_file
 
 _HEADER: Final = r"^[ \t]*\[\[?[ \t]*seal[ \t]*\]\]?"
 _SEAL_TABLE: Final = re.compile(rf"{_HEADER}(.*\n)((?:(?![ \t]*\[(?![ \t]*seal[ \t]*\.)).*\n)*)", re.MULTILINE)
@@ -167,7 +167,7 @@ def change_running(
     def passphrase(seal: SealConfig) -> bytes:
         return ask_old() if seal.name in kept else ask_new()
 
-    volatile = _volatile_file(wanted, config_file, config.data)
+    volatile = volatile_file(wanted, config_file, config.data)
     seal = _new_seal(config, wanted, passphrase, kept=kept, volatile=volatile, disk=disk, entropy=entropy)
     path = config_file.resolve()
     request = control.Prepare(seal, text, bytes(path), b"", invoked_by)
@@ -199,14 +199,6 @@ def _is_abandoned(new: Seal | tuple[SlotKey, ...], config: HasSeal, disk: Disk) 
         open_bytes(sealed, new)
         return False
     return True
-
-
-def _volatile_file(wanted: SealConfig, config_file: Path, data: Path) -> Path | None:
-    """Returns a file in memory, if the wanted seals can't start the node once all such files are lost."""
-    if is_volatile(config_file, data=data):
-        return config_file
-    files = [seal.path if seal.kind is SealKind.KEY_FILE else seal.pin_file or seal.endpoints for seal in wanted.each]
-    return files[0] if all(file and is_volatile(file, data=data) for file in files) else None
 
 
 def _slots(config: HasSeal, disk: Disk) -> tuple[Slot, ...]:

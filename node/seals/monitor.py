@@ -26,6 +26,7 @@ from keycluster.node.seals.programs import KILLED_WITHIN_S
 from keycluster.node.seals.sealing import SEALED_NAME, SealError, read_sealed
 from keycluster.node.seals.slots import Unsealer, enrolment_problems, slots_of
 from keycluster.node.seals.source import HasSeal, exposure, owner_of
+from keycluster.node.seals.volatile import is_volatile, volatile_file
 
 TEST_EVERY_S: Final = 600.0
 RETEST_EVERY_S: Final = 60.0
@@ -176,7 +177,7 @@ class SealMonitor:
             if reads_credential(seal):
                 reason += " (the service must have loaded the credential at its start)"
             return _status(seal, SealState.FAILED, reason)
-        doubt = _doubt(seal)
+        doubt = _doubt(seal, self.owner.data)
         if self._may_go_back and seal.kind is SealKind.KMS and "alias/" in seal.key:
             try:
                 decrypt_secret(seal, self.owner, slot.encrypted_key)
@@ -188,11 +189,13 @@ class SealMonitor:
         seals = self._seals
         problems = [exposure(seal, is_only=seals.is_simple) for seal in seals.each]
         with suppress(SealError):  # Then every seal has failed with this error.
-            problems += enrolment_problems(seals, slots_of(read_sealed(self.owner.data, self.owner.disk)))
+            slots = slots_of(read_sealed(self.owner.data, self.owner.disk))
+            volatile = volatile_file(seals, self.config_file, self.owner.data)
+            problems += enrolment_problems(seals, slots, volatile=volatile)
         return tuple(filter(None, problems))
 
 
-def _doubt(seal: SealConfig) -> str | None:
+def _doubt(seal: SealConfig, data: Path) -> str | None:
     """Returns why a running node can't tell whether this seal will work at its next start, or None if it can."""
     if seal.kind is SealKind.PASSPHRASE:
         return "a passphrase needs a person"
@@ -201,7 +204,7 @@ def _doubt(seal: SealConfig) -> str | None:
     if seal.kind is SealKind.COMMAND and CREDENTIALS_VARIABLE in os.environ:
         return "it works, but may use a credential that is loaded only at start"
     for path in filter(None, (seal.path, seal.pin_file, seal.endpoints)):
-        if path.is_relative_to("/run") and not path.is_relative_to("/run/media"):
+        if is_volatile(path, data=data) or (path.is_relative_to("/run") and not path.is_relative_to("/run/media")):
             return f"it works, but {path} must be provided again at start"
     return None
 

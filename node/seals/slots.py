@@ -16,6 +16,7 @@ import hashlib
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from pathlib import Path
 from typing import Annotated, Final
 
 import msgspec
@@ -115,18 +116,22 @@ def pair_slots(seals: SealConfig, slots: Sequence[Slot]) -> dict[str, Slot]:
     return paired
 
 
-def enrolment_problems(seals: SealConfig, slots: Sequence[Slot]) -> Iterator[str]:
-    """Yields the differences between the configured seals and a file's slots."""
+def enrolment_problems(seals: SealConfig, slots: Sequence[Slot], *, volatile: Path | None = None) -> Iterator[str]:
+    """Yields the differences between the configured seals and a file's slots.
+
+    A running node that depends on a `volatile` file can only add slots.
+    """
     paired = pair_slots(seals, slots)
     remedy = "run `keycluster seal change --sync`"
+    removal = f"{volatile} is in memory, so stop the node before you {remedy}" if volatile else remedy
     for seal in seals.each:
         if seal.name not in paired:
             yield f"seal {seal.name} is configured, but can't open this node yet: {remedy}"
         elif not paired[seal.name].is_current(seal):
-            yield f"seal {seal.name} was edited after it was enrolled, and may not open this node: {remedy}"
+            yield f"seal {seal.name} was edited after it was enrolled, and may not open this node: {removal}"
     for slot in slots:
         if slot not in paired.values():
-            yield f"seal {slot.name} isn't configured, but still opens this node: {remedy}"
+            yield f"seal {slot.name} isn't configured, but still opens this node: {removal}"
 
 
 def enrol(seals: SealConfig, owner: SealOwner, *, passphrase: PassphraseSource, entropy: Entropy) -> Seal:

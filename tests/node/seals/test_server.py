@@ -258,3 +258,13 @@ async def test_a_configuration_in_memory_keeps_the_old_seal_until_the_next_start
         )
         assert secrets_in(config) == SECRETS
         assert not unenrolled(config, DISK)
+
+
+async def test_a_key_file_in_memory_is_untested(tmp_path):
+    with TemporaryDirectory(dir="/dev/shm") as name:
+        (key := Path(name) / "b.key").write_bytes(os.urandom(32))
+        key.chmod(0o600)
+        async with running(tmp_path, A) as node:
+            assert await node.change(B.replace("b.key", str(key)))
+            assert node.states() == ["untested"]
+            assert f"{key} is in memory, so stop the node before" in node.monitor.warning()
