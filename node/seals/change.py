@@ -154,7 +154,7 @@ def change_running(
     kept = {} if is_key_lost else _kept_slots(config, wanted, renewed, disk)
     ask_new = cache(ask_new)
     old, new = _passphrase_in(config.seal), _passphrase_in(wanted)
-    if old and new and new.name not in kept and old.name in pair_slots(config.seal, _slots(config, disk)):
+    if old and new and new.name not in kept and old.name in _paired(config, disk):
         in_order = sorted(config.seal.each, key=lambda seal: seal == old)
         if not is_passphrase_lost and not any(_opens(config, seal, ask_old, disk) for seal in in_order):
             with suppress(SealError):
@@ -205,9 +205,13 @@ def _slots(config: HasSeal, disk: Disk) -> tuple[Slot, ...]:
     return slots_of(read_sealed(config.data, disk))
 
 
+def _paired(config: HasSeal, disk: Disk) -> dict[str, Slot]:
+    return pair_slots(config.seal, _slots(config, disk), owner_of(config, disk))
+
+
 def _kept_slots(config: HasSeal, wanted: SealConfig, renewed: Collection[str], disk: Disk) -> dict[str, Slot]:
     """Returns the slots of the wanted seals that are neither added, edited nor renewed, by the seal's name."""
-    slots = pair_slots(config.seal, _slots(config, disk))
+    slots = _paired(config, disk)
     staying = (seal for seal in wanted.each if seal in config.seal.each and seal.name not in renewed)
     return {seal.name: slot for seal in staying if (slot := slots.get(seal.name)) and slot.has_key_of(seal)}
 

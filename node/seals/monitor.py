@@ -191,7 +191,7 @@ class SealMonitor:
         with suppress(SealError):  # Then every seal has failed with this error.
             slots = slots_of(read_sealed(self.owner.data, self.owner.disk))
             volatile = volatile_file(seals, self.config_file, self.owner.data)
-            problems += enrolment_problems(seals, slots, volatile=volatile)
+            problems += enrolment_problems(seals, slots, self.owner, volatile=volatile)
         return tuple(filter(None, problems))
 
 

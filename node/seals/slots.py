@@ -16,6 +16,7 @@ import hashlib
 import json
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from contextlib import contextmanager, suppress
+from itertools import product
 from pathlib import Path
 from typing import Annotated, Final
 
@@ -104,24 +105,46 @@ def slots_of(sealed: bytes) -> tuple[Slot, ...]:
     return slots
 
 
-def pair_slots(seals: SealConfig, slots: Sequence[Slot]) -> dict[str, Slot]:
-    """Maps the names of the enrolled seals to their slots. A renamed seal gets the first unclaimed slot of its kind."""
-    paired = {
-        seal.name: slot for seal in seals.each for slot in slots if (slot.name, slot.kind) == (seal.name, seal.kind)
-    }
-    for seal in seals.each:
-        free = (slot for slot in slots if slot.kind is seal.kind and slot not in paired.values())
-        if seal.name not in paired and (slot := next(free, None)):
+def pair_slots(seals: SealConfig, slots: Sequence[Slot], owner: SealOwner) -> dict[str, Slot]:
+    """Maps the names of the enrolled seals to their slots: by their keys where these tell, then by name, then in order.
+
+    Reads key files only if several could own a slot without a fingerprint.
+    """
+    paired: dict[str, Slot] = {}
+
+    def candidates(slot: Slot) -> list[SealConfig]:
+        return [seal for seal in seals.each if seal.kind is slot.kind and seal.name not in paired]
+
+    def opens(seal: SealConfig, slot: Slot) -> bool:
+        if not slot.fingerprint and seal.kind is SealKind.KEY_FILE and len(candidates(slot)) > 1:
+            with suppress(SealError):
+                open_bytes(slot.sealed_secret, next(_candidate_keys(seal, slot, owner, b"")))
+                return True
+        return False
+
+    rules: tuple[Callable[[SealConfig, Slot], bool], ...] = (
+        lambda seal, slot: bool(slot.fingerprint) and seal.name == slot.name,
+        lambda seal, slot: slot.fingerprint == _fingerprint(seal),
+        opens,
+        lambda seal, slot: seal.name == slot.name,
+        lambda _seal, _slot: True,
+    )
+    for matches, slot in product(rules, slots):
+        if slot not in paired.values() and (
+            seal := next((one for one in candidates(slot) if matches(one, slot)), None)
+        ):
             paired[seal.name] = slot
     return paired
 
 
-def enrolment_problems(seals: SealConfig, slots: Sequence[Slot], *, volatile: Path | None = None) -> Iterator[str]:
+def enrolment_problems(
+    seals: SealConfig, slots: Sequence[Slot], owner: SealOwner, *, volatile: Path | None = None
+) -> Iterator[str]:
     """Yields the differences between the configured seals and a file's slots.
 
     A running node that depends on a `volatile` file can only add slots.
     """
-    paired = pair_slots(seals, slots)
+    paired = pair_slots(seals, slots, owner)
     remedy = "run `keycluster seal change --sync`"
     removal = f"{volatile} is in memory, so stop the node before you {remedy}" if volatile else remedy
     for seal in seals.each:
@@ -286,7 +309,7 @@ class Unsealer:
     def slot(self, seal: SealConfig, sealed: bytes, name: str) -> Slot:
         """Returns the seal's slot in the content of the sealed file `name`. Raises `SealError`."""
         slots = slots_of(sealed)
-        slot = pair_slots(self._seals, slots).get(seal.name)
+        slot = pair_slots(self._seals, slots, self._owner).get(seal.name)
         if slot is None:
             raise SealError(f"not enrolled; {name} is sealed by {', '.join(slot.name for slot in slots)}")
         return slot
@@ -310,7 +333,8 @@ class Unsealer:
 
     def _has_other_seals(self, name: str) -> bool:
         with suppress(SealError):
-            return any(enrolment_problems(self._seals, slots_of(read_sealed(self._owner.data, self._owner.disk, name))))
+            slots = slots_of(read_sealed(self._owner.data, self._owner.disk, name))
+            return any(enrolment_problems(self._seals, slots, self._owner))
         return True
 
     def _open_first(self, seal: SealConfig, names: Sequence[str]) -> tuple[str, Seal]:

@@ -169,7 +169,7 @@ def exposure(seal: SealConfig, *, is_only: bool = False) -> str | None:
 
 def unenrolled(config: HasSeal, disk: Disk) -> list[str]:
     """Lists the differences between the configured seals and those that open the node. Raises `SealError`."""
-    return list(enrolment_problems(config.seal, slots_of(read_sealed(config.data, disk))))
+    return list(enrolment_problems(config.seal, slots_of(read_sealed(config.data, disk)), owner_of(config, disk)))
 
 
 def _key_file(seal: SealConfig) -> Path:

@@ -25,7 +25,8 @@ def check_seals(config: HasSeal, disk: Disk, *, is_made: bool) -> Iterator[tuple
 
     A new node needs all of its seals. An existing one needs only one, so a broken spare is a warning.
     """
-    enrolled = set(pair_slots(config.seal, slots_of(read_sealed(config.data, disk)))) if is_made else set()
+    slots = slots_of(read_sealed(config.data, disk)) if is_made else ()
+    enrolled = set(pair_slots(config.seal, slots, owner_of(config, disk)))
     problems: dict[str, str] = {}
     for seal in config.seal.each:
         try:

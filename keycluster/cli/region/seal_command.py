@@ -111,13 +111,14 @@ def _load(path: Path) -> "tuple[HasSeal, Environment]":
 def _list(options: argparse.Namespace, output: Output) -> None:
     from keycluster.node.seals.sealing import SealError, read_sealed
     from keycluster.node.seals.slots import pair_slots, slots_of
+    from keycluster.node.seals.source import owner_of
 
     config, environment = _load(options.config)
     try:
         slots = slots_of(read_sealed(config.data, environment.disk))
     except SealError as error:
         raise CommandFailed(str(error)) from None
-    paired = pair_slots(config.seal, slots)
+    paired = pair_slots(config.seal, slots, owner_of(config, environment.disk))
     rows = [
         (seal.name, seal.kind.value, _state(seal, paired.get(seal.name)), _source(seal)) for seal in config.seal.each
     ]
@@ -216,6 +217,7 @@ def _change(options: argparse.Namespace, output: Output) -> None:
     from keycluster.node.seals.change import change_running, change_seal
     from keycluster.node.seals.sealing import SealError, read_sealed
     from keycluster.node.seals.slots import pair_slots, slots_of
+    from keycluster.node.seals.source import owner_of
 
     config, environment = _load(options.config)
     wanted = _replacement(options, config.seal) if replaces else _edited(options, config, environment)
@@ -243,7 +245,8 @@ def _change(options: argparse.Namespace, output: Output) -> None:
         slots = slots_of(read_sealed(config.data, environment.disk))
     except SealError as error:
         raise CommandFailed(str(error)) from None
-    retained = [slot.name for slot in slots if slot not in pair_slots(wanted, slots).values()]
+    paired = pair_slots(wanted, slots, owner_of(config, environment.disk))
+    retained = [slot.name for slot in slots if slot not in paired.values()]
     _report_change(options, output, config, wanted, is_changed=is_changed, retained=retained)
 
 

@@ -212,3 +212,16 @@ def test_a_kept_key_file_must_open_its_slot(tmp_path, tables):
     (tmp_path / "a.key").write_bytes(bytes(32))
     with pytest.raises(SealError, match="wrong key file"):
         change(config, tables, file=tmp_path / "node.toml", disk=DISK)
+
+
+@pytest.mark.parametrize("new_name", ["b", "key-file"])
+@pytest.mark.parametrize("is_simple", [False, True])
+def test_a_new_key_file_does_not_take_the_slot_of_the_old_one(tmp_path, is_simple, new_name):
+    sealed_node(tmp_path, A if is_simple else A + C)
+    tables = B.replace('"b"', f'"{new_name}"') + A.replace('"a"', '"renamed"')
+    (file := tmp_path / "node.toml").write_text(TEXT % tables)
+    config = load_config(file)
+    assert secrets_in(config) == SECRETS
+    assert change(config, tables, file=file, disk=DISK)
+    (tmp_path / "a.key").unlink()
+    assert secrets_in(config) == SECRETS
