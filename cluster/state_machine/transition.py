@@ -64,7 +64,7 @@ from keycluster.cluster.state_machine.keys.material import put_material
 from keycluster.cluster.state_machine.multi_region.settle import settle
 from keycluster.cluster.state_machine.quotas import count_key, in_blocks
 from keycluster.cluster.state_machine.sealed_rows import generation_claimed
-from keycluster.cluster.types import FIRST_GENERATION, ClusterTime, KeyId, LogIndex, RunningTime
+from keycluster.cluster.types import FIRST_GENERATION, ClusterTime, KeyId, LogIndex
 from keycluster.cluster.versions import FIRST
 from keycluster.cluster.wire.errors import KMSInternalException, ValidationException
 
@@ -232,8 +232,7 @@ class Transition:
         if self.region.held_before:  # A replayed date comes from the lost region's clocks, so its period is unknown.
             return
         for date in sorted(new - old):
-            period = WaitingPeriod(RunningTime(self.clock.running_ns + date - self.now), date)
-            store(self.state, Table.WAITING_PERIODS, period_row(key_id, date), period)
+            store(self.state, Table.WAITING_PERIODS, period_row(key_id, date), WaitingPeriod.starting(self.clock, date))
 
     def _count(self, key: KeyRecord, *, keys: int, growth: int) -> None:
         count_key(self.state, self.region, key, keys=keys, growth=growth, enforce=not self.caller.is_region)

@@ -47,7 +47,8 @@ def test_a_fast_clock_is_undone(tmp_path, request):
     machines.run("key", "schedule-deletion", key)
     move_region(40)
     machines.run("key", "create")
-    assert key in machines.run("region", "confirm-time", "--dry-run")
+    assert key in (listed := machines.run("region", "confirm-time", "--dry-run"))
+    assert "0.0 of its 30.0 days have run" in listed
     assert key in str(machines.status()["a"]["warnings"])
     move_region(0)
     assert dry_run()["Due"] == []

@@ -13,7 +13,15 @@ class WaitingPeriod(Record, frozen=True):
     """The period that ends at one of a key's destruction dates."""
 
     running_end: RunningTime
-    promised: ClusterTime  # The date that the caller was given. A correction may have moved the key's own date back.
+    promised: ClusterTime
+    """The date that the caller was given, plus the clock's `set_back_ns` at that time. No confirmation ends the period
+    before it. A correction may have moved the key's own date back."""
+    running_start: RunningTime | None = None  # None if the period's start is unknown.
+
+    @staticmethod
+    def starting(clock: ClockRecord, date: ClusterTime) -> "WaitingPeriod":
+        running_end = RunningTime(clock.running_ns + date - clock.time)
+        return WaitingPeriod(running_end, ClusterTime(date + clock.set_back_ns), clock.running_ns)
 
 
 def destruction_dates(key: KeyRecord | None) -> set[ClusterTime]:

@@ -37,6 +37,9 @@ class ClockRecord(Record, frozen=True):
     median: Annotated[ClusterTime, Since(4)] = ClusterTime(0)  # The clocks at the newest entry: its stamp.
     era: Annotated[int, Since(4)] = 0  # Cluster time never goes backwards within an era.
     backup_era: Annotated[int, Since(4)] = 0  # The era of the backup that was restored last.
+    set_back_ns: Annotated[int, Since(4)] = 0
+    """The part of the corrections that no later jump has made up, and no operator has confirmed. Cluster time is behind
+    by this much if the clocks were right before the corrections, and are slow now."""
 
     @property
     def is_correctable(self) -> bool:

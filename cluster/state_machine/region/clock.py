@@ -99,7 +99,7 @@ def held_for_a_day(clock: ClockRecord) -> ClockRecord:
 
 def confirmed(clock: ClockRecord) -> ClockRecord:
     """Returns the clock after an operator has confirmed the time: the hold on destruction is lifted."""
-    return replace(clock, excess_ns=0, held_until_running_ns=0, proven=clock.median)
+    return replace(clock, excess_ns=0, held_until_running_ns=0, proven=clock.median, set_back_ns=0)
 
 
 def advance_clock(
@@ -120,8 +120,10 @@ def _advance_proven(clock: ClockRecord, region: RegionRecord, *, median: Cluster
     ran = max(0, running_ns - clock.running_ns)
     before = clock.proven_time(region.founded)
     proven = min(before + ran, max(median, before + ran - ran // DRIFT_PER_RUNNING))
+    time = max(clock.time, median, proven)
+    set_back = max(0, clock.set_back_ns - (time - clock.time - ran)) if clock.set_back_ns else 0
     return replace(
-        clock, time=max(clock.time, median, proven), running_ns=clock.running_ns + ran, proven=proven, median=median
+        clock, time=time, running_ns=clock.running_ns + ran, proven=proven, median=median, set_back_ns=set_back
     )
 
 

@@ -43,7 +43,8 @@ def correct_time(transition: Transition, body: CorrectTime) -> None:
     now = corrected_time(transition.region, clock, body.time)
     if now is None:
         raise ConflictException("Cluster time needs no correction")
-    store(state, Table.CLOCK, ONLY_ROW, replace(clock, time=now).in_new_era(now, after_restore=False))
+    corrected = replace(clock, time=now, set_back_ns=clock.set_back_ns + clock.time - now)
+    store(state, Table.CLOCK, ONLY_ROW, corrected.in_new_era(now, after_restore=False))
     correction = CorrectionRecord(transition.index, now, clock.time - now, tuple(map(int, _REPAIRS)))
     store(state, Table.TIME_CORRECTION, ONLY_ROW, correction)
     delete_rows(state, Table.JOIN_TOKENS)

@@ -75,4 +75,7 @@ def _show(pages: "list[DescribeTimeResponse]", output: Output) -> None:
 
 def _line(due: "DueDestruction") -> str:
     hours = due.wait_seconds / 3600
-    return f"  {due.kind} {due.key_arn}: due {when(due.date)}, otherwise kept for {hours:,.1f} more hours"
+    elapsed = "its period's start is unknown"
+    if due.period_seconds is not None and due.elapsed_seconds is not None:
+        elapsed = f"{due.elapsed_seconds / 86_400:,.1f} of its {due.period_seconds / 86_400:,.1f} days have run"
+    return f"  {due.kind} {due.key_arn}: due {when(due.date)}, {elapsed}, otherwise kept for {hours:,.1f} more hours"

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.cluster_time import CORRECTED_SINCE, STANDSTILL_NS_MAX, UNSAFE_TO_CONFIRM
 from keycluster.cluster.schema.keys.records import DueKind, load_key, parse_due_row
-from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wait_left_ns
+from keycluster.cluster.schema.keys.waiting_periods import due_destructions, load_period, wait_left_ns
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, load_clock
 from keycluster.cluster.schema.region.records import region_version
@@ -42,12 +42,18 @@ def _describe(node: OperatorContext, marker: bytes, view: StateReader) -> admin.
     for row in rows:
         date, key_id = parse_due_row(row)
         if (key := load_key(view, key_id)) is not None:
+            period, length_s, elapsed_s = load_period(view, key_id, date), None, None
+            if period is not None and period.running_start is not None:
+                length_s = max(0, period.running_end - period.running_start) / SECOND
+                elapsed_s = min(length_s, (clock.running_ns - period.running_start) / SECOND)
             due.append(
                 admin.DueDestruction(
                     key_arn=key_arn(node.context.region_record, key.account, key_id),
                     kind="key" if row[0] == DueKind.DELETION else "material",
                     date=date / SECOND,
                     wait_seconds=wait_left_ns(view, clock, key_id, date) / SECOND,
+                    period_seconds=length_s,
+                    elapsed_seconds=elapsed_s,
                 )
             )
     return admin.DescribeTimeResponse(

@@ -68,21 +68,21 @@ STEPS = st.one_of(
 @given(st.lists(STEPS, min_size=8, max_size=30))
 def test_keys_are_destroyed_neither_early_nor_late(steps):
     """In days of true time. The operator confirms only right clocks."""
-    machine, keys, today, ran, error, unconfirmed = at_version(KeyMachine()), {}, 0, 0, 0, 0
+    machine, keys, today, ran, error, unseen = at_version(KeyMachine()), {}, 0, 0, 0, 0
     for step, days in steps:
         if step == "clocks":
             jump(machine, (days - error) * DAY)
-            error = days
+            error, unseen = days, unseen if days < 0 else 0
         elif step == "schedule":
-            # Slow clocks can hide the downtime that nobody has confirmed.
-            keys[doomed(machine, days)] = today + days - (unconfirmed if error < 0 else 0), ran + days
+            # Slow clocks can hide the downtime since they were last right.
+            keys[doomed(machine, days)] = today + days - unseen, ran + days
         elif step == "confirm" and not error:
             machine.ok(ConfirmTime())
-            unconfirmed = 0
         elif step != "confirm":
             machine.pass_time(days * DAY, running=step == "run")
             today, ran = today + days, ran + days * (step == "run")
-            unconfirmed += days * (step == "down")
+            unseen += days * (step == "down" and error < 0)
+            machine.ok(Tick(), caller=machine.region_speaks)
         for key_id, (earliest, latest) in keys.items():
             assert today >= earliest if is_destroyed(machine, key_id) else (error or ran < latest)
 
@@ -97,6 +97,30 @@ def test_downtime_delays_destruction_by_its_own_length(machine):
     machine.pass_time(100)
     assert is_destroyed(machine, key_id)
     assert Table.WAITING_PERIODS not in machine.rows()
+
+
+@pytest.fixture
+def lagging(machine):
+    """A region whose proven time lags by ten days of downtime."""
+    jump(machine, 0)
+    jump(machine, 10 * DAY)
+    return machine
+
+
+@pytest.mark.parametrize("slow_days", [3, 40])
+@pytest.mark.parametrize("running", [False, True])
+def test_a_confirmation_does_not_shorten_a_period_that_slow_clocks_dated(lagging, slow_days, running):
+    jump(lagging, -slow_days * DAY)
+    lagging.pass_time(4 * DAY)
+    key_id = doomed(lagging, 7)
+    jump(lagging, slow_days * DAY)
+    lagging.pass_time(6 * DAY, running=running)
+    lagging.ok(ConfirmTime())
+    assert not is_destroyed(lagging, key_id)
+    lagging.pass_time(DAY + 3600, running=running)
+    if not running:
+        lagging.ok(ConfirmTime())
+    assert is_destroyed(lagging, key_id)
 
 
 def test_a_cancelled_period_does_not_count(machine):
