@@ -10,12 +10,13 @@ from keycluster.cluster.schema.keys.waiting_periods import due_destructions, wai
 from keycluster.cluster.schema.region.clock import load_clock, load_correction
 from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.schema.region.voids import command_name, load_quarantines
-from keycluster.cluster.state_machine.region.clock import destruction_held
+from keycluster.cluster.state_machine.region.clock import confirmation_destroys, destruction_held
 from keycluster.cluster.store.state import StateView
 from keycluster.cluster.types import SECOND, Instant, WallTime
 from keycluster.node.system.hardening import Hardening
 
 KEYS_NAMED: Final = 5
+KEYS_CHECKED: Final = 100
 CORRECTION_SHOWN_NS: Final = 3_600 * SECOND
 
 
@@ -74,11 +75,12 @@ def deletions_held_warning(view: StateView) -> str | None:
 
 
 def destruction_warning(view: StateView, median: WallTime | None) -> str | None:
-    """Names the keys that are due by the clocks, but not by running time. The delays from elections don't count."""
+    """Names the keys that wait for running time or a confirmation. The delays from elections don't count."""
     clock = load_clock(view)
     if clock is None or median is None:
         return None
-    due = [parse_due_row(row) for row in due_destructions(view, median, limit=KEYS_NAMED + 1)]
+    rows = map(parse_due_row, due_destructions(view, median, limit=KEYS_CHECKED))
+    due = [(date, key_id) for date, key_id in rows if confirmation_destroys(view, clock, median, key_id, date)]
     if all(wait_left_ns(view, clock, key_id, date) <= STANDSTILL_NS_MAX for date, key_id in due):
         return None
     named = ", ".join(key_id for _, key_id in due[:KEYS_NAMED]) + (" and more" if len(due) > KEYS_NAMED else "")

@@ -341,7 +341,7 @@ class DescribeTimeResponse(Shape, frozen=True, kw_only=True):
     proven_time: UnixSeconds | None = None
     """The last confirmed time plus running time since. Absent before region version 4."""
     due: tuple[DueDestruction, ...] = ()
-    """Up to 100 of the keys and materials that are due by `clock_time`."""
+    """Up to 100 of the keys and materials that confirming `clock_time` would destroy."""
     next_marker: bytes | None = None
 
 

@@ -35,6 +35,10 @@ def period_row(key_id: KeyId, date: ClusterTime) -> bytes:
     return key_row(key_id) + date.to_bytes(8, "big")
 
 
+def parse_period_row(row: bytes) -> tuple[KeyId, ClusterTime]:
+    return KeyId(row[:-8].decode()), ClusterTime(int.from_bytes(row[-8:], "big"))
+
+
 def load_period(state: StateReader, key_id: KeyId, date: ClusterTime) -> WaitingPeriod | None:
     return load(state, Table.WAITING_PERIODS, period_row(key_id, date), WaitingPeriod)
 

@@ -69,6 +69,7 @@ class CorrectionRecord(Record, frozen=True):
     set_back_ns: int
     tables_left: tuple[int, ...]
     after: bytes = b""  # The last row that was swept in the first of `tables_left`.
+    swept_set_back_ns: int = 0  # The clock's `set_back_ns` when the last sweep began.
 
 
 def load_correction(state: StateReader) -> CorrectionRecord | None:

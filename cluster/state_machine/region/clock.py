@@ -20,7 +20,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.cluster_time import CORRECTED_SINCE
 from keycluster.cluster.schema.keys.waiting_periods import wait_left_ns
-from keycluster.cluster.schema.records import ONLY_ROW, StateWriter, Table, store
+from keycluster.cluster.schema.records import ONLY_ROW, StateReader, StateWriter, Table, store
 from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, Tick, load_clock
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine.iam import session_rows
@@ -100,6 +100,14 @@ def held_for_a_day(clock: ClockRecord) -> ClockRecord:
 def confirmed(clock: ClockRecord) -> ClockRecord:
     """Returns the clock after an operator has confirmed the time: the hold on destruction is lifted."""
     return replace(clock, excess_ns=0, held_until_running_ns=0, proven=clock.median, set_back_ns=0)
+
+
+def confirmation_destroys(
+    state: StateReader, clock: ClockRecord, median: int, key_id: KeyId, date: ClusterTime
+) -> bool:
+    """Whether confirming clocks that show `median` would release what is due by them at `date`."""
+    after = confirmed(replace(clock, median=median))
+    return not clock.is_correctable or not wait_left_ns(state, after, key_id, date)
 
 
 def advance_clock(

@@ -1,6 +1,7 @@
 """Sets cluster time back after fast clocks, and repairs the rows that they dated (decisions/time.md).
 
-Sessions and tokens end with the command itself. Large tables are then swept by Ticks, a batch at a time.
+Sessions and tokens end with the command itself. Large tables are then swept by Ticks, a batch at a time. If the clocks
+then make the correction up, they may have been slow, and another sweep moves deletion dates forward again.
 """
 
 from collections.abc import Callable
@@ -13,11 +14,17 @@ from keycluster.cluster.schema.iam.credentials import AccessKeyRecord
 from keycluster.cluster.schema.iam.sessions import is_revoked
 from keycluster.cluster.schema.keys.last_use import KeyUseRecord
 from keycluster.cluster.schema.keys.records import KeyRecord, key_row, load_key
-from keycluster.cluster.schema.keys.waiting_periods import WaitingPeriod, load_period, period_row
+from keycluster.cluster.schema.keys.waiting_periods import WaitingPeriod, load_period, parse_period_row, period_row
 from keycluster.cluster.schema.limits import DAY, DELETION_WINDOW_DAYS_MAX
 from keycluster.cluster.schema.records import ONLY_ROW, StateReader, Table, decode_record, delete_rows, store
 from keycluster.cluster.schema.region.backups import load_last_backup
-from keycluster.cluster.schema.region.clock import ClockRecord, CorrectionRecord, CorrectTime, load_correction
+from keycluster.cluster.schema.region.clock import (
+    ClockRecord,
+    CorrectionRecord,
+    CorrectTime,
+    load_clock,
+    load_correction,
+)
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.region.rotation import change_rotation, generation_row, load_generations
 from keycluster.cluster.state_machine.iam.session_rows import drop_session
@@ -26,6 +33,8 @@ from keycluster.cluster.types import ClusterTime, KeyId, RunningTime
 from keycluster.cluster.wire.errors import ConflictException
 
 BATCH: Final = 32
+_AFTER_CORRECTION: Final = (int(Table.KEYS), int(Table.ACCESS_KEYS), int(Table.KEY_USES))
+"""`awaits_sweep` relies on the keys being first."""
 
 
 def corrected_time(region: RegionRecord, clock: ClockRecord, clocks: int) -> ClusterTime | None:
@@ -45,7 +54,9 @@ def correct_time(transition: Transition, body: CorrectTime) -> None:
         raise ConflictException("Cluster time needs no correction")
     corrected = replace(clock, time=now, set_back_ns=clock.set_back_ns + clock.time - now)
     store(state, Table.CLOCK, ONLY_ROW, corrected.in_new_era(now, after_restore=False))
-    correction = CorrectionRecord(transition.index, now, clock.time - now, tuple(map(int, _REPAIRS)))
+    correction = CorrectionRecord(
+        transition.index, now, clock.time - now, _AFTER_CORRECTION, swept_set_back_ns=corrected.set_back_ns
+    )
     store(state, Table.TIME_CORRECTION, ONLY_ROW, correction)
     delete_rows(state, Table.JOIN_TOKENS)
     for generation in load_generations(state):
@@ -57,8 +68,18 @@ def correct_time(transition: Transition, body: CorrectTime) -> None:
 
 
 def needs_sweep(state: StateReader) -> bool:
+    return _next_sweep(state) is not None
+
+
+def _next_sweep(state: StateReader) -> CorrectionRecord | None:
+    """Returns the sweep in progress, or a new one if the clocks have made up a part of the correction."""
     correction = load_correction(state)
-    return correction is not None and bool(correction.tables_left)
+    if correction is None or correction.tables_left:
+        return correction
+    clock = load_clock(state)
+    if clock is None or correction.swept_set_back_ns - clock.set_back_ns <= STANDSTILL_NS_MAX:
+        return None
+    return replace(correction, tables_left=(int(Table.WAITING_PERIODS),), swept_set_back_ns=clock.set_back_ns)
 
 
 def awaits_sweep(state: StateReader, key_id: KeyId) -> bool:
@@ -69,8 +90,8 @@ def awaits_sweep(state: StateReader, key_id: KeyId) -> bool:
 
 def sweep(transition: Transition) -> None:
     """Repairs the next batch of rows, if a correction has left any."""
-    correction = load_correction(transition.state)
-    if correction is None or not correction.tables_left:
+    correction = _next_sweep(transition.state)
+    if correction is None:
         return
     table = Table(correction.tables_left[0])
     rows = transition.state.scan(table, after=correction.after or None, limit=BATCH)
@@ -114,8 +135,21 @@ def _repair_deletion(transition: Transition, key_id: KeyId, date: ClusterTime) -
     period, key = load_period(state, key_id, date) or longest, load_key(state, key_id)
     earlier = ClusterTime(transition.now + max(0, period.running_end - running_ns))
     if key is not None and date - earlier > STANDSTILL_NS_MAX:
-        transition.change_key(key, deletion_at=earlier)
-        store(state, Table.WAITING_PERIODS, period_row(key_id, earlier), period)
+        _move_deletion(transition, key, earlier, period)
+
+
+def _restore_deletion(transition: Transition, row: bytes, stored: bytes) -> None:
+    """Moves a deletion date forward to the end of its period in running time, but not beyond the promised date."""
+    key_id, date = parse_period_row(row)
+    period, key = decode_record(stored, WaitingPeriod), load_key(transition.state, key_id)
+    later = ClusterTime(min(period.promised, transition.now + period.running_end - transition.clock.running_ns))
+    if key is not None and key.deletion_at == date and later - date > STANDSTILL_NS_MAX:
+        _move_deletion(transition, key, later, period)
+
+
+def _move_deletion(transition: Transition, key: KeyRecord, date: ClusterTime, period: WaitingPeriod) -> None:
+    transition.change_key(key, deletion_at=date)
+    store(transition.state, Table.WAITING_PERIODS, period_row(key.key_id, date), period)
 
 
 def _drop_ended_session(transition: Transition, _row: bytes, stored: bytes) -> None:
@@ -131,9 +165,10 @@ def _repair_last_use(transition: Transition, row: bytes, stored: bytes) -> None:
 
 
 _REPAIRS: Final[dict[Table, Callable[[Transition, bytes, bytes], None]]] = {
-    Table.KEYS: _repair_key,  # `awaits_sweep` relies on this being first.
+    Table.KEYS: _repair_key,
     Table.ACCESS_KEYS: _drop_ended_session,
     Table.KEY_USES: _repair_last_use,
+    Table.WAITING_PERIODS: _restore_deletion,
 }
 
 HANDLERS: Final[Handlers] = {CorrectTime: correct_time}

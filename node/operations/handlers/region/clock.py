@@ -13,6 +13,7 @@ from keycluster.cluster.schema.keys.waiting_periods import due_destructions, loa
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.clock import ClockRecord, ConfirmTime, load_clock
 from keycluster.cluster.schema.region.records import region_version
+from keycluster.cluster.state_machine.region.clock import confirmation_destroys
 from keycluster.cluster.types import SECOND, WallTime
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, KeyUnavailableException
@@ -41,7 +42,7 @@ def _describe(node: OperatorContext, marker: bytes, view: StateReader) -> admin.
     clock = replace(clock, median=median)
     for row in rows:
         date, key_id = parse_due_row(row)
-        if (key := load_key(view, key_id)) is not None:
+        if (key := load_key(view, key_id)) is not None and confirmation_destroys(view, clock, median, key_id, date):
             period, length_s, elapsed_s = load_period(view, key_id, date), None, None
             if period is not None and period.running_start is not None:
                 length_s = max(0, period.running_end - period.running_start) / SECOND

@@ -123,6 +123,28 @@ def test_a_confirmation_does_not_shorten_a_period_that_slow_clocks_dated(lagging
     assert is_destroyed(lagging, key_id)
 
 
+def test_status_names_only_keys_that_a_confirmation_destroys(machine):
+    named = doomed(machine, 7)
+    jump(machine, 40 * DAY)
+    kept = doomed(machine, 7)
+    jump(machine, -40 * DAY)
+    jump(machine, 8 * DAY, sweeps=False)
+    warning = destruction_warning(machine.state, machine.time)
+    machine.ok(ConfirmTime())
+    assert [(key in warning, is_destroyed(machine, key)) for key in (named, kept)] == [(True, True), (False, False)]
+
+
+def test_deletion_dates_return_after_slow_clocks(lagging):
+    before = [doomed(lagging, 7) for _ in range(BATCH + 1)]
+    date = lagging.key(before[0]).deletion_at
+    jump(lagging, -40 * DAY)
+    during = doomed(lagging, 7)
+    jump(lagging, 40 * DAY)
+    assert {lagging.key(key_id).deletion_at for key_id in (*before, during)} == {date}
+    lagging.pass_time(7 * DAY)
+    assert is_destroyed(lagging, during)
+
+
 def test_a_cancelled_period_does_not_count(machine):
     key_id = doomed(machine)
     machine.pass_time(29 * DAY)
@@ -216,7 +238,7 @@ def test_material_comes_back_and_import_tokens_do_not():
     assert region.describe(keys[0]).enabled
     machine.pass_time(2 * DAY)
     doomed(machine)
-    jump(machine, 50 * DAY)
+    jump(machine, 80 * DAY)
     maintain(region)
     assert all(machine.key(key).current.token for key in keys)
     due = due_destructions(machine.state, machine.time, limit=9)
