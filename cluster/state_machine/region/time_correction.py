@@ -28,6 +28,8 @@ from keycluster.cluster.schema.region.clock import (
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.region.rotation import change_rotation, generation_row, load_generations
 from keycluster.cluster.state_machine.iam.session_rows import drop_session
+from keycluster.cluster.state_machine.multi_region.replicas import UPDATING_NS
+from keycluster.cluster.state_machine.multi_region.settle import with_shared
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import ClusterTime, KeyId, RunningTime
 from keycluster.cluster.wire.errors import ConflictException
@@ -112,6 +114,8 @@ def _repair_key(transition: Transition, _row: bytes, stored: bytes) -> None:
     is_replica = key.multi_region is not None and not key.multi_region.is_primary
     if key.rotation_next is not None and key.rotation_period_days is not None and not is_replica:
         key = replace(key, rotation_next=min(key.rotation_next, transition.now + key.rotation_period_days * DAY))
+    if key.multi_region is not None:
+        key = with_shared(key, updating_until=min(key.multi_region.updating_until, transition.now + UPDATING_NS))
     if key != old:
         transition.put_key(key, replacing=old)
     for material in key.materials:

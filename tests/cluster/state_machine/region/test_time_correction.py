@@ -6,7 +6,12 @@ from hypothesis import strategies as st
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.sessions import GetSessionToken
-from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, CompleteKeyDeletion, ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.lifecycle import (
+    CancelKeyDeletion,
+    CompleteKeyDeletion,
+    DisableKey,
+    ScheduleKeyDeletion,
+)
 from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.keys.waiting_periods import due_destructions
@@ -18,6 +23,7 @@ from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import errors
 from keycluster.node.warnings import destruction_warning, time_ahead_warning
 from tests.support.cluster.recovery_commands import restore
+from tests.support.cluster.related_regions import KEY, A, B, RelatedRegions, hand_over, replicate
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.identity_machine import IdentityMachine
 from tests.support.import_steps import maintain, now
@@ -220,6 +226,17 @@ def test_all_rotation_dates_come_back(machine):
         machine.ok(EnableKeyRotation(key_id, 90))
     jump(machine, -4000 * DAY)
     assert {machine.key(key_id).rotation_next for key_id in keys} == {machine.time + 90 * DAY * SECOND}
+
+
+def test_a_key_that_fast_clocks_left_updating_comes_back():
+    regions = RelatedRegions()
+    regions.run(A, replicate(B))
+    machine = at_version(regions[A])
+    jump(machine, 40 * DAY)
+    machine.ok(hand_over(B))
+    jump(machine, -40 * DAY)
+    machine.pass_time(61)
+    machine.ok(DisableKey(KEY))
 
 
 def test_material_comes_back_and_import_tokens_do_not():
