@@ -220,7 +220,8 @@ def _is_due(record: KeyRecord, now: int) -> bool:
     is_over = record.state is KeyState.PENDING_DELETION and (record.deletion_at or 0) <= now
     imported = imported_of(record)
     ends = [imported.valid_to, *(secret.valid_to for secret in imported.secrets)]
-    return is_over or _is_rotation_due(record, now) or any(end is not None and end <= now for end in ends)
+    is_rotating = _is_rotation_due(record, now) or any(one.awaits_archive for one in record.backing_keys)
+    return is_over or is_rotating or any(end is not None and end <= now for end in ends)
 
 
 def _is_rotation_due(record: KeyRecord, now: int) -> bool:

@@ -196,9 +196,12 @@ class SimNode:
         watch: NodeWatch,
         seed: str,
         objects: SimObjectStore,
+        archive: SimObjectStore,
     ) -> None:
         self.config = config
         self._objects = objects
+        self.archive = archive
+        """The archive's store, as this machine sees it from its next start on."""
         self.name: NodeId = config.node
         self.disk = disk
         self.clock = clock
@@ -264,6 +267,7 @@ class SimNode:
             helpers=SimHelpers(),
             audit_disk=self.disk.mount(),
             open_bucket=self._objects.open,
+            open_archive=self.archive.open,
         )
 
     def start(self) -> None:

@@ -29,7 +29,7 @@ from keycluster.cluster.versions import FIRST
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.frames import REQUEST_ID_BYTES
 from keycluster.node.addresses import split_address
-from keycluster.node.config import AuditConfig, ListenerConfig, NodeConfig, SealConfig, SealKind
+from keycluster.node.config import ArchiveConfig, AuditConfig, ListenerConfig, NodeConfig, SealConfig, SealKind
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.identity.access_keys import AccessKeySecret
@@ -44,7 +44,7 @@ from keycluster.simulations.region.checks.logs import captured_logs
 from keycluster.simulations.region.checks.state_checks import StateChecks
 from keycluster.simulations.region.environment.clock import DRIFT_PPM_MAX, SimClock
 from keycluster.simulations.region.environment.network import SimNetwork
-from keycluster.simulations.region.environment.objects import TRAIL, SimObjectStore
+from keycluster.simulations.region.environment.objects import ARCHIVE, TRAIL, SimObjectStore
 from keycluster.simulations.region.environment.wire import Wire
 from keycluster.simulations.region.hsms.machine import SimHsm
 from keycluster.simulations.region.node import NodeState, SimNode, WatchedNode
@@ -153,6 +153,9 @@ class SimRegion:
         """Nodes that must not be started."""
         self.objects = SimObjectStore(f"{seed}/objects")
         """The object store to which all nodes deliver their audit records."""
+        self.archive_objects = SimObjectStore(f"{seed}/archive", ARCHIVE)
+        self.archive: ArchiveConfig | None = None
+        """The archive's settings on machines added from now on."""
         self.client_ca = b""  # DER.
         self.access_keys = {ACCOUNT: ACCESS_KEY}
         """An operator's access key for each account."""
@@ -171,8 +174,7 @@ class SimRegion:
         """Whether a node has tried to join or leave since the region was started."""
         self.unfinished: dict[NodeId, tuple[SimNode, JoinToken]] = {}
         """Joins that got no response and may be repeated."""
-        self._tokens_asked = 0
-        self._machines = self._tries = 0
+        self._tokens_asked = self._machines = self._tries = 0
         self._voters: list[NodeId] = []
         self._down_until_ns: dict[NodeId, int] = {}
         self.checks = checks
@@ -194,6 +196,10 @@ class SimRegion:
         node = self.nodes[name] = self._machine(name, az=az, role=role)
         return node
 
+    def spare_machine(self) -> SimNode:
+        """Returns a machine with an empty disk that isn't part of the region. The caller closes its disk."""
+        return self._machine(self.new_name(), az=az_name(0), role=MemberRole.VOTER)
+
     def _machine(self, name: NodeId, *, az: str, role: MemberRole) -> SimNode:
         rng = random.Random(f"{self._seed}/machine/{name}")
         clock = SimClock(
@@ -204,7 +210,7 @@ class SimRegion:
         )
         self.network.links.place(name, az, region=self.site.region)
         node = SimNode(
-            replace(_config(self.site, name, az=az, role=role), processes=self.processes),
+            replace(_config(self.site, name, az=az, role=role), processes=self.processes, archive=self.archive),
             disk=CrashDisk(rng.getrandbits(48)),
             clock=clock,
             wire=self.wire,
@@ -213,6 +219,7 @@ class SimRegion:
             watch=self.checks,
             seed=self._seed,
             objects=self.objects,
+            archive=self.archive_objects,
         )
         node.retention, node.wal_pages_large = self.retention, self.wal_pages_large
         node.release = self.release

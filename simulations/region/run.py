@@ -4,6 +4,7 @@
 - Liveness: a random majority is healed and the rest stay down. The majority must serve again, and a write must succeed.
 - Quiescence: the rest return, and unfinished joins and removals are completed. All members must serve.
 - Checks of the clients' history and the contents of the disks.
+- With an archive: the loss of all machines, and a restore.
 """
 
 import random
@@ -23,12 +24,14 @@ from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.state_machine.quotas import ALL_COUNTED
 from keycluster.cluster.state_machine.quotas import SINCE as QUOTAS_SINCE
 from keycluster.cluster.types import AccountId
+from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.raft_driver import DEFAULT_RETENTION, LogRetention
 from keycluster.node.release import THIS_RELEASE
 from keycluster.simulations.checkers.check import check_all
 from keycluster.simulations.checkers.history import History, OutcomeKind
 from keycluster.simulations.faults import DiskEffect, Fault, FaultKind, draw_schedule
 from keycluster.simulations.region import wrong_clocks
+from keycluster.simulations.region.archive import ArchiveScenario, draw_archive
 from keycluster.simulations.region.calm import demand_success
 from keycluster.simulations.region.checks.at_rest import demand_rest
 from keycluster.simulations.region.checks.digests import demand_digests
@@ -126,6 +129,7 @@ class _RunPlan:
     hsm_azs: tuple[str, ...]
     """The AZs of the first account's HSM nodes. Empty if it has no custom key store."""
     processes: int
+    archive: ArchiveConfig | None
 
 
 def run(spec: RunSpec, *, trace: Trace | None = None) -> SeedReport:
@@ -168,20 +172,23 @@ def _draw(spec: RunSpec) -> _RunPlan:
     hsm_azs = _draw_hsm_azs(spec.seed, faults)
     has_rights = not _is_upgraded(faults) and random.Random(f"right/{spec.seed}").random() < RIGHTS_CHANCE
     has_key_kinds = not _is_upgraded(faults) and random.Random(f"kinds/{spec.seed}").random() < KEY_KINDS_CHANCE
+    archive = None if _is_upgraded(faults) else draw_archive(spec.seed)
+    plan = draw_plan(
+        spec.seed,
+        clients=spec.clients,
+        rate_per_s=spec.operations_per_s,
+        has_key_store=bool(hsm_azs),
+        has_rights=has_rights,
+        has_services=has_rights and random.Random(f"service/{spec.seed}").random() < SERVICES_CHANCE,
+        has_key_kinds=has_key_kinds,
+    )
     return _RunPlan(
         shape=shape,
         retention=rng.choice(RETENTIONS),
         wal_pages_large=rng.choice(WAL_PAGES),
         faults=faults,
-        plan=draw_plan(
-            spec.seed,
-            clients=spec.clients,
-            rate_per_s=spec.operations_per_s,
-            has_key_store=bool(hsm_azs),
-            has_rights=has_rights,
-            has_services=has_rights and random.Random(f"service/{spec.seed}").random() < SERVICES_CHANCE,
-            has_key_kinds=has_key_kinds,
-        ),
+        plan=plan if archive is None else replace(plan, weights=plan.weights | {"rotate_on_demand": 0.0}),
+        archive=archive,
         hsm_azs=hsm_azs,
         processes=1 if _is_upgraded(faults) else random.Random(f"processes/{spec.seed}").choice(PROCESSES),
     )
@@ -248,6 +255,7 @@ class _Run:
         self._report = report
         self._history = History()
         self._unanswered = UnansweredWrites(self._history)
+        self._archive: ArchiveScenario | None = None
 
     async def run(self) -> None:
         report = self._report
@@ -265,7 +273,7 @@ class _Run:
         region.checks.on_applied, region.checks.on_settled = self._unanswered.moved, self._unanswered.settled
         nemesis = Nemesis(region, strikes=STRIKES, trace=self._trace)
         region.retention, region.wal_pages_large = drawn.retention, drawn.wal_pages_large
-        region.release, region.processes = template.release, drawn.processes
+        region.release, region.processes, region.archive = template.release, drawn.processes, drawn.archive
         region.objects.objects.update(template.objects)
         region.put_up(template.shape, template.files, template.client_ca, template.access_keys)
         with trio.move_on_after(BEGIN_S_MAX) as beginning:
@@ -279,6 +287,7 @@ class _Run:
         work = SimWorkload(region, drawn.plan, seed=f"{spec.seed}", history=self._history, trace=self._trace)
         nemesis.clients, nemesis.programs = work.names, work.clients
         nemesis.one_off = work.one_off
+        await self._begin_archive(region, work)
         tenant = await make_tenant(region, work, drawn.hsm_azs) if drawn.hsm_azs else None
         async with trio.open_nursery() as nursery:
             nursery.start_soon(work.run)
@@ -305,13 +314,22 @@ class _Run:
         if not _is_dead(region):
             await self._make_last_demands(region, work, tenant, rng)
         self._look_inside(region)
+        if self._archive is not None and not _is_dead(region):
+            await self._archive.demand_restore()
         self._report.failures += work.failures
+
+    async def _begin_archive(self, region: SimRegion, work: SimWorkload) -> None:
+        if self._drawn.archive is not None:
+            self._archive = ArchiveScenario(region, work, self._drawn.archive, f"{self._spec.seed}")
+            await self._archive.begin()
 
     async def _make_last_demands(
         self, region: SimRegion, work: SimWorkload, tenant: TenantCluster | None, rng: random.Random
     ) -> None:
         """Runs the checks that need a fully recovered region."""
         seed = self._spec.seed
+        if self._archive is not None:
+            await self._archive.demand_caught_up()
         if tenant is not None:
             await demand_keys_in_hsms(tenant, work)
         await demand_success(region, work)
@@ -328,6 +346,8 @@ class _Run:
         async with trio.open_nursery() as nursery:
             nursery.start_soon(region.objects.have_outages)
             nursery.start_soon(keep_rotating, region, random.Random(f"rotation/{self._spec.seed}"))
+            if self._archive is not None:
+                nursery.start_soon(self._archive.cause_trouble)
             if region.processes > 1:
                 nursery.start_soon(trouble_servers, region, random.Random(f"servers/{self._spec.seed}"))
             if tenant is not None:

@@ -13,6 +13,7 @@ Afterwards `history` holds the clients' calls, and `failures` holds the failures
 
 import random
 from collections.abc import Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -110,6 +111,10 @@ class SimWorkload:
     async def one_off(self, name: str, run_step: StepFunction) -> None:
         """Runs one step in a new client program, on a machine with the given name."""
         await SimClient(name, self._worlds[0]).live(lambda caller: run_step(self.workload.next_step(caller)))
+
+    def outsider(self, name: str, credentials: Credentials) -> SimClient:
+        """Returns a client for an account that the workload doesn't use, whose calls needn't be in the history."""
+        return SimClient(name, replace(self._worlds[0], credentials=credentials, account=""))
 
     # After recovery.
 

@@ -1,22 +1,30 @@
-"""A simulated bucket with outages, to which all nodes of a region deliver their audit files.
+"""A simulated bucket with outages, to which all nodes of a region deliver their audit files, or their archive.
 
 Use it with `Environment(…, open_bucket=store.open)` and `objects = "s3://trail"` in each node's configuration.
 
-Created objects are permanent. Nodes that crash, hang or lose their disks don't affect them.
+Nodes that crash, hang or lose their disks don't affect its objects.
 """
 
 import random
 from collections import Counter
-from collections.abc import Mapping
+from collections.abc import Mapping, Sequence
 from enum import StrEnum
 from typing import Final
 
 import trio
 
-from keycluster.cluster.environment import NO_METADATA, Bucket, ObjectStoreFailed, ObjectTaken, StoredObject
+from keycluster.cluster.environment import (
+    NO_METADATA,
+    Bucket,
+    ObjectStoreFailed,
+    ObjectTaken,
+    ObjectTooLarge,
+    StoredObject,
+)
 
 REQUEST_S: Final = 0.05
 TRAIL: Final = Bucket("trail")
+ARCHIVE: Final = Bucket("archive")
 WELL_S: Final = (1.0, 20.0)
 OUT_S: Final = (0.5, 15.0)
 """The ranges of the time between outages and of their duration."""
@@ -35,11 +43,12 @@ class Outage(StrEnum):
 
 
 class SimObjectStore:
-    """The `ObjectStore` interface."""
+    """The `ArchiveStore` interface."""
 
     warning = None
 
-    def __init__(self, seed: int | str) -> None:
+    def __init__(self, seed: int | str, bucket: Bucket = TRAIL) -> None:
+        self._bucket = bucket
         self.outage: Outage | None = None
         """The current outage, which can be set at any time. It affects the requests that arrive while it is set."""
         self.objects: dict[str, StoredObject] = {}
@@ -48,7 +57,7 @@ class SimObjectStore:
         self._random = random.Random(seed)
 
     def __str__(self) -> str:
-        return str(TRAIL)
+        return str(self._bucket)
 
     async def have_outages(self) -> None:
         """Causes outages of random kinds at random intervals, until cancelled."""
@@ -76,6 +85,34 @@ class SimObjectStore:
         if outage is Outage.HANGS:
             await trio.sleep(SILENT_S)
         raise ObjectStoreFailed(f"it {outage}")
+
+    async def folders(self, prefix: str) -> Sequence[str]:
+        await self._request()
+        below = (name.removeprefix(prefix) for name in self.objects if name.startswith(prefix))
+        return sorted({f"{prefix}{name.partition('/')[0]}/" for name in below if "/" in name})
+
+    async def names(self, prefix: str, *, after: str, count: int) -> Sequence[str]:
+        await self._request()
+        return sorted(name for name in self.objects if name.startswith(prefix) and name > after)[:count]
+
+    async def read(self, name: str, *, bytes_max: int) -> StoredObject | None:
+        await self._request()
+        found = self.objects.get(name)
+        if found is not None and len(found.content) > bytes_max:
+            raise ObjectTooLarge(name)
+        return found
+
+    async def remove(self, name: str) -> None:
+        await self._request()
+        self.objects.pop(name, None)
+
+    async def _request(self) -> None:
+        """Takes the time of a request that has no effect during an outage."""
+        await trio.sleep(REQUEST_S)
+        if (outage := self.outage) is not None:
+            self.suffered[outage] += 1
+            await trio.sleep(SILENT_S if outage is Outage.HANGS else 0)
+            raise ObjectStoreFailed(f"it {outage}")
 
     def _create(self, name: str, content: bytes, metadata: Mapping[str, str]) -> None:
         created = StoredObject(content, dict(metadata))

@@ -27,16 +27,18 @@ def in_region(
     trace: Trace | None = None,
     release=THIS_RELEASE,
     processes: int = 1,
+    archive=None,
+    shape: RegionShape = SHAPE,
 ) -> T:
     """Starts the nodes as `release`, runs `body` once all of them serve, and returns its result."""
 
     async def main() -> T:
         async with open_region(seed=seed, trace=trace or Trace()) as region:
-            region.release, region.processes = release, processes
-            region.put_up(SHAPE, template.files, template.client_ca, template.access_keys)
-            await region.all_serve(SHAPE)
+            region.release, region.processes, region.archive = release, processes, archive
+            region.put_up(shape, template.files, template.client_ca, template.access_keys)
+            await region.all_serve(shape)
             return await body(region)
 
     with captured_logs(lambda *line: None):
-        template = template_of(SHAPE, release)
+        template = template_of(shape, release)
         return run_deterministically(main, seed=seed)
