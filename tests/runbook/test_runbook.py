@@ -79,8 +79,9 @@ def test_restore(reader: Reader) -> None:
 
     first = reader.prepare("a", hosts["a"])
     shutil.copy(desk.file("region.backup"), first.file("."))
+    first.run("install -m 600 -o keycluster region.backup /var/lib/keycluster/")
     with section("Restore") as step:
-        step(first, reader.shares)
+        step(first, reader.shares, SOURCE="/var/lib/keycluster/region.backup")
         reader.fetch_endpoints(first)
         assert reader.is_refused("before.json")
         desk.run("keycluster access-key create --account 210987654321 --save other.json")

@@ -51,7 +51,7 @@ service:
 # The region version to stay in, so that `helm rollback` remains possible (docs/operate/upgrade.md). 0 holds none.
 holdVersion: 0
 
-# Settings of the tables [audit], [serve] and [timing] (docs/reference/configuration.md).
+# Settings of the tables [audit], [serve] and [timing], and optionally [archive] (docs/reference/configuration.md).
 config:
   audit: {}
   serve:
