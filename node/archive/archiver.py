@@ -22,7 +22,7 @@ from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.archive import names
 from keycluster.node.archive.destination import ChainFault, Destination
 from keycluster.node.archive.directory import open_archive
-from keycluster.node.archive.segment_writer import LogSource, SegmentWriter
+from keycluster.node.archive.segment_writer import WAIT_S_MIN, LogSource, SegmentWriter
 from keycluster.node.archive.snapshot_writer import SnapshotWriter
 from keycluster.node.archive.status import ArchiverCondition
 from keycluster.node.archive.upkeep import check_chain, prune
@@ -125,7 +125,7 @@ class Archiver:
                 await trio.sleep(backoff.take())
             else:
                 backoff.reset()
-                await self._watcher.wait(wait_s)
+                await self._watcher.wait(max(wait_s, WAIT_S_MIN))
 
     async def _step(self) -> float:
         """Does the most urgent work, and returns the time until the next step."""

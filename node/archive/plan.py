@@ -1,6 +1,8 @@
 """Chooses the snapshot and the segments from which a point of a timeline is restored."""
 
+from collections.abc import Callable
 from dataclasses import dataclass
+from functools import partial
 from pathlib import Path
 
 from keycluster.cluster.environment import Disk
@@ -65,10 +67,19 @@ class BeforeOldestSnapshot(BackupRefused):
         self.time = oldest.snapshot.time
 
 
-async def plan_restore(timeline: Timeline, until: Until, path: Path, disk: Disk, progress: Progress) -> RestorePlan:
+async def plan_restore(
+    timeline: Timeline,
+    until: Until,
+    path: Path,
+    disk: Disk,
+    progress: Progress,
+    *,
+    accept: Callable[[BackupFile], None] = lambda _: None,
+) -> RestorePlan:
     """Fetches the snapshot from which the segments reach furthest towards `until`, to `path`. Needs no key.
 
-    Raises `BackupRefused`, `ObjectStoreFailed` or OSError.
+    `accept` may reject a snapshot by raising `BackupRefused`, and runs in a thread. Raises `BackupRefused`,
+    `ObjectStoreFailed` or OSError.
     """
     snapshots = await timeline.snapshots()
     if not snapshots:
@@ -81,6 +92,7 @@ async def plan_restore(timeline: Timeline, until: Until, path: Path, disk: Disk,
     for listed in candidates:
         try:
             file = await fetch_snapshot(timeline, listed, path, disk, progress)
+            await disk.run(partial(accept, file))
         except BackupRefused as refusal:
             skipped.append(f"{names.snapshot_directory(listed.snapshot)}: {refusal}")
             continue

@@ -46,6 +46,7 @@ QUIET_ENTRIES_MAX: Final = 720
 RETRY_S: Final = 0.1
 RETRY_S_MAX: Final = 2.0
 LOOK_EVERY_S: Final = 5.0
+WAIT_S_MIN: Final = 0.001
 SETTLED_S_MAX: Final = 3.0
 READ_BYTES: Final = 256 << 10
 """The log is read on the event loop, in slices of this size."""
@@ -133,7 +134,7 @@ class SegmentWriter:
             self._woken = trio.Event()
             wait_s = self._due_in_s(began)
             if wait_s > 0:
-                with trio.move_on_after(wait_s):
+                with trio.move_on_after(max(wait_s, WAIT_S_MIN)):
                     await self._woken.wait()
                 continue
             began = trio.current_time()

@@ -41,3 +41,17 @@ async def prepared_import(client: Any, spec: str, usage: str, material: bytes) -
         "encrypted_key_material": wrap(material, given.public_key),
         "expiration_model": "KEY_MATERIAL_DOES_NOT_EXPIRE",
     }
+
+
+async def import_material(client, key_id, material, import_type=None):
+    given = await client.get_parameters_for_import(
+        key_id=key_id, wrapping_algorithm=RSA_AES, wrapping_key_spec="RSA_2048"
+    )
+    response = await client.import_key_material(
+        key_id=key_id,
+        import_token=given.import_token,
+        encrypted_key_material=wrap(material, given.public_key, RSA_AES),
+        expiration_model="KEY_MATERIAL_DOES_NOT_EXPIRE",
+        import_type=import_type,
+    )
+    return response.key_material_id

@@ -4,6 +4,7 @@ import argparse
 import sys
 from collections.abc import Iterator, Sequence
 from contextlib import closing, contextmanager
+from functools import partial
 from pathlib import Path
 
 import trio
@@ -19,7 +20,7 @@ from keycluster.node.archive.names import REGION_DIRECTORY
 from keycluster.node.archive.plan import RestorePlan, Until, plan_restore
 from keycluster.node.archive.replay import Replay, later_materials
 from keycluster.node.archive.timeline import Timeline
-from keycluster.node.backup.file import Progress
+from keycluster.node.backup.file import BackupFile, Progress
 from keycluster.node.backup.format import BackupRefused, OpenedBackup
 from keycluster.node.identity.recovery_key import OpenRecoveryKey
 
@@ -43,14 +44,16 @@ class ArchiveRestore:
         self._environment = environment
         with reading(self._timeline):
             self.plan = planned(self._timeline, options.until or Until(), folder / "point.kcbackup", environment)
-        for line in self.plan.skipped:
-            warn(f"using an older snapshot, because of {line}")
         if self.plan.falls_short and not options.partial:
             raise self._stopped_short(f"index {self.plan.path.end}", self.plan.obstacle)
 
     @contextmanager
     def opened(self, key: OpenRecoveryKey) -> Iterator[OpenedBackup]:
         """Replays the archive, and yields the resulting state. Raises CommandFailed."""
+        with reading(self._timeline):
+            self.plan = authenticated(self.plan, key, self._environment)
+        for line in self.plan.skipped:
+            warn(f"using an older snapshot, because of {line}")
         with (
             reading(self._timeline),
             closing(Replay(self.plan, key, self._folder / "point", self._environment)) as replay,
@@ -98,6 +101,22 @@ class ArchiveRestore:
 def planned(timeline: Timeline, until: Until, path: Path, environment: Environment) -> RestorePlan:
     with counting("fetching a snapshot", None) as count:
         return trio.run(plan_restore, timeline, until, path, environment.disk, count)
+
+
+def authenticated(plan: RestorePlan, key: OpenRecoveryKey, environment: Environment) -> RestorePlan:
+    """Returns the plan or, if its snapshot was modified in a way that only the key reveals, one with an older one."""
+
+    def decrypt(file: BackupFile) -> None:
+        for _part in file.open(key, disk=environment.disk, entropy=environment.entropy).content():
+            pass
+
+    try:
+        decrypt(plan.snapshot)
+    except BackupRefused:
+        with counting("fetching a snapshot", None) as count:
+            replan = partial(plan_restore, plan.timeline, plan.until, plan.snapshot.path, accept=decrypt)
+            return trio.run(replan, environment.disk, count)
+    return plan
 
 
 def replayed(replay: Replay, plan: RestorePlan) -> str | None:

@@ -9,7 +9,7 @@ from typing import Any
 import trio
 
 from keycluster.cli.backup.archive_access import reading, scratch_directory
-from keycluster.cli.backup.archive_restore import counting, planned, point_of, replayed
+from keycluster.cli.backup.archive_restore import authenticated, counting, planned, point_of, replayed
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import ask_for_recovery_key
 from keycluster.cluster.environment import Environment
@@ -62,6 +62,9 @@ def _rehearsed(
         plan = planned(timeline, Until(), folder / "snapshot.kcbackup", environment)
         key = ask_for_recovery_key(options.shares_file, plan.snapshot.head.recovery_key)
         try:
+            intact = authenticated(plan, key, environment)
+            report.problems += [line for line in intact.skipped if line not in plan.skipped]
+            plan = intact
             with closing(Replay(plan, key, folder / "replay", environment)) as replay:
                 if (obstacle := replayed(replay, plan)) is not None:
                     raise BackupRefused(f"it stops at {point_of(replay)}: {obstacle}")  # noqa: TRY301

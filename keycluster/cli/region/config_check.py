@@ -148,7 +148,8 @@ def _surroundings(config: Config, disk: Disk) -> Iterator[Finding]:
         if config.token.module is not None and not config.token.module.is_file():
             yield Finding(f"token.module: {config.token.module} is not there")
     else:
-        yield from _objects(config.audit.objects)
+        yield from _objects("audit", config.audit.objects)
+        yield from _objects("archive", None if config.archive is None else config.archive.objects)
         yield from _certificate(config.balancing.certificate)
 
 
@@ -296,15 +297,15 @@ def _open(config: Config, seal: Seal, disk: Disk) -> None:
         raise SealError(f"{config.data} was created with a {secrets.token_kind} token: that can't change")
 
 
-def _objects(objects: Path | Bucket | None) -> Iterator[Finding]:
+def _objects(table: str, objects: Path | Bucket | None) -> Iterator[Finding]:
     if isinstance(objects, Bucket):
         if find_spec("obstore") is None:
             yield Finding(
-                "audit.objects: a bucket needs the package obstore: "
+                f"{table}.objects: a bucket needs the package obstore: "
                 "in Keycluster's source directory, run pip install '.[s3]'"
             )
     elif objects is not None and not _can_be_made(objects):
-        yield Finding(f"audit.objects: {_user(os.geteuid())} can't write to {objects}")
+        yield Finding(f"{table}.objects: {_user(os.geteuid())} can't write to {objects}")
 
 
 def _certificate(paths: CertificatePaths | None) -> Iterator[Finding]:

@@ -22,6 +22,8 @@ FAILS_ANYWAY = {
     "DropReplica": "NotFoundException",  # These three need a linked region: tests/runbook/test_lost_region.py.
     "iam:GetLoginProfile": "NoSuchEntityException",
     "iam:DeleteLoginProfile": "NoSuchEntityException",
+    "ReleaseKeyMaterial": "NotFoundException",  # These two need an archive: tests/node/archive/.
+    "StopArchive": "NotFoundException",
     "TransferLeadership": "ValidationException",  # The region has one voter.
     "ReplayRevocation": "ConflictException",  # The region wasn't restored.
 }

@@ -4,7 +4,7 @@ import pytest
 import trio
 
 from keycluster import errors
-from tests.support.key_material import RSA_AES, wrap
+from tests.support.key_material import import_material
 from tests.support.node.linked_regions import WEST, linked_regions, operator_of
 from tests.support.node.region_in_process import UNTIL_S
 
@@ -14,20 +14,6 @@ NEW = "NEW_KEY_MATERIAL"
 CURRENT, FORMER = ("CURRENT", "IMPORTED"), ("NON_CURRENT", "IMPORTED")
 MISSING, READY = ("PENDING_ROTATION", "PENDING_IMPORT"), ("PENDING_ROTATION", "IMPORTED")
 AWAITED = ("PENDING_MULTI_REGION_IMPORT_AND_ROTATION", "IMPORTED")
-
-
-async def put(client, key_id, material, import_type=None):
-    given = await client.get_parameters_for_import(
-        key_id=key_id, wrapping_algorithm=RSA_AES, wrapping_key_spec="RSA_2048"
-    )
-    response = await client.import_key_material(
-        key_id=key_id,
-        import_token=given.import_token,
-        encrypted_key_material=wrap(material, given.public_key, RSA_AES),
-        expiration_model="KEY_MATERIAL_DOES_NOT_EXPIRE",
-        import_type=import_type,
-    )
-    return response.key_material_id
 
 
 async def state_of(client, key_id):
@@ -49,33 +35,33 @@ async def until_states(client, key_id, *expected):
 async def test_the_primary_rotates_once_the_replica_has_the_same_bytes(tmp_path):
     async with linked_regions(tmp_path) as regions, operator_of(regions[0]) as east, operator_of(regions[1]) as west:
         key_id = (await east.create_key(multi_region=True, origin="EXTERNAL")).key_metadata.key_id
-        await put(east, key_id, A)
+        await import_material(east, key_id, A)
         await east.replicate_key(key_id=key_id, replica_region=WEST)
         with trio.fail_after(UNTIL_S):
             while await state_of(west, key_id) != "PendingImport":  # noqa: ASYNC110
                 await trio.sleep(0.01)
         with pytest.raises(errors.IncorrectKeyMaterialException, match="Import it there first"):
-            await put(west, key_id, B)
+            await import_material(west, key_id, B)
         with pytest.raises(errors.UnsupportedOperationException, match="not a multi-region primary key"):
-            await put(west, key_id, B, NEW)
-        await put(west, key_id, A)
+            await import_material(west, key_id, B, NEW)
+        await import_material(west, key_id, A)
         blobs = [(await west.encrypt(key_id=key_id, plaintext=b"x")).ciphertext_blob]
 
-        dropped = await put(east, key_id, C, NEW)
+        dropped = await import_material(east, key_id, C, NEW)
         await until_states(west, key_id, CURRENT, MISSING)
-        await put(west, key_id, C)
+        await import_material(west, key_id, C)
         await until_states(east, key_id, CURRENT, READY)
         await west.delete_imported_key_material(key_id=key_id, key_material_id=dropped)
         await until_states(east, key_id, CURRENT, AWAITED)
-        await put(west, key_id, C)
+        await import_material(west, key_id, C)
         await east.delete_imported_key_material(key_id=key_id, key_material_id=dropped)
         await until_states(west, key_id, CURRENT)
 
-        second = await put(east, key_id, B, NEW)
+        second = await import_material(east, key_id, B, NEW)
         with pytest.raises(errors.KMSInvalidStateException, match="No available key material"):
             await east.rotate_key_on_demand(key_id=key_id)
         await until_states(west, key_id, CURRENT, MISSING)
-        assert await put(west, key_id, B) == second
+        assert await import_material(west, key_id, B) == second
         await until_states(east, key_id, CURRENT, READY)
         await east.rotate_key_on_demand(key_id=key_id)
         blobs.append((await east.encrypt(key_id=key_id, plaintext=b"x")).ciphertext_blob)

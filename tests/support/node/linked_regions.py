@@ -28,10 +28,11 @@ NEW_KEY = AccessKeySecret("AKIAEXAMPLEEXAMPLE34", "anothersecretanothersecret")
 
 
 @asynccontextmanager
-async def running_region(folder: Path, name: str, *, nodes: int = 1) -> AsyncIterator[RegionInProcess]:
+async def running_region(folder: Path, name: str, *, nodes: int = 1, archive=None) -> AsyncIterator[RegionInProcess]:
     """Yields a region of the newest version, in the new directory `folder`. Its nodes are n0, n1, …"""
     await trio.Path(folder).mkdir()
     async with region_in_process(folder, name) as region:
+        region.archive = archive
         await region.found("n0")
         await region.until(lambda: region.node("n0").request_server.context.region_record.version == KNOWN.newest)
         for number in range(1, nodes):

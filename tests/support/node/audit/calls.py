@@ -333,6 +333,8 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "CreateBackup": _with_recovery_key,
     "ReadBackup": _backup,
     "RecordBackup": _stored_backup,
+    "ReleaseKeyMaterial": _fixed(),
+    "StopArchive": _fixed(),
     "RegisterIssuer": _issuer,
     "ReplayRevocation": _fixed(Kind="DeregisterIssuer", Target=URL),
     "DeregisterIssuer": _registered_issuer,

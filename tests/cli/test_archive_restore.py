@@ -1,0 +1,252 @@
+"""`region restore` and `backup verify` on an archive that a real node wrote, whole and with each kind of damage."""
+
+import json
+import shutil
+from dataclasses import dataclass, replace
+from datetime import UTC, datetime
+from hashlib import sha256
+from pathlib import Path
+
+import pytest
+import trio
+
+from keycluster.cli.backup import backup_commands
+from keycluster.cli.main import main
+from keycluster.cluster.schema.keys.records import KeyState, load_key
+from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.node.archive.names import parse_segment
+from keycluster.node.config import ArchiveConfig, load_config, write_config
+from keycluster.node.data_directory import open_stores
+from keycluster.node.system.environment import real_environment
+from tests.support.node.linked_regions import EAST, operator_of, running_region
+from tests.support.node.region_on_disk import node_config, secrets_on_disk
+
+pytestmark = pytest.mark.slow
+
+
+@dataclass
+class Written:
+    """An archive with two snapshots. The last of its four keys is newer than both, and the first is disabled last."""
+
+    folder: Path
+    keys: list
+    """The key's record, for each key."""
+
+
+def write_archive(folder: Path) -> Written:
+    async def write():
+        async with running_region(folder / "old", EAST, archive=ArchiveConfig(folder / "archive", strict=True)) as old:
+            async with operator_of(old) as client:
+                await client.set_recovery_key(**await trio.to_thread.run_sync(new_recovery_key, folder / "shares"))
+                view, keys = old.node("n0").member.consensus.view, []
+                for number in range(4):
+                    key_id = (await client.create_key()).key_metadata.key_id
+                    keys.append(old.stored("n0", key_id))
+                    await client.encrypt(key_id=key_id, plaintext=b"x", timeout=30)
+                    if number == 1:
+                        await old.node("n0").archiver._snapshots.take(load_archive(view), begins_chain=False)
+                await client.disable_key(key_id=keys[0].key_id)
+                index = view.applied_index
+                await old.until(lambda: load_archive(view).chain.end >= index)
+            return Written(folder, keys)
+
+    folder.mkdir(exist_ok=True)
+    return trio.run(write)
+
+
+def new_recovery_key(folder: Path) -> dict[str, bytes]:
+    from argparse import Namespace
+
+    from keycluster.cli.common.recovery_shares import new_recovery_key as create
+
+    created = create(Namespace(shares=(2, 3), shares_to=folder), EAST, real_environment().entropy)
+    created.hand_out()
+    return {"public_key": created.key.public_key, "authentication_key": created.key.authentication_key}
+
+
+@pytest.fixture(scope="module")
+def written(tmp_path_factory):
+    return write_archive(tmp_path_factory.mktemp("written"))
+
+
+@pytest.fixture(scope="module")
+def foreign(tmp_path_factory):
+    """Another region of the same name."""
+    return write_archive(tmp_path_factory.mktemp("foreign"))
+
+
+class Operator:
+    def __init__(self, written, folder, output):
+        self.keys, self._output, self._folder = written.keys, output, folder
+        self.archive = Path(shutil.copytree(written.folder / "archive", folder / "archive"))
+        self.shares = written.folder / "shares"
+        (folder / "new.toml").write_text(write_config(node_config(folder, "new")))
+
+    def objects(self, suffix):
+        return sorted(self.archive.rglob(f"*.{suffix}"))
+
+    def segment_with(self, key):
+        relative = {path: parse_segment("/".join(path.parts[-3:])) for path in self.objects("kcchanges")}
+        return next(path for path, one in relative.items() if one.first <= key.current.index <= one.last)
+
+    def run(self, *words, status=0, has_shares=True):
+        files = [f"--shares-file={self.shares}/share-{number}.txt" for number in (1, 3) if has_shares]
+        self._output.readouterr()
+        exit_status = main([*map(str, words), *files])
+        said = self._output.readouterr()
+        assert exit_status == status, said
+        assert "Traceback" not in said.err
+        return said.out + said.err
+
+    def restore(self, *flags, source=None, **options):
+        files = ("--config", self._folder / "new.toml", "--endpoints", self._folder / "new.json")
+        said = self.run("region", "restore", source or self.archive, *files, *flags, **options)
+        assert (self._folder / "new.json").exists() == (not options.get("status"))
+        return said
+
+    def verify(self, *flags, **options):
+        return self.run("backup", "verify", self.archive, *flags, has_shares="--decrypt" in flags, **options)
+
+    def restored_states(self):
+        """Returns the state of each key in the restored node, or None."""
+        config, environment = load_config(self._folder / "new.toml"), real_environment()
+        stores = open_stores(config, secrets_on_disk(config, environment), environment=environment)
+        try:
+            assert load_archive(stores.state.view) is None
+            return [(found := load_key(stores.state.view, key.key_id)) and found.state for key in self.keys]
+        finally:
+            stores.log.close()
+            stores.state.close()
+
+
+@pytest.fixture
+def operator(written, tmp_path, monkeypatch, capsys):
+    monkeypatch.setattr(backup_commands, "hardened", lambda: None)  # It would lock the memory of all tests.
+    return Operator(written, tmp_path, capsys)
+
+
+ENABLED, DISABLED = KeyState.ENABLED, KeyState.DISABLED
+
+
+def test_a_whole_archive_is_verified_rehearsed_and_restored(operator):
+    before = {path: path.read_bytes() for path in operator.archive.rglob("*.*")}
+    (timeline,) = json.loads(operator.verify("--json"))["Timelines"]
+    (whole,) = timeline["Restorable"]
+    assert timeline["Problems"] == []
+    assert f"restore index {whole['LastIndex']} " in operator.verify("--decrypt")
+    assert "with 4 keys" in operator.verify("--decrypt")
+    assert json.loads(operator.restore("--json"))["LastIndex"] == whole["LastIndex"]
+    assert operator.restored_states() == [DISABLED, ENABLED, ENABLED, ENABLED]
+    assert {path: path.read_bytes() for path in operator.archive.rglob("*.*")} == before
+
+
+@pytest.mark.parametrize("kind", ["index", "time"])
+@pytest.mark.parametrize("last", [0, 2], ids=["older snapshot", "newer snapshot"])
+def test_until_lists_the_later_keys_and_needs_a_flag_to_lose_them(operator, kind, last):
+    key = operator.keys[last]
+    moment = datetime.fromtimestamp(key.created // 1_000 / 1e6 + 2e-6, UTC).isoformat()
+    point = key.current.index if kind == "index" else moment
+    said = operator.restore("--until", point, status=1)
+    assert [one.key_id in said for one in operator.keys] == [number > last for number in range(4)]
+    assert "--lose-later-keys" in said
+    operator.restore("--until", point, "--lose-later-keys")
+    assert operator.restored_states() == [ENABLED if number <= last else None for number in range(4)]
+
+
+def test_until_needs_no_flag_if_no_key_is_lost(operator):
+    operator.restore("--until", operator.keys[3].current.index)
+    assert operator.restored_states() == 4 * [ENABLED]
+
+
+@pytest.mark.parametrize(
+    ("point", "reason"),
+    [("2020-01-01", "oldest snapshot is later"), ("1", "oldest snapshot is later"), ("999999", "archive ends there"),
+     ("2100-01-01", "archive ends there")],
+)  # fmt: skip
+def test_a_point_outside_the_archive_is_refused(operator, point, reason):
+    assert reason in operator.restore("--until", point, status=1)
+
+
+def alter(path, operator, foreign):
+    content = bytearray(path.read_bytes()[:-32])
+    content[-1] ^= 1
+    path.write_bytes(content + sha256(content).digest())
+
+
+def swap(path, operator, foreign):
+    other = operator.objects("kcchanges")[-1]
+    one, two = path.read_bytes(), other.read_bytes()
+    path.write_bytes(two)
+    other.write_bytes(one)
+
+
+DAMAGES = {
+    "missing": (lambda path, *_: path.unlink(), "missing"),
+    "truncated": (lambda path, *_: path.write_bytes(path.read_bytes()[:-1]), "truncated or damaged"),
+    "empty": (lambda path, *_: path.write_bytes(b""), "truncated or damaged"),
+    "huge": (lambda path, *_: path.write_bytes(bytes(5 << 20)), "larger than any"),
+    "altered": (alter, "it was modified"),
+    "reordered": (swap, "under another name"),
+    "foreign": (lambda path, _, other: shutil.copy(next(other.folder.rglob("*.kcchanges")), path), "it belongs to"),
+}
+
+
+@pytest.mark.parametrize("damage", DAMAGES)
+def test_a_restore_never_silently_stops_at_a_damaged_segment(operator, foreign, damage):
+    harm, reason = DAMAGES[damage]
+    path = operator.segment_with(operator.keys[3])
+    last = parse_segment("/".join(path.parts[-3:])).first - 1
+    harm(path, operator, foreign)
+    assert reason in operator.verify(*(["--decrypt"] if damage == "altered" else []), status=1)
+    error, hint = operator.restore(status=1).splitlines()
+    assert f"the last point that can be restored is index {last}" in error
+    assert reason in error
+    assert "--partial" in hint
+    assert f"stops at index {last}" in operator.restore("--partial")
+    assert operator.restored_states() == [ENABLED, ENABLED, ENABLED, None]
+
+
+@pytest.mark.parametrize("damage", ["truncated", "foreign", "altered"])
+def test_a_damaged_snapshot_is_reported_and_the_older_one_used(operator, foreign, damage):
+    path = operator.objects("kcpart")[-1]
+    if damage == "foreign":
+        shutil.copy(next(foreign.folder.rglob("*.kcpart")), path)
+    else:
+        DAMAGES[damage][0](path, operator, foreign)
+    assert path.parent.name in operator.verify(*(["--decrypt"] if damage == "altered" else []), status=1)
+    assert "using an older snapshot" in operator.restore()
+    assert operator.restored_states() == [DISABLED, ENABLED, ENABLED, ENABLED]
+
+
+def test_an_archive_without_a_snapshot_is_refused(operator):
+    for path in operator.objects("kcpart"):
+        path.unlink()
+    assert "no usable snapshot" in operator.verify(status=1)
+    assert "it has no snapshot" in operator.restore(status=1)
+
+
+def test_the_wrong_shares_are_named(operator, foreign):
+    operator.shares = foreign.folder / "shares"
+    assert "recovery key" in operator.restore(status=1)
+
+
+def test_the_operator_chooses_among_timelines(operator, foreign):
+    (own,) = operator.archive.glob("*/*")
+    shutil.copytree(foreign.folder / "archive", operator.archive, dirs_exist_ok=True)
+    said = operator.restore(status=1)
+    assert "2 timelines" in said
+    assert f"timeline: {own} " in said
+    assert operator.verify().count("is whole") == 2
+    operator.restore(source=own)
+    assert operator.restored_states()[0] is DISABLED
+
+
+def test_another_regions_name_is_refused(operator, tmp_path):
+    (tmp_path / "new.toml").write_text(write_config(replace(node_config(tmp_path, "new"), region="eu-west-1")))
+    assert "archive of region us-east-1" in operator.restore(status=1)
+
+
+def test_the_flags_of_archives_are_refused_for_a_backup_file(operator):
+    backup = operator.objects("kcpart")[0]  # A snapshot of one part is a whole backup.
+    assert "is no archive" in operator.restore("--until", "5", source=backup, status=2)
+    operator.restore(source=backup)

@@ -1,0 +1,413 @@
+"""Whole nodes keep their archive without a gap (docs/internals/decisions/archive.md). Simulated machines."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import trio
+
+from keycluster.cluster.environment import Bucket, ObjectStoreFailed
+from keycluster.cluster.raft.messages import EntryKind
+from keycluster.cluster.schema.commands import decode_payload
+from keycluster.cluster.schema.keys.lifecycle import DisableKey
+from keycluster.cluster.schema.keys.records import KeyState, load_key
+from keycluster.cluster.schema.region.rotation import load_generations
+from keycluster.cluster.versions import Versions
+from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
+from keycluster.node.archive import archiver, segment_writer, snapshot_writer
+from keycluster.node.archive.names import parse_part, parse_segment
+from keycluster.node.archive.plan import Until
+from keycluster.node.archive.rehearsal import rehearse
+from keycluster.node.backup import format as backup_format
+from keycluster.node.backup import producer
+from keycluster.node.consensus.raft_driver import LogRetention
+from keycluster.node.release import THIS_RELEASE, Release
+from keycluster.simulations.region.environment.objects import ARCHIVE, Outage, SimObjectStore
+from keycluster.simulations.region.majority_lost import go_on
+from keycluster.simulations.region.region import RegionShape
+from tests.support.node.archive_scene import play, soon
+
+pytestmark = pytest.mark.slow
+
+ALONE = RegionShape(voters=1)
+SHORT_LOG = LogRetention(kept=2, kept_longest=40, slack=2)
+
+
+def relative(name):
+    return name.split("/", 2)[2]
+
+
+def expect_error(scene, text):
+    """Takes the logged error out of the region's findings."""
+    failures = scene.region.checks.failures
+    assert failures
+    assert all(text in failure.message for failure in failures)
+    failures.clear()
+
+
+def shorten_logs(scene):
+    for node in scene.region.up():
+        node.retention = node.running.member.driver.retention = SHORT_LOG
+
+
+async def assert_no_gap(scene):
+    await scene.assert_restores_exactly()
+    report = await scene.verified()
+    assert (len(report.ranges), report.problems) == (1, [])
+
+
+def test_an_idle_region_writes_one_segment_an_hour(monkeypatch):
+    monkeypatch.setattr(segment_writer, "QUIET_ENTRIES_MAX", 20)  # 100 s of ticks.
+
+    async def body(scene):
+        (node,) = scene.region.up()
+        await scene.restart(node, audit=replace(node.config.audit, digest_seconds=3_600))
+        await trio.sleep(30)
+        before = len(scene.store.objects)
+        await trio.sleep(110)
+        assert len(scene.store.objects) == before + 1
+
+    play(body, shape=ALONE)
+
+
+def test_a_busy_region_writes_one_segment_a_second():
+    async def body(scene):
+        before, began = len(scene.names("changes")), trio.current_time()
+        while trio.current_time() < began + 5:
+            await scene.create_key()
+            await trio.sleep(0.05)
+        assert 4 <= len(scene.names("changes")) - before <= 7
+
+    play(body)
+
+
+def test_every_write_is_archived_within_five_seconds_while_leaders_crash():
+    async def body(scene):
+        for _ in range(4):
+            index = scene.key(await scene.create_key()).current.index
+            leader = scene.region.leader()
+            leader.crash()
+            await soon(lambda index=index: scene.archive.chain.end >= index, 5)
+            scene.region.start_now(leader)
+            await soon(lambda leader=leader: leader.serves)
+        await assert_no_gap(scene)
+
+    play(body)
+
+
+@pytest.mark.parametrize("cause", ["no setting", "no connection"])
+def test_another_node_stands_in_for_a_leader_that_cannot_archive(cause):
+    async def body(scene):
+        node = scene.region.leader()
+        if cause == "no connection":
+            node.archive = SimObjectStore("cut off", ARCHIVE)
+            node.archive.outage = Outage.HANGS
+        await scene.restart(node, **({"archive": None} if cause == "no setting" else {}))
+        await scene.region.ask(scene.region.leader(), "TransferLeadership", node_id=node.name)
+        await soon(lambda: scene.region.leader() is node)
+        await scene.caught_up(5)
+        await soon(partial(scene.warnings, node))
+        await assert_no_gap(scene)
+
+    play(body)
+
+
+@pytest.mark.parametrize("outage", Outage)
+def test_the_log_keeps_its_entries_through_an_outage(outage):
+    async def body(scene):
+        shorten_logs(scene)
+        scene.store.outage = outage
+        for _ in range(10):
+            await scene.create_key()
+        await trio.sleep(12)
+        assert "can't archive" in (await scene.warnings(scene.region.leader()))[0]
+        scene.store.outage = None
+        await assert_no_gap(scene)
+        assert len(scene.names("snapshots")) == 1
+        await trio.sleep(15)  # A request may still hang.
+        assert await scene.warnings(scene.region.leader()) == []
+
+    play(body)
+
+
+def test_a_long_outage_fills_no_disk_and_ends_with_a_snapshot():
+    async def body(scene):
+        shorten_logs(scene)
+        scene.store.outage = Outage.REFUSES
+        for _ in range(100):
+            await scene.create_key()
+        for node in scene.region.up():
+            log = node.running.member.stores.log
+            assert log.last_index - log.first_index <= SHORT_LOG.kept_longest + 5
+            assert not [path for path in node.disk.files() if "archive.out" in path.name]
+        scene.store.outage = None
+        await scene.assert_restores_exactly()
+        report = await scene.verified()
+        assert (len(report.ranges), report.problems) == (2, [])
+
+    play(body)
+
+
+def test_a_leader_that_got_a_snapshot_leaves_no_gap():
+    async def body(scene):
+        absent = next(node for node in scene.region.up() if node is not scene.region.leader())
+        shorten_logs(scene)
+        absent.crash()
+        for _ in range(30):
+            await scene.caught_up()
+        scene.store.outage = Outage.REFUSES
+        await scene.create_key()
+        scene.region.start_now(absent)
+        await soon(lambda: absent.serves)
+        assert absent.running.member.stores.log.first_index > scene.archive.chain.end + 1
+        await scene.region.ask(scene.region.leader(), "TransferLeadership", node_id=absent.name)
+        scene.store.outage = None
+        await assert_no_gap(scene)
+
+    play(body)
+
+
+@pytest.mark.parametrize("entries_max", [1, 4096])
+def test_a_void_command_stays_void_wherever_its_segment_ends(monkeypatch, entries_max):
+    monkeypatch.setattr(segment_writer, "ENTRIES_MAX", entries_max)
+    monkeypatch.setattr(segment_writer, "INTERVAL_S", 0.01)
+
+    def apply_with_bug(state, entry):
+        outcome = THIS_RELEASE.apply_entry(state, entry)
+        if entry.kind is EntryKind.COMMAND and isinstance(decode_payload(entry.payload).command.body, DisableKey):
+            voids.append(entry.index)
+            raise IndexError
+        return outcome
+
+    async def body(scene):
+        key_id = await scene.caught_up()
+        scene.store.outage = Outage.REFUSES  # Single entries then fall behind, since each segment adds another.
+        for node in scene.region.up():
+            node.running.member.driver._apply_entry = apply_with_bug
+        with pytest.raises(KMSInternalException):
+            await scene.client.disable_key(key_id=key_id, timeout=2)
+        expect_error(scene, "void")
+        scene.store.outage = None
+        await soon(lambda: scene.archive.chain.end > voids[0] + 1)
+        for point in (voids[0], voids[0] + 1):
+            with await scene.replay(Until(point)) as replay:
+                assert load_key(replay.view, key_id).state is KeyState.ENABLED
+
+    voids = []
+    play(body)
+
+
+def test_a_restore_has_the_domain_keys_that_are_newer_than_its_snapshot():
+    async def body(scene):
+        for _ in range(12):
+            newest = load_generations(scene.region.view())[-1].number
+            await scene.region.operate("RotateDomainKey")
+            await soon(lambda newest=newest: load_generations(scene.region.view())[-1].number > newest)
+            await scene.create_key()
+        await assert_no_gap(scene)
+        with await scene.replay() as replay:
+            in_use = [generation.number for generation in load_generations(replay.view)]
+            assert in_use[0] > 1
+            assert [number for number, _ in replay.as_backup().generations] == in_use
+            environment, folder = scene._scratch()
+            assert rehearse(replay, folder / "node", environment) == 15
+
+    play(body)
+
+
+def test_a_new_recovery_key_gets_a_snapshot_and_the_old_one_no_later_write():
+    async def body(scene):
+        (old,) = scene.keys.by_id
+        await scene.caught_up()
+        await scene.keys.replace()
+        changed_at = scene.archive.epoch
+        await scene.assert_restores_exactly()
+        first, second = (await scene.verified()).ranges
+        assert first.recovery_key == old != second.recovery_key
+        assert first.last < changed_at <= second.first
+
+    play(body)
+
+
+def test_a_snapshot_is_split_into_objects(monkeypatch):
+    monkeypatch.setattr(snapshot_writer, "PARTS_PER_OBJECT", 2)
+    for module in (backup_format, producer):
+        monkeypatch.setattr(module, "PART_BYTES", 4096)
+    monkeypatch.setattr("keycluster.node.backup.file.PART_BYTES", 4096)
+
+    async def body(scene):
+        assert len(scene.names("snapshots")) > 2
+        await assert_no_gap(scene)
+
+    play(body, shape=ALONE)
+
+
+def test_daily_snapshots_are_pruned_by_confirmed_time_only(monkeypatch):
+    monkeypatch.setattr(archiver, "UPKEEP_EVERY_S", 5)
+
+    def snapshots():
+        return [parse_part(relative(name)).snapshot for name in scene.names("snapshots")]
+
+    async def body(this):
+        nonlocal scene
+        scene = this
+        await scene.region.operate("ConfirmTime")
+        for _ in range(5):
+            await scene.caught_up()
+            await scene.let_days_pass(1)
+        await trio.sleep(11)
+        kept = snapshots()
+        assert len(kept) == 4  # The oldest is needed for the beginning of the last three days, or two and a half.
+        assert parse_segment(relative(scene.names("changes")[0])).last > kept[0].index
+        await assert_no_gap(scene)
+        await scene.let_days_pass(400, is_confirmed=False)
+        await trio.sleep(11)
+        assert snapshots()[:-1] == kept
+        await scene.region.operate("ConfirmTime")
+        await scene.let_days_pass(1)
+        await soon(lambda: snapshots()[0] == kept[-1])
+        await assert_no_gap(scene)
+
+    scene = None
+    play(body, keep_days=2.5, shape=ALONE)
+
+
+def test_archiving_needs_no_permission_to_delete(monkeypatch):
+    monkeypatch.setattr(archiver, "UPKEEP_EVERY_S", 5)
+
+    async def deny(_name):
+        denied.append(True)
+        raise ObjectStoreFailed("AccessDenied")
+
+    async def body(scene):
+        scene.store.remove = deny
+        for _ in range(3):
+            await scene.let_days_pass(2)
+        await soon(lambda: denied)
+        await assert_no_gap(scene)
+        assert await scene.warnings(scene.region.leader()) == []
+
+    denied = []
+    play(body, keep_days=1, shape=ALONE)
+
+
+@pytest.mark.parametrize("lost", ["everything", "snapshots", "one segment"])
+def test_missing_objects_are_noticed_and_replaced(monkeypatch, lost):
+    monkeypatch.setattr(archiver, "UPKEEP_EVERY_S", 20)
+
+    async def body(scene):
+        for _ in range(3):
+            await scene.caught_up()
+        names = {"everything": list(scene.store.objects), "snapshots": scene.names("snapshots")}
+        for name in names.get(lost, scene.names("changes")[1:2]):
+            del scene.store.objects[name]
+        epoch = scene.archive.epoch
+        await soon(lambda: scene.archive.epoch > epoch, 30)
+        await scene.assert_restores_exactly()
+        assert "are missing" in (await scene.warnings(scene.region.leader()))[0]
+        expect_error(scene, "begins again")
+
+    play(body)
+
+
+def test_a_node_that_sees_another_store_says_so_and_writes_nothing():
+    async def body(scene):
+        node = next(node for node in scene.region.up() if node is not scene.region.leader())
+        node.archive = SimObjectStore("not shared", ARCHIVE)
+        await scene.restart(node)
+        await soon(partial(scene.warnings, node))
+        scene.store.outage = Outage.REFUSES
+        await scene.create_key()
+        await trio.sleep(10)
+        scene.store.outage = None
+        assert node.archive.objects == {}
+        await assert_no_gap(scene)
+
+    play(body)
+
+
+def test_a_rolled_back_disk_begins_a_new_timeline():
+    async def body(scene):
+        (node,) = scene.region.up()
+        await scene.caught_up()
+        node.crash()
+        await node.is_gone()
+        old_disk = node.disk.files()
+        await scene.restart(node)
+        for _ in range(3):
+            await scene.caught_up()
+        original, objects = scene.archive.timeline, dict(scene.store.objects)
+        node.crash()
+        await node.is_gone()
+        for path in node.disk.files():
+            node.disk.remove(path)
+        node.disk.fill(old_disk)
+        await scene.restart(node)
+        await soon(lambda: scene.archive.timeline != original)
+        await assert_no_gap(scene)
+        assert {name: one for name, one in scene.store.objects.items() if original in name} == objects
+        scene.region.checks.failures.clear()  # They rightly report that the node has lost entries.
+
+    play(body, shape=ALONE)
+
+
+def test_a_recovered_region_begins_a_new_timeline():
+    async def body(scene):
+        await scene.caught_up()
+        original, survivor = scene.archive.timeline, scene.region.leader()
+        for node in scene.region.up():
+            scene.region.frozen.add(node.name)
+            node.crash()
+        await go_on(survivor)
+        scene.region.frozen.discard(survivor.name)
+        await scene.restart(survivor)
+        await assert_no_gap(scene)
+        assert scene.archive.timeline not in ("", original)
+
+    play(body)
+
+
+def test_a_new_place_gets_a_snapshot_once_the_leader_has_it():
+    async def body(scene):
+        (node,) = scene.region.up()
+        scene.store = node.archive = SimObjectStore("other", Bucket("other"))
+        await scene.restart(node, archive=replace(node.config.archive, objects=Bucket("other")))
+        await assert_no_gap(scene)
+        assert scene.archive.place == "s3://other"
+
+    play(body, shape=ALONE)
+
+
+def test_the_archive_ends_only_on_request():
+    async def body(scene):
+        (node,) = scene.region.up()
+        with pytest.raises(ConflictException, match="would start the archive again"):
+            await scene.client.stop_archive()
+        await scene.restart(node, archive=None)
+        key_id = await scene.create_key()
+        before = await scene.material_in_use(key_id)
+        await scene.client.rotate_key_on_demand(key_id=key_id)
+        await trio.sleep(10)
+        assert await scene.material_in_use(key_id) == before
+        assert "region archive stop" in (await scene.warnings(node))[0]
+        await scene.client.stop_archive()
+        await soon(lambda: not scene.key(key_id).held)
+        assert await scene.material_in_use(key_id) != before
+        assert await scene.warnings(node) == []
+
+    play(body, shape=ALONE)
+
+
+def test_the_archive_begins_with_the_upgrade_and_the_recovery_key():
+    async def body(scene):
+        assert "region version 4" in (await scene.warnings(scene.region.leader()))[0]
+        for node in scene.region.up():
+            node.release = THIS_RELEASE
+            await scene.restart(node)
+        await soon(lambda: scene.archive)
+        assert "needs a recovery key" in (await scene.warnings(scene.region.leader()))[0]
+        assert scene.store.objects == {}
+        await scene.keys.replace()
+        await assert_no_gap(scene)
+
+    play(body, has_recovery_key=False, release=Release(Versions(1, 3), THIS_RELEASE.apply_entry))

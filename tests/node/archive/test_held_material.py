@@ -1,0 +1,121 @@
+"""Key material is used only once it is archived, and an outage stops nothing else. Simulated machines."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import trio
+
+from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.simulations.region.environment.objects import Outage
+from keycluster.simulations.region.region import RegionShape
+from tests.support.node.archive_scene import assert_refused, play, soon
+
+pytestmark = pytest.mark.slow
+
+ALONE = RegionShape(voters=1)
+
+
+@pytest.mark.parametrize("strict", [False, True])
+@pytest.mark.parametrize("way_out", ["the store returns", "the operator releases it"])
+def test_a_rotation_waits_and_the_key_keeps_working(strict, way_out):
+    async def body(scene):
+        client, key_id = scene.client, await scene.caught_up()
+        old = await scene.material_in_use(key_id)
+        scene.store.outage = Outage.HANGS
+        await client.rotate_key_on_demand(key_id=key_id)
+        await trio.sleep(20)
+        assert await scene.material_in_use(key_id) == old
+        assert (await client.get_key_rotation_status(key_id=key_id)).on_demand_rotation_start_date
+        assert (await client.list_key_rotations(key_id=key_id)).rotations == ()
+        assert (await client.node_status()).backups.archive.waiting_keys == 1
+        await assert_refused(client.rotate_key_on_demand(key_id=key_id, timeout=2), "isn't archived yet")
+        await client.disable_key(key_id=key_id)
+        assert scene.key(key_id).state is KeyState.DISABLED
+        await client.enable_key(key_id=key_id)
+        if way_out == "the store returns":
+            scene.store.outage = None
+        else:
+            await client.release_key_material()
+        await soon(lambda: not scene.key(key_id).held)
+        (rotation,) = (await client.list_key_rotations(key_id=key_id)).rotations
+        assert await scene.material_in_use(key_id) == rotation.key_material_id != old
+
+    play(body, strict=strict, processes=2)
+
+
+def test_automatic_rotations_wait_without_piling_up():
+    async def body(scene):
+        keys = [await scene.create_key() for _ in range(40)]  # More than one command releases.
+        for key_id in keys:
+            await scene.client.enable_key_rotation(key_id=key_id, rotation_period_in_days=90)
+        scene.store.outage = Outage.REFUSES
+        for _ in range(2):
+            await scene.let_days_pass(95)
+        assert {(len(scene.key(one).backing_keys), len(scene.key(one).held)) for one in keys} == {(2, 1)}
+        scene.store.outage = None
+        await soon(lambda: all(scene.key(one).current.index > scene.key(one).backing_keys[0].index for one in keys))
+
+    play(body, shape=ALONE)
+
+
+KINDS = {
+    "Encrypt": ({}, lambda client, key: client.encrypt(key_id=key, plaintext=b"x", timeout=5)),
+    "GenerateDataKey": ({}, lambda client, key: client.generate_data_key(key_id=key, key_spec="AES_256", timeout=5)),
+    "GetPublicKey": (
+        {"key_spec": "ECC_NIST_P256", "key_usage": "SIGN_VERIFY"},
+        lambda client, key: client.get_public_key(key_id=key, timeout=5),
+    ),
+    "Sign": (
+        {"key_spec": "ECC_NIST_P256", "key_usage": "SIGN_VERIFY"},
+        lambda client, key: client.sign(key_id=key, message=b"x", signing_algorithm="ECDSA_SHA_256", timeout=5),
+    ),
+    "GenerateMac": (
+        {"key_spec": "HMAC_256", "key_usage": "GENERATE_VERIFY_MAC"},
+        lambda client, key: client.generate_mac(key_id=key, message=b"x", mac_algorithm="HMAC_SHA_256", timeout=5),
+    ),
+}
+
+
+@pytest.mark.parametrize("operation", KINDS)
+def test_strict_mode_withholds_a_new_key_until_it_is_archived(operation):
+    fields, use = KINDS[operation]
+
+    async def body(scene):
+        old = await scene.create_key(**fields)
+        await use(scene.client, old)
+        assert scene.archive.chain.end >= scene.key(old).current.index
+        scene.store.outage = Outage.REFUSES
+        new = await scene.create_key(**fields)
+        await scene.client.describe_key(key_id=new)
+        await assert_refused(use(scene.client, new), "until the region has archived it")
+        await use(scene.client, old)
+        scene.store.outage = None
+        await use(scene.client, new)
+
+    play(body, strict=True, processes=2, shape=ALONE)
+
+
+def test_strict_mode_withholds_the_destination_of_a_re_encryption():
+    async def body(scene):
+        blob = (await scene.client.encrypt(key_id=await scene.create_key(), plaintext=b"x")).ciphertext_blob
+        scene.store.outage = Outage.REFUSES
+        move = partial(scene.client.re_encrypt, ciphertext_blob=blob, destination_key_id=await scene.create_key())
+        await assert_refused(move(timeout=5), "until the region has archived it")
+        await scene.client.release_key_material()
+        await move()
+
+    play(body, strict=True, shape=ALONE)
+
+
+def test_keys_in_use_stay_usable_when_strict_mode_begins_during_an_outage():
+    async def body(scene):
+        (node,) = scene.region.up()
+        scene.store.outage = Outage.REFUSES
+        key_id = await scene.create_key()
+        await scene.material_in_use(key_id)
+        await scene.restart(node, archive=replace(node.config.archive, strict=True))
+        await soon(lambda: scene.archive.is_strict)
+        await scene.material_in_use(key_id)
+
+    play(body, shape=ALONE)

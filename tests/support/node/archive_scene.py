@@ -1,0 +1,130 @@
+"""A simulated region with an archive, its operator and a client."""
+
+from contextlib import closing
+from dataclasses import replace
+from itertools import count
+
+import pytest
+import trio
+
+from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.region.archive import load_archive
+from keycluster.cluster.types import SECOND
+from keycluster.errors import DeadlineExceeded, KeyclusterError
+from keycluster.node.archive.plan import Until
+from keycluster.node.archive.timeline import find_timelines
+from keycluster.node.archive.verification import verify_timeline
+from keycluster.node.config import ArchiveConfig
+from keycluster.simulations.region.archive import RecoveryKeys, hash_of_state
+from keycluster.simulations.region.clients import SimClient
+from keycluster.simulations.region.environment.objects import ARCHIVE
+from tests.support.simulations.region.clients import world_of
+from tests.support.simulations.region.quiet_region import in_region
+from tests.support.waiting import until
+
+
+async def soon(condition, seconds=20):
+    await until(condition, seconds_max=seconds, every=0.02)
+
+
+class Scene:
+    def __init__(self, region, client, keys):
+        self.region, self.client, self.keys = region, client, keys
+        self.store = region.archive_objects
+        self._folders = count()
+
+    @property
+    def archive(self):
+        return load_archive(self.region.view())
+
+    def key(self, key_id):
+        return load_key(self.region.view(), key_id)
+
+    def names(self, kind):
+        return sorted(name for name in self.store.objects if f"/{kind}/" in name)
+
+    async def create_key(self, **fields):
+        return (await self.client.create_key(**fields)).key_metadata.key_id
+
+    async def material_in_use(self, key_id):
+        return (await self.client.generate_data_key(key_id=key_id, key_spec="AES_256")).key_material_id
+
+    async def warnings(self, node):
+        return [text for text in (await self.region.ask(node, "NodeStatus")).warnings if "archive" in text]
+
+    async def caught_up(self, seconds=20):
+        """Creates a key, and waits until the archive has it."""
+        key_id = await self.create_key()
+        index = self.key(key_id).current.index
+        await soon(lambda: self.archive.chain is not None and self.archive.chain.end >= index, seconds)
+        return key_id
+
+    async def restart(self, node, **settings):
+        node.crash()
+        await node.is_gone()
+        node.config = replace(node.config, **settings)
+        self.region.start_now(node)
+        await soon(lambda: node.serves)
+
+    async def let_days_pass(self, days, *, is_confirmed=True):
+        for node in self.region.nodes.values():
+            node.clock.jump_wall(days * 86_400 * SECOND)
+        await trio.sleep(12)
+        if is_confirmed:
+            await self.region.operate("ConfirmTime")
+
+    async def timeline(self):
+        (found,) = (one for one in await find_timelines(self.store) if self.archive.timeline in one.prefix)
+        return found
+
+    def _scratch(self):
+        node = next(iter(self.region.up()))
+        folder = node.config.data.parent / f"scratch-{next(self._folders)}"
+        node.disk.make_folder(folder)
+        return node.environment(folder.name), folder
+
+    async def verified(self):
+        timeline, (environment, folder) = await self.timeline(), self._scratch()
+        listed = await timeline.snapshots(), await timeline.segments()
+        return await verify_timeline(timeline, *listed, path=folder / "s", disk=environment.disk, progress=int)
+
+    async def replay(self, point=None):
+        return closing(await self.keys.replay(await self.timeline(), point or Until(), *self._scratch()))
+
+    async def assert_restores_exactly(self):
+        """Requires that the archive reaches the present state, and rebuilds all of its rows."""
+        await self.caught_up()
+        view = self.region.view()
+        index, expected = view.applied_index, hash_of_state(view)
+        await self.caught_up()
+        with await self.replay(Until(index)) as replay:
+            assert hash_of_state(replay.view) == expected
+
+
+def play(body, *, strict=False, keep_days=14, has_recovery_key=True, **options):
+    """Runs `body` with a `Scene`, once the archive has its first snapshot. `region.checks` must find nothing."""
+
+    async def main(region):
+        keys, finished = RecoveryKeys(region, "test"), []
+        if has_recovery_key:
+            await keys.replace()
+            await soon(lambda: (archive := load_archive(region.view())) and archive.chain)
+
+        async def use(caller):
+            await body(Scene(region, caller.client.key_client, keys))
+            finished.append(True)
+
+        await SimClient("client", world_of(region)).live(use)
+        assert finished
+        assert region.checks.failures == []
+
+    in_region(main, archive=ArchiveConfig(ARCHIVE, strict, keep_days), **options)
+
+
+async def assert_refused(call, text):
+    """Requires a retryable error. If the timeout interrupts a retry, that error is the cause of the client's own."""
+    with pytest.raises(KeyclusterError) as raised:
+        await call
+    refusal = raised.value.__cause__ if isinstance(raised.value, DeadlineExceeded) else raised.value
+    assert refusal.retryable
+    assert text in refusal.message
