@@ -67,6 +67,7 @@ FIXES: Final = {
         "a retried write's response only for its own credential",
         "sessions, grants and replayed revocations bound to unique ids",
         "conditions on inherited tags and on all spellings of a tag",
+        "conditions on a key's tags and aliases in RetireGrant",
         "denials that reveal nothing about other accounts' roles",
         "revocation and a quota for GetSessionToken's credentials",
         "rejection of unsafe trust policies and of costly wildcards",

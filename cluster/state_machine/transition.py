@@ -123,8 +123,12 @@ class Transition:
             self.known_subject = found
         return self.known_subject
 
+    def key_context(self, key: KeyRecord, further: Values = NO_VALUES) -> Context:
+        """Returns the condition values for a decision on a stored key: the request's, the key's and `further`."""
+        return self.context({**values_of_key(key), **further})
+
     def context(self, of_key: Values = NO_VALUES) -> Context:
-        """Returns the request's condition values, including `of_key`, those of the affected key."""
+        """Returns the request's condition values, including `of_key`. For a stored key, use `key_context`."""
         sender = Sender(self.region.region, self.now, self.caller, session_begin(self.access_key), self.state)
         return context_of(lambda: sender, of_request=values_of_command(self.body), of_key=of_key)
 
@@ -139,7 +143,7 @@ class Transition:
         self.authorised.append(self.arn(key))
         if not is_root_by_default(self.caller, key):
             policy = policy_of(key, self.region.partition, self.budget)
-            context = self.context(values_of_key(key))
+            context = self.key_context(key)
             wanted = given_by(self.body) if isinstance(self.body, CreateGrant) else use(action)
             grantees = partial(grantee_in, self.state)
             grant = partial(allowing_grant, grantees, key.key_id, self.subject.principal, wanted)

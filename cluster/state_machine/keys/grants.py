@@ -17,6 +17,7 @@ from keycluster.cluster.authorisation.grants import principal_named
 from keycluster.cluster.authorisation.request_context import values_of_constraint
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
 from keycluster.cluster.authorisation.sharing import owns_key
+from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import Principal
 from keycluster.cluster.schema.iam.identities import BY_ID_SINCE
@@ -57,7 +58,7 @@ from keycluster.cluster.schema.keys.grants import (
     service_identity,
     with_form,
 )
-from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.keys.records import KeyRecord, load_key
 from keycluster.cluster.schema.limits import check_length, constraint_broken
 from keycluster.cluster.schema.records import EMPTY_ROW, Table, encode_record, store
 from keycluster.cluster.state_machine.quotas import BLOCK_BYTES, count_bytes, in_blocks
@@ -73,6 +74,8 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 
+KEY_CONDITIONS_SINCE: Final = 4
+"""The region version from which conditions on the key, such as on its tags, apply to RetireGrant."""
 GONE_PER_TICK: Final = 128  # Deleting this many grants takes a few milliseconds.
 SIMILAR_GRANTS_MAX: Final = 16
 """The most grants of one grantee, operations and constraint that are searched for an id derived from a former ARN."""
@@ -125,13 +128,16 @@ def retire_grant(transition: Transition, body: RetireGrant) -> operations.Retire
                 f"Grant ID {body.grant_id} not found" if is_there else f"Key '{arn}' does not exist"
             )
         raise unseen(transition.caller.principal, "kms:RetireGrant")
-    _authorise_retiring(transition, grant)
+    key = load_key(transition.state, key_id)
+    if key is None:
+        raise InvariantBroken(f"account {named.account} lists key {key_id}, which has no row")
+    _authorise_retiring(transition, key, grant)
     drop_grant(transition, grant)
     _end_dry_run(body)
     return operations.RetireGrantResponse()
 
 
-def _authorise_retiring(transition: Transition, grant: GrantRecord) -> None:
+def _authorise_retiring(transition: Transition, key: KeyRecord, grant: GrantRecord) -> None:
     """Raises AccessDeniedException unless the caller may retire the grant.
 
     The key's account, the issuing account and a retiring account can delegate this permission through identity
@@ -139,15 +145,15 @@ def _authorise_retiring(transition: Transition, grant: GrantRecord) -> None:
     """
     account, subject, constraint = transition.caller.account, transition.subject, grant.constraints
     equals = constraint.context if constraint.exact else None
+    values = values_of_constraint(equals, None if constraint.exact else constraint.context or None)
+    sees_key = transition.version >= KEY_CONDITIONS_SINCE
     retiring = "" if grant.retiring is None else grant.retiring.identity
     is_concerned = account in (grant.account, grant.issuer, retiring)
     request = subject.request(
         action="kms:RetireGrant",
         resource=key_arn(transition.region, grant.account, grant.key_id),
         account=account if is_concerned else grant.account,
-        context=transition.context(
-            values_of_constraint(equals, None if constraint.exact else constraint.context or None)
-        ),
+        context=transition.key_context(key, values) if sees_key else transition.context(values),
     )
     decision = subject.decide(request, None, lambda: grant.grant_id.hex() if _names(grant, subject.principal) else "")
     if not decision.allowed:

@@ -11,7 +11,7 @@ from keycluster.cluster.authorisation.denials import denial
 from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
-from keycluster.cluster.authorisation.request_context import values_of_key, values_of_new_replica
+from keycluster.cluster.authorisation.request_context import values_of_new_replica
 from keycluster.cluster.policies import LOCKED_OUT, Reason, root
 from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord, load_identity, load_role, load_user
 from keycluster.cluster.schema.keys.records import KeyRecord, ReplicaOffer
@@ -51,7 +51,7 @@ def check_lockout(transition: Transition, replica: KeyRecord) -> None:
             subjects.append(_subject(transition, owner))
     policy, context = (
         policy_of(replica, transition.region.partition, transition.budget),
-        transition.context(values_of_key(replica)),
+        transition.key_context(replica),
     )
     for subject in subjects:
         request = subject.request("kms:PutKeyPolicy", transition.arn(replica), replica.account, context)
@@ -67,7 +67,7 @@ def check_new_primary(transition: Transition, key: KeyRecord, region: str) -> No
     """
     role = load_role(transition.state, key.account, ROLE_PREFIX + region)
     subject = _root(transition, key) if role is None else _subject(transition, role)
-    context = transition.context({**values_of_key(key), ("kms:PrimaryRegion", ""): (transition.region.region,)})
+    context = transition.key_context(key, {("kms:PrimaryRegion", ""): (transition.region.region,)})
     request = subject.request("kms:UpdatePrimaryRegion", transition.arn(key), key.account, context)
     decision = subject.decide(request, policy_of(key, transition.region.partition, transition.budget))
     if not decision.allowed and (role is not None or decision.reason is not Reason.NO_RESOURCE_POLICY):

@@ -225,6 +225,16 @@ def test_pages_of_any_size_give_the_same_matrix_until_the_policy_changes(world, 
 
 
 @pytest.mark.parametrize("operation", ["GetKeyAccess", "PreviewKeyPolicy"])
+@pytest.mark.parametrize(("team", "code"), [("red", "AccessDeniedException"), ("blue", "")])
+def test_a_deny_on_the_keys_tag_applies(world, operation, team, code):
+    of_team = {"StringEquals": {"aws:ResourceTag/team": team}}
+    world.set_policies(lambda: policy(allow("*"), deny(f"keycluster:{operation}", Condition=of_team)))
+    key = world.key(allow("kms:*", f"arn:aws:iam::{OWNER}:root"))
+    fields = {"Policy": policy(ADMIN)} if operation == "PreviewKeyPolicy" else {}
+    assert world.node.call(world.alice, operation, KeyId=key, **fields).code == code
+
+
+@pytest.mark.parametrize("operation", ["GetKeyAccess", "PreviewKeyPolicy"])
 def test_only_an_identity_policy_gives_the_permission(world, operation):
     world.clear()
     key, closed = world.key(allow("*", {"AWS": [world.bob.principal, GUEST]})), world.key()

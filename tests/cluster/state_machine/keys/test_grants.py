@@ -8,6 +8,7 @@ from keycluster.cluster.authorisation.grants import given_by
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.inline_policies import PutUserPolicy
 from keycluster.cluster.schema.iam.users import DeleteUser
+from keycluster.cluster.schema.keys.aliases import CreateAlias
 from keycluster.cluster.schema.keys.grants import (
     FORMS_MAX,
     GRANTS_MAX,
@@ -21,6 +22,7 @@ from keycluster.cluster.schema.keys.grants import (
 )
 from keycluster.cluster.schema.keys.lifecycle import CompleteKeyDeletion, DisableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.keys.tags import TagResource
 from keycluster.cluster.schema.records import Table, store
 from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.schema.region.quotas import SetAccountQuota, load_account
@@ -29,6 +31,8 @@ from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import KmsError
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.grant_machine import ROOT, GrantMachine
+from tests.support.policy_region import deny
+from tests.support.policy_region import policy as policy_of
 
 TABLES = (Table.GRANTS, Table.KEY_GRANTS, Table.GRANTEES, Table.GRANTEE_GRANTS, Table.RETIRABLE_GRANTS)
 OTHER_ROOT = f"arn:aws:iam::{OTHER_ACCOUNT}:root"
@@ -250,6 +254,26 @@ def test_a_grant_is_retired_by_whom_it_names_and_by_its_account(machine: GrantMa
     assert may_retire(machine, by_bob)
     machine.ok(PutUserPolicy("bob", "retire", policy("Deny")))
     assert not may_retire(machine, by_bob, retiring_principal=bob)
+
+
+@pytest.mark.parametrize("version", [3, 4])
+@pytest.mark.parametrize(
+    "condition",
+    [
+        {"StringEquals": {"aws:ResourceTag/env": "prod"}},
+        {"ForAnyValue:StringEquals": {"kms:ResourceAliases": "alias/prod"}},
+        {"StringEquals": {"kms:KeySpec": "SYMMETRIC_DEFAULT"}},
+    ],
+)
+def test_conditions_on_the_key_apply_to_retiring_from_version_4(version: int, condition: dict[str, Any]) -> None:
+    machine = GrantMachine(version=version)
+    machine.ok(TagResource(machine.key_id, (("env", "prod"),)))
+    machine.ok(CreateAlias("alias/prod", machine.key_id))
+    machine.create_user("alice")
+    by_bob = user_caller(machine, machine.create_user("bob"))
+    machine.ok(PutUserPolicy("bob", "all", policy("Allow")))
+    machine.ok(PutUserPolicy("bob", "not-prod", policy_of(deny("kms:*", Condition=condition))))
+    assert may_retire(machine, by_bob) is (version < 4)
 
 
 def policy(effect: str) -> str:
