@@ -158,6 +158,12 @@ class KeyHistory:
         """Creation time, or None if the key is older than the trail."""
         return next((event.event_time for event in self.events if event.event_name == "CreateKey"), None)
 
+    @property
+    def has_recorded_manager(self) -> bool:
+        """Whether the record of the key's creation gives its `KeyManager`."""
+        responses = (event.response_elements for event in self.events if event.event_name == "CreateKey")
+        return any(one is not None and one.key_metadata and one.key_metadata.key_manager for one in responses)
+
     def hours(self, begin: datetime, end: datetime, restores: Sequence[Restore]) -> int:
         """Returns the billable hours between two full hours. The hour of a restore counts once."""
         lives = [self._lifecycle(restores, count) for count in range(len(restores) + 1)]

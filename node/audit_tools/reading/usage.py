@@ -20,6 +20,7 @@ from typing import Final, NamedTuple
 import apsw
 
 from keycluster.cluster.schema.iam.services import is_managed
+from keycluster.cluster.schema.limits import RESERVED_ALIAS_PREFIX
 from keycluster.cluster.wire.errors import DisabledException, KMSInvalidStateException
 from keycluster.node.audit.cloudtrail import KMS
 from keycluster.node.audit.record import REFUSALS
@@ -36,9 +37,6 @@ NO_OPERATION: Final = "Unknown"
 OF_KEYS_THAT_EXIST: Final = frozenset({"", DisabledException.code, KMSInvalidStateException.code})
 """The error codes ("" for success) that prove that a call's key exists. Calls with other errors may name any number of
 nonexistent keys."""
-
-AWS_ALIAS: Final = "alias/aws/"
-"""The alias prefix that is reserved for AWS managed keys."""
 
 COUNTERS_MAX: Final = 20_000
 """The number of counters in memory at which they are added to those in the scratch database."""
@@ -245,7 +243,7 @@ class _Counter:
         if key.key_id and self._own in event.key and event.error_code in OF_KEYS_THAT_EXIST:
             asked = event.request_parameters
             counts.key_exists = True
-            counts.is_managed |= asked is not None and asked.key_id is not None and AWS_ALIAS in asked.key_id
+            counts.is_managed |= asked is not None and _is_reserved_alias(asked.key_id or "")
         if len(self._counts) >= COUNTERS_MAX:
             self.flush()
 
@@ -286,15 +284,26 @@ class _Counter:
         return found
 
     def _histories(self, month: Month) -> Iterator[tuple[Key, KeyHistory]]:
-        """Yields the customer managed keys that any write, or one of the month's calls, proves to exist."""
+        """Yields the keys that any write, or one of the month's calls, proves to exist.
+
+        A recorded `KeyManager` decides whether a key is billed. Without one, a key is left out if its id or an alias
+        shows that it is AWS managed.
+        """
         query = "SELECT region, key_id, is_managed FROM counts WHERE month = ? AND key_exists ORDER BY 1, 2"
         rows = self._scratch.execute(query, (self._month_of(month.begin),))
         used = ((Key(region, key_id), managed, None) for region, key_id, managed in rows)
         written = ((_key_of(event), False, event) for event in self._writes)
         for key, group in groupby(heapq.merge(used, written, key=itemgetter(0)), itemgetter(0)):
             _, managed, events = zip(*group, strict=True)
-            if not any(managed) and not is_managed(key.key_id):
-                yield key, KeyHistory([event for event in events if event is not None])
+            history = KeyHistory([event for event in events if event is not None])
+            if history.has_recorded_manager or not (any(managed) or is_managed(key.key_id)):
+                yield key, history
+
+
+def _is_reserved_alias(reference: str) -> bool:
+    """Whether a key reference is the name or ARN of an AWS managed key's alias."""
+    name = reference.split(":", 5)[-1] if reference.startswith("arn:") else reference
+    return name.startswith(RESERVED_ALIAS_PREFIX)
 
 
 def _key_of(event: Event) -> Key:

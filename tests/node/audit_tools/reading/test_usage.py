@@ -109,6 +109,25 @@ def test_multi_region_keys_are_billed_although_recorded_as_managed(tmp_path: Pat
     assert used(tmp_path).key_hours == MONTH.hours
 
 
+@pytest.mark.parametrize(
+    ("reference", "manager", "is_billed"),
+    [
+        ("alias/my-alias/aws/prod", None, True),
+        (f"arn:aws:kms:us-east-1:{ACCOUNT}:alias/a:alias/aws/prod", None, True),
+        (f"arn:aws:kms:us-east-1:{ACCOUNT}:alias/aws/s3", None, False),
+        ("alias/aws/s3", "CUSTOMER", True),
+        ("alias/plain", "AWS", False),
+    ],
+)
+def test_the_recorded_manager_or_else_a_reserved_alias_exempts_a_key(tmp_path, reference, manager, is_billed):
+    shown = {"keyMetadata": {"arn": arn("k"), "keyId": "k", "keyManager": manager}}
+    first = record(1, "2026-10-05T10:00", "CreateKey", parameters=(None,) * 11, shown=shown)
+    deliver(tmp_path, [first if manager else record(1, "2026-10-05T10:00", "ListKeys", parameters=(None,) * 2)])
+    use = record(2, "2026-12-21T00:00", "Decrypt", parameters=(reference, None, None), resource=arn("k"))
+    deliver(tmp_path, [use], segment=2)
+    assert used(tmp_path).key_hours == MONTH.hours * is_billed
+
+
 def test_keys_count_by_their_whole_lives(tmp_path: Path) -> None:
     """The relevant records may be in other months."""
     made = {"keyMetadata": {"arn": arn("made"), "keyId": "made", "keyManager": "CUSTOMER"}}
