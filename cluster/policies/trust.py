@@ -1,7 +1,8 @@
 """Finds trust policies that are valid, but admit strangers or test a condition key that no request has.
 
-Each statement is checked alone, so a Deny doesn't excuse an open Allow. A condition counts as a restriction only if it
-has one of a few forms that are known to be safe. The rules and messages are part of the replicated format.
+Each statement is checked alone, so a Deny doesn't excuse an open Allow, and for each issuer that it names. A condition
+counts as a restriction only if it has one of a few forms that are known to be safe. The rules and messages are
+part of the replicated format.
 """
 
 import re
@@ -25,7 +26,7 @@ _OPENINGS: Final = {
 }
 """The operators that can restrict a claim. Each finds the first part of a value that the caller may choose."""
 _IN_EVERY_TOKEN: Final = frozenset({"oidc:aud", "oidc:exp", "oidc:iss", "oidc:sub"})
-_OF_NO_SUBJECT: Final = frozenset({"oidc:aud", "oidc:iss", "oidc:oaud"})
+_OF_NO_SUBJECT: Final = frozenset({"oidc:aud", "oidc:azp", "oidc:exp", "oidc:iat", "oidc:iss", "oidc:nbf", "oidc:oaud"})
 _SPELLED_OUT: Final = {"oidc:audience": "aud", "oidc:issuer": "iss", "oidc:subject": "sub"}
 _OF_SIGNED_REQUESTS: Final = frozenset(
     {
@@ -91,16 +92,35 @@ def _names_customer(value: str, opening: re.Match[str] | None, claim: TenantClai
 
 def _optional_claims(statement: Statement) -> Iterator[str]:
     """Finds an Allow that a mistyped claim would open to all of an issuer's tokens. No list has all issuers' claims."""
-    if not statement.admits_tokens or all(map(_tenant_claims, _issuers(statement))):  # `_open_issuers` covers those.
-        return
-    claims = [one for one in statement.conditions if _is_claim(one) and one.key.name not in _OF_NO_SUBJECT]
-    required = {one.key.name for one in claims if one.operator == "Null" and "true" not in map(fold, one.values)}
-    tested = [one for one in claims if one.operator != "Null"]
-    if tested and all(_is_optional(one) and one.key.name not in required for one in tested):
-        yield (
-            f"admits every token that lacks {_quoted(tested[0].name)}, because {tested[0].operator} matches a missing "
-            "claim. Check its name. Then drop ForAllValues and IfExists, or require the claim with a Null condition"
-        )
+    issuers = _issuers(statement) if statement.admits_tokens else []
+    claims = [one for one in statement.conditions if _is_claim(one) and one.part in issuers]
+    required = {(one.part, one.key.name) for one in claims if one.operator == "Null" and _needs_claim(one)}
+    tested = [one for one in claims if one.operator != "Null" and one.key.name not in _OF_NO_SUBJECT]
+    for name in issuers:
+        # A token lacks all claims of other issuers, so a test that needs one keeps this issuer's tokens out.
+        if not tested or _tenant_claims(name) or any(one.part != name and _needs_claim(one) for one in claims):
+            continue  # `_open_issuers` covers shared issuers.
+        if all(_is_optional(one) and (name, one.key.name) not in required for one in tested if one.part == name):
+            first = next((one for one in tested if one.part == name), tested[0])
+            remedy = (
+                "Check its name. Then drop ForAllValues and IfExists, or require the claim with a Null condition"
+                if first.part == name
+                else "Give each issuer its own statement"
+            )
+            yield (
+                f"admits every token that lacks {_quoted(first.name)} from {_quoted(name)}, because {first.operator} "
+                f"matches a missing claim. {remedy}"
+            )
+
+
+def _needs_claim(condition: WrittenCondition) -> bool:
+    """Whether the condition fails for every token that lacks its claim."""
+    operator = condition.operator
+    if operator == "Null":
+        return "true" not in map(fold, condition.values)
+    if operator.startswith(ALL) or operator.endswith(IF_EXISTS):
+        return False
+    return operator.startswith(ANY) or "Not" not in operator
 
 
 def _is_claim(condition: WrittenCondition) -> bool:

@@ -123,3 +123,37 @@ def test_no_accepted_condition_admits_a_stranger(operator, start, end):
     subject = ("repo:example2/example:ref:refs/heads/example/a",)
     asked = AccessRequest(web_identity(provider(GITHUB)), ACTION, ROLE, ACCOUNT, lambda *_: subject)
     assert trust_problem(compiled.document) or not decide(asked, resource_policy=compiled).allowed
+
+
+OTHER = "other.example.net"
+OF_BOTH = {"Principal": {"Federated": [provider(ISSUER), provider(OTHER)]}}
+
+
+@pytest.mark.parametrize(
+    "statement",
+    [
+        trusting({"StringEqualsIfExists": {f"{ISSUER}:sub": "a"}}, **OF_BOTH),
+        trusting({"StringNotEquals": {f"{ISSUER}:sub": "a"}}, **OF_BOTH),
+        trusting({"StringEqualsIfExists": {f"{ISSUER}:sub": "a", f"{OTHER}:gruops": "a"}}, **OF_BOTH),
+        trusting(
+            {"ForAllValues:StringLike": {SUB: OURS}}, Principal={"Federated": [provider(GITHUB), provider(OTHER)]}
+        ),
+        trusting({"ForAllValues:StringLike": {f"{OTHER}:subject": "a"}, "StringEquals": {f"{OTHER}:azp": "a"}}, OTHER),
+    ],
+)
+def test_the_subjects_of_each_named_issuer_must_be_restricted(statement):
+    assert "every token that lacks" in problem(statement)
+    assert f"from '{OTHER}'" in problem(statement)
+
+
+@pytest.mark.parametrize(
+    "condition",
+    [
+        {"StringEqualsIfExists": {f"{ISSUER}:sub": "a", f"{OTHER}:sub": "b"}},
+        {"StringEquals": {f"{ISSUER}:sub": "a"}},
+        {"StringEqualsIfExists": {f"{ISSUER}:sub": "a"}, "StringEquals": {f"{ISSUER}:aud": "a"}},
+        {"ForAllValues:StringLike": {f"{ISSUER}:groups": "a"}, "Null": {f"{ISSUER}:groups": False}},
+    ],
+)
+def test_two_issuers_are_accepted_if_each_is_restricted_or_cannot_match(condition):
+    assert not problem(trusting(condition, **OF_BOTH))
