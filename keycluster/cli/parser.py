@@ -1,7 +1,9 @@
 """Extends argparse with plain errors, suggestions, examples, old spellings and options before the command."""
 
 import argparse
-from collections.abc import Iterable, Iterator
+import sys
+from collections.abc import Iterable, Iterator, Sequence
+from itertools import takewhile
 from typing import Any, Final, NoReturn
 
 from keycluster.cli.common.arguments import real_number, whole_number
@@ -52,6 +54,7 @@ class Parser(argparse.ArgumentParser):
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
         """Rejects unknown arguments here, where the command's flags are known. argparse leaves that to the root."""
+        self._check_leading_options(args or ())
         options, unknown = super().parse_known_args(args, namespace)
         if unknown:
             shown = [action for action in self._actions if action.help != argparse.SUPPRESS]
@@ -59,6 +62,15 @@ class Parser(argparse.ArgumentParser):
             typed = next((word.lstrip("-").partition("=")[0] for word in unknown if word.startswith("-")), "")
             self.error(f"unrecognized arguments: {' '.join(unknown)}{_suggestion(typed, flags)}")
         return options, unknown
+
+    def _check_leading_options(self, words: Sequence[str]) -> None:
+        """Rejects a connection option that the command lacks, before its value is taken for another argument."""
+        if subcommands(self) or not {"-h", "--help"}.isdisjoint(words):
+            return
+        for word in takewhile("--".__ne__, words):
+            flag = word.partition("=")[0]
+            if flag in LEADING_OPTIONS and not self._get_option_tuples(flag):
+                self.error(f"`{_name(self)}` doesn't take {flag}")
 
     def _get_option_tuples(self, option_string: str) -> Any:
         """Prefers released spellings, so that a new spelling doesn't make a working abbreviation ambiguous."""
@@ -104,11 +116,19 @@ class RootParser(Parser):
         return formatter.format_help()
 
     def parse_known_args(self, args: Any = None, namespace: Any = None) -> Any:
-        return super().parse_known_args(self._normalised(args), namespace)
+        words, noun = self._normalised(args)
+        options, unknown = super().parse_known_args(words, namespace)
+        if noun is not None:
+            _warn_of_mistyped_verb(noun, options, words)
+        return options, unknown
 
-    def _normalised(self, words: Iterable[str]) -> list[str]:
-        """Returns the command's current words, then the leading options, then the unchanged arguments."""
+    def _normalised(self, words: Iterable[str]) -> tuple[list[str], argparse.ArgumentParser | None]:
+        """Returns the command's current words, then the leading options, then the unchanged arguments.
+
+        Also returns the parser of the noun, if its verb was implied.
+        """
         parser: argparse.ArgumentParser = self
+        noun = None
         rest, leading = list(words), []
         while rest and (inner := subcommands(parser)):
             word = rest[0]
@@ -122,7 +142,7 @@ class RootParser(Parser):
             elif current := RENAMED_COMMANDS.get(f"{_name(parser)} {word}".lstrip()):
                 parser, rest = find_command(self, current), rest[1:]
             elif (verb := IMPLIED_VERBS.get(_name(parser))) and _is_argument(word, inner[verb]):
-                parser = inner[verb]
+                noun, parser = parser, inner[verb]
             elif parser is self and word == "help":
                 rest = [*rest[1:], "--help"]
             elif parser is self and rest == ["version"]:
@@ -133,7 +153,19 @@ class RootParser(Parser):
             else:
                 break
         # Without a whole command, argparse would mistake an option's value for the missing word.
-        return [*_name(parser).split(), *([] if subcommands(parser) else leading), *rest]
+        return [*_name(parser).split(), *([] if subcommands(parser) else leading), *rest], noun
+
+
+def _warn_of_mistyped_verb(noun: argparse.ArgumentParser, options: argparse.Namespace, words: list[str]) -> None:
+    """Warns if an implied verb takes a plain word as a file name, as in `backup list`."""
+    name, verbs = _name(noun), subcommands(noun)
+    for action in verbs[IMPLIED_VERBS[name]]._get_positional_actions():
+        values = getattr(options, action.dest)
+        word = str(next(iter(values), "") if isinstance(values, list) else values)
+        if word in words and word not in ("", "-") and not {".", "/"} & set(word):  # A Path drops a leading `./`.
+            spellings = {verb: f"{name} {verb}" for verb in verbs} | {"help": f"{name} --help"}
+            advice = _suggestion(word, spellings) or f"; the commands of `{name}` are {', '.join(verbs)}"
+            print(f"warning: {word[:40]!r} is taken as a file name, not as a command{advice}", file=sys.stderr)
 
 
 def _name(parser: argparse.ArgumentParser) -> str:

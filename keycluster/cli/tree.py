@@ -38,7 +38,8 @@ DESCRIPTION: Final = (
 )
 EPILOG: Final = (
     "Run `keycluster help COMMAND` for details. Every command accepts --json for machine-readable output. "
-    "The connection options (--dir, --endpoints, --region, --timeout) may come before or after the command."
+    "If a command takes the connection options (--dir, --endpoints, --region, --timeout), they may come before or "
+    "after it."
 )
 GROUPS: Final = {
     "getting started": ("dev", "status", "console", "env", "completion"),

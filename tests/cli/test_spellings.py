@@ -78,6 +78,8 @@ def test_equivalent_lines(line, same):
         ("node jion", "did you mean `node join`?"),
         ("encrpyt", "did you mean `data encrypt`?"),
         ("--dri demo status", "unrecognized arguments: --dri; did you mean `--dir`?"),
+        ("--dir d audit query", "`audit query` doesn't take --dir"),
+        ("audit query p --endpoints=e", "`audit query` doesn't take --endpoints"),
         ("user create x", "did you mean `iam user`?"),
         ("key encrypt", "did you mean `data encrypt`?"),
         ("data encrypt --key k --out c", "unrecognized arguments: --out c\n"),
@@ -128,3 +130,26 @@ def test_no_bad_value_is_reported_by_its_parsers_name():
 def test_a_time_can_be_an_age(line, name):
     before = datetime.now(UTC).replace(second=0, microsecond=0)
     assert before <= getattr(parse(line), name) + timedelta(days=1) <= datetime.now(UTC) + timedelta(seconds=1)
+
+
+@pytest.mark.parametrize(
+    ("line", "told"),
+    [
+        ("backup verfy", "did you mean `backup verify`?"),
+        ("backup --force verfy", "did you mean `backup verify`?"),
+        ("backup help", "did you mean `backup --help`?"),
+        ("--dir d backup list", "the commands of `backup` are "),
+    ],
+)
+def test_a_word_that_is_taken_as_a_backups_name_is_pointed_out(line, told, capsys, monkeypatch):
+    monkeypatch.setattr(Parser, "asks_for_json", False)
+    assert parse(line) == parse(line.replace("backup", "backup create"))
+    printed = capsys.readouterr()
+    assert (printed.out, printed.err.count("is taken as a file name")) == ("", 1)
+    assert told in printed.err
+
+
+@pytest.mark.parametrize("line", ["backup ./list", "backup a.backup", "backup create list", "node --config c"])
+def test_a_clear_file_name_gets_no_remark(line, capsys):
+    parse(line)
+    assert capsys.readouterr().err == ""

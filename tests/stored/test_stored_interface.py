@@ -28,7 +28,7 @@ def test_abbreviated_flags_are_still_unambiguous():
     root = build_parser()
     for shortest, _, changes in RELEASED["commands"]:
         command = root
-        for word in root._normalised(shortest.split()):
+        for word in root._normalised(shortest.split())[0]:
             command = subcommands(command).get(word, command)
         flags = {"--help", *re.findall(r"(?<!\S)--[\w-]+", " ".join([shortest, *changes]))}
         for prefix in {flag[:end] for flag in flags for end in range(3, len(flag))}:
