@@ -20,6 +20,8 @@ from typing import Final, Protocol
 
 import msgspec
 
+from keycluster.cluster.backoff import Backoff
+
 LOOKUP_S_MAX: Final = 30.0
 """Enough for glibc, which tries up to three name servers twice, for 5 s each."""
 PATIENCE_S: Final = 0.2
@@ -70,11 +72,10 @@ class _Lookup:
 
     async def wait(self, deadline: float, sleep: Callable[[float], Awaitable[None]]) -> None:
         """Polls, which works on every event loop, and leaves the thread no reference to one that may have closed."""
-        pause_s = POLL_S_MIN
+        backoff = Backoff(first_s=POLL_S_MIN, longest_s=POLL_S_MAX)
         with _timeouts_stopped():
             while not self.done.is_set() and time.monotonic() < deadline:
-                await sleep(pause_s)
-                pause_s = min(2 * pause_s, POLL_S_MAX)
+                await sleep(backoff.take())
 
 
 class Resolver:

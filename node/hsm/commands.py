@@ -121,25 +121,25 @@ class CommandHandler:
             **custody.handlers,
             LogIn: self._log_in,
             ChangePassword: self._change_password,
-            MakeKey: lambda _client, asked, request_id: keys.make(asked, request_id),
-            DeleteKey: lambda _client, asked, _: keys.delete(asked),
+            MakeKey: lambda _client, request, request_id: keys.make(request, request_id),
+            DeleteKey: lambda _client, request, _: keys.delete(request),
             ListKeys: self._list_keys,
             GenerateRandom: self._generate_random,
-            ReadStatus: lambda _client, _asked, _: members.status(users.status()),
-            SetPassword: lambda _client, asked, _: access.set_password(asked.user, asked.password),
-            DeleteUser: lambda _client, asked, _: access.delete_user(asked.user),
-            RecordCertificate: lambda _client, asked, _: access.record(asked.certificate),
-            RevokeCertificate: lambda _client, asked, _: access.revoke(asked.serial),
-            ChangeMember: lambda _client, asked, _: members.change(asked.fact),
-            WrapMaskingKey: lambda _client, asked, _: members.wrap_masking_key(asked.node),
+            ReadStatus: lambda _client, _request, _: members.status(users.status()),
+            SetPassword: lambda _client, request, _: access.set_password(request.user, request.password),
+            DeleteUser: lambda _client, request, _: access.delete_user(request.user),
+            RecordCertificate: lambda _client, request, _: access.record(request.certificate),
+            RevokeCertificate: lambda _client, request, _: access.revoke(request.serial),
+            ChangeMember: lambda _client, request, _: members.change(request.fact),
+            WrapMaskingKey: lambda _client, request, _: members.wrap_masking_key(request.node),
             DescribeKeys: self._describe_keys,
-            ReadLog: lambda _client, asked, _: members.read_log(asked),
-            Introduce: lambda client, asked, _: members.introduce(client.public_key, asked.record),
-            ReadFacts: lambda client, asked, _: members.read_facts(client.public_key, asked),
-            TakeFacts: lambda _client, asked, _: members.take_facts(asked),
-            ShareEncryptions: lambda _client, asked, _: encryptions.share(asked),
+            ReadLog: lambda _client, request, _: members.read_log(request),
+            Introduce: lambda client, request, _: members.introduce(client.public_key, request.record),
+            ReadFacts: lambda client, request, _: members.read_facts(client.public_key, request),
+            TakeFacts: lambda _client, request, _: members.take_facts(request),
+            ShareEncryptions: lambda _client, request, _: encryptions.share(request),
             WhoIsLoggedIn: self._who_is_logged_in,
-            ReadMembers: lambda _client, asked, _: members.read_members(asked),
+            ReadMembers: lambda _client, request, _: members.read_members(request),
         }
         require({*self._handlers, Encrypt, Decrypt, UseKey} == set(ALL_ANSWERS), "every operation has a handler")
 
@@ -192,27 +192,27 @@ class CommandHandler:
 
     async def carry_out(self, client: ClientSession, request: HsmRequest, request_id: bytes) -> HsmMessage | HsmRefusal:
         """Executes a request, and returns its response once it is logged."""
-        answer: HsmMessage | HsmRefusal
+        response: HsmMessage | HsmRefusal
         if self._log.trouble and type(request) not in UNLOGGED:
             return HsmRefusal(HsmCode.NOT_READY, self._log.trouble)  # Don't execute anything that can't be logged.
         try:
             self.check(client, type(request))
             self._custody.gate.admit(client, request)
-            answer = await self._handlers[type(request)](client, request, request_id)
+            response = await self._handlers[type(request)](client, request, request_id)
         except HsmRefusal as refusal:
-            answer = refusal
+            response = refusal
         except TokenError as error:
-            answer = refusal_of(error)
+            response = refusal_of(error)
         except RecordRefused as reason:
-            answer = HsmRefusal(HsmCode.INVALID, str(reason))
+            response = HsmRefusal(HsmCode.INVALID, str(reason))
         except trio.Cancelled:
             if type(request) not in UNLOGGED:
                 self._note(client, request, request_id, None)
             raise
         if type(request) in UNLOGGED or (isinstance(request, ReadLog) and request.file):
-            return answer  # Logging each page that is read would keep the reader from ever reaching the end.
-        self._note(client, request, request_id, answer)
-        return (await self._logged([answer]))[0]
+            return response  # Logging each page that is read would keep the reader from ever reaching the end.
+        self._note(client, request, request_id, response)
+        return (await self._logged([response]))[0]
 
     async def use(
         self, client: ClientSession, requests: Sequence[Encrypt | Decrypt], request_ids: Sequence[bytes]
@@ -220,38 +220,38 @@ class CommandHandler:
         """Executes a batch of encryptions and decryptions. Returns the responses, in order, once they are logged."""
         if self._log.trouble:
             return [HsmRefusal(HsmCode.NOT_READY, self._log.trouble)] * len(requests)
-        answers: list[HsmMessage | HsmRefusal] = []
+        responses: list[HsmMessage | HsmRefusal] = []
         refusal = HsmRefusal(HsmCode.THROTTLED, "this HSM node's rate limit (uses_per_second) is exceeded")
         try:
             self.check(client, Encrypt)
-            answers += await self._keys.use(requests[: self._rate.take(len(requests))])
+            responses += await self._keys.use(requests[: self._rate.take(len(requests))])
         except HsmRefusal as reason:
             refusal = reason
-        answers += [refusal] * (len(requests) - len(answers))
-        for request, request_id, answer in zip(requests, request_ids, answers, strict=True):
-            self._note(client, request, request_id, answer)
-        return await self._logged(answers)
+        responses += [refusal] * (len(requests) - len(responses))
+        for request, request_id, response in zip(requests, request_ids, responses, strict=True):
+            self._note(client, request, request_id, response)
+        return await self._logged(responses)
 
     async def use_keys(self, client: ClientSession, requests: Sequence[UseKey]) -> list[HsmMessage | HsmRefusal]:
         """Executes a batch of operations with application keys. Returns the responses once they are logged."""
         if self._log.trouble:
             return [HsmRefusal(HsmCode.NOT_READY, self._log.trouble)] * len(requests)
-        answers: list[HsmMessage | HsmRefusal]
+        responses: list[HsmMessage | HsmRefusal]
         try:
             self.check(client, UseKey)
-            answers = [*await self._applications.use(client, requests)]
+            responses = [*await self._applications.use(client, requests)]
         except HsmRefusal as refusal:
-            answers = [refusal] * len(requests)
-        for request, answer in zip(requests, answers, strict=True):
-            self._note(client, request, b"", answer)
-        return await self._logged(answers)
+            responses = [refusal] * len(requests)
+        for request, response in zip(requests, responses, strict=True):
+            self._note(client, request, b"", response)
+        return await self._logged(responses)
 
     def _note(
-        self, client: ClientSession, request: HsmRequest, request_id: bytes, answer: HsmMessage | HsmRefusal | None
+        self, client: ClientSession, request: HsmRequest, request_id: bytes, response: HsmMessage | HsmRefusal | None
     ) -> None:
-        outcome = answer.code.value if isinstance(answer, HsmRefusal) else CANCELLED if answer is None else ""
-        operation, subject = type(request).__name__, _subject(request) or subject_of(request, answer)
-        subject = subject or self._custody.subject_of(request, answer)
+        outcome = response.code.value if isinstance(response, HsmRefusal) else CANCELLED if response is None else ""
+        operation, subject = type(request).__name__, _subject(request) or subject_of(request, response)
+        subject = subject or self._custody.subject_of(request, response)
         self._log.put(
             LogEntry(
                 self._clock.wall(),
@@ -265,12 +265,12 @@ class CommandHandler:
             )
         )
 
-    async def _logged(self, answers: list[HsmMessage | HsmRefusal]) -> list[HsmMessage | HsmRefusal]:
+    async def _logged(self, responses: list[HsmMessage | HsmRefusal]) -> list[HsmMessage | HsmRefusal]:
         try:
             await self._log.kept()
         except NotLogged as reason:
-            return [HsmRefusal(HsmCode.NOT_READY, str(reason))] * len(answers)
-        return answers
+            return [HsmRefusal(HsmCode.NOT_READY, str(reason))] * len(responses)
+        return responses
 
     # Handlers.
 
