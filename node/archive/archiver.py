@@ -41,7 +41,7 @@ GAP_S: Final = 6.0
 LOOK_EVERY_S: Final = 5.0
 RETRY_S: Final = 0.25
 STORE_RETRY_S_MAX: Final = 2.0
-SNAPSHOT_RETRY_S_MAX: Final = 300.0
+SNAPSHOT_RETRY_S_MAX: Final = 60.0
 FAULT_SHOWN_S: Final = 24 * 3_600.0
 
 log = structlog.get_logger(__name__)
@@ -64,6 +64,7 @@ class Archiver:
         """`copy` is the file for a snapshot's copy of the state. Raises `ObjectStoreUnfit`."""
         self._config = config
         self._consensus = consensus
+        self._helpers = environment.helpers
         self._entropy = entropy = environment.entropy
         store = open_archive(config.objects, environment)
         self._destination = Destination(store, place=str(config.objects), node=node, consensus=consensus)
@@ -180,7 +181,7 @@ class Archiver:
             return None
         fault = await self._destination.check_end(archive, chain)
         if fault is None and is_upkeep_due:
-            fault = await check_chain(timeline, chain)
+            fault = await check_chain(timeline, chain, self._helpers)
         if fault is not None:
             return fault
         self._failure, self._check_end_at = None, now + CHECK_END_EVERY_S

@@ -39,7 +39,7 @@ from keycluster.node.consensus.interface import Consensus
 INTERVAL_S: Final = 1.0
 """The shortest time between segments, which limits the number of objects."""
 URGENT_INTERVAL_S: Final = 0.05
-"""The same while key material waits for the archive."""
+"""The same while key material waits for the archive, or a backlog needs several segments."""
 STAND_IN_S: Final = (2.0, 2.5)
 QUIET_ENTRIES_MAX: Final = 720
 """An idle region's ticks are archived once there are this many, which is hourly."""
@@ -95,7 +95,7 @@ class SegmentWriter:
         self._woken = trio.Event()
         self._own_end = ""  # The id of the last segment that this node wrote, after which it needn't check the store.
         self._voids: set[LogIndex] = set()
-        self._voids_upto = LogIndex(0)
+        self._scanned = LogIndex(0)  # The settled index at the last attempt. A backlog ends before it.
 
     @property
     def lag_s(self) -> float:
@@ -157,7 +157,7 @@ class SegmentWriter:
         if not self._destination.is_leader:  # It may become the leader meanwhile.
             return min(self._stand_in_s - self.lag_s, INTERVAL_S / 2)
         may_withhold = archive.is_strict or unarchived_keys(view, limit=1)
-        is_urgent = may_withhold and self._key_written > archive.chain.end
+        is_urgent = (may_withhold and self._key_written > archive.chain.end) or self._scanned > archive.chain.end
         return began + (URGENT_INTERVAL_S if is_urgent else INTERVAL_S) - trio.current_time()
 
     async def _try_segment(self) -> bool:
@@ -244,13 +244,13 @@ class SegmentWriter:
         Returns False if the log was compacted meanwhile.
         """
         self._voids = {index for index in self._voids if index >= first}
-        self._voids_upto = max(self._voids_upto, LogIndex(first - 1))
-        while self._voids_upto < settled:
-            some = self._source.log.entries(LogIndex(self._voids_upto + 1), LogIndex(settled + 1), READ_BYTES)
+        self._scanned = max(self._scanned, LogIndex(first - 1))
+        while self._scanned < settled:
+            some = self._source.log.entries(LogIndex(self._scanned + 1), LogIndex(settled + 1), READ_BYTES)
             if not some:
                 return False
             decisions = (decode_decision(entry) for entry in some if entry.kind is EntryKind.DECISION)
             self._voids.update(one.command for one in decisions if one.is_void and one.command >= first)
-            self._voids_upto = some[-1].index
+            self._scanned = some[-1].index
             await trio.lowlevel.checkpoint()
         return True

@@ -1,6 +1,8 @@
 """Checks that the store has the chain that the region relies on, and deletes the objects that have aged out."""
 
-from keycluster.cluster.environment import ArchiveStore
+from functools import partial
+
+from keycluster.cluster.environment import ArchiveStore, Helpers
 from keycluster.cluster.schema.region.archive import ArchiveChain
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.archive import names
@@ -8,11 +10,12 @@ from keycluster.node.archive.destination import ChainFault
 from keycluster.node.archive.timeline import PAGE_NAMES, Timeline, follow
 
 
-async def check_chain(timeline: Timeline, chain: ArchiveChain) -> ChainFault | None:
+async def check_chain(timeline: Timeline, chain: ArchiveChain, helpers: Helpers) -> ChainFault | None:
     """Checks by their names that the newest snapshot and all later segments exist. Raises `ObjectStoreFailed`."""
     if not any(listed.snapshot == chain.snapshot and listed.is_complete for listed in await timeline.snapshots()):
         return ChainFault.MISSING
-    path = follow(chain.snapshot.index, await timeline.segments(beyond=chain.snapshot.index))
+    segments = await timeline.segments(beyond=chain.snapshot.index)
+    path = await helpers.compute(partial(follow, chain.snapshot.index, segments))  # A busy day has 86,400.
     if path.is_forked:
         return ChainFault.DIVERGED
     return ChainFault.MISSING if path.end < chain.end else None

@@ -47,7 +47,8 @@ def verify_archive(
 
 
 def _checked(timeline: Timeline, environment: Environment) -> TimelineReport:
-    snapshots, segments = trio.run(timeline.snapshots), trio.run(timeline.segments)
+    # In this order, a running region can't add a segment whose snapshot isn't listed.
+    segments, snapshots = trio.run(timeline.segments), trio.run(timeline.snapshots)
     objects = len(segments) + sum(len(listed.parts) for listed in snapshots)
     with scratch_directory() as folder, counting("verifying", objects) as count:
         verify = partial(verify_timeline, path=folder / "snapshot.kcbackup", disk=environment.disk, progress=count)

@@ -130,6 +130,19 @@ def test_the_log_keeps_its_entries_through_an_outage(outage):
     play(body)
 
 
+def test_a_backlog_is_archived_without_pauses(monkeypatch):
+    monkeypatch.setattr(segment_writer, "ENTRIES_MAX", 10)
+
+    async def body(scene):
+        scene.store.outage = Outage.REFUSES
+        for _ in range(150):
+            await scene.create_key()
+        scene.store.outage = None
+        await scene.caught_up(7)
+
+    play(body, shape=ALONE)
+
+
 def test_a_long_outage_fills_no_disk_and_ends_with_a_snapshot():
     async def body(scene):
         shorten_logs(scene)
