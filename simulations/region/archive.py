@@ -242,6 +242,13 @@ class ArchiveScenario:
                     key_id = self._rng.choice(self._key_ids)
                     await ask(wire.RotateKeyOnDemandRequest(key_id=key_id))
                 self._blobs.append((await ask(wire.EncryptRequest(key_id=key_id, plaintext=PLAINTEXT))).ciphertext_blob)
+                self._check_strict(KeyId(key_id))
+
+    def _check_strict(self, key_id: KeyId) -> None:
+        view = self._region.view()
+        key = None if view is None else load_key(view, key_id)
+        if self._config.strict and key is not None and key.backing_keys[0].index > self._stored_upto():
+            self._region.checks.found(CHECKER, f"the archive lacks key {key_id}, which has encrypted")
 
 
 def hash_of_state(state: StateReader) -> bytes:

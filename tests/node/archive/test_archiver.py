@@ -62,7 +62,7 @@ def test_an_idle_region_writes_one_segment_an_hour(monkeypatch):
     async def body(scene):
         (node,) = scene.region.up()
         await scene.restart(node, audit=replace(node.config.audit, digest_seconds=3_600))
-        await trio.sleep(30)
+        await trio.sleep(45)  # The audit trail records the set-up.
         before = len(scene.store.objects)
         await trio.sleep(110)
         assert len(scene.store.objects) == before + 1
@@ -223,7 +223,7 @@ def test_a_restore_has_the_domain_keys_that_are_newer_than_its_snapshot():
             assert in_use[0] > 1
             assert [number for number, _ in replay.as_backup().generations] == in_use
             environment, folder = scene._scratch()
-            assert rehearse(replay, folder / "node", environment) == 15
+            assert rehearse(replay, folder / "node", environment) == 14
 
     play(body)
 

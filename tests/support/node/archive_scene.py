@@ -7,10 +7,10 @@ from itertools import count
 import pytest
 import trio
 
+from keycluster import errors
 from keycluster.cluster.schema.keys.records import load_key
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.types import SECOND
-from keycluster.errors import DeadlineExceeded, KeyclusterError
 from keycluster.node.archive.plan import Until
 from keycluster.node.archive.timeline import find_timelines
 from keycluster.node.archive.verification import verify_timeline
@@ -123,8 +123,8 @@ def play(body, *, strict=False, keep_days=14, has_recovery_key=True, **options):
 
 async def assert_refused(call, text):
     """Requires a retryable error. If the timeout interrupts a retry, that error is the cause of the client's own."""
-    with pytest.raises(KeyclusterError) as raised:
+    with pytest.raises(errors.KeyclusterError) as raised:
         await call
-    refusal = raised.value.__cause__ if isinstance(raised.value, DeadlineExceeded) else raised.value
+    refusal = raised.value.__cause__ if isinstance(raised.value, errors.DeadlineExceeded) else raised.value
     assert refusal.retryable
     assert text in refusal.message

@@ -1,0 +1,36 @@
+"""Runs with an archive end with a restore that equals the lost state, and the checks notice a missing rule."""
+
+import pytest
+
+from keycluster.cluster.schema.region.archive import ArchiveRecord
+from keycluster.cluster.types import SECOND
+from keycluster.simulations.faults import FaultKind
+from keycluster.simulations.region import archive, run
+from keycluster.simulations.runs import RunSpec, Simulator
+from tests.support.full import FULL
+
+pytestmark = pytest.mark.slow
+
+KINDS = tuple(kind for kind in run.SUPPORTED if kind is not FaultKind.UPGRADE)
+
+
+@pytest.fixture(autouse=True)
+def always(monkeypatch):
+    monkeypatch.setattr(archive, "CHANCE", 1)
+
+
+def findings(seed):
+    return [failure.message for failure in run.run(RunSpec(Simulator.REGION, seed, 6 * SECOND, kinds=KINDS)).failures]
+
+
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("seed", range(1, 101) if FULL else [7])
+def test_the_restored_state_is_the_lost_one(seed):
+    assert findings(seed) == []
+
+
+def test_a_strict_mode_that_withholds_nothing_is_found(monkeypatch):
+    monkeypatch.setattr(archive, "STRICT_CHANCE", 1)
+    monkeypatch.setattr(ArchiveRecord, "withholds", lambda *_: False)
+    spec = RunSpec(Simulator.REGION, 3, 2 * SECOND, nodes=1, clients=1, faults=())
+    assert any("which has encrypted" in failure.message for failure in run.run(spec).failures)
