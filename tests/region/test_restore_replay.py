@@ -116,6 +116,8 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     assert {write["Operation"] for write in listed["Writes"]} >= WRITES & OPERATIONS.keys() - WITH_ANOTHER_REGION
     assert (listed["NotTrusted"], listed["Confirmed"]) == ([], False)
     assert listed["NotCovered"]
+    assert listed["LockedOut"]
+    assert listed["LostKeyMaterial"]
     assert "nothing was changed" in machines.run(*CONFIRM, "--replay", given=b"n\n", status=1)
     assert json.loads(machines.run(*CONFIRM, "--json"))["Writes"] == listed["Writes"]
     check_that_only_signed_records_count(machines, listed["Writes"])

@@ -115,7 +115,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
             review.as_json(is_confirmed=False), lines=["nothing was changed: add --replay to replay the revocations"]
         )
         return 0
-    tasks = review.tasks(Status.TO_REPLAY)
+    tasks, predicted = review.tasks(Status.TO_REPLAY), review.lockouts()
     if not options.yes:
         _ask(len(tasks), will_confirm=not review.obstacles())
     tasks += (task for task in review.tasks(Status.NOTHING_TO_REVOKE) if task.is_dependent)
@@ -131,7 +131,7 @@ def _review_and_replay(options: argparse.Namespace, output: Output) -> int:
     obstacles = review.obstacles()
     if not obstacles:
         _confirm(options)
-    lines = [*review.outcome(tasks), *([] if obstacles else [CONFIRMED])]
+    lines = [*review.outcome(tasks, predicted=predicted), *([] if obstacles else [CONFIRMED])]
     output.result(review.as_json(is_confirmed=not obstacles), lines=lines)
     if obstacles:
         raise CommandFailed(f"the restore is not confirmed: {'; '.join(obstacles)}", hint=review.advice())
@@ -191,7 +191,7 @@ def _review(options: argparse.Namespace) -> "Review":
     if all(write.first.is_from(restore_time) for write in writes):
         problems.append(f"the trail has no write of region {restore.region} since the backup, not even the backup")
     warnings = [str(finding) for finding in coverage.findings if not finding.is_damage]
-    return Review(writes, backup_time, coverage.gaps, problems, warnings, earliest)
+    return Review(writes, backup_time, restore_time, coverage.gaps, problems, warnings, earliest)
 
 
 def _times(restore: "DescribeRestoreResponse", since: datetime | None) -> tuple[datetime, datetime]:

@@ -4,16 +4,20 @@ from collections import Counter
 from collections.abc import Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
+from itertools import islice
 from typing import Any, Final
 
 from keycluster.cli.common.output import Output, printable
 from keycluster.cluster.schema.declaration import Effect
 from keycluster.cluster.schema.replay.revocations import CHECK_ADMINISTRATOR, Revocation
 from keycluster.node.audit_tools.checking.coverage import Gap
+from keycluster.node.audit_tools.replay.lockouts import WRITES_NAMED_MAX, Lockout, find_lockouts
+from keycluster.node.audit_tools.replay.lost_material import find_lost_material
 from keycluster.node.audit_tools.replay.plan import OPEN, Status, Task, Write
 
 COLUMNS: Final = ("TIME", "ACCOUNT", "CALLER", "OPERATION", "TARGET", "EFFECT", "SIGNED", "STATUS", "EVENT")
 TARGET_CHARACTERS_MAX: Final = 80
+LOST_KEYS_SHOWN_MAX: Final = 20
 TARGETS: Final = (
     "aliasName", "userName", "roleName", "roleArn", "groupName", "policyName", "policyArn", "accessKeyId",
     "awsServiceName", "url", "nodeId", "customKeyStoreId", "clusterId", "account",
@@ -32,6 +36,7 @@ class Review:
 
     writes: Sequence[Write]
     backup_time: datetime
+    restore_time: datetime
     gaps: Sequence[Gap]
     problems: Sequence[str]
     """Descriptions of the audit files that are modified, missing or unreadable."""
@@ -86,6 +91,8 @@ class Review:
         advice = Counter((write.record.event.operation, write.rule.advice) for write in listed if write.rule.advice)
         for (operation, text), count in advice.items():
             yield f"left to you: {operation} ({count:,}): {text}"
+        yield from self._lost_material_lines()
+        yield from _lockout_lines(self.lockouts())
         for problem in self.problems:
             yield f"not trusted: {problem}"
         for warning in self.warnings:
@@ -93,8 +100,30 @@ class Review:
         for gap in self._gaps():
             yield f"not covered: {_time(gap.begin)} to {_time(gap.end)}: {gap.reason}"
 
-    def outcome(self, tasks: Sequence[Task]) -> Iterator[str]:
-        """Yields a line for each revocation that failed to replay, then the number that were replayed."""
+    def lockouts(self) -> list[Lockout]:
+        return find_lockouts(self.writes, restore_time=self.restore_time)
+
+    def _lost_material_lines(self) -> Iterator[str]:
+        lost = find_lost_material(self.writes, restore_time=self.restore_time)
+        if not lost:
+            return
+        yield (
+            f"lost: the restored state lacks the key material that was created, imported or rotated after "
+            f"{_time(self.backup_time)}, in {len(lost):,} {'key' if len(lost) == 1 else 'keys'}. Data that was "
+            "encrypted under it can't be decrypted. Imported material may be an exception, if it was imported before"
+        )
+        yield "lost: if you restored to an archive's end, then the archive was behind, or its end was cut off"
+        for key, writes in islice(lost.items(), LOST_KEYS_SHOWN_MAX):
+            yield f"lost: key {key}: {', '.join(dict.fromkeys(write.record.event.operation for write in writes))}"
+        if len(lost) > LOST_KEYS_SHOWN_MAX:
+            yield f"lost: and {len(lost) - LOST_KEYS_SHOWN_MAX:,} more, which --json lists"
+
+    def outcome(self, tasks: Sequence[Task], *, predicted: Sequence[Lockout]) -> Iterator[str]:
+        """Yields a line for each lockout that the dry run didn't predict and each revocation that failed to replay,
+        then the number that were replayed."""
+        named = {(str(one.party), one.is_certain) for one in predicted}
+        unpredicted = [one for one in self.lockouts() if (str(one.party), one.is_certain) not in named]
+        yield from map(printable, _lockout_lines(unpredicted))
         failed = {(task.step.target, task.note): task for task in tasks if task.status is Status.FAILED}
         for task in failed.values():
             yield printable(f"failed: {task.event_id}: {task.note}")
@@ -104,6 +133,11 @@ class Review:
         return {
             "BackupTime": _time(self.backup_time),
             "Writes": [_as_json(write) for write in self._listed()],
+            "LockedOut": [_lockout_as_json(lockout) for lockout in self.lockouts()],
+            "LostKeyMaterial": [
+                {"KeyId": key, "EventIds": _event_ids(writes)}
+                for key, writes in find_lost_material(self.writes, restore_time=self.restore_time).items()
+            ],
             "NotCovered": [
                 {"From": _time(gap.begin), "To": _time(gap.end), "Reason": gap.reason} for gap in self._gaps()
             ],
@@ -119,6 +153,43 @@ class Review:
         begin = self.earliest or self.backup_time
         gaps = (gap for gap in self.gaps if gap.end >= begin)
         return [Gap(max(gap.begin, begin), gap.end, gap.reason) for gap in gaps]
+
+
+def _lockout_lines(lockouts: Sequence[Lockout]) -> Iterator[str]:
+    for one in lockouts:
+        keys = f", with the access key {', '.join(one.access_keys)}" if one.access_keys else ""
+        yield (
+            f"{'locked out' if one.is_certain else 'may be locked out'}: {one.party}{keys}: the replay repeats the "
+            f"revocation in {_named(one.revocations)}, but not the grant in {_named(one.grants)}"
+        )
+    if any(not one.is_certain for one in lockouts):
+        yield (
+            'note: "may be" means that it depends on the backup\'s policies, group members or grantees, which the '
+            "trail doesn't show, or on a revocation that is unsigned or already in effect"
+        )
+    if lockouts:
+        yield f"note: access returns once the grants are repeated. A line names at most {WRITES_NAMED_MAX} of them"
+
+
+def _named(writes: Sequence[Write]) -> str:
+    return " and ".join(f"{write.record.event.operation} ({write.record.event.event_id})" for write in writes)
+
+
+def _lockout_as_json(lockout: Lockout) -> dict[str, Any]:
+    return {
+        "Principal": str(lockout.party),
+        "Kind": lockout.party.kind,
+        "Account": lockout.party.account or None,
+        "Name": lockout.party.name or None,
+        "AccessKeyIds": lockout.access_keys,
+        "Certain": lockout.is_certain,
+        "Revocations": _event_ids(lockout.revocations),
+        "Grants": _event_ids(lockout.grants),
+    }
+
+
+def _event_ids(writes: Sequence[Write]) -> list[str]:
+    return [write.record.event.event_id for write in writes]
 
 
 def _row(write: Write) -> list[str]:

@@ -1,0 +1,341 @@
+"""Finds the principals that a replay locks out: it repeats a revocation, but not the grant that replaced the access.
+
+The trail doesn't show the backup's policies, group members or grantees. So a lockout is certain only if both writes
+name the same principal, and the revocation is a removal. Other lockouts are listed as possible.
+"""
+
+import json
+from collections import defaultdict
+from collections.abc import Iterable, Iterator, Sequence
+from dataclasses import dataclass, field
+from datetime import datetime
+from enum import Enum, auto
+from typing import Any, Final, NamedTuple
+
+from keycluster.cluster.policies.principal_element import named_identity
+from keycluster.cluster.schema.replay.revocations import ADMINISTRATOR_STEPS, Revocation
+from keycluster.node.audit_tools.replay.plan import Status, Task, Write
+
+WRITES_NAMED_MAX: Final = 3
+"""The revocations, and the grants, that are given as the reason for one lockout."""
+
+_HOLDERS: Final = ("user", "role", "group")
+_LABELS: Final = {
+    "user": "user {name} in account {account}",
+    "role": "role {name} in account {account}",
+    "group": "the members of group {name} in account {account}",
+    "policy": "the users, groups and roles with the policy or boundary {name}",
+    "root": "the root of account {account}",
+    "account": "the users and roles of account {account}",
+    "key": "the users of key {name}",
+    "alias": "the users of {name} in account {account}",
+    "issuer": "the holders of tokens from {name}",
+    "other": "{name}",
+}
+_INLINE: Final = (Revocation.NARROW_USER_POLICY, Revocation.NARROW_ROLE_POLICY, Revocation.NARROW_GROUP_POLICY)
+_ACCESS_KEYS: Final = (Revocation.SUSPEND_ACCESS_KEY, Revocation.DEACTIVATE_ACCESS_KEY)
+_ISSUERS: Final = (Revocation.NARROW_ISSUER, Revocation.NARROW_PROVIDER, Revocation.REMOVE_CLIENT_ID)
+_RESTRICTIONS: Final = (
+    *_INLINE,
+    Revocation.COPY_POLICY_DENIALS,
+    Revocation.COPY_GROUP_DENIALS,
+    Revocation.SET_BOUNDARY,
+    Revocation.SET_IAM_TAG,
+    Revocation.RENAME_USER,
+)
+_NEW_ACCESS_KEYS: Final = ("iam:CreateAccessKey", "CreateAccessKey", "CreateScopedAccessKey", "RecoverAccessKey")
+
+
+@dataclass(eq=False, slots=True)
+class Party:
+    """A principal, or a set of them whose members the trail doesn't show. It keeps its identity when it is renamed."""
+
+    kind: str
+    account: str
+    name: str
+    is_new: bool = False
+    is_deleted: bool = False
+
+    def __str__(self) -> str:
+        return _LABELS[self.kind].format(name=self.name, account=self.account)
+
+
+@dataclass(slots=True)
+class Lockout:
+    party: Party
+    is_certain: bool
+    revocations: list[Write] = field(default_factory=list)
+    grants: list[Write] = field(default_factory=list)
+    access_keys: list[str] = field(default_factory=list)
+    """The ids of the access keys that the old region had issued as replacements. They don't exist here."""
+
+
+class _Way(Enum):
+    """The means by which a write gives or takes access. `ANY_…` only index revocations, by account."""
+
+    PERMISSION = auto()
+    KEY = auto()
+    TRUST = auto()
+    LOGIN = auto()
+    ANY_PRINCIPAL = auto()
+    ANY_USER = auto()
+    ANY_KEY = auto()
+
+
+class _Grant(NamedTuple):
+    write: Write
+    party: Party
+    way: _Way
+    resource: Party | None = None
+    """The key or role whose policy or grant gives the access."""
+
+
+class _Revocation(NamedTuple):
+    write: Write
+    is_certain: bool
+
+
+def find_lockouts(writes: Sequence[Write], *, restore_time: datetime) -> list[Lockout]:
+    """Returns the certain lockouts, then the possible ones. The writes' tasks must have had their dry run."""
+    history = _History()
+    for write in writes:
+        history.add(write, is_in_effect=write.is_in_backup or write.first.is_from(restore_time))
+    return sorted(history.lockouts(), key=lambda one: (not one.is_certain, str(one.party)))
+
+
+class _History:
+    def __init__(self) -> None:
+        self._parties: dict[tuple[str, str, str], Party] = {}
+        self._grants: dict[tuple[object, ...], list[_Grant]] = {}
+        """The grants that the old region still had and the restored one lacks, by the part of the state they set."""
+        self._revocations: defaultdict[tuple[_Way, Party | str], list[_Revocation]] = defaultdict(list)
+
+    def add(self, write: Write, *, is_in_effect: bool) -> None:
+        """Adds the next write. `is_in_effect` says whether the restored region has it."""
+        if write.is_ignored:
+            return
+        self._follow_creation(write, is_in_effect=is_in_effect)
+        slot, grants = self._grants_of(write)
+        is_undo = bool(self._grants.pop(slot, None))
+        if grants and not is_in_effect:
+            self._grants[slot] = grants
+        for task in write.tasks:
+            self._add_task(write, task, was_in_backup=not (is_undo or is_in_effect))
+        self._follow_name(write)
+
+    def lockouts(self) -> Iterable[Lockout]:
+        found: dict[Party, Lockout] = {}
+        of_sets: defaultdict[tuple[_Way, str], list[_Grant]] = defaultdict(list)
+        for grant in (one for grants in self._grants.values() for one in grants if not one.party.is_deleted):
+            for party, revocation in self._causes(grant):
+                _note(found, party, revocation, grant)
+            if grant.party.kind in ("group", "policy", "account"):
+                way = _Way.ANY_USER if grant.party.kind == "group" else _Way.ANY_PRINCIPAL
+                of_sets[way, grant.party.account].append(grant)
+        for (way, target), revocations in self._revocations.items():
+            if way is _Way.PERMISSION and isinstance(target, Party) and not target.is_deleted:
+                for wide in _sets_with(target):
+                    for grant in of_sets[wide, target.account][:WRITES_NAMED_MAX]:
+                        _note(found, target, revocations[0]._replace(is_certain=False), grant)
+        return found.values()
+
+    def _causes(self, grant: _Grant) -> Iterator[tuple[Party, _Revocation]]:
+        """Yields revocations of access that the grant may have replaced, each with a party that then has neither."""
+        party, way = grant.party, grant.way
+        for own in self._first(_Way.LOGIN if way is _Way.LOGIN else _Way.PERMISSION, party):
+            yield party, own._replace(is_certain=own.is_certain and way is not _Way.TRUST)
+        if way is _Way.LOGIN:
+            return
+        others = [] if grant.resource is None else self._first(way, grant.resource)
+        if way is _Way.TRUST and grant.resource is not None:
+            yield from ((grant.resource, one) for one in others)
+        if party.kind in (*_HOLDERS, "policy"):
+            for wide in (*_sets_with(party), *([] if way is _Way.KEY else [_Way.ANY_KEY])):
+                others += self._first(wide, party.account)
+        yield from ((party, one._replace(is_certain=False)) for one in others)
+
+    def _first(self, way: _Way, target: Party | str) -> list[_Revocation]:
+        return self._revocations.get((way, target), [])[:WRITES_NAMED_MAX]
+
+    # Revocations.
+
+    def _add_task(self, write: Write, task: Task, *, was_in_backup: bool) -> None:
+        step, account = task.step, write.record.event.recipient_account_id
+        kind, is_repeated = step.kind, task.status in (Status.TO_REPLAY, Status.REPLAYED)
+        is_removal = kind in (Revocation.DETACH_POLICY, Revocation.LEAVE_GROUP, Revocation.REVOKE_GRANT, *_ACCESS_KEYS)
+        is_removal |= kind in _INLINE and step.value is None
+        # If a removal finds nothing, although its target was in the backup, an earlier run has repeated it.
+        is_done = task.status is Status.NOTHING_TO_REVOKE and is_removal and was_in_backup
+        if not (is_repeated or is_done or task.status is Status.UNSIGNED):
+            return
+
+        def note(way: _Way, target: Party | str | None, *, is_certain: bool = False) -> None:
+            if target is None or (isinstance(target, Party) and target.is_new and is_done):
+                return
+            revocations = self._revocations[way, target]
+            revocation = _Revocation(write, is_certain and is_repeated)
+            is_first = revocation.is_certain and not (revocations and revocations[0].is_certain)
+            revocations.insert(0 if is_first else len(revocations), revocation)
+
+        subject = self._subject(write) or (self._principal(task.resource) if task.resource else None)
+        if kind in _ACCESS_KEYS:
+            is_root = subject is not None and subject.kind == "account"
+            note(_Way.LOGIN, self._party("root", subject.account) if subject and is_root else subject, is_certain=True)
+        elif kind in (Revocation.DELETE_USER, Revocation.DELETE_ROLE):
+            note(_Way.LOGIN, subject, is_certain=True)
+        elif kind is Revocation.NARROW_TRUST_POLICY:
+            note(_Way.TRUST, subject)
+            note(_Way.ANY_KEY, account)
+        elif kind in (Revocation.NARROW_KEY_POLICY, Revocation.REVOKE_GRANT) and step.name not in ADMINISTRATOR_STEPS:
+            note(_Way.KEY, self._party("key", "", step.target))
+            note(_Way.ANY_KEY, account)
+        elif kind is Revocation.SET_TAG:
+            note(_Way.KEY, self._party("key", "", step.target))
+        elif kind is Revocation.NARROW_MANAGED_POLICY:
+            note(_Way.PERMISSION, self._party("policy", account, step.target))
+            note(_Way.ANY_PRINCIPAL, account)
+        elif is_removal or kind in _RESTRICTIONS:
+            note(_Way.PERMISSION, subject, is_certain=is_removal)
+            note(_Way.ANY_USER, account if subject is not None and subject.kind == "group" else None)
+        else:
+            note(_Way.LOGIN, self._users_of(kind, step.target, account), is_certain=kind is Revocation.SET_ALIAS)
+
+    def _users_of(self, kind: Revocation, target: str, account: str) -> Party | None:
+        if kind is Revocation.SET_ALIAS:
+            return self._party("alias", account, target)
+        if kind is Revocation.CANCEL_KEY_DELETION:  # It leaves the key disabled.
+            return self._party("key", "", target)
+        return self._party("issuer", "", target.removeprefix("https://")) if kind in _ISSUERS else None
+
+    # Grants.
+
+    def _grants_of(self, write: Write) -> tuple[tuple[object, ...], list[_Grant]]:
+        """Returns the part of the state that the write sets, and the access that this part now gives."""
+        record, subject = write.record, self._subject(write)
+        operation, asked, account = record.event.operation, record.parameters, record.event.recipient_account_id
+        if operation in _NEW_ACCESS_KEYS:
+            owner = subject or self._party("root", _text(asked, "account") or _text(record.response, "account"))
+            return ("access key", _new_access_key(write) or record.event.event_id), [_Grant(write, owner, _Way.LOGIN)]
+        if operation in ("iam:CreateRole", "iam:UpdateAssumeRolePolicy") and subject is not None:
+            trusted = _allowed(asked.get("policyDocument") or asked.get("assumeRolePolicyDocument")) or ()
+            return ("trust", subject), [_Grant(write, self._principal(one), _Way.TRUST, subject) for one in trusted]
+        if not write.steps:
+            return (), []
+        step = write.steps[0]
+        kind = step.kind
+        if kind in _ACCESS_KEYS:
+            return ("access key", step.target), [_Grant(write, subject, _Way.LOGIN)] if step.is_undo and subject else []
+        if kind in (Revocation.NARROW_KEY_POLICY, Revocation.REVOKE_GRANT):
+            grantee = _text(asked, "granteePrincipal") or _text(asked, "granteeServicePrincipal")
+            named = [grantee] if grantee else _allowed(asked.get("policy")) or ()
+            key = self._party("key", "", step.target)
+            return step.slot, [_Grant(write, self._principal(one), _Way.KEY, key) for one in named]
+        party, way = subject, _Way.PERMISSION
+        if kind is Revocation.NARROW_MANAGED_POLICY:  # A new policy reaches nobody until it is attached.
+            party = self._party("policy", account, step.target)
+            gives = operation != "iam:CreatePolicy" and _allowed(step.value) is not None
+        elif kind in _INLINE:
+            gives = _allowed(step.value) is not None
+        elif kind in (Revocation.COPY_POLICY_DENIALS, Revocation.COPY_GROUP_DENIALS, Revocation.SET_BOUNDARY):
+            gives = step.is_undo or kind is not Revocation.SET_BOUNDARY
+        elif kind is Revocation.DISABLE_KEY:
+            party, way, gives = self._party("key", "", step.target), _Way.LOGIN, step.is_undo
+        else:
+            party, way = self._users_of(kind, step.target, account), _Way.LOGIN
+            gives = step.is_undo or step.value is not None
+            if kind is Revocation.SET_ALIAS:
+                gives = self._party("key", "", step.value or "").is_new
+        is_grant = gives and operation != "ReplayRevocation"
+        return step.slot, [_Grant(write, party, way)] if party is not None and is_grant else []
+
+    # Names.
+
+    def _party(self, kind: str, account: str, name: str = "") -> Party:
+        known = kind, account, name.lower() if kind in _HOLDERS else name
+        return self._parties.setdefault(known, Party(kind, account, name))
+
+    def _subject(self, write: Write) -> Party | None:
+        """Returns the user, role or group that the write names. That of a membership is the user."""
+        record = write.record
+        for kind in _HOLDERS:
+            if name := _text(record.parameters, f"{kind}Name") or _text(
+                record.response.get("accessKey"), f"{kind}Name"
+            ):
+                return self._party(kind, record.event.recipient_account_id, name)
+        return None
+
+    def _principal(self, text: str) -> Party:
+        if named := named_identity(text):
+            return self._party("role" if named.is_role else "user", named.account, named.name)
+        if text.isdigit() or (text.startswith("arn:") and text.endswith(":root")):
+            return self._party("account", text.removesuffix(":root").rpartition(":")[2])
+        return self._party("other", "", "any principal" if text == "*" else text)
+
+    def _follow_creation(self, write: Write, *, is_in_effect: bool) -> None:
+        """Treats a user or role that replaces a deleted one as the same party, which has lost its means to log in."""
+        event, subject = write.record.event, self._subject(write)
+        if event.operation == "CreateKey" and not is_in_effect:
+            self._party("key", "", event.key.rpartition("/")[2]).is_new = True
+        if subject is None or event.operation != f"iam:Create{subject.kind.title()}":
+            return
+        if subject.is_deleted and not is_in_effect and subject.kind != "group":
+            self._grants["creation", subject] = [_Grant(write, subject, _Way.LOGIN)]
+        subject.is_new, subject.is_deleted = not (subject.is_deleted or is_in_effect), False
+
+    def _follow_name(self, write: Write) -> None:
+        subject, operation = self._subject(write), write.record.event.operation
+        if subject is None:
+            return
+        title = subject.kind.title()
+        subject.is_deleted |= operation in (f"iam:Delete{title}", "iam:DeleteServiceLinkedRole")
+        if operation == f"iam:Update{title}" and (name := _text(write.record.parameters, f"new{title}Name")):
+            del self._parties[subject.kind, subject.account, subject.name.lower()]
+            self._parties[subject.kind, subject.account, name.lower()], subject.name = subject, name
+
+
+def _sets_with(party: Party) -> tuple[_Way, ...]:
+    """The kinds of sets that the party may belong to, or overlap with."""
+    return (_Way.ANY_PRINCIPAL,) if party.kind == "role" else (_Way.ANY_PRINCIPAL, _Way.ANY_USER)
+
+
+def _note(found: dict[Party, Lockout], party: Party, revocation: _Revocation, grant: _Grant) -> None:
+    """Adds a reason to the party's lockout. Certain reasons displace possible ones."""
+    lockout = found.get(party)
+    if lockout is None or (revocation.is_certain and not lockout.is_certain):
+        lockout = found[party] = Lockout(party, revocation.is_certain)
+    if grant.write.record.event.operation in _NEW_ACCESS_KEYS:
+        lockout.access_keys = list(filter(None, dict.fromkeys((*lockout.access_keys, _new_access_key(grant.write)))))
+    if lockout.is_certain == revocation.is_certain:
+        for writes, write in ((lockout.revocations, revocation.write), (lockout.grants, grant.write)):
+            if len(writes) < WRITES_NAMED_MAX and all(other is not write for other in writes):
+                writes.append(write)
+
+
+def _new_access_key(write: Write) -> str:
+    response = write.record.response
+    return _text(response.get("accessKey", response), "accessKeyId")
+
+
+def _allowed(document: object) -> list[str] | None:
+    """Returns the principals of a policy's Allow statements, or None if it has no such statement.
+
+    The document isn't validated: it may come from an unsigned record.
+    """
+    try:
+        policy = json.loads(document) if isinstance(document, str) else None
+    except (ValueError, RecursionError):
+        return None
+    statements = _listed(policy.get("Statement")) if isinstance(policy, dict) else []
+    elements = [one.get("Principal", "*") for one in statements if _text(one, "Effect") == "Allow"]
+    values = (value for one in elements for value in (one.values() if isinstance(one, dict) else [one]))
+    names = dict.fromkeys(name for value in values for name in _listed(value) if isinstance(name, str))
+    return list(names) if elements else None
+
+
+def _listed(value: Any) -> list[Any]:
+    return value if isinstance(value, list) else [value]
+
+
+def _text(fields: object, name: str) -> str:
+    value = fields.get(name) if isinstance(fields, dict) else None
+    return value if isinstance(value, str) else ""

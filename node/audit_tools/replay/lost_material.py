@@ -1,0 +1,21 @@
+"""Finds the key material that the trail shows and the restored state lacks. No replay can bring it back."""
+
+from collections.abc import Sequence
+from datetime import datetime
+from typing import Final
+
+from keycluster.node.audit_tools.replay.plan import Write
+
+_OPERATIONS: Final = ("CreateKey", "ImportKeyMaterial", "RotateKey", "RotateKeyOnDemand")
+
+
+def find_lost_material(writes: Sequence[Write], *, restore_time: datetime) -> dict[str, list[Write]]:
+    """Returns the creations, imports and rotations between the restored point and the restore, by key id."""
+    found: dict[str, list[Write]] = {}
+    for write in writes:
+        event = write.record.event
+        is_lost = not (write.is_in_backup or write.is_ignored or write.first.is_from(restore_time))
+        if is_lost and event.operation in _OPERATIONS:
+            key = str(event.key or write.record.parameters.get("keyId") or "unknown")
+            found.setdefault(key.rpartition("/")[2], []).append(write)
+    return found
