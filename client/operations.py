@@ -1410,10 +1410,10 @@ class Operations(Calls):
         return await self._call(_READ_BACKUP, request, timeout)
 
     async def record_backup(
-        self, *, taken: int, recovery_key: str, timeout: float | None = None
+        self, *, taken: int, recovery_key: str, index: int | None = None, timeout: float | None = None
     ) -> admin.RecordBackupResponse:
         """Records that a backup was stored and verified, for `status` and metrics."""
-        request = admin.RecordBackupRequest(taken=taken, recovery_key=recovery_key)
+        request = admin.RecordBackupRequest(taken=taken, recovery_key=recovery_key, index=index)
         return await self._call(_RECORD_BACKUP, request, timeout)
 
     async def set_recovery_key(

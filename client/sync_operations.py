@@ -1352,10 +1352,12 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(lambda client: client.read_backup(backup_id=backup_id, number=number, timeout=timeout))
 
     def record_backup(
-        self, *, taken: int, recovery_key: str, timeout: float | None = None
+        self, *, taken: int, recovery_key: str, index: int | None = None, timeout: float | None = None
     ) -> admin.RecordBackupResponse:
         """Records that a backup was stored and verified, for `status` and metrics."""
-        return self._run(lambda client: client.record_backup(taken=taken, recovery_key=recovery_key, timeout=timeout))
+        return self._run(
+            lambda client: client.record_backup(taken=taken, recovery_key=recovery_key, index=index, timeout=timeout)
+        )
 
     def set_recovery_key(
         self, *, public_key: bytes, authentication_key: bytes, replace: bool | None = None, timeout: float | None = None

@@ -137,15 +137,41 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.job }} has no recovery key, so it can't be backed up or restored"}
       - alert: KeyclusterNoBackup
-        expr: max by (job) (keycluster_backup_verified) == 0 and max by (job) (keycluster_recovery_key) == 1
+        expr: >-
+          max by (job) (keycluster_backup_verified) == 0 and max by (job) (keycluster_recovery_key) == 1
+          unless max by (job) (keycluster_archive_restorable) == 1
         for: 1h
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.job }} has no verified backup for its current recovery key"}
       - alert: KeyclusterBackupOld
-        expr: min by (job) (keycluster_backup_age_seconds) > 36 * 3600
+        expr: min by (job) (keycluster_backup_age_seconds) > 36 * 3600 unless max by (job) (keycluster_archive_restorable) == 1
         for: 10m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.job }}: the last verified backup is {{ $value | humanizeDuration }} old"}
+      # Key material may wait for a nightly backup, but not for an archive. A node without a lease may be out of date.
+      - alert: KeyclusterKeysUnprotected
+        expr: >-
+          max by (job) (keycluster_unprotected_age_seconds unless keycluster_lease == 0) > 36 * 3600
+          or (max by (job) (keycluster_unprotected_age_seconds unless keycluster_lease == 0) > 120
+          and max by (job) (keycluster_archive_restorable))
+        for: 5m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.job }}: key material has been in no backup for {{ $value | humanizeDuration }}"}
+      - alert: KeyclusterArchiveLagging
+        expr: max by (job) (keycluster_archive_lag_seconds unless keycluster_lease == 0) > 60
+        for: 2m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }}: the archive is {{ $value | humanizeDuration }} behind"}
+      - alert: KeyclusterArchiveFailing
+        expr: keycluster_archive_failing == 1
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} can't use the archive"}
+      - alert: KeyclusterArchiveSnapshotOverdue
+        expr: min by (job) (keycluster_archive_snapshot_age_seconds) > 36 * 3600 or max by (job) (keycluster_archive_restorable) == 0
+        for: 30m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }}: the archive has no snapshot from the last 36 hours"}
 
       # Identity providers.
       - alert: KeyclusterIssuerFailing

@@ -28,6 +28,7 @@ from keycluster.node.audit.lookup_service import TrailLookup
 from keycluster.node.audit.spool_monitor import SpoolMonitor
 from keycluster.node.audit.stores import object_store, place_of
 from keycluster.node.audit.write_auditor import WriteAuditor
+from keycluster.node.backup.exposure import ExposureTracker
 from keycluster.node.backup.producer import BackupProducer
 from keycluster.node.config import NodeConfig
 from keycluster.node.consensus.interface import Consensus
@@ -151,6 +152,8 @@ class NodeServices:
             entropy=environment.entropy,
             disk=environment.disk,
         )
+        self.exposure = ExposureTracker(consensus.view)
+        consensus.subscribe(self.exposure)
         self._precheck = PolicyPrecheck(lambda: consensus.view, environment.helpers)
         self._operator_context = OperatorContext(
             server.context,
@@ -165,6 +168,7 @@ class NodeServices:
             precheck_warnings=self._precheck.warnings,
             seals=lambda: seals().seals,
             archiver=archiver,
+            exposure=self.exposure.exposure,
         )
         self._admitter = Admitter(
             secrets=secrets, consensus=consensus, entropy=environment.entropy, timing=lease_timing(config)
@@ -238,5 +242,6 @@ class NodeServices:
             ActorSpec("issuer keys", self._issuer_keys.run, OnFailure.RESTART),
             ActorSpec("region links", self.links.run, OnFailure.RESTART),
             ActorSpec("backups", self._backups.run, OnFailure.RESTART),
+            ActorSpec("backup exposure", self.exposure.run, OnFailure.RESTART),
             ActorSpec("policy precheck", self._precheck.run, OnFailure.RESTART),
         ]

@@ -4,7 +4,7 @@ They exist only in the native API, have no AWS equivalent, and need an operator'
 encoded like those in operations.py.
 """
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from keycluster.cluster.wire.constraints import Length, OneOf, Pattern, Range
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
@@ -49,6 +49,9 @@ class RequestServerStatus(Shape, frozen=True, kw_only=True):
     restarts: int
 
 
+WAITING_COUNTED_MAX: Final = 1_000
+
+
 class ArchiveStatus(Shape, frozen=True, kw_only=True):
     """The region's continuous archive, as the responding node sees it."""
 
@@ -67,6 +70,19 @@ class ArchiveStatus(Shape, frozen=True, kw_only=True):
     """The number of keys whose rotation waits for the archive, counted up to 1,000."""
 
 
+class BackupExposure(Shape, frozen=True, kw_only=True):
+    """The keys and key materials that neither the archive nor the newest verified backup has."""
+
+    keys: int | None = None
+    """The keys that a restore would lose, or lose material of. Absent while the node counts, and below version 3."""
+    materials: int | None = None
+    """Absent if `keys` is. Material in HSMs isn't counted: it is in no backup of a region."""
+    oldest: UnixSeconds | None = None
+    """The time since which the oldest of them has been in the region. Absent if there is none."""
+    approximate: bool = False
+    """Whether recent writes aren't counted yet. An approximate number of keys is never 0."""
+
+
 class BackupStatus(Shape, frozen=True, kw_only=True):
     """The region's recovery key and its newest verified backup."""
 
@@ -79,6 +95,13 @@ class BackupStatus(Shape, frozen=True, kw_only=True):
     """The time of the state in the newest verified backup for this recovery key. Absent if there is none."""
     archive: ArchiveStatus | None = None
     """Absent if the region has no archive."""
+    exposure: BackupExposure | None = None
+    """Absent if the node runs release 0.3.0 or an older one."""
+
+    @property
+    def is_archived(self) -> bool:
+        """Whether the region can be restored from its archive, and so needs no other backups."""
+        return self.archive is not None and self.archive.archived_index is not None
 
 
 class RegionLink(Shape, frozen=True, kw_only=True):
@@ -385,6 +408,8 @@ class RecordBackupRequest(Shape, frozen=True, kw_only=True):
     taken: Annotated[int, Range(0, 2**62)]
     """The backup's time, in nanoseconds since the Unix epoch."""
     recovery_key: Annotated[str, Pattern(r"^[0-9a-f]{16}$")]
+    index: Annotated[int, Range(0, 2**62)] | None = None
+    """The backup's log index. It needs region version 4. Without it, the time decides which keys the backup has."""
 
 
 class RecordBackupResponse(Shape, frozen=True, kw_only=True):

@@ -17,6 +17,7 @@ LAG_ENTRIES_MAX: Final = 1_000
 AUDIT_DELAY_S_MAX: Final = 15 * 60
 BACKUP_AGE_S_MAX: Final = 36 * 3600
 """As in `keycluster status`: a nightly backup was missed."""
+UNARCHIVED_S_MAX: Final = 120
 LINK_LAG_S_MAX: Final = 60
 
 _FULL_DISKS: Final = re.compile(r"disk nearly full on ([^:]+):")
@@ -135,6 +136,13 @@ class RegionHealth:
         if backups.recovery_key is None:
             advice = "Create a recovery key, then take a backup."
             yield Problem("warn", "The region can't be backed up", advice, cli("recovery-key", "create"))
+        elif backups.archive is not None and backups.is_archived:
+            if backups.exposure is not None and (age := self.age(backups.exposure.oldest)) > UNARCHIVED_S_MAX:
+                title = f"Key material has waited {duration(age)} for the archive"
+                yield Problem("bad", title, "A disaster would lose it. Check the archive's store.", cli("status"))
+            if (age := self.age(backups.archive.last_snapshot)) > BACKUP_AGE_S_MAX:
+                title = f"The archive's last snapshot is {duration(age)} old"
+                yield Problem("warn", title, "The leader's log says why.")
         elif backups.records_backups and backups.last_backup is None:
             yield Problem("warn", "There is no verified backup", "Take one, and schedule a nightly one.", backup)
         elif (age := self.age(backups.last_backup)) > BACKUP_AGE_S_MAX:

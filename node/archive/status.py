@@ -9,11 +9,10 @@ from keycluster.cluster.schema.region.archive import SINCE, load_archive, unarch
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.types import SECOND
-from keycluster.cluster.wire.admin import ArchiveStatus
+from keycluster.cluster.wire.admin import WAITING_COUNTED_MAX, ArchiveStatus
 from keycluster.node.archive.names import timeline_prefix
 from keycluster.node.config import ArchiveConfig
 
-WAITING_COUNTED_MAX: Final = 1_000
 LAG_WARNED_S: Final = 15.0
 
 

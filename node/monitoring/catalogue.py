@@ -14,6 +14,7 @@ from enum import StrEnum
 from typing import TYPE_CHECKING, Final, Generic, TypeVar
 
 if TYPE_CHECKING:  # `make api` imports this table, so it must not depend on generated code.
+    from keycluster.cluster.wire.admin import ArchiveStatus
     from keycluster.node.monitoring.snapshot import MetricsSnapshot
 
 PREFIX: Final = "keycluster_"
@@ -58,6 +59,10 @@ def _one(
     return Metric(PREFIX + name, text, kind, (), values)
 
 
+def _of_archive(name: str, text: str, read: "Callable[[ArchiveStatus], float | None]") -> "Metric[MetricsSnapshot]":
+    return _one(name, text, lambda seen: None if seen.archive is None else read(seen.archive))
+
+
 def _count(name: str, text: str, read: "Callable[[MetricsSnapshot], float]") -> "Metric[MetricsSnapshot]":
     return _one(name, text, read, kind=Kind.COUNTER)
 
@@ -95,7 +100,7 @@ METRICS: Final = (
         "warnings",
         "1 for each subject with an active warning. `keycluster status` shows the full message",
         ("about",),
-        lambda seen: {(subject,): 1 for subject in seen.member.warnings()},
+        lambda seen: {(subject,): 1 for subject in seen.warning_subjects},
     ),
     _count("actor_restarts_total", "Restarts of failed components within the node", lambda seen: seen.restarts),
     _each(
@@ -320,6 +325,46 @@ METRICS: Final = (
         lambda seen: seen.backups.last_backup is not None if seen.backups.records_backups else None,
     ),
     _one("backup_age_seconds", "Age of the last verified backup, if there is one", lambda seen: seen.backup_age_s),
+    _one(
+        "unprotected_keys",
+        "Keys that a restore would lose, or lose material of. Absent while the node counts, and below region version 3",
+        lambda seen: seen.exposure.keys,
+    ),
+    _one(
+        "unprotected_key_materials",
+        "Key materials that neither the archive nor the last verified backup has. Material in HSMs isn't counted, and "
+        "is in no region backup",
+        lambda seen: seen.exposure.materials,
+    ),
+    _one(
+        "unprotected_age_seconds",
+        "Age of the oldest unprotected key or key material, or 0 if there is none",
+        lambda seen: seen.exposure_age_s,
+    ),
+    # The archive. Its place is no label, because anyone who can reach the port could read it.
+    _of_archive(
+        "archive_restorable",
+        "1 if the archive has a snapshot to restore from. Absent if the region has no archive",
+        lambda archive: archive.archived_index is not None,
+    ),
+    _of_archive("archive_strict", "1 if the archive is in strict mode", lambda archive: archive.strict),
+    _of_archive("archive_index", "Log index up to which the archive reaches", lambda archive: archive.archived_index),
+    _of_archive(
+        "archive_lag_seconds",
+        "Time for which the oldest write has waited for the archive, or 0 if there is none",
+        lambda archive: archive.lag_seconds,
+    ),
+    _of_archive(
+        "archive_waiting_keys",
+        "Keys whose rotation waits for the archive, counted up to 1,000",
+        lambda archive: archive.waiting_keys,
+    ),
+    _one(
+        "archive_snapshot_age_seconds",
+        "Age of the archive's last snapshot",
+        lambda seen: None if seen.archive is None else seen.age_s(seen.archive.last_snapshot),
+    ),
+    _one("archive_failing", "1 if this node's last access to the archive failed", lambda seen: seen.is_archive_failing),
     # Custom key stores.
     _each(
         "hsm_links",

@@ -9,8 +9,9 @@ from keycluster.cluster.raft.core import RaftCore
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.voids import command_name, load_quarantines
 from keycluster.cluster.types import SECOND, ClusterTime
-from keycluster.cluster.wire.admin import BackupStatus, RegionLink
+from keycluster.cluster.wire.admin import ArchiveStatus, BackupExposure, BackupStatus, RegionLink
 from keycluster.node.api.response_counts import ResponseCounts
+from keycluster.node.archive.status import archive_status, archive_warnings
 from keycluster.node.audit.delivery import DeliveryStatus
 from keycluster.node.backup.status import backup_status
 from keycluster.node.config import NodeConfig
@@ -129,6 +130,28 @@ class MetricsSnapshot:
         return backup_status(self.member.consensus.view)
 
     @cached_property
+    def exposure(self) -> BackupExposure:
+        return self.duties.exposure.exposure()
+
+    @property
+    def exposure_age_s(self) -> float | None:
+        return 0 if self.exposure.keys == 0 else self.age_s(self.exposure.oldest)
+
+    @cached_property
+    def archive(self) -> ArchiveStatus | None:
+        return archive_status(self.member.consensus.view, self.duties.archiver())
+
+    @property
+    def is_archive_failing(self) -> bool | None:
+        condition = self.duties.archiver()
+        return None if condition is None else condition.failure is not None
+
+    @property
+    def warning_subjects(self) -> list[str]:
+        has_archive_warning = any(archive_warnings(self.member.consensus.view, self.duties.archiver()))
+        return [*self.member.warnings(), *(["archive"] if has_archive_warning else [])]
+
+    @cached_property
     def links(self) -> tuple[RegionLink, ...]:
         return self.duties.links.describe()
 
@@ -144,8 +167,10 @@ class MetricsSnapshot:
 
     @property
     def backup_age_s(self) -> float | None:
-        taken = self.backups.last_backup
-        return None if taken is None else self.seconds_since(ClusterTime(int(taken * SECOND)))
+        return self.age_s(self.backups.last_backup)
+
+    def age_s(self, unix_seconds: float | None) -> float | None:
+        return None if unix_seconds is None else self.seconds_since(ClusterTime(int(unix_seconds * SECOND)))
 
     def seconds_since(self, time: ClusterTime | None) -> float | None:
         """Returns the seconds of cluster time since `time`, or None if either time is unknown."""

@@ -2,12 +2,25 @@
 
 import pytest
 
-from keycluster.cli.common.backup_status import BACKUP_AGE_S_MAX, HOUR_S, backup_lines, backup_warning
-from keycluster.cluster.wire.admin import BackupStatus, NodeStatusResponse
+from keycluster.cli.common.backup_status import BACKUP_AGE_S_MAX, HOUR_S, UNARCHIVED_S_MAX, backup_lines, backup_warning
+from keycluster.cluster.wire.admin import ArchiveStatus, BackupExposure, BackupStatus, NodeStatusResponse
 from tests.support.shipped_monitoring import RULES
 
 NOW = 1_800_000_000.0
 KEY = {"recovery_key": "0123456789abcdef", "recovery_key_created": 0.0}
+
+
+def archived(*, snapshot_hours=1, exposed_s=1, **fields):
+    archive = ArchiveStatus(
+        place="s3://b", strict=True, archived_index=7, archived_at=NOW, last_snapshot=NOW - snapshot_hours * HOUR_S,
+        lag_seconds=2, waiting_keys=1_000,
+    )  # fmt: skip
+    exposure = BackupExposure(keys=1, materials=2, oldest=NOW - exposed_s)
+    return BackupStatus(records_backups=True, archive=archive, exposure=exposure, **KEY, **fields)
+
+
+def nightly(**exposure):
+    return BackupStatus(records_backups=True, last_backup=NOW - 25 * HOUR_S, exposure=BackupExposure(**exposure), **KEY)
 
 
 @pytest.mark.parametrize(
@@ -19,6 +32,19 @@ KEY = {"recovery_key": "0123456789abcdef", "recovery_key_created": 0.0}
         (BackupStatus(records_backups=True, **KEY), "last verified backup: none", "no verified backup"),
         (BackupStatus(records_backups=True, last_backup=NOW - 25 * HOUR_S, **KEY), "(25 hours ago)", ""),
         (BackupStatus(records_backups=True, last_backup=NOW - 96 * HOUR_S, **KEY), "(4 days ago)", "4 days old"),
+        (BackupStatus(records_backups=True, last_backup=NOW, **KEY), "not backed up: unknown until all nodes", ""),
+        (nightly(), "not backed up: unknown, n is still counting", ""),
+        (nightly(keys=0, materials=0), "not backed up: 0 keys, 0 key materials (material in HSMs", ""),
+        (
+            nightly(keys=7, materials=8, oldest=NOW - 24 * HOUR_S),
+            "7 keys, 8 key materials, the oldest for 24 hours",
+            "",
+        ),
+        (nightly(keys=7, materials=8, oldest=NOW, approximate=True), "about 7 keys", ""),
+        (archived(), "archive: s3://b (strict)\narchived up to: index 7", ""),
+        (archived(last_backup=NOW - 96 * HOUR_S), "waiting for the archive: 1,000 or more", ""),
+        (archived(exposed_s=300), "1 key, 2 key materials, the oldest for 5 min", "has waited 5 min"),
+        (archived(snapshot_hours=37), "(37 hours ago)", "last snapshot is 37 hours old"),
     ],
 )
 def test_status_warns_only_if_the_region_is_unprotected(backups: BackupStatus | None, line: str, warning: str) -> None:
@@ -32,4 +58,6 @@ def test_status_warns_only_if_the_region_is_unprotected(backups: BackupStatus | 
 
 def test_status_and_the_alert_have_the_same_limit() -> None:
     [rule] = [rule for rule in RULES if rule["alert"] == "KeyclusterBackupOld"]
-    assert rule["expr"].endswith(f"> {BACKUP_AGE_S_MAX // HOUR_S} * 3600")
+    assert f"> {BACKUP_AGE_S_MAX // HOUR_S} * 3600" in rule["expr"]
+    [rule] = [rule for rule in RULES if rule["alert"] == "KeyclusterKeysUnprotected"]
+    assert f"> {UNARCHIVED_S_MAX} " in rule["expr"]

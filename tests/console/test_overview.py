@@ -6,8 +6,16 @@ import pytest
 
 from keycluster import Credentials
 from keycluster.cli.tree import build_parser
-from keycluster.cluster.wire.admin import BackupStatus, MemberStatus, NodeStatusResponse, RegionLink
+from keycluster.cluster.wire.admin import (
+    ArchiveStatus,
+    BackupExposure,
+    BackupStatus,
+    MemberStatus,
+    NodeStatusResponse,
+    RegionLink,
+)
 from keycluster.console.region_health import assess
+from keycluster.console.templating import templates
 
 NAMES = ("n1", "n2", "n3")
 MEMBERS = tuple(
@@ -35,6 +43,24 @@ def link(name, **fields):
 
 def test_a_healthy_region_has_no_warning():
     assert titles(*map(status, NAMES)) == []
+
+
+@pytest.mark.parametrize(
+    ("age_s", "expected"),
+    [
+        (1, []),
+        (2 * 86_400, ["Key material has waited 2 days for the archive", "The archive's last snapshot is 2 days old"]),
+    ],
+)
+def test_an_archive_takes_the_place_of_nightly_backups(age_s, expected):
+    archive = ArchiveStatus(place="/a", strict=False, archived_index=9, last_snapshot=NOW - age_s, waiting_keys=0)
+    exposure = BackupExposure(keys=1, materials=1, oldest=NOW - age_s)
+    backups = BackupStatus(recovery_key="k", records_backups=True, archive=archive, exposure=exposure)
+    assert titles(*(status(name, backups=backups) for name in NAMES)) == expected
+    health = assess({}, [status("n1", backups=backups)])
+    page = templates().get_template("overview/region.html").render(health=health, static=str)
+    assert all(text in page for text in ("1 key material, the oldest for", "Entry 9", "not strict", "HSMs"))
+    assert "Last backup" not in page
 
 
 def test_a_dead_leader_is_not_shown_as_the_leader():
@@ -80,6 +106,7 @@ def test_only_operators_see_the_nodes(site):
     key = site.operator.client.create_scoped_access_key(account=site.operator.id, scope="read")
     for operator in (site.operator.root, Credentials(key.access_key_id, key.secret_access_key)):
         assert site.log_in(operator).get("/").dom.all(data_node="n1")
+    assert "Not backed up" in site.log_in(site.operator.root).get("/").text
     account = site.new_account()
     for credentials in (account.root, account.user("alice")):
         browser = site.log_in(credentials)

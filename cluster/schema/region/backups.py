@@ -1,7 +1,7 @@
 """The rows, commands and operations for backups and the recovery key."""
 
 from hashlib import sha256
-from typing import Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
@@ -16,9 +16,12 @@ from keycluster.cluster.schema.declaration import (
 )
 from keycluster.cluster.schema.operation import Scope, operator_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
-from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.types import ClusterTime, LogIndex
+from keycluster.cluster.versions import Since
 
 RECOVERY_KEY_ID_BYTES: Final = 8
+INDEX_SINCE: Final = 4
+"""The region version from which a backup is recorded with its log index."""
 
 
 class RecoveryKeyRecord(Record, frozen=True):
@@ -45,6 +48,7 @@ class LastBackupRecord(Record, frozen=True):
 
     taken: ClusterTime  # The backup has the state as of this time.
     recovery_key: str  # The id of the recovery key that decrypts it.
+    index: Annotated[LogIndex, Since(4)] = LogIndex(0)  # Its last log entry, or 0 if the client didn't say.
 
 
 def recovery_key_id(public_key: bytes) -> str:
@@ -54,6 +58,13 @@ def recovery_key_id(public_key: bytes) -> str:
 
 def load_last_backup(state: StateReader) -> LastBackupRecord | None:
     return load(state, Table.LAST_BACKUP, ONLY_ROW, LastBackupRecord)
+
+
+def load_current_backup(state: StateReader) -> LastBackupRecord | None:
+    """Returns the last backup, unless its recovery key was replaced: that key's shares may have been destroyed."""
+    key, last = load_recovery_key(state), load_last_backup(state)
+    is_current = key is not None and last is not None and last.recovery_key == recovery_key_id(key.public_key)
+    return last if is_current else None
 
 
 class SetRecoveryKey(Body, frozen=True, tag=160):
@@ -77,6 +88,7 @@ class RecordBackup(Body, frozen=True, tag=163):
 
     taken: ClusterTime
     recovery_key: str
+    index: Annotated[LogIndex, Since(4)] = LogIndex(0)
 
 
 def recovery_key_details(public_key: bytes) -> dict[str, Any]:
@@ -115,7 +127,11 @@ DECLARATIONS: Final = (
         sent_by=SentBy.OPERATOR,
         grows=False,
         cost=size_only,
-        recorded={"taken": lambda body: body.taken, "recovery_key": lambda body: body.recovery_key},
+        recorded={
+            "taken": lambda body: body.taken,
+            "recovery_key": lambda body: body.recovery_key,
+            "index": lambda body: body.index or None,
+        },
         resources=(),
         details=no_details,
         restore=AfterRestore(Effect.NEITHER, has_steps=False),

@@ -48,9 +48,12 @@ def record_backup(transition: Transition, body: RecordBackup) -> admin.RecordBac
         raise ConflictException("The backup isn't encrypted to the region's current recovery key")
     if body.taken > transition.now:  # A future time would silence the alert for stale backups.
         raise ValidationException("The backup's time is later than the region's")
+    if body.index >= transition.index:  # Keys that don't exist yet would count as backed up.
+        raise ValidationException("The backup's log index is later than the region's")
     last = load_last_backup(transition.state)
-    if last is None or last.recovery_key != body.recovery_key or last.taken < body.taken:
-        store(transition.state, Table.LAST_BACKUP, ONLY_ROW, LastBackupRecord(body.taken, body.recovery_key))
+    if last is None or last.recovery_key != body.recovery_key or (last.taken, last.index) < (body.taken, body.index):
+        record = LastBackupRecord(body.taken, body.recovery_key, body.index)
+        store(transition.state, Table.LAST_BACKUP, ONLY_ROW, record)
     return admin.RecordBackupResponse()
 
 

@@ -3,7 +3,7 @@
 import argparse
 import hashlib
 import sys
-from collections.abc import Callable
+from collections.abc import Callable, Mapping
 from contextlib import AbstractContextManager, nullcontext
 from copy import copy
 from datetime import timedelta
@@ -281,9 +281,14 @@ def _check_same_region(old: Path, new: "BackupHead") -> None:
 
 
 def _record(head: "BackupHead", options: argparse.Namespace) -> None:
+    from keycluster.cluster.schema.region.backups import INDEX_SINCE
+
+    index = head.index if head.version >= INDEX_SINCE else None  # An older node would reject the field.
     with_client(
         options,
-        lambda client: client.record_backup(taken=head.taken, recovery_key=head.recovery_key, timeout=options.timeout),
+        lambda client: client.record_backup(
+            taken=head.taken, recovery_key=head.recovery_key, index=index, timeout=options.timeout
+        ),
     )
 
 
@@ -495,7 +500,7 @@ def _check_region(head: "BackupHead", config: "NodeConfig") -> None:
 
 
 def _recovery_key_status(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.common.backup_status import backup_lines, backup_warning
+    from keycluster.cli.common.backup_status import archive_summary, backup_lines, backup_warning, exposure_summary
 
     status = with_client(options, lambda client: client.node_status(timeout=options.timeout))
     if status.backups is None:
@@ -507,12 +512,18 @@ def _recovery_key_status(options: argparse.Namespace, output: Output) -> None:
             "RecoveryKey": status.backups.recovery_key,
             "Created": status.backups.recovery_key_created,
             "LastBackup": status.backups.last_backup,
+            "Unprotected": _pascal_case(exposure_summary(status)),
+            "Archive": _pascal_case(archive_summary(status)),
         },
         lines=backup_lines(status),
     )
     stale = None if status.serving else f"node {status.node_id} doesn't serve, so this may be out of date"
     for warning in filter(None, (stale, None if output.json else backup_warning(status))):
         print(f"warning: {printable(warning)}", file=sys.stderr)
+
+
+def _pascal_case(fields: Mapping[str, object] | None) -> dict[str, object] | None:
+    return None if fields is None else {name.title().replace("_", ""): value for name, value in fields.items()}
 
 
 def _create_recovery_key(options: argparse.Namespace, output: Output) -> None:

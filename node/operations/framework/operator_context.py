@@ -70,6 +70,7 @@ class OperatorContext:
     seals: Callable[[], tuple[admin.SealStatus, ...]] = tuple
     archiver: Callable[[], ArchiverCondition | None] = lambda: None
     """Returns None if this node has no `[archive]` setting."""
+    exposure: Callable[[], admin.BackupExposure] = admin.BackupExposure
 
     async def read(self, look: Callable[[StateView], T]) -> T:
         """Calls `look` with the applied state, and returns its result once every serving node has applied that state

@@ -7,7 +7,7 @@ import msgspec
 from keycluster.cluster.schema.region.archive import ReleaseKeyMaterial, StopArchive
 from keycluster.cluster.schema.region.backups import RecordBackup, load_recovery_key
 from keycluster.cluster.schema.region.rotation import load_generations
-from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
 from keycluster.node.backup.producer import BackupProducer
@@ -27,7 +27,8 @@ async def read_backup(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
 
 
 async def record_backup(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    await node.propose(call, RecordBackup(ClusterTime(call.request.taken), call.request.recovery_key))
+    asked = call.request
+    await node.propose(call, RecordBackup(ClusterTime(asked.taken), asked.recovery_key, LogIndex(asked.index or 0)))
     return admin.RecordBackupResponse()
 
 

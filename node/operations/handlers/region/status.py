@@ -55,7 +55,7 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
         answered_by=call.server,
         audit_drained=tuple(drained_nodes(context.view)),
         region_id=context.region_record.region_id or None,
-        backups=backup_status(context.view, archive_status(context.view, node.archiver())),
+        backups=backup_status(context.view, archive_status(context.view, node.archiver()), node.exposure()),
         links=links,
         seals=node.seals(),
     )

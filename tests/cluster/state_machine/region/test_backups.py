@@ -1,14 +1,15 @@
 """The region's id, recorded backups, and scoped access keys in `apply`."""
 
+import msgspec
 import pytest
 from msgspec.structs import replace
 
 from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.users import CreateUser
 from keycluster.cluster.schema.keys.lifecycle import DisableKey
-from keycluster.cluster.schema.records import Table, store
+from keycluster.cluster.schema.records import ONLY_ROW, Table, store
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, DeactivateAccessKey
-from keycluster.cluster.schema.region.backups import RecordBackup, SetRecoveryKey, recovery_key_id
+from keycluster.cluster.schema.region.backups import RecordBackup, SetRecoveryKey, load_last_backup, recovery_key_id
 from keycluster.cluster.schema.region.rotation import AuthorityRecord
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.node.backup.status import backup_status
@@ -58,6 +59,16 @@ def test_the_newest_backup_for_the_current_recovery_key_counts(machine: KeyMachi
     machine.ok(SetRecoveryKey(OTHER_PUBLIC, SEALED, WRAPS, PUBLIC))
     assert machine.code(RecordBackup(now, KEY_ID)) == "ConflictException"
     assert backup_status(machine.state).last_backup is None
+
+
+def test_a_backup_has_an_index_from_version_4_on_and_never_a_future_one(machine: KeyMachine) -> None:
+    assert machine.apply(RecordBackup(machine.time, KEY_ID, 1)).error_code is not None
+    machine.ok(RecordBackup(machine.time, KEY_ID))
+    assert len(msgspec.msgpack.decode(machine.state.get(Table.LAST_BACKUP, ONLY_ROW))) == 2
+    machine.apply_payload(encode_version(4), EntryKind.VERSION)
+    assert machine.code(RecordBackup(machine.time, KEY_ID, len(machine.entries) + 1)) == "ValidationException"
+    machine.ok(RecordBackup(machine.time, KEY_ID, 2))
+    assert load_last_backup(machine.state).index == 2
 
 
 def test_a_restored_region_has_no_backup_yet(machine: KeyMachine) -> None:
