@@ -45,6 +45,8 @@ GRANTED = {
 }
 WITH_ANOTHER_REGION = {"ReplicateKey", "UpdatePrimaryRegion", "PromoteReplica", "DropReplica"}
 """Writes that need a linked region. None is replayed: a restored region fetches their results over its links."""
+WITH_AN_ARCHIVE = {"ReleaseKeyMaterial", "StopArchive"}
+"""Writes that need an archive. Neither is replayed: a restored region begins its own."""
 
 
 @pytest.fixture
@@ -113,7 +115,8 @@ def test_every_write_is_listed_and_nothing_revoked_works(machines: Machines) -> 
     restore(machines, "region.backup", "d")
     scene.endpoints = machines.endpoints
     listed = json.loads(machines.run(*CONFIRM, "--json"))
-    assert {write["Operation"] for write in listed["Writes"]} >= WRITES & OPERATIONS.keys() - WITH_ANOTHER_REGION
+    expected = WRITES & OPERATIONS.keys() - WITH_ANOTHER_REGION - WITH_AN_ARCHIVE
+    assert {write["Operation"] for write in listed["Writes"]} >= expected
     assert (listed["NotTrusted"], listed["Confirmed"]) == ([], False)
     assert listed["NotCovered"]
     assert listed["LockedOut"]
