@@ -93,13 +93,13 @@ def _add_files(parser: argparse.ArgumentParser) -> None:
 
 def _verify(options: argparse.Namespace, output: Output) -> int:
     from keycluster.node.audit_tools.checking.files import TrailFiles
-    from keycluster.node.audit_tools.checking.trail import check_trail
+    from keycluster.node.audit_tools.checking.trail import check_trail, first_day
 
     head = _read_head(options.head)
     with open_sources(options.places) as sources:
         keys = _public_keys(options, sources, head)
         with listing() as listed:
-            files = TrailFiles(sources, since=options.since and options.since.date(), listed=listed)
+            files = TrailFiles(sources, since=options.since and first_day(options.since), listed=listed)
         with _progress(output) as progress:
             report = check_trail(
                 files, keys=keys, head=head, since=options.since, progress=progress, now=datetime.now(UTC)

@@ -11,7 +11,7 @@ from keycluster.node.audit_tools.checking.digest_chain import time_of
 from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.removal_notes import check_notes
 from keycluster.node.audit_tools.checking.report import Finding
-from keycluster.node.audit_tools.checking.trail import AFTER_RESTORE, check_trail
+from keycluster.node.audit_tools.checking.trail import AFTER_RESTORE, check_trail, first_day
 from keycluster.node.audit_tools.reading.sources import Source
 from keycluster.node.config import DELIVER_SECONDS_DEFAULT
 
@@ -64,7 +64,7 @@ def check_coverage(
         else:
             coverage.verified[name] = sha256
 
-    files = TrailFiles(sources, since=since.date())
+    files = TrailFiles(sources, since=first_day(since))
     minute = since.replace(second=0, microsecond=0)
     report = check_trail(files, keys=keys, since=minute, region=region, checked=checked, progress=progress)
     coverage.findings = [finding for finding in report.findings if not finding.problem.startswith(AFTER_RESTORE)]

@@ -5,7 +5,7 @@ Each incarnation of a spool writer has one chain per account, starting at number
 contiguous segment of one chain. So it is enough to keep the ends of each segment, however many records there are.
 """
 
-from collections.abc import Iterable, Iterator
+from collections.abc import Iterable, Iterator, Sequence
 from hashlib import sha256
 from typing import Final, NamedTuple
 
@@ -116,6 +116,21 @@ def breaks_in(pieces: Iterable[ChainSegment], *, is_whole: bool = True) -> Itera
         elif piece.previous != before.link:
             yield piece.file, f"record {piece.first} of {piece.node} doesn't follow on the one before it"
         before = piece
+
+
+def extended(pieces: Sequence[ChainSegment], others: Iterable[ChainSegment]) -> Iterator[ChainSegment]:
+    """Yields each piece, extended by the `others` that continue its hash chain where none of `pieces` does."""
+    starts = {(piece.incarnation, piece.first) for piece in pieces}
+    successors = {
+        (other.incarnation, other.first, other.previous): other
+        for other in others
+        if (other.incarnation, other.first) not in starts
+    }
+    for piece in pieces:
+        end = piece
+        while successor := successors.get((end.incarnation, end.last + 1, end.link)):
+            end = successor
+        yield piece._replace(last=end.last, link=end.link)
 
 
 def _is_set_back(before: ChainSegment, piece: ChainSegment) -> bool:

@@ -17,8 +17,9 @@ import re
 from bisect import bisect_right
 from collections import Counter, defaultdict
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
+from contextlib import suppress
 from dataclasses import dataclass, field
-from datetime import UTC, datetime, timedelta
+from datetime import UTC, date, datetime, timedelta
 from functools import partial
 from itertools import zip_longest
 from typing import Final
@@ -36,14 +37,29 @@ from keycluster.node.audit_tools.checking.digest_files import (
 from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
 from keycluster.node.audit_tools.checking.incidents import Incidents
-from keycluster.node.audit_tools.checking.record_chains import ChainSegment, breaks_in, is_timeless, pieces_in
+from keycluster.node.audit_tools.checking.record_chains import (
+    ChainSegment,
+    breaks_in,
+    extended,
+    is_timeless,
+    pieces_in,
+)
 from keycluster.node.audit_tools.checking.removal_notes import EARLIEST, Removals, check_notes
 from keycluster.node.audit_tools.checking.report import ConfirmedRestore, Finding, LostNode, Report
 from keycluster.node.audit_tools.reading.files import DATED
 from keycluster.node.audit_tools.reading.parts import FileParts
 from keycluster.node.audit_tools.reading.sources import FileTooLarge
 
-__all__ = ["AFTER_RESTORE", "DELIVERED_WITHIN", "EARLIEST", "SIGNED_WITHIN", "Finding", "Report", "check_trail"]
+__all__ = [
+    "AFTER_RESTORE",
+    "DELIVERED_WITHIN",
+    "EARLIEST",
+    "SIGNED_WITHIN",
+    "Finding",
+    "Report",
+    "check_trail",
+    "first_day",
+]
 
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
 """Maximum expected delay from a record's creation until its file is delivered and can be listed in a digest. A
@@ -119,6 +135,11 @@ def check_trail(
     check.finish()
     check.report.findings += (Finding(name, _UNNAMED) for name in strays)
     return check.report
+
+
+def first_day(since: datetime) -> date:
+    """Returns the first day whose files `check_trail` needs for a period."""
+    return (max(since, EARLIEST + DELIVERED_WITHIN) - DELIVERED_WITHIN).date()
 
 
 def _chains_in(files: TrailFiles, head: TrailHead | None, since: datetime) -> tuple[list[_Chain], list[str]]:
@@ -214,8 +235,24 @@ class _Check:
                 pieces += inside
             if name not in named:
                 (self.report.left_out if _is_before(name, whole_from) else chain.unnamed).append(name)
+        if self._since != EARLIEST and any(breaks_in(pieces, is_whole=False)):
+            pieces = list(extended(pieces, self._pieces_before_period(chain)))
         for name, problem in breaks_in(pieces, is_whole=whole_from == EARLIEST):
             self._find(name, problem)
+
+    def _pieces_before_period(self, chain: _Chain) -> Iterator[ChainSegment]:
+        """Reads the files dated just before the checked period.
+
+        A write that no call has audited is recorded later, with the time of the write. So its file can be dated before
+        the period although its predecessor in the chain is inside.
+        """
+        prefix = f"AWSLogs/{chain.account}/CloudTrail/{chain.region}/"
+        for name in self._files.names:
+            time = time_of(name) if name.startswith(prefix) else None
+            if time is not None and timedelta(0) < self._since - time <= DELIVERED_WITHIN:
+                with suppress(FileDamaged, FileTooLarge):
+                    content = self._files.read(name, bytes_max=FILE_BYTES_MAX)
+                    yield from pieces_in(name, FileParts(partial(unpack_blocks, content)))[0]
 
     def _read_log(self, region: str, name: str, expected: str | None) -> list[ChainSegment]:
         """Verifies a log file.

@@ -4,13 +4,16 @@ import gzip
 import json
 import shutil
 from collections.abc import Callable
+from datetime import UTC, datetime
 from pathlib import Path
 from typing import Any
 
 import msgspec
 import pytest
+import trio
 
 from keycluster.cli.main import main
+from keycluster.cluster.types import SECOND
 from keycluster.node.audit.digests.signing_key import to_pem
 from keycluster.node.audit.directory_store import metadata_path
 from keycluster.node.audit.frames import encode_frame
@@ -266,3 +269,20 @@ def test_new_file_of_1970_awaits_its_digest(copy: Path, capsys: pytest.CaptureFi
     assert (status, lines[1][:23]) == (0, "not signed yet: 2 new f")
     write_records(path, [{**records_in(path)[0], "eventTime": "2027-01-15T08:00:00Z"}])
     assert verify(copy, capsys=capsys)[1][0] == f"{file.name}: no digest names it"
+
+
+def test_late_record_dated_before_the_period_is_not_missing(tmp_path: Path, capsys: pytest.CaptureFixture[str]) -> None:
+    """Its file is outside the period, but its place in the chain is inside. Its loss or modification still shows."""
+    trail = SmallTrail(tmp_path)
+    trio.run(trail.make)
+    since = datetime.fromtimestamp(trail.region.machine.time // SECOND, UTC).strftime("%Y-%m-%dT%H:%M")
+    trail.deliver(1)
+    late = tmp_path / trail.deliver(1, age_s=120)
+    trail.deliver(1)
+    status, lines = verify(tmp_path, "--since", since, capsys=capsys)
+    assert status == 0, lines
+
+    write_records(late, [{**records_in(late)[0], "sourceIPAddress": "198.51.100.1"}])
+    assert "record 16 of n1 doesn't follow" in str(verify(tmp_path, "--since", since, capsys=capsys)[1])
+    late.unlink()
+    assert "record 15 of n1 is missing" in str(verify(tmp_path, "--since", since, capsys=capsys)[1])

@@ -53,9 +53,9 @@ class SmallTrail:
             await self.sign()
         self.deliver(1)
 
-    def deliver(self, count: int) -> str:
-        """Delivers a file with `count` records, and announces it."""
-        time, self._segment = self.region.machine.time, self._segment + 1
+    def deliver(self, count: int, *, age_s: int = 0) -> str:
+        """Delivers a file with `count` records of events that are `age_s` old, and announces it."""
+        time, self._segment = ClusterTime(self.region.machine.time - age_s * SECOND), self._segment + 1
         records = [msgspec.msgpack.encode(self._record(time)) for _ in range(count)]
         question = PackRequest(
             REGION,
