@@ -125,7 +125,8 @@ def test_commands_of_the_runbook_are_understood() -> None:
     assert len(commands) > 50
     parser = build_parser()
     for command in commands:
-        parser.parse_args(shlex.split(command.replace("DIGITS", "123456789012").replace("$SINCE", "2026-12-20")))
+        with_accounts = re.sub(r"DIGITS|\$KEY_ACCOUNT", "123456789012", command)
+        parser.parse_args(shlex.split(re.sub(r"\$SINCE|\$BEFORE", "2026-12-20", with_accounts)))
 
 
 def test_no_section_of_the_runbook_is_left_out() -> None:
