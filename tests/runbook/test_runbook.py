@@ -3,9 +3,11 @@
 The tests share a region. Each but the last leaves it with three voters, and each can be run alone.
 """
 
+import json
 import re
 import shutil
 from collections.abc import Iterator
+from datetime import UTC, datetime
 
 import pytest
 
@@ -13,14 +15,15 @@ from keycluster.node.monitoring.snapshot import NO_RECORDS
 from tests.support.full import FULL
 from tests.support.paths import SUPPORT
 from tests.support.runbook.machine import Machine, lacking
-from tests.support.runbook.page import ROOT
-from tests.support.runbook.reader import TRAIL, Reader, node_of, section
+from tests.support.runbook.page import ROOT, blocks
+from tests.support.runbook.reader import AUDIT, TRAIL, Reader, node_of, section
 from tests.support.runbook.wheels import build_release
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.skipif(not FULL, reason="some minutes: KEYCLUSTER_TESTS=full"), pytest.mark.timeout(600)]
 KEYS = 1_000
 ACCOUNT = "123456789012"
+ARCHIVE = "/srv/archive"
 
 
 @pytest.fixture(scope="module")
@@ -96,6 +99,122 @@ def test_restore(reader: Reader) -> None:
     assert reader.is_refused("payments.json")
     assert "Disabled" in desk.run(f"keycluster key describe {key}")
     wait_for(lambda: '"RestoreRegion"' in reader.recorded("RestoreRegion"))
+
+
+def current_material(reader: Reader, key: str) -> str:
+    return re.findall(r'"CurrentKeyMaterialId": "(\w+)"', reader.desk.run(f"keycluster key describe {key} --json"))[0]
+
+
+def rotate(reader: Reader, key: str) -> None:
+    """Returns once the new material encrypts. Then the archive has every earlier write."""
+    before = current_material(reader, key)
+    reader.desk.run(f"keycluster key rotate {key}")
+    wait_for(lambda: current_material(reader, key) != before)
+
+
+def enable_archive(reader: Reader, key: str) -> None:
+    [setting] = blocks("toml")["The archive"]
+    reader.rooms["a"].run(f"install -d -m 700 -o keycluster {ARCHIVE}")
+    reader.reconfigure(AUDIT + setting.replace("s3://backups/archive", ARCHIVE))
+    wait_for(lambda: "is whole" in reader.desk.run(f"keycluster backup verify {ARCHIVE} || true"))
+    reader.make_keys(20)
+    rotate(reader, key)
+    with section("Check the archive") as step:
+        assert "restorable from" in step(reader.desk, ARCHIVE=ARCHIVE)
+    assert "rehearsed" in reader.desk.run(f"keycluster backup verify {ARCHIVE} --decrypt", typed=reader.shares)
+
+
+def release_during_outage(reader: Reader, key: str) -> None:
+    """Leaves `released.b64`, a ciphertext under the released material."""
+    desk, before = reader.desk, current_material(reader, key)
+    desk.run(f"chmod 0 {ARCHIVE}; keycluster key rotate {key}")
+    wait_for(lambda: f"can't archive to {ARCHIVE}: Permission denied" in desk.run("keycluster status || true"))
+    reader.make_keys(20)
+    reader.check_ciphertexts("billing.json")
+    assert current_material(reader, key) == before
+    with section("If the store is unreachable") as step:
+        step(desk)
+    wait_for(lambda: current_material(reader, key) != before)
+    desk.run(f"echo released | keycluster data encrypt --key {key} > released.b64; chmod 700 {ARCHIVE}")
+
+
+def recover_deleted_key(reader: Reader, key: str) -> None:
+    desk, account = reader.desk, "555555555555"
+    desk.run(f"keycluster access-key create --account {account} --save victim.json")
+    victim = "export KEYCLUSTER_ENDPOINTS=victim.json\n"
+    deleted = desk.run(victim + "keycluster key create").strip()
+    desk.run(victim + f"echo data key | keycluster data encrypt --key {deleted} > deleted.b64")
+    before = datetime.now(UTC).replace(tzinfo=None).isoformat()
+    desk.run(victim + f"keycluster key schedule-deletion {deleted} --days 7")
+    assert "KMSInvalidStateException" in desk.run(victim + "keycluster data decrypt --in deleted.b64 || true")
+    replacement = desk.run(victim + "keycluster key create").strip()
+    rotate(reader, key)
+
+    # A running region adds to its archive and its trail, so it pauses while they are compared.
+    originals = list(reader.rooms.values())
+    for machine in originals:
+        machine.run("systemctl stop keycluster")
+    fingerprint = f"find {ARCHIVE} {TRAIL} -type f -exec sha256sum {{}} + -o -print | sort"
+    untouched = desk.run(fingerprint)
+    second = reader.prepare("r", settings=AUDIT.replace(TRAIL, "/var/lib/keycluster/trail"))
+    with section("Recover a deleted key") as step:
+        assert replacement in step(second, reader.shares, ARCHIVE=ARCHIVE, BEFORE=before, KEY_ACCOUNT=account)
+    shutil.copy(desk.file("deleted.b64"), second.file("."))
+    recovered = second.run("keycluster data decrypt --in deleted.b64 --endpoints /etc/keycluster/region.json")
+    assert recovered == "data key\n"
+    old_key = json.loads(desk.file("victim.json").read_text())
+    old_key["regions"] = json.loads(second.file("/etc/keycluster/region.json").read_text())["regions"]
+    desk.file("stolen.json").write_text(json.dumps(old_key))
+    desk.file("stolen.json").chmod(0o600)
+    assert reader.is_refused("stolen.json")
+    second.run("systemctl stop keycluster")
+    reader.lose("r")
+    assert desk.run(fingerprint) == untouched
+
+    for machine in originals:
+        machine.run("systemctl start --no-block keycluster")
+    for machine in originals:
+        reader.until_serves(machine)
+    desk.run(victim + f'printf %s "$DATA" | keycluster data encrypt --key {replacement} > new.b64', {"DATA": recovered})
+
+
+@pytest.mark.timeout(1_200)
+def test_archive(reader: Reader) -> None:
+    """No backup has the newest keys and material, yet every ciphertext decrypts after all machines are destroyed."""
+    desk, hosts = reader.desk, {room: machine.host for room, machine in reader.rooms.items()}
+    key = desk.run("keycluster key create").strip()
+    enable_archive(reader, key)
+    release_during_outage(reader, key)
+    recover_deleted_key(reader, key)
+
+    desk.run(f"keycluster access-key create --account {ACCOUNT} --save revoked.json")
+    desk.run(f"keycluster access-key deactivate {reader.access_key_id('revoked.json')}")
+    reader.make_keys(20)
+    rotate(reader, key)
+    desk.run(f"echo rotated | keycluster data encrypt --key {key} > rotated.b64")
+    wait_for(lambda: '"unsigned": []' in desk.run(f"keycluster audit verify {TRAIL} --json || true"))
+    reader.lose("abc")
+
+    first = reader.prepare("a", hosts["a"])
+    with section("Restore") as step:
+        assert "no writes after" in step(first, reader.shares, SOURCE=ARCHIVE)
+        reader.fetch_endpoints(first)
+        assert reader.is_refused("billing.json")
+        assert "revokes" not in step(desk, TRAIL=TRAIL)
+        assert "work again" in step(desk, [("[y/N] ", "y")], TRAIL=TRAIL)
+    for room in "bc":
+        reader.join(room, hosts[room])
+    reader.check_ciphertexts("billing.json")
+    for name in ("released", "rotated"):
+        assert desk.run(f"keycluster data decrypt --in {name}.b64") == f"{name}\n"
+    assert desk.run("keycluster data decrypt --in new.b64 --endpoints victim.json") == "data key\n"
+    assert reader.is_refused("revoked.json")
+    rotate(reader, key)
+    assert desk.run(f"keycluster backup verify {ARCHIVE}").count("is whole") == 2
+
+    reader.reconfigure(AUDIT)
+    desk.run("keycluster region archive stop")
+    rotate(reader, key)
 
 
 def test_upgrade(reader: Reader) -> None:

@@ -6,7 +6,7 @@ from pathlib import Path
 ROOT = Path(__file__).parents[3]
 PAGES = {path.stem: path.read_text() for path in (ROOT / "docs/operate").glob("*.md")}
 _, SEAL_PROCEDURES = PAGES["seals"].split("## Add and remove seals\n")
-[BACKUP_PROCEDURES] = re.findall(r"(## Back up\n.*)## Schedules and verification\n", PAGES["backups"], re.DOTALL)
+[BACKUP_PROCEDURES] = re.findall(r"(## The archive\n.*)## Schedules and verification\n", PAGES["backups"], re.DOTALL)
 TEXT = PAGES["runbook"] + PAGES["upgrade"] + BACKUP_PROCEDURES + SEAL_PROCEDURES
 SHARE = re.compile(r"(?:^ ?\d+ [a-z]+(?: +\d+ [a-z]+)*\n){6}", re.MULTILINE)
 TERMINAL_CODE = re.compile(r"\x1b\[\??\d*[A-Za-z]")

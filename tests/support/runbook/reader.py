@@ -62,6 +62,8 @@ class Reader:
         self.rooms: dict[str, Machine] = {}
         """The region's machines, by the letter of their room."""
         self.shares: Typed = ()
+        self.settings = AUDIT
+        """The sections that a new machine's configuration has in addition to the runbook's."""
         self._keys = 0
 
     def install(self) -> None:
@@ -84,7 +86,7 @@ class Reader:
             step(self.desk)
             step(self.desk)
 
-    def prepare(self, room: str, host: str | None = None) -> Machine:
+    def prepare(self, room: str, host: str | None = None, *, settings: str | None = None) -> Machine:
         """Creates or replaces the room's machine. To save time, it copies the workstation's pip installation."""
         host = host or next(self._unused_hosts)
         folder = self._folder / f"{len(self._made)}-{host}"
@@ -99,7 +101,7 @@ class Reader:
         [text] = blocks("toml")["Prepare a machine"]
         text = text.replace('"a1"', f'"{node_of(machine)}"').replace('"a.', f'"{host}.').replace("-a", f"-{room}")
         carry_out(make_user, machine)
-        machine.run('echo "$TEXT" > /etc/keycluster/node.toml', {"TEXT": text + AUDIT})
+        machine.run('echo "$TEXT" > /etc/keycluster/node.toml', {"TEXT": text + (settings or self.settings)})
         carry_out(check, machine)
         return machine
 
@@ -111,6 +113,15 @@ class Reader:
             step(machine)
             self.until_serves(machine)
             assert node_of(machine) in step(self.desk)
+
+    def reconfigure(self, settings: str) -> None:
+        """Replaces `settings` on every machine, and restarts the nodes one by one."""
+        for machine in self.rooms.values():
+            config = machine.file("/etc/keycluster/node.toml")
+            config.write_text(config.read_text().replace(self.settings, settings))
+            machine.run("systemctl restart keycluster")
+            self.until_serves(machine)
+        self.settings = settings
 
     def lose(self, rooms: str) -> None:
         for room in rooms:
