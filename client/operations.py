@@ -1396,10 +1396,10 @@ class Operations(Calls):
         return await self._call(_CONFIRM_TIME, request, timeout)
 
     async def create_backup(
-        self, *, with_region_id: bool | None = None, timeout: float | None = None
+        self, *, with_region_id: bool | None = None, with_era: bool | None = None, timeout: float | None = None
     ) -> admin.CreateBackupResponse:
         """Creates an encrypted backup on one node. Download it with `read_backup`."""
-        request = admin.CreateBackupRequest(with_region_id=with_region_id)
+        request = admin.CreateBackupRequest(with_region_id=with_region_id, with_era=with_era)
         return await self._call(_CREATE_BACKUP, request, timeout)
 
     async def read_backup(
@@ -1410,10 +1410,16 @@ class Operations(Calls):
         return await self._call(_READ_BACKUP, request, timeout)
 
     async def record_backup(
-        self, *, taken: int, recovery_key: str, index: int | None = None, timeout: float | None = None
+        self,
+        *,
+        taken: int,
+        recovery_key: str,
+        index: int | None = None,
+        era: int | None = None,
+        timeout: float | None = None,
     ) -> admin.RecordBackupResponse:
         """Records that a backup was stored and verified, for `status` and metrics."""
-        request = admin.RecordBackupRequest(taken=taken, recovery_key=recovery_key, index=index)
+        request = admin.RecordBackupRequest(taken=taken, recovery_key=recovery_key, index=index, era=era)
         return await self._call(_RECORD_BACKUP, request, timeout)
 
     async def set_recovery_key(

@@ -1342,21 +1342,31 @@ class SyncOperations(BlockingMethods[Operations]):
         return self._run(lambda client: client.confirm_time(timeout=timeout))
 
     def create_backup(
-        self, *, with_region_id: bool | None = None, timeout: float | None = None
+        self, *, with_region_id: bool | None = None, with_era: bool | None = None, timeout: float | None = None
     ) -> admin.CreateBackupResponse:
         """Creates an encrypted backup on one node. Download it with `read_backup`."""
-        return self._run(lambda client: client.create_backup(with_region_id=with_region_id, timeout=timeout))
+        return self._run(
+            lambda client: client.create_backup(with_region_id=with_region_id, with_era=with_era, timeout=timeout)
+        )
 
     def read_backup(self, *, backup_id: str, number: int, timeout: float | None = None) -> admin.ReadBackupResponse:
         """Returns part of a backup. Call it on the node that created it, with `client.at(node)`."""
         return self._run(lambda client: client.read_backup(backup_id=backup_id, number=number, timeout=timeout))
 
     def record_backup(
-        self, *, taken: int, recovery_key: str, index: int | None = None, timeout: float | None = None
+        self,
+        *,
+        taken: int,
+        recovery_key: str,
+        index: int | None = None,
+        era: int | None = None,
+        timeout: float | None = None,
     ) -> admin.RecordBackupResponse:
         """Records that a backup was stored and verified, for `status` and metrics."""
         return self._run(
-            lambda client: client.record_backup(taken=taken, recovery_key=recovery_key, index=index, timeout=timeout)
+            lambda client: client.record_backup(
+                taken=taken, recovery_key=recovery_key, index=index, era=era, timeout=timeout
+            )
         )
 
     def set_recovery_key(

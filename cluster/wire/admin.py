@@ -381,6 +381,8 @@ class CreateBackupRequest(Shape, frozen=True, kw_only=True):
 
     with_region_id: bool | None = None
     """Whether the backup's header should include the region's id. Release 0.2.0 can't read such a header."""
+    with_era: bool | None = None
+    """Whether the header should include the era, which RecordBackup needs. Release 0.3.0 can't read such a header."""
 
 
 class CreateBackupResponse(Shape, frozen=True, kw_only=True):
@@ -410,6 +412,8 @@ class RecordBackupRequest(Shape, frozen=True, kw_only=True):
     recovery_key: Annotated[str, Pattern(r"^[0-9a-f]{16}$")]
     index: Annotated[int, Range(0, 2**62)] | None = None
     """The backup's log index. It needs region version 4. Without it, the time decides which keys the backup has."""
+    era: Annotated[int, Range(0, 2**62)] | None = None
+    """The backup's era. Give it with `index`, which has a meaning only in that era."""
 
 
 class RecordBackupResponse(Shape, frozen=True, kw_only=True):
@@ -460,6 +464,8 @@ class DescribeRestoreResponse(Shape, frozen=True, kw_only=True):
     """The backup's era. Writes of a later era followed a restore or a time correction, and may have earlier dates."""
     restored_era: int = 0
     """The era of the restored region's own writes. It equals `era` before region version 4."""
+    from_archive: bool = False
+    """Whether the region was restored from its archive. Unlike a backup, that leaves no record in the old trail."""
 
 
 class ReplayRevocationRequest(Shape, frozen=True, kw_only=True):

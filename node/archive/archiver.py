@@ -24,16 +24,16 @@ from keycluster.node.archive.destination import ChainFault, Destination
 from keycluster.node.archive.directory import open_archive
 from keycluster.node.archive.segment_writer import WAIT_S_MIN, LogSource, SegmentWriter
 from keycluster.node.archive.snapshot_writer import SnapshotWriter
-from keycluster.node.archive.status import ArchiverCondition
-from keycluster.node.archive.upkeep import check_chain, prune
+from keycluster.node.archive.status import ArchiverCondition, has_settings
+from keycluster.node.archive.upkeep import ChainChecker, prune
 from keycluster.node.backup.producer import BackupProducer
 from keycluster.node.config import ArchiveConfig
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.table_watcher import TableWatcher
 
 SNAPSHOT_EVERY_NS: Final = DAY
-CHECK_END_EVERY_S: Final = 300.0
-UPKEEP_EVERY_S: Final = 3_600.0
+CHECK_EVERY_S: Final = 300.0
+PRUNE_EVERY_S: Final = 3_600.0
 STAND_IN_S: Final = 60.0
 """The time for which a snapshot is overdue before a node other than the leader takes it."""
 GAP_S: Final = 6.0
@@ -64,10 +64,12 @@ class Archiver:
         """`copy` is the file for a snapshot's copy of the state. Raises `ObjectStoreUnfit`."""
         self._config = config
         self._consensus = consensus
-        self._helpers = environment.helpers
+        self._checker = ChainChecker(environment.helpers)
         self._entropy = entropy = environment.entropy
         store = open_archive(config.objects, environment)
-        self._destination = Destination(store, place=str(config.objects), node=node, consensus=consensus)
+        self._destination = Destination(
+            store, place=str(config.objects), node=node, consensus=consensus, log=source.log
+        )
         self._watcher = TableWatcher(Table.REGION, Table.RECOVERY_KEY)
         self._segments = SegmentWriter(
             self._destination, source, consensus=consensus, keyring=keyring, entropy=entropy, on_fault=self._check_soon
@@ -87,8 +89,8 @@ class Archiver:
         consensus.subscribe(self._segments)
         self._failure: str | None = None
         self._repaired: tuple[ChainFault, float] | None = None
-        self._check_end_at = -inf
-        self._upkeep_at = -inf
+        self._check_at = -inf
+        self._prune_at = -inf
         self._snapshot_at = -inf  # The earliest time for the next attempt.
         self._snapshot_failure: str | None = None
         self._snapshot_backoff = Backoff(first_s=2 * RETRY_S, longest_s=SNAPSHOT_RETRY_S_MAX)
@@ -110,7 +112,7 @@ class Archiver:
         )
 
     def _check_soon(self) -> None:
-        self._check_end_at = -inf
+        self._check_at = -inf
         self._watcher.ring()
 
     async def _run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
@@ -154,10 +156,10 @@ class Archiver:
 
     def _needs_configuration(self) -> bool:
         """Any node starts the archive. If the nodes' settings differ, the leader's apply."""
-        archive, place = load_archive(self._consensus.view), self._destination.place
+        archive = load_archive(self._consensus.view)
         if archive is None or not archive.timeline:
             return True
-        return self._destination.is_leader and (archive.place, archive.is_strict) != (place, self._config.strict)
+        return self._destination.is_leader and not has_settings(archive, self._config)
 
     async def _configure(self, fault: ChainFault | None) -> bool:
         view = self._consensus.view
@@ -167,6 +169,7 @@ class Archiver:
             epoch=LogIndex(0) if archive is None else archive.epoch,
             place=self._destination.place,
             is_strict=self._config.strict,
+            keep_days=self._config.keep_days,
             timeline=timeline
             or names.new_timeline(self._consensus.cluster_time() or applied_time(view), self._entropy),
             discards_chain=fault is not None,
@@ -175,18 +178,17 @@ class Archiver:
 
     async def _check(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
         """Compares the store with the chain, if that is due. The leader prunes only a store that has passed."""
-        now, timeline = trio.current_time(), self._destination.timeline(archive)
-        is_upkeep_due = self._destination.is_leader and now >= self._upkeep_at
-        if now < self._check_end_at and not is_upkeep_due:
+        now, is_leader = trio.current_time(), self._destination.is_leader
+        if now < self._check_at:
             return None
         fault = await self._destination.check_end(archive, chain)
-        if fault is None and is_upkeep_due:
-            fault = await check_chain(timeline, chain, self._helpers)
+        if fault is None and is_leader:
+            fault = await self._checker.check(self._destination.timeline(archive), chain)
         if fault is not None:
             return fault
-        self._failure, self._check_end_at = None, now + CHECK_END_EVERY_S
-        if is_upkeep_due:
-            self._upkeep_at = now + UPKEEP_EVERY_S
+        self._failure, self._check_at = None, now + CHECK_EVERY_S
+        if is_leader and now >= self._prune_at:
+            self._prune_at = now + PRUNE_EVERY_S
             await self._prune(archive, chain)
         return None
 
@@ -205,9 +207,9 @@ class Archiver:
     async def _prune(self, archive: ArchiveRecord, chain: ArchiveChain) -> None:
         """Ages count in proven time, so a clock jump deletes nothing until an operator confirms it."""
         region, clock = load_region(self._consensus.view), load_clock(self._consensus.view)
-        if region is None or clock is None or not self._consensus.may_serve():
+        if region is None or clock is None or clock.running_ns < archive.prunes_from or not self._consensus.may_serve():
             return
-        before = ClusterTime(min(clock.proven_time(region.founded), clock.median) - self._config.keep_days * DAY)
+        before = ClusterTime(min(clock.proven_time(region.founded), clock.median) - archive.keep_days * DAY)
         try:
             removed = await prune(self._destination.store, self._destination.timeline(archive), chain, before=before)
         except ObjectStoreFailed as error:  # The operator may have withheld the permission.

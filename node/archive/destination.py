@@ -8,16 +8,20 @@ import trio
 
 from keycluster.cluster.environment import ArchiveStore, ObjectStoreFailed, ObjectTaken
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
-from keycluster.cluster.schema.region.archive import ArchiveChain, ArchiveRecord, load_archive
+from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSegment, ArchiveRecord, load_archive
 from keycluster.cluster.schema.region.records import load_region
-from keycluster.cluster.types import NodeId
+from keycluster.cluster.store.log import LogStore
+from keycluster.cluster.types import LogIndex, NodeId
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.archive import names
-from keycluster.node.archive.segment import SegmentOrigin
+from keycluster.node.archive.reading import checked_head, read_segment
+from keycluster.node.archive.segment import SegmentOrigin, newest_stamp
 from keycluster.node.archive.timeline import Timeline
+from keycluster.node.backup.format import BackupRefused
 from keycluster.node.consensus.interface import Consensus
 
 PROPOSAL_S: Final = 5.0
+NAMES_CHECKED: Final = 32
 REQUEST_S: Final = 5.0
 BYTES_PER_S: Final = 175_000
 """An upload may take `REQUEST_S`, plus its duration at 1.4 Mbit/s. A hung request would delay all later writes."""
@@ -29,13 +33,15 @@ class ChainFault(Enum):
     """A difference between the store and the chain that the region has recorded."""
 
     MISSING = "objects that the region has archived are missing"
+    DAMAGED = "objects that the region has archived are damaged"
     DIVERGED = "another copy of the region has written to its timeline"
 
 
 class Destination:
     """The place in a node's configuration. Methods that access it raise `ObjectStoreFailed`."""
 
-    def __init__(self, store: ArchiveStore, *, place: str, node: NodeId, consensus: Consensus) -> None:
+    def __init__(self, store: ArchiveStore, *, place: str, node: NodeId, consensus: Consensus, log: LogStore) -> None:
+        self._log = log
         self.store = store
         self.place = place
         self._node = node
@@ -75,25 +81,49 @@ class Destination:
         raise ObjectStoreFailed(f"no response within {REQUEST_S:.0f} s")
 
     async def check_end(self, archive: ArchiveRecord, chain: ArchiveChain) -> ChainFault | None:
-        """Checks that the store has the chain's last object, and no segment that this region can't have written.
+        """Checks that the store has the chain's last object, and no later segment that this region can't have written.
 
         The first fails if the store was emptied, or if a directory isn't shared. The second fails if the disk of a sole
         voter was copied or rolled back.
         """
-        timeline = self.timeline(archive)
+        timeline, last = self.timeline(archive), chain.segment
         with trio.move_on_after(2 * REQUEST_S):
-            if chain.segment is None:
-                is_there = bool(await timeline.first_names(names.snapshot_directory(chain.snapshot), count=1))
-            else:
-                name = names.segment_name(chain.segment)
-                is_there = await timeline.first_names(names.CHANGES, after=name[:-1], count=1) == [name]
-            if not is_there:
+            start = names.segments_from(chain.end + 1) if last is None else names.segment_name(last)[:-1]
+            listed = await timeline.first_names(names.CHANGES, after=start, count=NAMES_CHECKED)
+            segments = list(filter(None, map(names.parse_segment, listed)))
+            if last is None and not await timeline.first_names(names.snapshot_directory(chain.snapshot), count=1):
                 return ChainFault.MISSING
-            later = await timeline.first_names(names.CHANGES, after=names.segments_from(chain.end + 2), count=1)
-            # A segment gets a successor only once every serving node knows that the chain includes it.
-            is_current = self._consensus.may_serve() and self.archive() == archive
-            return ChainFault.DIVERGED if is_current and any(map(names.parse_segment, later)) else None
+            if last is not None and last not in segments:
+                return ChainFault.MISSING
+            for segment in segments:
+                if (last is None or segment.first > last.first) and await self._is_foreign(timeline, segment, chain):
+                    # A node writes only what every serving node has applied, so a current state knows of it.
+                    is_current = self._consensus.may_serve() and self.archive() == archive
+                    return ChainFault.DIVERGED if is_current else None
+            return None
         raise ObjectStoreFailed(f"no response within {2 * REQUEST_S:.0f} s")
+
+    async def _is_foreign(self, timeline: Timeline, segment: ArchivedSegment, chain: ArchiveChain) -> bool:
+        """Whether a segment beyond the chain is anything but an unrecorded attempt to continue it with this log."""
+        if (segment.after, segment.first) != (chain.end_id, chain.end + 1):
+            return True
+        if segment.last > self._consensus.view.applied_index:
+            return True
+        try:
+            stamp = checked_head(await read_segment(timeline, segment), segment, None).time
+        except BackupRefused:
+            return False
+        if segment.first < self._log.first_index or not self.is_stored(segment.last):
+            return False
+        indexes = range(segment.last, segment.first - 1, -1)
+        own = (newest_stamp(self._log.entries(LogIndex(index), LogIndex(index + 1), 1)) for index in indexes)
+        return next(filter(None, own), 0) != stamp
+
+    def is_stored(self, index: LogIndex) -> bool:
+        """Whether the stored log is final up to `index`. It may still have a deposed leader's entries."""
+        stored, view = self._log, self._consensus.view
+        is_in_log = max(index, stored.first_index - 1) <= view.applied_index <= stored.last_index
+        return is_in_log and stored.term(view.applied_index) == view.applied_term
 
     async def record(self, command: CommandBody) -> bool:
         """Proposes a command, and returns whether it has certainly succeeded. Another node's may have come first."""

@@ -1,6 +1,6 @@
 """The names of the archive's objects. They describe each object, so that a listing is enough to plan a restore.
 
-    REGION-REGIONID/TIMELINE/snapshots/INDEX-TIME-ID/NUMBER-of-COUNT.kcpart
+    REGION-REGIONID/TIMELINE/snapshots/INDEX-TIME-ID-FOLLOWS/NUMBER-of-COUNT.kcpart
     REGION-REGIONID/TIMELINE/changes/SHARD/FIRST-LAST-ID-AFTER.kcchanges
 
 Every name has a random id, so no writer ever needs to replace an object. Numbers are padded, so names sort by index.
@@ -19,10 +19,12 @@ CHANGES: Final = "changes/"
 SHARD_ENTRIES: Final = 10_000
 """The log indexes of one subdirectory of segments, which keeps each listing of a directory short."""
 ID_BYTES: Final = 8
+PARTS_PER_OBJECT: Final = 10
+"""The parts of a backup file in one object of a snapshot."""
 
 REGION_DIRECTORY: Final = re.compile(r"([a-z0-9-]{1,32})-([0-9a-f]{32})", re.ASCII)
 TIMELINE: Final = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{16}", re.ASCII)
-_PART: Final = re.compile(r"snapshots/(\d{16})-(\d{19})-([0-9a-f]{16})/(\d{7})-of-(\d{7})\.kcpart", re.ASCII)
+_PART: Final = re.compile(r"snapshots/(\d{16})-(\d{19})-([0-9a-f]{16})-(\d{16})/(\d{7})-of-(\d{7})\.kcpart", re.ASCII)
 _SEGMENT: Final = re.compile(r"changes/\d{12}/(\d{16})-(\d{16})-([0-9a-f]{16})-([0-9a-f]{16})\.kcchanges", re.ASCII)
 
 
@@ -47,7 +49,7 @@ def timeline_prefix(region: str, region_id: str, timeline: str) -> str:
 
 
 def snapshot_directory(snapshot: ArchivedSnapshot) -> str:
-    return f"{SNAPSHOTS}{snapshot.index:016}-{snapshot.time:019}-{snapshot.id}/"
+    return f"{SNAPSHOTS}{snapshot.index:016}-{snapshot.time:019}-{snapshot.id}-{snapshot.follows:016}/"
 
 
 def part_name(part: SnapshotPart) -> str:
@@ -56,10 +58,10 @@ def part_name(part: SnapshotPart) -> str:
 
 def parse_part(name: str) -> SnapshotPart | None:
     found = _PART.fullmatch(name)
-    if found is None or not 1 <= int(found[4]) <= int(found[5]):
+    if found is None or not 1 <= int(found[5]) <= int(found[6]):
         return None
-    snapshot = ArchivedSnapshot(found[3], LogIndex(int(found[1])), ClusterTime(int(found[2])))
-    return SnapshotPart(snapshot, int(found[4]), int(found[5]))
+    snapshot = ArchivedSnapshot(found[3], LogIndex(int(found[1])), ClusterTime(int(found[2])), LogIndex(int(found[4])))
+    return SnapshotPart(snapshot, int(found[5]), int(found[6]))
 
 
 def segments_from(first: int) -> str:

@@ -1,7 +1,7 @@
 """Chooses the snapshot and the segments from which a point of a timeline is restored."""
 
 from collections.abc import Callable
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from pathlib import Path
 
@@ -10,6 +10,7 @@ from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.node.archive import names
 from keycluster.node.archive.reading import fetch_snapshot
 from keycluster.node.archive.timeline import ListedSnapshot, SegmentPath, Timeline, follow
+from keycluster.node.archive.times import find_passage
 from keycluster.node.backup.file import BackupFile, Progress
 from keycluster.node.backup.format import BackupRefused
 
@@ -20,13 +21,17 @@ class Until:
 
     index: LogIndex | None = None
     time: ClusterTime | None = None
+    floor: int = 0
+    """The entries up to this index precede `time`, even if clocks that ran ahead have stamped them later."""
 
     @property
     def is_end(self) -> bool:
         return self.index is None and self.time is None
 
     def includes(self, index: LogIndex, time: int) -> bool:
-        return (self.index is None or index <= self.index) and (self.time is None or time <= self.time)
+        if self.time is not None:
+            return index <= self.floor or time <= self.time
+        return self.index is None or index <= self.index
 
 
 @dataclass(frozen=True, slots=True)
@@ -45,8 +50,8 @@ class RestorePlan:
     @property
     def obstacle(self) -> str:
         """The reason why the plan reaches no further than its path."""
-        if self.path.is_forked:
-            return "two copies of the region have continued this timeline in different ways"
+        if self.path.branches:
+            return self.path.fork_text
         if self.path.end < self.known_end:
             return f"the next entries are missing, although the archive has objects up to index {self.known_end}"
         return "the archive ends there"
@@ -84,7 +89,12 @@ async def plan_restore(
     snapshots = await timeline.snapshots()
     if not snapshots:
         raise BackupRefused("it has no snapshot")
-    candidates = [one for one in reversed(snapshots) if until.includes(one.snapshot.index, one.snapshot.time)]
+    limit: int | None = until.index
+    if until.time is not None:
+        passage = await find_passage(timeline, [one.snapshot for one in snapshots if one.is_complete], until.time)
+        limit = -1 if passage is None else passage.index
+        until = replace(until, floor=limit)
+    candidates = [one for one in reversed(snapshots) if limit is None or one.snapshot.index <= limit]
     if not candidates:
         raise BeforeOldestSnapshot(snapshots[0])
     skipped = []

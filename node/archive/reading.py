@@ -12,12 +12,12 @@ from keycluster.cluster.environment import Disk, ObjectStoreFailed, ObjectTooLar
 from keycluster.cluster.schema.region.archive import ArchivedSegment
 from keycluster.node.archive import names
 from keycluster.node.archive.segment import SEGMENT_BYTES_MAX, SegmentHead, SegmentOrigin, read_segment_head
-from keycluster.node.archive.snapshot_writer import OBJECT_BYTES_MAX
 from keycluster.node.archive.timeline import ListedSnapshot, Timeline
 from keycluster.node.backup.file import BackupFile, Progress
-from keycluster.node.backup.format import BackupRefused
+from keycluster.node.backup.format import HASH_BYTES, PART_BYTES, START_BYTES_MAX, TAG_BYTES, BackupRefused
 
 READ_AHEAD: Final = 8
+OBJECT_BYTES_MAX: Final = START_BYTES_MAX + names.PARTS_PER_OBJECT * (PART_BYTES + TAG_BYTES) + HASH_BYTES
 
 
 def named_origin(timeline: Timeline) -> tuple[str | None, str | None]:
@@ -38,7 +38,7 @@ async def fetch_snapshot(
         raise BackupRefused(f"it has only {len(listed.parts):,} of its {listed.parts[0].total:,} parts")
     offset = 0
     for part in listed.parts:
-        content = await _read(timeline, names.part_name(part), OBJECT_BYTES_MAX)
+        content = await read_part(timeline, part)
         await disk.run(partial(disk.write_at, path, offset, content))
         offset += len(content)
         progress(1)
@@ -77,7 +77,7 @@ class SegmentDownload:
 
     async def run(self, timeline: Timeline) -> None:
         try:
-            self._result = await _read(timeline, names.segment_name(self.segment), SEGMENT_BYTES_MAX)
+            self._result = await read_segment(timeline, self.segment)
         except (BackupRefused, ObjectStoreFailed) as error:
             self._result = error
         self._is_done.set()
@@ -106,6 +106,14 @@ async def downloads(
         if len(group.exceptions) != 1:
             raise
         raise group.exceptions[0] from None  # The block's own exception, since a download raises none.
+
+
+async def read_part(timeline: Timeline, part: names.SnapshotPart) -> bytes:
+    return await _read(timeline, names.part_name(part), OBJECT_BYTES_MAX)
+
+
+async def read_segment(timeline: Timeline, segment: ArchivedSegment) -> bytes:
+    return await _read(timeline, names.segment_name(segment), SEGMENT_BYTES_MAX)
 
 
 async def _read(timeline: Timeline, name: str, bytes_max: int) -> bytes:

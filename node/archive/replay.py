@@ -1,7 +1,7 @@
 """Rebuilds a region's state from its archive, by applying the segments' entries to a snapshot."""
 
 from collections.abc import Collection, Iterator, Sequence
-from dataclasses import dataclass
+from dataclasses import dataclass, replace
 from functools import partial
 from itertools import takewhile
 from pathlib import Path
@@ -26,6 +26,7 @@ from keycluster.node.archive import names
 from keycluster.node.archive.plan import RestorePlan
 from keycluster.node.archive.reading import checked_head, downloads, named_origin
 from keycluster.node.archive.segment import SegmentContent, SegmentOrigin, open_segment
+from keycluster.node.archive.times import JITTER_NS, AmbiguousTime, Passage
 from keycluster.node.backup.file import Progress
 from keycluster.node.backup.format import BackupRefused, OpenedBackup
 from keycluster.node.backup.state_files import install_backup, snapshot_as_backup
@@ -101,6 +102,8 @@ class Replay:
         before, until = self.index, self._plan.until
         later = (entry for entry in content.entries if entry.index > before)
         entries = list(takewhile(lambda entry: until.includes(entry.index, _time(entry)), later))
+        if until.time is not None:
+            _check_passed_once(content.entries, entries[-1].index if entries else before, until.time)
         for start in range(0, len(entries), BATCH_ENTRIES):
             self._apply_batch(entries[start : start + BATCH_ENTRIES], content.voids, before)
         if self.index == content.entries[-1].index and digests_differ(self._state.view.digest, content.digest):
@@ -130,7 +133,9 @@ class Replay:
         while state.view.generation < in_use[0]:  # The restored node must not need a retired domain key.
             state.move_to(in_use[-1])
         generations = tuple(held for held in self._keyring.export() if held[0] >= in_use[0])
-        return snapshot_as_backup(state, self._folder / COPY_NAME, region, generations, disk)
+        return replace(
+            snapshot_as_backup(state, self._folder / COPY_NAME, region, generations, disk), from_archive=True
+        )
 
     def close(self) -> None:
         self._state.close()
@@ -148,6 +153,16 @@ def later_materials(state: StateReader, later: StateReader) -> Iterator[LaterMat
                 if known is None or (material.token and not known.token):
                     yield LaterMaterial(key.account, key.key_id, material.id, material.created, earlier is None)
         after = rows[-1][0]
+
+
+def _check_passed_once(entries: Sequence[Entry], stop: LogIndex, time: int) -> None:
+    """Raises `AmbiguousTime` if the clocks return to before `time` in the segment, after the entry `stop`."""
+    peak = 0
+    for entry in entries:
+        if entry.index > stop and (stamp := _time(entry)):
+            if stamp <= time and peak - stamp > JITTER_NS:
+                raise AmbiguousTime([Passage(stop, time), Passage(entry.index, stamp)])
+            peak = max(peak, stamp)
 
 
 def _time(entry: Entry) -> int:

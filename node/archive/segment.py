@@ -7,6 +7,7 @@ authentication key. So only the region's nodes can write a segment, and none can
 timeline. The label `keycluster/archive/1` takes the place of the backup's.
 """
 
+from collections.abc import Sequence
 from hashlib import sha256
 from typing import Final
 
@@ -14,8 +15,9 @@ import msgspec
 from msgspec import Struct
 
 from keycluster.cluster.environment import Entropy, WrapError
-from keycluster.cluster.raft.messages import Entry
-from keycluster.cluster.schema.region.archive import ArchivedSegment
+from keycluster.cluster.raft.messages import Entry, EntryKind
+from keycluster.cluster.schema.commands import time_of
+from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.types import LogIndex
 from keycluster.cluster.versions import KNOWN, encode
@@ -46,8 +48,9 @@ class SegmentHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tr
 
     origin: SegmentOrigin
     position: ArchivedSegment
+    snapshot: ArchivedSnapshot  # The newest one that the region had recorded.
     version: int  # The region's version. Only a release that supports it can apply the entries.
-    time: int  # The newest stamp among the entries, or 0 if none is a command.
+    time: int  # `newest_stamp` of its entries.
     recovery_key: str  # The recovery key's id.
     wrapped: bytes
 
@@ -62,11 +65,17 @@ _heads: Final = msgspec.msgpack.Decoder(SegmentHead)
 _contents: Final = msgspec.msgpack.Decoder(SegmentContent)
 
 
+def newest_stamp(entries: Sequence[Entry]) -> int:
+    """Returns the stamp of the last command among the entries, or 0."""
+    return next((time_of(entry.payload) for entry in reversed(entries) if entry.kind is EntryKind.COMMAND), 0)
+
+
 def seal_segment(
     content: SegmentContent,
     *,
     origin: SegmentOrigin,
     position: ArchivedSegment,
+    snapshot: ArchivedSnapshot,
     version: int,
     time: int,
     key: RecoveryKey,
@@ -74,7 +83,7 @@ def seal_segment(
 ) -> bytes:
     fresh = entropy.random_bytes(SECRET_BYTES)
     wrapped = entropy.wrap(fresh, to=key.public_key, info=LABEL + origin.region.encode())
-    head = encode(SegmentHead(origin, position, version, time, recovery_key_id(key.public_key), wrapped))
+    head = encode(SegmentHead(origin, position, snapshot, version, time, recovery_key_id(key.public_key), wrapped))
     beginning = MAGIC + len(head).to_bytes(PREFIX_BYTES - len(MAGIC), "big") + head
     sealed = beginning + part_cipher(fresh, key.authentication_key, beginning, LABEL).seal(0, encode(content))
     return sealed + sha256(sealed).digest()

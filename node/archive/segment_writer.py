@@ -17,7 +17,6 @@ from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy, ObjectStoreFailed
 from keycluster.cluster.raft.decisions import decode_decision
 from keycluster.cluster.raft.messages import Entry, EntryKind, entry_bytes
-from keycluster.cluster.schema.commands import time_of
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.archive import (
     ArchiveChain,
@@ -32,7 +31,7 @@ from keycluster.cluster.types import LogIndex
 from keycluster.cluster.wire.errors import KmsError
 from keycluster.node.archive import names
 from keycluster.node.archive.destination import Destination
-from keycluster.node.archive.segment import ENTRIES_BYTES_MAX, ENTRIES_MAX, SegmentContent, seal_segment
+from keycluster.node.archive.segment import ENTRIES_BYTES_MAX, ENTRIES_MAX, SegmentContent, newest_stamp, seal_segment
 from keycluster.node.backup.producer import current_recovery_key
 from keycluster.node.consensus.interface import Consensus
 
@@ -93,7 +92,6 @@ class SegmentWriter:
         self._key_written = self._wanted  # The newest entry that may have created key material.
         self._waiting: tuple[LogIndex, float] | None = None  # The oldest such entry that isn't archived, and its time.
         self._woken = trio.Event()
-        self._own_end = ""  # The id of the last segment that this node wrote, after which it needn't check the store.
         self._voids: set[LogIndex] = set()
         self._scanned = LogIndex(0)  # The settled index at the last attempt. A backlog ends before it.
 
@@ -169,8 +167,7 @@ class SegmentWriter:
             self._on_fault()
             return False
         try:
-            if archive.chain.end_id != self._own_end:
-                await self._check_end(archive, archive.chain)
+            await self._check_end(archive, archive.chain)
             return await self._write(archive, archive.chain)
         except (ObjectStoreFailed, KmsError) as error:
             if self.failure != str(error):
@@ -198,25 +195,25 @@ class SegmentWriter:
         # The chain is unchanged, so the recovery key still is the one for these entries.
         view, entries = self._consensus.view, content.entries
         position = ArchivedSegment(names.new_id(self._entropy), chain.end_id, entries[0].index, entries[-1].index)
-        commands = (entry for entry in reversed(entries) if entry.kind is EntryKind.COMMAND)
         sealed = seal_segment(
             content,
             origin=self._destination.origin(archive),
             position=position,
+            snapshot=chain.snapshot,
             version=region_version(view),
-            time=next((time_of(entry.payload) for entry in commands), 0),
+            time=newest_stamp(entries),
             key=current_recovery_key(view, self._keyring),
             entropy=self._entropy,
         )
         await self._destination.create(archive, names.segment_name(position), sealed)
-        self._own_end, self.failure = position.id, None
+        self.failure = None
         return await self._destination.record(RecordArchivedSegment(position))
 
     async def _read(self, first: LogIndex) -> SegmentContent | None:
         """Returns the next segment's content, or None if the log has none of it now."""
         stored, settled = self._source.log, self._consensus.settled_index
         with trio.move_on_after(SETTLED_S_MAX):
-            while not self._is_stored(settled):  # noqa: ASYNC110  # It lasts one sync, and no event marks its end.
+            while not self._destination.is_stored(settled):  # noqa: ASYNC110  # No event marks the end of that sync.
                 await trio.sleep(URGENT_INTERVAL_S / 10)
             entries: list[Entry] = []
             end, bytes_left = LogIndex(min(settled + 1, first + ENTRIES_MAX)), ENTRIES_BYTES_MAX
@@ -231,12 +228,6 @@ class SegmentWriter:
                 voids = tuple(sorted(index for index in self._voids if index <= last))
                 return SegmentContent(tuple(entries), voids, self._source.digest_at(last) or b"")
         return None
-
-    def _is_stored(self, index: LogIndex) -> bool:
-        """Whether the stored log is final up to `index`. It may still have a deposed leader's entries."""
-        stored, view = self._source.log, self._consensus.view
-        is_in_log = max(index, stored.first_index - 1) <= view.applied_index <= stored.last_index
-        return is_in_log and stored.term(view.applied_index) == view.applied_term
 
     async def _find_voids(self, first: LogIndex, settled: LogIndex) -> bool:
         """Collects the void commands from `first` on. Those up to a settled index have their decisions up to it.

@@ -11,16 +11,15 @@ from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.environment import Entropy, ObjectStoreFailed
 from keycluster.cluster.schema.region.archive import ArchivedSnapshot, ArchiveRecord, RecordArchivedSnapshot
 from keycluster.cluster.schema.region.clock import applied_time
+from keycluster.cluster.types import LogIndex
 from keycluster.node.archive import names
 from keycluster.node.archive.destination import REQUEST_S, Destination
-from keycluster.node.archive.names import SnapshotPart
+from keycluster.node.archive.names import PARTS_PER_OBJECT, SnapshotPart
 from keycluster.node.archive.segment_writer import SegmentWriter
-from keycluster.node.backup.format import HASH_BYTES, PART_BYTES, START_BYTES_MAX, TAG_BYTES, read_head
+from keycluster.node.backup.format import read_head
 from keycluster.node.backup.producer import Backup, BackupProducer
 from keycluster.node.consensus.interface import Consensus
 
-PARTS_PER_OBJECT: Final = 10
-OBJECT_BYTES_MAX: Final = START_BYTES_MAX + PARTS_PER_OBJECT * (PART_BYTES + TAG_BYTES) + HASH_BYTES
 ATTEMPTS: Final = 5
 """The attempts to upload one object, or to record the snapshot, before the snapshot is given up."""
 RETRY_S: Final = 0.25
@@ -58,7 +57,8 @@ class SnapshotWriter:
             if backup is None or not self._is_in_epoch(archive):
                 return False
             index = read_head(backup.head).index
-            snapshot = ArchivedSnapshot(names.new_id(self._entropy), index, applied_time(self._consensus.view))
+            follows = LogIndex(0) if begins_chain or archive.chain is None else archive.chain.end
+            snapshot = ArchivedSnapshot(names.new_id(self._entropy), index, applied_time(self._consensus.view), follows)
             if not begins_chain:  # If the upload is interrupted, the segments still reach the snapshot's index.
                 self._segments.want(index)
             await self._upload(archive, snapshot, backup)
@@ -66,7 +66,7 @@ class SnapshotWriter:
             with trio.CancelScope(shield=True):
                 await self._producer.discard()
         for _ in range(ATTEMPTS):
-            if await self._destination.record(RecordArchivedSnapshot(archive.epoch, snapshot, begins_chain)):
+            if await self._destination.record(RecordArchivedSnapshot(archive.epoch, snapshot)):
                 log.info("snapshot archived", index=index, place=self._destination.place)
                 return True
         return False

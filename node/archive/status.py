@@ -5,7 +5,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.region.archive import SINCE, load_archive, unarchived_keys
+from keycluster.cluster.schema.region.archive import SINCE, ArchiveRecord, load_archive, unarchived_keys
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.types import SECOND
@@ -26,6 +26,14 @@ class ArchiverCondition:
     """The reason why this node's last access to the store failed."""
     repaired: str | None
     """The reason why this node has recently begun a new chain."""
+
+
+def has_settings(archive: ArchiveRecord, config: ArchiveConfig) -> bool:
+    return (archive.place, archive.is_strict, archive.keep_days) == (
+        str(config.objects),
+        config.strict,
+        config.keep_days,
+    )
 
 
 def archive_status(state: StateReader, condition: ArchiverCondition | None) -> ArchiveStatus | None:
@@ -59,9 +67,9 @@ def archive_warnings(state: StateReader, condition: ArchiverCondition | None) ->
     config = condition.config
     if region_version(state) < SINCE:
         yield f"the archive begins only with region version {SINCE}: upgrade all nodes, without hold_version"
-    elif archive is not None and (archive.place, archive.is_strict) != (str(config.objects), config.strict):
-        mode = "strict" if archive.is_strict else "not strict"
-        yield f"this node's [archive] settings differ from the region's ({archive.place}, {mode}): the leader's apply"
+    elif archive is not None and not has_settings(archive, config):
+        settings = f"{archive.place}, {'strict' if archive.is_strict else 'not strict'}, {archive.keep_days} days"
+        yield f"this node's [archive] settings differ from the region's ({settings}): the leader's apply"
     elif load_recovery_key(state) is None:
         yield "the archive needs a recovery key, and rotations wait for it: run `keycluster recovery-key create`"
     elif condition.failure is not None:

@@ -34,8 +34,13 @@ class SegmentPath:
 
     segments: tuple[ArchivedSegment, ...]
     end: LogIndex
-    is_forked: bool = False
-    """Whether two copies of the region have continued it in different ways after `end`."""
+    branches: tuple[ArchivedSegment, ...] = ()
+    """If several copies of the region have continued it after `end`, the first segment of each."""
+
+    @property
+    def fork_text(self) -> str:
+        first = " or ".join(map(names.segment_name, self.branches))
+        return f"two copies of the region have continued this timeline: move the unwanted one's {first} aside"
 
 
 @dataclass(frozen=True, slots=True)
@@ -132,7 +137,7 @@ def _follow_from(
     while siblings:
         continued = [one for one in siblings if (one.id, one.last + 1) in successors]
         if len(continued) > 1:
-            return SegmentPath(tuple(recorded), recorded[-1].last if recorded else index, is_forked=True)
+            return SegmentPath(tuple(recorded), recorded[-1].last if recorded else index, tuple(continued))
         longest = max(siblings, key=lambda one: one.last)
         if longest.last >= furthest.last:
             furthest, depth = longest, len(recorded)

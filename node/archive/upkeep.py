@@ -1,24 +1,58 @@
 """Checks that the store has the chain that the region relies on, and deletes the objects that have aged out."""
 
 from functools import partial
+from hashlib import sha256
 
 from keycluster.cluster.environment import ArchiveStore, Helpers
-from keycluster.cluster.schema.region.archive import ArchiveChain
+from keycluster.cluster.schema.region.archive import ArchiveChain, ArchivedSegment
 from keycluster.cluster.types import ClusterTime
 from keycluster.node.archive import names
 from keycluster.node.archive.destination import ChainFault
-from keycluster.node.archive.timeline import PAGE_NAMES, Timeline, follow
+from keycluster.node.archive.reading import checked_head, read_part, read_segment
+from keycluster.node.archive.timeline import PAGE_NAMES, ListedSnapshot, Timeline, follow
+from keycluster.node.backup.format import HASH_BYTES, BackupRefused
 
 
-async def check_chain(timeline: Timeline, chain: ArchiveChain, helpers: Helpers) -> ChainFault | None:
-    """Checks by their names that the newest snapshot and all later segments exist. Raises `ObjectStoreFailed`."""
-    if not any(listed.snapshot == chain.snapshot and listed.is_complete for listed in await timeline.snapshots()):
-        return ChainFault.MISSING
-    segments = await timeline.segments(beyond=chain.snapshot.index)
-    path = await helpers.compute(partial(follow, chain.snapshot.index, segments))  # A busy day has 86,400.
-    if path.is_forked:
-        return ChainFault.DIVERGED
-    return ChainFault.MISSING if path.end < chain.end else None
+class ChainChecker:
+    """Checks that the newest snapshot and all later segments exist, and reads each of them back once."""
+
+    def __init__(self, helpers: Helpers) -> None:
+        self._helpers = helpers
+        self._snapshot = ""  # The id of the snapshot that was read back.
+        self._segment: ArchivedSegment | None = None  # The last segment after it that was read back.
+
+    async def check(self, timeline: Timeline, chain: ArchiveChain) -> ChainFault | None:
+        """Reads at most `PAGE_NAMES` segments, and leaves the others to the next call. Raises `ObjectStoreFailed`."""
+        listed = next((one for one in await timeline.snapshots() if one.snapshot == chain.snapshot), None)
+        if listed is None or not listed.is_complete:
+            return ChainFault.MISSING
+        segments = await timeline.segments(beyond=chain.snapshot.index)
+        path = await self._helpers.compute(partial(follow, chain.snapshot.index, segments))  # A busy day has 86,400.
+        if path.branches:
+            return ChainFault.DIVERGED
+        if path.end < chain.end:
+            return ChainFault.MISSING
+        try:
+            if self._snapshot != chain.snapshot.id:
+                await self._read_snapshot(timeline, listed)
+                self._snapshot, self._segment = chain.snapshot.id, None
+            read_upto = 0 if self._segment is None else self._segment.last
+            for segment in [one for one in path.segments if read_upto < one.last <= chain.end][:PAGE_NAMES]:
+                await self._helpers.compute(partial(checked_head, await read_segment(timeline, segment), segment, None))
+                self._segment = segment
+        except BackupRefused:
+            return ChainFault.DAMAGED
+        return None
+
+    async def _read_snapshot(self, timeline: Timeline, listed: ListedSnapshot) -> None:
+        checksum, stored = sha256(), b""
+        for part in listed.parts:
+            content = await read_part(timeline, part)
+            if part is listed.parts[-1]:
+                content, stored = content[:-HASH_BYTES], content[-HASH_BYTES:]
+            await self._helpers.compute(partial(checksum.update, content))
+        if checksum.digest() != stored:
+            raise BackupRefused("its checksum doesn't match")
 
 
 async def prune(store: ArchiveStore, timeline: Timeline, chain: ArchiveChain, *, before: ClusterTime) -> int:

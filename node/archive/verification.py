@@ -5,7 +5,7 @@ from dataclasses import dataclass, field
 from pathlib import Path
 
 from keycluster.cluster.environment import Disk
-from keycluster.cluster.schema.region.archive import ArchivedSegment
+from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
 from keycluster.cluster.types import LogIndex
 from keycluster.node.archive import names
 from keycluster.node.archive.reading import checked_head, downloads, fetch_snapshot, named_origin
@@ -47,37 +47,41 @@ async def verify_timeline(
 ) -> TimelineReport:
     """Reads the listed objects. `path` takes one snapshot at a time. Raises `ObjectStoreFailed` or OSError.
 
-    A gap before a snapshot is no problem by itself: a long outage of the store or a new recovery key leaves one.
+    A gap before a snapshot that begins a chain is no problem: a long outage or a new recovery key leaves one. Neither
+    is an incomplete snapshot that no segment names: its upload was interrupted.
     """
     report, heads = TimelineReport(), []
-    continued = {segment.after for segment in segments}
-    for listed in snapshots:
+    complete = [listed for listed in snapshots if listed.is_complete]
+    for listed in complete:
         try:
-            heads.append((await fetch_snapshot(timeline, listed, path, disk, progress)).head)
+            heads.append((listed.snapshot, (await fetch_snapshot(timeline, listed, path, disk, progress)).head))
         except BackupRefused as refusal:
-            if listed.is_complete or listed.snapshot.id in continued:  # Otherwise its upload was interrupted.
-                report.problems.append(f"{names.snapshot_directory(listed.snapshot)}: {refusal}")
+            report.problems.append(f"{names.snapshot_directory(listed.snapshot)}: {refusal}")
     if not heads:
         report.problems.append("it has no usable snapshot")
         return report
-    report.newest = heads[-1]
-    times = await _read_segments(timeline, segments, report, progress)
+    report.newest = heads[-1][1]
+    times, named = await _read_segments(timeline, segments, report, progress)
     intact = [segment for segment in segments if segment in times]
-    for head in heads:
+    for snapshot, head in heads:
+        if report.ranges and snapshot.follows > report.ranges[-1].last:
+            report.problems.append(f"the entries after index {report.ranges[-1].last} can't be restored")
         if not report.ranges or head.index > report.ranges[-1].last:
             report.ranges.append(_range_from(head, intact, times, report))
-    known = {one.id for one in segments} | {one.snapshot.id for one in snapshots}
-    orphans = {one.first for one in segments if one.after not in known and one.first > heads[0].index + 1}
-    report.problems += [
-        f"the segment or snapshot that ends at index {first - 1} is missing" for first in sorted(orphans)
-    ]
+    oldest = complete[0].snapshot.index  # Anything older is being pruned.
+    lost = [one for one in named - {listed.snapshot for listed in complete} if one.index >= oldest]
+    report.problems += [f"{name}: it is incomplete or missing" for name in sorted(map(names.snapshot_directory, lost))]
+    known = {one.id for one in segments} | {one.id for one in named} | {one.snapshot.id for one in snapshots}
+    orphans = {one.first for one in segments if one.after not in known and one.first > oldest + 1}
+    report.problems += [f"the segment that ends at index {first - 1} is missing" for first in sorted(orphans)]
     return report
 
 
 async def _read_segments(
     timeline: Timeline, segments: Sequence[ArchivedSegment], report: TimelineReport, progress: Progress
-) -> dict[ArchivedSegment, int]:
-    """Returns the time of each intact segment, and adds a problem for each other."""
+) -> tuple[dict[ArchivedSegment, int], set[ArchivedSnapshot]]:
+    """Returns the intact segments' times and the snapshots that they name. Adds a problem for each other segment."""
+    named: set[ArchivedSnapshot] = set()
     times: dict[ArchivedSegment, int] = {}
     origin, name = None, named_origin(timeline)[1]
     if name is not None and report.newest is not None:
@@ -90,15 +94,16 @@ async def _read_segments(
                 report.problems.append(f"{names.segment_name(download.segment)}: {refusal}")
             else:
                 origin, times[download.segment] = head.origin, head.time
+                named.add(head.snapshot)
             progress(1)
-    return times
+    return times, named
 
 
 def _range_from(
     head: BackupHead, segments: Sequence[ArchivedSegment], times: dict[ArchivedSegment, int], report: TimelineReport
 ) -> RestorableRange:
     path = follow(head.index, segments)
-    if path.is_forked:
-        report.problems.append(f"two copies of the region have continued it in different ways after index {path.end}")
+    if path.branches:
+        report.problems.append(path.fork_text)
     last_time = next(filter(None, (times[segment] for segment in reversed(path.segments))), head.taken)
     return RestorableRange(head.index, head.taken, path.end, last_time, head.recovery_key)

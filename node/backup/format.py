@@ -68,6 +68,7 @@ class BackupHead(Struct, frozen=True, array_like=True, forbid_unknown_fields=Tru
     recovery_key: str  # The recovery key's id.
     wrapped: bytes  # `BackupSecrets`, wrapped to the recovery key.
     region_id: Annotated[str, Since(3)] = ""  # Empty before version 3, or if a 0.2.0 client requested the backup.
+    era: Annotated[int | None, Since(4)] = None  # Tells this history's log indexes from a restored copy's.
 
     @property
     def parts(self) -> int:
@@ -147,6 +148,7 @@ def begin_backup(
     generations: Generations,
     entropy: Entropy,
     region_id: str = "",
+    era: int | None = None,
 ) -> tuple[bytes, PartCipher]:
     """Returns the start of a backup file, up to the end of its header, and the cipher for its parts."""
     secrets = BackupSecrets(entropy.random_bytes(SECRET_BYTES), generations, snapshot)
@@ -159,6 +161,7 @@ def begin_backup(
         recovery_key=recovery_key_id(key.public_key),
         wrapped=entropy.wrap(encode(secrets), to=key.public_key, info=_wrap_info(region)),
         region_id=region_id,
+        era=era,
     )
     encoded = encode(head)
     beginning = MAGIC + _LENGTH.pack(len(encoded)) + encoded
@@ -233,6 +236,7 @@ class OpenedBackup:
     generations: Generations
     content: Callable[[], Iterable[bytes]]
     """Yields the snapshot file in parts. Raises `BackupRefused` for a part that isn't authentic."""
+    from_archive: bool = False
 
     def __repr__(self) -> str:
         return f"OpenedBackup(region={self.region!r}, index={self.snapshot.index})"

@@ -16,7 +16,7 @@ from keycluster.cluster.crypto.token import TokenInvalid
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.raft.messages import SnapshotMeta
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.schema.region.backups import SetRecoveryKey, load_recovery_key
+from keycluster.cluster.schema.region.backups import INDEX_SINCE, SetRecoveryKey, load_recovery_key
 from keycluster.cluster.schema.region.clock import load_clock
 from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.schema.region.rotation import load_generations
@@ -83,7 +83,7 @@ class BackupProducer:
         generations = tuple(held for held in self._keyring.export() if held[0] in in_use)
         return seal_recovery_key(key, generations, replaces=replaces, keyring=self._keyring, entropy=self._entropy)
 
-    async def begin(self, *, with_region_id: bool = False) -> Backup:
+    async def begin(self, *, with_region_id: bool = False, with_era: bool = False) -> Backup:
         """Starts a backup by copying the current state. Raises KmsError."""
         if self._turn.locked() or (self._backup is not None and self._is_fetched(self._backup)):
             raise ConflictException("Another backup is being fetched from this node: try another node, or retry later")
@@ -104,6 +104,7 @@ class BackupProducer:
                 key,
                 region=self._region,
                 region_id=region.region_id if with_region_id and region is not None else "",
+                era=clock.era if with_era and clock is not None and version >= INDEX_SINCE else None,
                 version=version,
                 taken=ClusterTime(0) if clock is None else clock.time,
                 snapshot=snapshot,

@@ -110,6 +110,7 @@ def restore_region(
                     access_key, account=account, operator=True, keyring=keyring, entropy=entropy
                 ),
                 backup_time=last_change if region.version >= BACKUP_TIME_SINCE else ClusterTime(0),
+                from_archive=backup.from_archive,
             )
             payload = stamp(
                 encode_command(command, region_caller(config.node)), now, 0 if clock is None else clock.running_ns

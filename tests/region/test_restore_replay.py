@@ -15,6 +15,8 @@ from keycluster import SyncKeyClient
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.wire.iam import Tag
 from keycluster.node.audit_tools.reading.catalogue import WRITES
+from keycluster.node.audit_tools.replay.plan import MARGIN
+from tests.support.full import FULL
 from tests.support.policy_region import allow, policy
 from tests.support.region import every_iam_write
 from tests.support.region.every_write import ACCOUNT, DROPPED_URL, KEPT_URL, Scene
@@ -256,3 +258,21 @@ def test_one_replay_follows_any_history_of_names_and_reports_an_orphaned_key(mac
         machines.run(*CONFIRM, "--replay", "--yes", "--root-manages", orphan)
         assert [history.state(client) for history in histories] == at_loss
         client.put_key_policy(key_id=orphan, policy=histories[0].allowing())
+
+
+@pytest.mark.skipif(not FULL, reason="idles for over two minutes: KEYCLUSTER_TESTS=full")
+@pytest.mark.timeout(600)
+def test_the_trail_of_an_idle_region_confirms_its_archive(machines: Machines) -> None:
+    configure(machines, "a")
+    with (machines.folder / "a" / "node.toml").open("a") as file:
+        file.write('[archive]\nobjects = "../archive"\n')
+    machines.run("init", *machines.config("a"), "--endpoints", str(machines.endpoints), "--shares-to", "shares")
+    machines.start("a")
+    machines.until_serves("a", "voter")
+    time.sleep(MARGIN.total_seconds() + 70)  # Files are dated by the minute.
+    machines.kill("a")
+    restore(machines, "archive", "b")
+    assert json.loads(machines.run(*CONFIRM, "--json"))["NotTrusted"] == []
+    (machines.folder / "other" / "AWSLogs").mkdir(parents=True)
+    [problem] = json.loads(machines.run("confirm-restore", "--trail", "other", "--json"))["NotTrusted"]
+    assert "no digest of the day before" in problem

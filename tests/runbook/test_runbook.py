@@ -144,8 +144,8 @@ def recover_deleted_key(reader: Reader, key: str) -> None:
     victim = "export KEYCLUSTER_ENDPOINTS=victim.json\n"
     deleted = desk.run(victim + "keycluster key create").strip()
     desk.run(victim + f"echo data key | keycluster data encrypt --key {deleted} > deleted.b64")
-    before = datetime.now(UTC).replace(tzinfo=None).isoformat()
     desk.run(victim + f"keycluster key schedule-deletion {deleted} --days 7")
+    before = datetime.now(UTC).replace(tzinfo=None).isoformat()
     assert "KMSInvalidStateException" in desk.run(victim + "keycluster data decrypt --in deleted.b64 || true")
     replacement = desk.run(victim + "keycluster key create").strip()
     rotate(reader, key)
@@ -160,7 +160,9 @@ def recover_deleted_key(reader: Reader, key: str) -> None:
     with section("Recover a deleted key") as step:
         assert replacement in step(second, reader.shares, ARCHIVE=ARCHIVE, BEFORE=before, KEY_ACCOUNT=account)
     shutil.copy(desk.file("deleted.b64"), second.file("."))
-    recovered = second.run("keycluster data decrypt --in deleted.b64 --endpoints /etc/keycluster/region.json")
+    there = "export KEYCLUSTER_ENDPOINTS=/etc/keycluster/region.json\n"
+    second.run(there + f"keycluster key cancel-deletion {deleted}; keycluster key enable {deleted}")
+    recovered = second.run(there + "keycluster data decrypt --in deleted.b64")
     assert recovered == "data key\n"
     old_key = json.loads(desk.file("victim.json").read_text())
     old_key["regions"] = json.loads(second.file("/etc/keycluster/region.json").read_text())["regions"]

@@ -15,7 +15,7 @@ from keycluster.cluster.schema.declaration import (
 )
 from keycluster.cluster.schema.operation import operator_operation
 from keycluster.cluster.schema.records import ONLY_ROW, Record, StateReader, Table, load
-from keycluster.cluster.types import ClusterTime, KeyId, LogIndex
+from keycluster.cluster.types import ClusterTime, KeyId, LogIndex, RunningTime
 
 SINCE: Final = 4
 _INDEX_BYTES: Final = 8
@@ -27,6 +27,7 @@ class ArchivedSnapshot(Record, frozen=True):
     id: str
     index: LogIndex
     time: ClusterTime
+    follows: LogIndex  # The chain's end when it was taken, or 0 if it begins a chain.
 
 
 class ArchivedSegment(Record, frozen=True):
@@ -52,12 +53,14 @@ class ArchiveRecord(Record, frozen=True):
 
     place: str
     is_strict: bool
+    keep_days: int
     timeline: str  # Empty after a recovery, until the leader has chosen a new one.
     epoch: LogIndex  # The entry that last discarded the chain. A snapshot that was begun earlier doesn't count.
     released: LogIndex  # Material up to this index is archived, or an operator has released it.
     strict_since: LogIndex = LogIndex(0)  # Strict mode doesn't stop material that was in use before.
     chain: ArchiveChain | None = None
     time: ClusterTime = ClusterTime(0)  # When the chain last grew.
+    prunes_from: RunningTime = RunningTime(0)  # Nothing is pruned before, because `keep_days` was lowered.
 
     @property
     def log_needed_above(self) -> LogIndex:
@@ -93,8 +96,9 @@ class ConfigureArchive(Body, frozen=True, tag=165):
     epoch: LogIndex  # As the proposer saw it, or 0 if the region had no archive.
     place: str
     is_strict: bool
+    keep_days: int
     timeline: str
-    discards_chain: bool  # The chain's objects are missing, so the archive needs a new snapshot.
+    discards_chain: bool  # The store doesn't have the chain intact, so the archive needs a new snapshot.
 
 
 class RecordArchivedSnapshot(Body, frozen=True, tag=166):
@@ -104,7 +108,6 @@ class RecordArchivedSnapshot(Body, frozen=True, tag=166):
 
     epoch: LogIndex
     snapshot: ArchivedSnapshot
-    begins_chain: bool  # Whether the log no longer has the entries between the chain's end and the snapshot.
 
 
 class RecordArchivedSegment(Body, frozen=True, tag=167):
@@ -131,8 +134,9 @@ def _configuration_details(body: ConfigureArchive) -> dict[str, Any]:
     return {
         "Place": body.place,
         "Strict": body.is_strict,
+        "KeepDays": body.keep_days,
         "Timeline": body.timeline,
-        "ObjectsMissing": body.discards_chain,
+        "ChainDiscarded": body.discards_chain,
     }
 
 

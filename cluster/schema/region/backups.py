@@ -89,6 +89,7 @@ class RecordBackup(Body, frozen=True, tag=163):
     taken: ClusterTime
     recovery_key: str
     index: Annotated[LogIndex, Since(4)] = LogIndex(0)
+    era: Annotated[int, Since(4)] = 0
 
 
 def recovery_key_details(public_key: bytes) -> dict[str, Any]:
@@ -131,6 +132,7 @@ DECLARATIONS: Final = (
             "taken": lambda body: body.taken,
             "recovery_key": lambda body: body.recovery_key,
             "index": lambda body: body.index or None,
+            "era": lambda body: body.era or None,
         },
         resources=(),
         details=no_details,

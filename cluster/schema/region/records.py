@@ -23,6 +23,7 @@ class RegionRecord(Record, frozen=True):
     """The time of the last write in the backup that the region was last restored from. 0 if it was never restored, or
     was restored in version 2."""
     region_id: Annotated[str, Since(3)] = ""  # 32 hexadecimal digits that tell regions of the same name apart.
+    from_archive: Annotated[bool, Since(4)] = False  # Whether the last restore was from an archive.
 
 
 def load_region(state: StateReader) -> RegionRecord | None:

@@ -10,6 +10,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.keys.records import KeyRecord, load_key
+from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.records import ONLY_ROW, StateReader, Table, store
 from keycluster.cluster.schema.region.archive import (
     ArchiveChain,
@@ -24,7 +25,7 @@ from keycluster.cluster.schema.region.archive import (
 )
 from keycluster.cluster.state_machine.keys.material import make_current, put_material
 from keycluster.cluster.state_machine.transition import Handlers, Transition
-from keycluster.cluster.types import KeyId, LogIndex
+from keycluster.cluster.types import KeyId, LogIndex, RunningTime
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import ConflictException, NotFoundException
 
@@ -38,13 +39,18 @@ def configure_archive(transition: Transition, body: ConfigureArchive) -> None:
     if body.epoch != (0 if before is None else before.epoch):
         raise ConflictException(OUTDATED)
     if before is None:
-        archive = ArchiveRecord(body.place, is_strict=False, timeline=body.timeline, epoch=index, released=index)
+        archive = ArchiveRecord(
+            body.place, is_strict=False, keep_days=body.keep_days, timeline=body.timeline, epoch=index, released=index
+        )
     elif body.discards_chain or (before.place, before.timeline) != (body.place, body.timeline):
         archive = replace(before, place=body.place, timeline=body.timeline, epoch=index, chain=None)
     else:
         archive = before
     if archive.is_strict != body.is_strict:
         archive = replace(archive, is_strict=body.is_strict, strict_since=index)
+    if body.keep_days < archive.keep_days:  # The setting may be one node's mistake, so `status` gets a day to show it.
+        archive = replace(archive, prunes_from=RunningTime(transition.clock.running_ns + DAY))
+    archive = replace(archive, keep_days=body.keep_days)
     if archive == before:
         raise ConflictException(OUTDATED)
     _store(transition, archive)
@@ -55,7 +61,7 @@ def record_snapshot(transition: Transition, body: RecordArchivedSnapshot) -> Non
     if archive is None or archive.epoch != body.epoch:
         raise ConflictException(OUTDATED)
     chain = archive.chain
-    if chain is None or (body.begins_chain and chain.end < snapshot.index):
+    if chain is None or (not snapshot.follows and chain.end < snapshot.index):
         _extend(transition, archive, ArchiveChain(snapshot, snapshot.id, snapshot.index))
     elif chain.snapshot.index < snapshot.index:
         _store(transition, replace(archive, chain=replace(chain, snapshot=snapshot)))

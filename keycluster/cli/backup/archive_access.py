@@ -16,6 +16,7 @@ from keycluster.cluster.types import SECOND
 from keycluster.node.archive.directory import open_archive
 from keycluster.node.archive.plan import BeforeOldestSnapshot
 from keycluster.node.archive.timeline import Timeline, find_timelines
+from keycluster.node.archive.times import AmbiguousTime
 from keycluster.node.backup.format import BackupRefused
 from keycluster.node.membership.restoring import RestoreFailed
 
@@ -48,6 +49,9 @@ def reading(timeline: Timeline) -> Iterator[None]:
         yield
     except BeforeOldestSnapshot as refusal:
         raise CommandFailed(f"{timeline}: {refusal}, and is from {when(refusal.time / SECOND)}") from None
+    except AmbiguousTime as refusal:
+        choices = " or ".join(f"--until {one.index} ({when(one.time / SECOND)})" for one in refusal.passages)
+        raise CommandFailed(f"{timeline}: {refusal}", hint=f"give a log index instead, such as {choices}") from None
     except (BackupRefused, RestoreFailed) as refusal:
         raise CommandFailed(f"{timeline}: {refusal}") from None
     except ObjectStoreFailed as error:

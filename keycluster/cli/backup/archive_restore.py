@@ -78,8 +78,10 @@ class ArchiveRestore:
         count, doubt = 0, None
         try:
             plan = planned(self._timeline, Until(), self._folder / "end.kcbackup", self._environment)
+            plan = authenticated(plan, key, self._environment)  # The newest snapshot may need a later recovery key.
             with closing(Replay(plan, key, self._folder / "end", self._environment)) as end:
-                doubt = replayed(end, plan)
+                if (obstacle := replayed(end, plan)) is not None:
+                    doubt = plan.skipped[0] if plan.skipped else obstacle
                 for one in later_materials(replay.view, end.view):
                     count += 1
                     kind = "key" if one.is_new_key else "material of key"

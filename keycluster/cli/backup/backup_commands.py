@@ -250,7 +250,7 @@ async def _fetch(client: "KeyClient", path: Path, options: argparse.Namespace, o
             _check_same_region(old, head)
 
     with written(path, replaces=FileKind.BACKUP, force=options.force, check=check_origin) as file:
-        begun = await client.create_backup(with_region_id=True, timeout=max(options.timeout, COPY_S))
+        begun = await client.create_backup(with_region_id=True, with_era=True, timeout=max(options.timeout, COPY_S))
         try:
             head = read_head(begun.head)
         except BackupRefused:
@@ -281,13 +281,11 @@ def _check_same_region(old: Path, new: "BackupHead") -> None:
 
 
 def _record(head: "BackupHead", options: argparse.Namespace) -> None:
-    from keycluster.cluster.schema.region.backups import INDEX_SINCE
-
-    index = head.index if head.version >= INDEX_SINCE else None  # An older node would reject the field.
+    index = None if head.era is None else head.index  # Before region version 4, a node would reject the field.
     with_client(
         options,
         lambda client: client.record_backup(
-            taken=head.taken, recovery_key=head.recovery_key, index=index, timeout=options.timeout
+            taken=head.taken, recovery_key=head.recovery_key, index=index, era=head.era, timeout=options.timeout
         ),
     )
 

@@ -142,7 +142,7 @@ def _review(options: argparse.Namespace) -> "Review":
     """Reads the writes since the backup from the audit trail, and plans which revocations to replay."""
     from keycluster.cli.backup.replay_report import Review
     from keycluster.cluster.schema.replay.revocations import ROOT_MANAGES
-    from keycluster.node.audit_tools.checking.coverage import check_coverage
+    from keycluster.node.audit_tools.checking.coverage import check_coverage, has_digest_near
     from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
     from keycluster.node.audit_tools.replay.plan import MARGIN, plan_replay
     from keycluster.node.audit_tools.replay.writes import earliest_date, read_writes
@@ -168,6 +168,7 @@ def _review(options: argparse.Namespace) -> "Review":
                 until=restore_time,
                 progress=lambda done, _total: show(done),
             )
+        is_quiet = restore.from_archive and has_digest_near(sources, restore.region, since, until=restore_time)
         with readings(len(files)) as reading:
             writes = plan_replay(
                 read_writes(
@@ -188,8 +189,9 @@ def _review(options: argparse.Namespace) -> "Review":
         raise CommandFailed(f"--root-manages: no policy or tag of key {min(unknown)} is replayed", status=MISTAKEN)
     damage = (str(finding) for finding in coverage.findings if finding.is_damage)
     problems = [*damage, *(f"{place}: {why}" for place, why in reading.unreadable.items())]
-    if all(write.first.is_from(restore_time) for write in writes):
-        problems.append(f"the trail has no write of region {restore.region} since the backup, not even the backup")
+    if not is_quiet and all(write.first.is_from(restore_time) for write in writes):
+        proof = "and no digest of the day before" if restore.from_archive else "not even the backup"
+        problems.append(f"the trail has no write of region {restore.region} since the backup, {proof}")
     warnings = [str(finding) for finding in coverage.findings if not finding.is_damage]
     return Review(writes, backup_time, restore_time, coverage.gaps, problems, warnings, earliest)
 

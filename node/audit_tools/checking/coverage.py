@@ -7,13 +7,13 @@ from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric.rsa import RSAPublicKey
 
-from keycluster.node.audit_tools.checking.digest_chain import time_of
+from keycluster.node.audit_tools.checking.digest_chain import DIGEST, time_of
 from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.removal_notes import check_notes
 from keycluster.node.audit_tools.checking.report import Finding
 from keycluster.node.audit_tools.checking.trail import AFTER_RESTORE, check_trail, first_day
 from keycluster.node.audit_tools.reading.sources import Source
-from keycluster.node.config import DELIVER_SECONDS_DEFAULT
+from keycluster.node.config import DELIVER_SECONDS_DEFAULT, DIGEST_SECONDS_MAX
 
 SPOOLED: Final = timedelta(seconds=DELIVER_SECONDS_DEFAULT)
 """Allowance for records still in spools: when the last file was delivered, other nodes may have held undelivered
@@ -81,3 +81,14 @@ def check_coverage(
     clipped = (Gap(max(gap.begin, since), min(gap.end, until), gap.reason) for gap in gaps)
     coverage.gaps = sorted(gap for gap in clipped if gap.begin < gap.end)
     return coverage
+
+
+def has_digest_near(sources: Sequence[Source], region: str, time: datetime, *, until: datetime) -> bool:
+    """Whether the trail has a digest of the region from before `until`, at most the longest interval before `time`.
+
+    Even an idle region writes one, so its absence shows that this is another trail. Raises OSError.
+    """
+    earliest = time - timedelta(seconds=DIGEST_SECONDS_MAX)
+    names = TrailFiles(sources, since=earliest.date()).names
+    ends = filter(None, (time_of(name) for name in names if f"/{region}/" in name and DIGEST.fullmatch(name)))
+    return any(earliest <= end < until.replace(microsecond=0) for end in ends)

@@ -6,7 +6,7 @@ from functools import partial
 import pytest
 import trio
 
-from keycluster.cluster.environment import Bucket, ObjectStoreFailed
+from keycluster.cluster.environment import Bucket
 from keycluster.cluster.raft.messages import EntryKind
 from keycluster.cluster.schema.commands import decode_payload
 from keycluster.cluster.schema.keys.lifecycle import DisableKey
@@ -14,8 +14,7 @@ from keycluster.cluster.schema.keys.records import KeyState, load_key
 from keycluster.cluster.schema.region.rotation import load_generations
 from keycluster.cluster.versions import Versions
 from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
-from keycluster.node.archive import archiver, segment_writer, snapshot_writer
-from keycluster.node.archive.names import parse_part, parse_segment
+from keycluster.node.archive import segment_writer, snapshot_writer
 from keycluster.node.archive.plan import Until
 from keycluster.node.archive.rehearsal import rehearse
 from keycluster.node.backup import format as backup_format
@@ -24,36 +23,16 @@ from keycluster.node.consensus.raft_driver import LogRetention
 from keycluster.node.release import THIS_RELEASE, Release
 from keycluster.simulations.region.environment.objects import ARCHIVE, Outage, SimObjectStore
 from keycluster.simulations.region.majority_lost import go_on
-from keycluster.simulations.region.region import RegionShape
-from tests.support.node.archive_scene import play, soon
+from tests.support.node.archive_scene import ALONE, assert_no_gap, expect_error, play, soon
 
 pytestmark = pytest.mark.slow
 
-ALONE = RegionShape(voters=1)
 SHORT_LOG = LogRetention(kept=2, kept_longest=40, slack=2)
-
-
-def relative(name):
-    return name.split("/", 2)[2]
-
-
-def expect_error(scene, text):
-    """Takes the logged error out of the region's findings."""
-    failures = scene.region.checks.failures
-    assert failures
-    assert all(text in failure.message for failure in failures)
-    failures.clear()
 
 
 def shorten_logs(scene):
     for node in scene.region.up():
         node.retention = node.running.member.driver.retention = SHORT_LOG
-
-
-async def assert_no_gap(scene):
-    await scene.assert_restores_exactly()
-    report = await scene.verified()
-    assert (len(report.ranges), report.problems) == (1, [])
 
 
 def test_an_idle_region_writes_one_segment_an_hour(monkeypatch):
@@ -251,115 +230,6 @@ def test_a_snapshot_is_split_into_objects(monkeypatch):
     async def body(scene):
         assert len(scene.names("snapshots")) > 2
         await assert_no_gap(scene)
-
-    play(body, shape=ALONE)
-
-
-def test_daily_snapshots_are_pruned_by_confirmed_time_only(monkeypatch):
-    monkeypatch.setattr(archiver, "UPKEEP_EVERY_S", 5)
-
-    def snapshots():
-        return [parse_part(relative(name)).snapshot for name in scene.names("snapshots")]
-
-    async def body(this):
-        nonlocal scene
-        scene = this
-        await scene.region.operate("ConfirmTime")
-        for _ in range(5):
-            await scene.caught_up()
-            await scene.let_days_pass(1)
-        await trio.sleep(11)
-        kept = snapshots()
-        assert len(kept) == 4  # The oldest is needed for the beginning of the last three days, or two and a half.
-        assert parse_segment(relative(scene.names("changes")[0])).last > kept[0].index
-        await assert_no_gap(scene)
-        await scene.let_days_pass(400, is_confirmed=False)
-        await trio.sleep(11)
-        assert snapshots()[:-1] == kept
-        await scene.region.operate("ConfirmTime")
-        await scene.let_days_pass(1)
-        await soon(lambda: snapshots()[0] == kept[-1])
-        await assert_no_gap(scene)
-
-    scene = None
-    play(body, keep_days=2.5, shape=ALONE)
-
-
-def test_archiving_needs_no_permission_to_delete(monkeypatch):
-    monkeypatch.setattr(archiver, "UPKEEP_EVERY_S", 5)
-
-    async def deny(_name):
-        denied.append(True)
-        raise ObjectStoreFailed("AccessDenied")
-
-    async def body(scene):
-        scene.store.remove = deny
-        for _ in range(3):
-            await scene.let_days_pass(2)
-        await soon(lambda: denied)
-        await assert_no_gap(scene)
-        assert await scene.warnings(scene.region.leader()) == []
-
-    denied = []
-    play(body, keep_days=1, shape=ALONE)
-
-
-@pytest.mark.parametrize("lost", ["everything", "snapshots", "one segment"])
-def test_missing_objects_are_noticed_and_replaced(monkeypatch, lost):
-    monkeypatch.setattr(archiver, "UPKEEP_EVERY_S", 20)
-
-    async def body(scene):
-        for _ in range(3):
-            await scene.caught_up()
-        names = {"everything": list(scene.store.objects), "snapshots": scene.names("snapshots")}
-        for name in names.get(lost, scene.names("changes")[1:2]):
-            del scene.store.objects[name]
-        epoch = scene.archive.epoch
-        await soon(lambda: scene.archive.epoch > epoch, 30)
-        await scene.assert_restores_exactly()
-        assert "are missing" in (await scene.warnings(scene.region.leader()))[0]
-        expect_error(scene, "begins again")
-
-    play(body)
-
-
-def test_a_node_that_sees_another_store_says_so_and_writes_nothing():
-    async def body(scene):
-        node = next(node for node in scene.region.up() if node is not scene.region.leader())
-        node.archive = SimObjectStore("not shared", ARCHIVE)
-        await scene.restart(node)
-        await soon(partial(scene.warnings, node))
-        scene.store.outage = Outage.REFUSES
-        await scene.create_key()
-        await trio.sleep(10)
-        scene.store.outage = None
-        assert node.archive.objects == {}
-        await assert_no_gap(scene)
-
-    play(body)
-
-
-def test_a_rolled_back_disk_begins_a_new_timeline():
-    async def body(scene):
-        (node,) = scene.region.up()
-        await scene.caught_up()
-        node.crash()
-        await node.is_gone()
-        old_disk = node.disk.files()
-        await scene.restart(node)
-        for _ in range(3):
-            await scene.caught_up()
-        original, objects = scene.archive.timeline, dict(scene.store.objects)
-        node.crash()
-        await node.is_gone()
-        for path in node.disk.files():
-            node.disk.remove(path)
-        node.disk.fill(old_disk)
-        await scene.restart(node)
-        await soon(lambda: scene.archive.timeline != original)
-        await assert_no_gap(scene)
-        assert {name: one for name, one in scene.store.objects.items() if original in name} == objects
-        scene.region.checks.failures.clear()  # They rightly report that the node has lost entries.
 
     play(body, shape=ALONE)
 

@@ -7,7 +7,7 @@ from hypothesis import given
 from hypothesis import strategies as st
 
 from keycluster.cluster.raft.messages import Entry, EntryKind
-from keycluster.cluster.schema.region.archive import ArchivedSegment
+from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
 from keycluster.cluster.versions import KNOWN
 from keycluster.node.archive.segment import SegmentContent, SegmentOrigin, open_segment, read_segment_head, seal_segment
 from keycluster.node.backup.format import BackupRefused
@@ -18,12 +18,15 @@ from tests.support.format_vectors import format_vectors
 KEY, ENTROPY = derive_recovery_key(bytes(range(32))), RealEntropy()
 ORIGIN = SegmentOrigin("us-east-1", "0" * 32, "20270115T080000Z-" + "1" * 16)
 POSITION = ArchivedSegment("2" * 16, "3" * 16, 8, 9)
+SNAPSHOT = ArchivedSnapshot("3" * 16, 7, 5, 0)
 ENTRIES = (Entry(2, 8, EntryKind.COMMAND, b"a command"), Entry(2, 9, EntryKind.COMMAND, b"a void command"))
 CONTENT = SegmentContent(ENTRIES, (9,), b"a digest")
 
 
 def sealed(content=CONTENT, key=KEY.for_nodes, version=KNOWN.newest):
-    return seal_segment(content, origin=ORIGIN, position=POSITION, version=version, time=5, key=key, entropy=ENTROPY)
+    return seal_segment(
+        content, origin=ORIGIN, position=POSITION, snapshot=SNAPSHOT, version=version, time=5, key=key, entropy=ENTROPY
+    )
 
 
 def opened(segment, key=KEY):
@@ -36,7 +39,7 @@ SEGMENT = sealed()
 def test_the_documented_segment_opens():
     (vector,) = format_vectors("segment")
     head = read_segment_head(vector["segment"])
-    assert (head.origin, head.position) == (ORIGIN, POSITION)
+    assert (head.origin, head.position, head.snapshot) == (ORIGIN, POSITION, SNAPSHOT)
     assert opened(vector["segment"], derive_recovery_key(vector["secret"])) == CONTENT == opened(SEGMENT)
     assert b"a command" not in SEGMENT
 

@@ -35,7 +35,7 @@ def test_every_archived_entry_is_reached_from_any_snapshot(written, data):
     furthest = max(one.last for one in written)
     index = data.draw(st.integers(0, furthest))
     path = follow(index, written)
-    assert (path.end, path.is_forked) == (furthest, False)
+    assert (path.end, path.branches) == (furthest, ())
     covered = [entry for one in path.segments for entry in range(one.first, one.last + 1) if entry > index]
     assert covered == list(range(index + 1, furthest + 1))
 
@@ -45,7 +45,8 @@ def test_the_path_ends_at_a_gap_and_before_a_fork():
     assert follow(0, [*start, segment(4, 3, 8, 9)]).end == 5
     assert follow(0, [*start, segment(4, 3, 6, 9)]).end == 5  # It continues another history's segment.
     copies = [segment(3, 2, 6, 6), segment(4, 3, 7, 7), segment(5, 2, 6, 8), segment(6, 5, 9, 9)]
-    assert follow(0, start + copies) == timeline.SegmentPath(tuple(start), 5, is_forked=True)
+    path = follow(0, start + copies)
+    assert (path.segments, path.end, [branch.first for branch in path.branches]) == (tuple(start), 5, [6, 6])
 
 
 @given(st.text())
@@ -59,7 +60,7 @@ async def test_a_directory_is_listed_in_pages_across_its_shards(tmp_path, monkey
     store = DirectoryArchive(tmp_path / "archive", RealDisk())
     assert await find_timelines(store) == []
     segments = [segment(n + 1, n, 4_000 * n + 1, 4_000 * (n + 1)) for n in range(7)]
-    parts = [names.SnapshotPart(ArchivedSnapshot("c" * 16, 0, 5), number, 3) for number in (1, 2, 3)]
+    parts = [names.SnapshotPart(ArchivedSnapshot("c" * 16, 0, 5, 0), number, 3) for number in (1, 2, 3)]
     for name in (*map(names.segment_name, segments), *map(names.part_name, parts), "changes/notes.txt"):
         await store.create(PREFIX + name, b"x")
     (found,) = await find_timelines(store)

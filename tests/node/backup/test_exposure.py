@@ -82,8 +82,8 @@ class Region:
         self.commit()
 
     def archive(self, index):
-        chain = ArchiveChain(ArchivedSnapshot("s", 1, 0), "e", index)
-        store(self.state, Table.ARCHIVE, ONLY_ROW, ArchiveRecord("/a", False, "t", 1, index, chain=chain))
+        chain = ArchiveChain(ArchivedSnapshot("s", 1, 0, 0), "e", index)
+        store(self.state, Table.ARCHIVE, ONLY_ROW, ArchiveRecord("/a", False, 14, "t", 1, index, chain=chain))
         self.protected = index
         self.commit()
 

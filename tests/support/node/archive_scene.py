@@ -18,9 +18,30 @@ from keycluster.node.config import ArchiveConfig
 from keycluster.simulations.region.archive import RecoveryKeys, hash_of_state
 from keycluster.simulations.region.clients import SimClient
 from keycluster.simulations.region.environment.objects import ARCHIVE
+from keycluster.simulations.region.region import RegionShape
 from tests.support.simulations.region.clients import world_of
 from tests.support.simulations.region.quiet_region import in_region
 from tests.support.waiting import until
+
+ALONE = RegionShape(voters=1)
+
+
+def relative(name):
+    return name.split("/", 2)[2]
+
+
+def expect_error(scene, text):
+    """Takes the logged error out of the region's findings."""
+    failures = scene.region.checks.failures
+    assert failures
+    assert all(text in failure.message for failure in failures)
+    failures.clear()
+
+
+async def assert_no_gap(scene):
+    await scene.assert_restores_exactly()
+    report = await scene.verified()
+    assert (len(report.ranges), report.problems) == (1, [])
 
 
 async def soon(condition, seconds=20):

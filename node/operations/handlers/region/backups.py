@@ -16,7 +16,9 @@ from keycluster.node.operations.framework.operator_context import OperatorCall, 
 
 
 async def create_backup(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    backup = await _producer(node).begin(with_region_id=bool(call.request.with_region_id))
+    backup = await _producer(node).begin(
+        with_region_id=bool(call.request.with_region_id), with_era=bool(call.request.with_era)
+    )
     return admin.CreateBackupResponse(
         backup_id=backup.id, node_id=node.context.node, head=backup.head, parts=backup.parts
     )
@@ -28,7 +30,8 @@ async def read_backup(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
 
 async def record_backup(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
     asked = call.request
-    await node.propose(call, RecordBackup(ClusterTime(asked.taken), asked.recovery_key, LogIndex(asked.index or 0)))
+    body = RecordBackup(ClusterTime(asked.taken), asked.recovery_key, LogIndex(asked.index or 0), asked.era or 0)
+    await node.propose(call, body)
     return admin.RecordBackupResponse()
 
 

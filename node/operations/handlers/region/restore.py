@@ -23,6 +23,7 @@ async def describe_restore(node: OperatorContext, call: OperatorCall) -> msgspec
         public_key=None if key is None else key.public_key,
         era=clock.backup_era if clock is not None and region.held_before else 0,
         restored_era=clock.era if clock is not None and region.held_before else 0,
+        from_archive=bool(region.held_before) and region.from_archive,
     )
 
 

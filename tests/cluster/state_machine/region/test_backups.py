@@ -10,10 +10,12 @@ from keycluster.cluster.schema.keys.lifecycle import DisableKey
 from keycluster.cluster.schema.records import ONLY_ROW, Table, store
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey, CreateScopedAccessKey, DeactivateAccessKey
 from keycluster.cluster.schema.region.backups import RecordBackup, SetRecoveryKey, load_last_backup, recovery_key_id
+from keycluster.cluster.schema.region.clock import load_clock
+from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.schema.region.rotation import AuthorityRecord
 from keycluster.cluster.types import SECOND, ClusterTime
 from keycluster.node.backup.status import backup_status
-from tests.support.cluster.recovery_commands import OTHER_PUBLIC, PUBLIC, SEALED, WRAPS, restore
+from tests.support.cluster.recovery_commands import NEW_KEY, OTHER_PUBLIC, PUBLIC, SEALED, WRAPS, restore
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.key_machine import OPERATOR_KEY, KeyMachine, caller_of, new_access_key
 
@@ -75,6 +77,14 @@ def test_a_restored_region_has_no_backup_yet(machine: KeyMachine) -> None:
     machine.ok(RecordBackup(machine.time, KEY_ID))
     machine.ok(restore(machine), caller=machine.region_speaks)
     assert backup_status(machine.state).last_backup is None
+
+
+def test_a_backup_of_the_lost_region_covers_no_key_of_the_restored_one(machine: KeyMachine) -> None:
+    machine.apply_payload(encode_version(4), EntryKind.VERSION)
+    machine.ok(restore(machine), caller=machine.region_speaks)
+    machine.ok(ConfirmRestore(), caller=caller_of(access_key_id=NEW_KEY))
+    assert machine.code(RecordBackup(machine.time, KEY_ID, len(machine.entries), era=0)) == "ConflictException"
+    machine.ok(RecordBackup(machine.time, KEY_ID, len(machine.entries), era=load_clock(machine.state).era))
 
 
 @pytest.mark.parametrize("scope", ["read", "backup"])

@@ -1,0 +1,228 @@
+"""Whole nodes prune their archive, and notice a store that differs from their chain. Simulated machines."""
+
+from dataclasses import replace
+from functools import partial
+
+import pytest
+import trio
+
+from keycluster.cluster.environment import ObjectStoreFailed
+from keycluster.cluster.schema.keys.records import load_key
+from keycluster.node.archive import archiver, snapshot_writer
+from keycluster.node.archive.names import parse_part, parse_segment
+from keycluster.node.backup import format as backup_format
+from keycluster.node.backup import producer
+from keycluster.simulations.region.environment.objects import ARCHIVE, Outage, SimObjectStore
+from tests.support.node.archive_scene import ALONE, assert_no_gap, expect_error, play, relative, soon
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(autouse=True)
+def frequent_upkeep(monkeypatch):
+    monkeypatch.setattr(archiver, "CHECK_EVERY_S", 5)
+    monkeypatch.setattr(archiver, "PRUNE_EVERY_S", 5)
+
+
+async def stopped(node):
+    node.crash()
+    await node.is_gone()
+    return node.disk.files()
+
+
+async def roll_back(scene, node, files):
+    for path in await stopped(node):
+        node.disk.remove(path)
+    node.disk.fill(files)
+    await scene.restart(node)
+
+
+async def quiet_node(scene):
+    """Returns the only node, once nothing but a test's writes causes a segment."""
+    (node,) = scene.region.up()
+    await scene.restart(node, audit=replace(node.config.audit, digest_seconds=3_600))
+    await scene.caught_up()
+    await trio.sleep(60)
+    return node
+
+
+def test_daily_snapshots_are_pruned_by_confirmed_time_only():
+    def snapshots():
+        return [parse_part(relative(name)).snapshot for name in scene.names("snapshots")]
+
+    async def body(this):
+        nonlocal scene
+        scene = this
+        await scene.region.operate("ConfirmTime")
+        for _ in range(5):
+            await scene.caught_up()
+            await scene.let_days_pass(1)
+        await trio.sleep(11)
+        kept = snapshots()
+        assert len(kept) == 3  # The oldest is needed for the beginning of the last two days.
+        assert parse_segment(relative(scene.names("changes")[0])).last > kept[0].index
+        await assert_no_gap(scene)
+        await scene.let_days_pass(400, is_confirmed=False)
+        await trio.sleep(11)
+        assert snapshots()[:-1] == kept
+        await scene.region.operate("ConfirmTime")
+        await scene.let_days_pass(1)
+        await soon(lambda: snapshots()[0] == kept[-1])
+        await assert_no_gap(scene)
+
+    scene = None
+    play(body, keep_days=2, shape=ALONE)
+
+
+def test_archiving_needs_no_permission_to_delete():
+    async def deny(_name):
+        denied.append(True)
+        raise ObjectStoreFailed("AccessDenied")
+
+    async def body(scene):
+        scene.store.remove = deny
+        for _ in range(3):
+            await scene.let_days_pass(2)
+        await soon(lambda: denied)
+        await assert_no_gap(scene)
+        assert await scene.warnings(scene.region.leader()) == []
+
+    denied = []
+    play(body, keep_days=1, shape=ALONE)
+
+
+@pytest.mark.parametrize("lost", ["everything", "snapshots", "one segment"])
+def test_missing_objects_are_noticed_and_replaced(lost):
+    async def body(scene):
+        for _ in range(3):
+            await scene.caught_up()
+        names = {"everything": list(scene.store.objects), "snapshots": scene.names("snapshots")}
+        for name in names.get(lost, scene.names("changes")[1:2]):
+            del scene.store.objects[name]
+        epoch = scene.archive.epoch
+        await soon(lambda: scene.archive.epoch > epoch, 30)
+        await scene.assert_restores_exactly()
+        assert "are missing" in (await scene.warnings(scene.region.leader()))[0]
+        expect_error(scene, "begins again")
+
+    play(body)
+
+
+def test_a_node_that_sees_another_store_says_so_and_writes_nothing():
+    async def body(scene):
+        node = next(node for node in scene.region.up() if node is not scene.region.leader())
+        node.archive = SimObjectStore("not shared", ARCHIVE)
+        await scene.restart(node)
+        await soon(partial(scene.warnings, node))
+        scene.store.outage = Outage.REFUSES
+        await scene.create_key()
+        await trio.sleep(10)
+        scene.store.outage = None
+        assert node.archive.objects == {}
+        await assert_no_gap(scene)
+
+    play(body)
+
+
+def test_a_lower_retention_applies_after_a_day():
+    async def body(scene):
+        (node,) = scene.region.up()
+        await scene.region.operate("ConfirmTime")
+        for _ in range(3):
+            await scene.caught_up()
+            await scene.let_days_pass(10)
+        await trio.sleep(11)
+        before = scene.names("snapshots")
+        await scene.restart(node, archive=replace(node.config.archive, keep_days=14))
+        await trio.sleep(20)
+        assert (scene.archive.keep_days, scene.names("snapshots")) == (14, before)
+
+    play(body, keep_days=90, shape=ALONE)
+
+
+def test_strict_mode_releases_no_key_into_an_emptied_store(monkeypatch):
+    monkeypatch.setattr(archiver, "CHECK_EVERY_S", 300)
+
+    async def body(scene):
+        await scene.caught_up()
+        scene.store.objects.clear()
+        key_id = await scene.create_key()
+        await scene.client.encrypt(key_id=key_id, plaintext=b"x", timeout=30)
+        with await scene.replay() as replay:
+            assert load_key(replay.view, key_id) is not None
+        expect_error(scene, "begins again")
+
+    play(body, strict=True, shape=ALONE)
+
+
+def test_a_damaged_segment_is_noticed_and_replaced():
+    async def body(scene):
+        await scene.caught_up()
+        name = scene.names("changes")[-1]
+        scene.store.objects[name] = replace(scene.store.objects[name], content=b"")
+        epoch = scene.archive.epoch
+        await soon(lambda: scene.archive.epoch > epoch)
+        await scene.assert_restores_exactly()
+        assert "are damaged" in (await scene.warnings(scene.region.leader()))[0]
+        expect_error(scene, "begins again")
+
+    play(body, shape=ALONE)
+
+
+@pytest.mark.parametrize("segments", [1, 3])
+def test_a_rolled_back_disk_begins_a_new_timeline(segments):
+    async def body(scene):
+        node = await quiet_node(scene)
+        old_disk = node.disk.files()
+        for _ in range(segments):
+            await scene.caught_up()
+        original, objects = scene.archive.timeline, dict(scene.store.objects)
+        await roll_back(scene, node, old_disk)
+        await scene.create_key()
+        await soon(lambda: scene.archive.timeline != original)
+        await assert_no_gap(scene)
+        assert {name: one for name, one in scene.store.objects.items() if original in name} == objects
+        scene.region.checks.failures.clear()  # They rightly report that the node has lost entries.
+
+    play(body, shape=ALONE)
+
+
+def test_a_copy_that_forked_the_timeline_earlier_is_noticed():
+    async def body(scene):
+        node = await quiet_node(scene)
+        original, disk, known = scene.archive.timeline, await stopped(node), set(scene.store.objects)
+        await scene.restart(node)
+        for _ in range(2):
+            await scene.caught_up()
+        await stopped(node)
+        of_the_copy = {name: scene.store.objects.pop(name) for name in set(scene.store.objects) - known}
+        await roll_back(scene, node, disk)
+        for _ in range(6):
+            await scene.caught_up()
+        scene.store.objects.update(of_the_copy)
+        await soon(lambda: scene.archive.timeline != original)
+        await assert_no_gap(scene)
+        scene.region.checks.failures.clear()  # They rightly report that the node has lost entries.
+
+    play(body, shape=ALONE)
+
+
+@pytest.mark.parametrize("lost", ["part of the newest snapshot", "part of an older snapshot", "all segments"])
+def test_verification_reports_missing_objects(monkeypatch, lost):
+    monkeypatch.setattr(snapshot_writer, "PARTS_PER_OBJECT", 2)
+    for module in (backup_format, producer):
+        monkeypatch.setattr(module, "PART_BYTES", 4096)
+    monkeypatch.setattr("keycluster.node.backup.file.PART_BYTES", 4096)
+
+    async def body(scene):
+        for _ in range(2):
+            await scene.let_days_pass(1)
+            await scene.caught_up()
+        parts = scene.names("snapshots")
+        names = {"all segments": scene.names("changes"), "part of the newest snapshot": parts[-1:]}
+        for name in names.get(lost, [parts[len(parts) // 2]]):
+            del scene.store.objects[name]
+        assert (await scene.verified()).problems
+        scene.region.checks.failures.clear()  # The leader may have noticed too.
+
+    play(body, shape=ALONE)
