@@ -27,6 +27,8 @@ REQUEST_S_MAX: Final = 50.0
 """The timeout for a whole request and its response, so that a store that trickles bytes fails like one that hangs."""
 
 _CODE = re.compile(r"<Code>(\w{1,100})</Code>")
+_DELETE_CODE = re.compile(r'(?s)\bDeleteFailed \{.*\bcode: "(\w{1,100})"')
+"""DeleteObjects reports an object's error in a response with status 200."""
 _STATUS = re.compile(r"status code: (\d{3}[ \w]{0,50})")
 _CERTIFICATE = re.compile(r"InvalidCertificate\(\s*(\w{1,50})")
 _CERTIFICATE_FAULTS = {
@@ -130,7 +132,7 @@ def ask(request: Callable[[], T]) -> T:
 def reason_of(error: BaseException) -> str:
     """Extracts S3's error code, the HTTP status or the network error. The full message has URLs and response bodies."""
     text = str(error)
-    if found := _CODE.search(text):
+    if found := _CODE.search(text) or _DELETE_CODE.search(text):
         return found[1]
     if found := _STATUS.search(text):
         return found[1]

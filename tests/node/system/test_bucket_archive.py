@@ -68,3 +68,9 @@ async def test_a_store_needs_no_conditional_puts(refusal: tuple[int, bytes] | No
 async def test_a_missing_bucket_is_named(moto: str) -> None:
     with pytest.raises(ObjectStoreFailed, match=r"^NoSuchBucket$"):
         await archive_at(moto, Bucket("nowhere")).create(NAMES[0], b"content")
+
+
+async def test_a_denied_removal_is_named() -> None:
+    """The library's message begins with the object's name, which is long enough to crowd out the cause."""
+    with misbehaving() as (address, _), pytest.raises(ObjectStoreFailed, match=r"^AccessDenied$"):
+        await archive_at(address).remove("r" * 200)

@@ -90,6 +90,12 @@ class Misbehaving(BaseHTTPRequestHandler):
         else:
             self.answer(404, b"<Error><Code>NoSuchKey</Code></Error>")
 
+    def do_POST(self) -> None:
+        """Denies a DeleteObjects request as S3 does: with status 200, and an error for the object."""
+        (key,) = re.findall(rb"<Key>.*</Key>", self.rfile.read(int(self.headers["Content-Length"])))
+        error = b"<Error>%b<Code>AccessDenied</Code><Message>Access Denied.</Message></Error>" % key
+        self.answer(200, b"<DeleteResult>%b</DeleteResult>" % error)
+
     def misbehaves(self) -> bool:
         """Misbehaves as configured. Returns whether that has dealt with the request."""
         if self.does == "hangs":
