@@ -7,24 +7,18 @@ import gzip
 import json
 import os
 import shutil
-import subprocess
 from collections.abc import Iterator
-from contextlib import suppress
 from pathlib import Path
 
 import boto3
 import pytest
-from botocore.config import Config
-from botocore.exceptions import BotoCoreError, ClientError
 
 from tests.support.integrations.image import Container, ImageStore, entry_points
+from tests.support.integrations.minio import Minio, minio_server
 from tests.support.ports import free_address, free_port
-from tests.support.programs import program
 from tests.support.waiting import wait_for
 
 pytestmark = [pytest.mark.timeout(3_600), pytest.mark.skipif(os.geteuid() != 0, reason="debootstrap needs root")]
-
-MINIO_USER, MINIO_PASSWORD = "trail-writer", "trail-writer-password"
 
 
 @pytest.fixture(scope="module")
@@ -47,26 +41,9 @@ def container(store: ImageStore, tmp_path: Path) -> Iterator[Container]:
 
 
 @pytest.fixture
-def s3(tmp_path: Path) -> Iterator:
-    """A client of a MinIO server that has the bucket `trail`."""
-    address = free_address()
-    variables = {"MINIO_ROOT_USER": MINIO_USER, "MINIO_ROOT_PASSWORD": MINIO_PASSWORD, "HOME": str(tmp_path)}
-    variables |= {"MINIO_UPDATE": "off", "MINIO_BROWSER": "off"}
-    session = boto3.Session(MINIO_USER, MINIO_PASSWORD, region_name="us-east-1")
-    client = session.client("s3", endpoint_url=f"http://{address}", config=Config(retries={"total_max_attempts": 1}))
-
-    def create_bucket() -> bool:
-        with suppress(BotoCoreError, ClientError):
-            return bool(client.create_bucket(Bucket="trail"))
-        return False
-
-    command = [program("minio"), "server", "--quiet", "--address", address, tmp_path / "minio"]
-    with subprocess.Popen(command, env=variables) as server:
-        try:
-            wait_for(create_bucket)
-            yield client
-        finally:
-            server.terminate()
+def minio(tmp_path: Path) -> Iterator[Minio]:
+    with minio_server(tmp_path, "trail") as minio:
+        yield minio
 
 
 def round_trip(container: Container, *region: str) -> str:
@@ -81,25 +58,21 @@ def round_trip(container: Container, *region: str) -> str:
     return key
 
 
-def test_a_node_serves_without_root_and_delivers_its_trail(container: Container, s3) -> None:
+def test_a_node_serves_without_root_and_delivers_its_trail(container: Container, minio: Minio) -> None:
     ports = "".join(f'{name} = {{listen = "{free_address()}"}}\n' for name in ("peer", "native", "aws", "metrics"))
     (container.volumes["/etc/keycluster"] / "node.toml").write_text(
         'region = "on-prem-1"\nnode = "n1"\naz = "a"\ndata = "/var/lib/keycluster/data"\n'
         f'seal = {{kind = "key-file", path = "seal.key"}}\n{ports}'
         'audit = {objects = "s3://trail", deliver_seconds = 1}\nserve = {processes = 2}\n'
     )
-    container.variables = {
-        "AWS_ENDPOINT_URL_S3": s3.meta.endpoint_url,
-        "AWS_ACCESS_KEY_ID": MINIO_USER,
-        "AWS_SECRET_ACCESS_KEY": MINIO_PASSWORD,
-    }
+    container.variables = minio.variables
     region = "--endpoints", "/etc/keycluster/region.json"
     container.run("keycluster", "init", "--config", "/etc/keycluster/node.toml", *region)
     assert not container.is_healthy()
 
     def delivered() -> set[tuple[str, str]]:
-        names = [found["Key"] for found in s3.list_objects_v2(Bucket="trail").get("Contents", [])]
-        files = (s3.get_object(Bucket="trail", Key=name)["Body"].read() for name in names if "/CloudTrail/" in name)
+        names = [name for name in minio.names("trail") if "/CloudTrail/" in name]
+        files = (minio.s3.get_object(Bucket="trail", Key=name)["Body"].read() for name in names)
         records = (record for file in files for record in json.loads(gzip.decompress(file))["Records"])
         return {(record["eventName"], used["ARN"]) for record in records for used in record.get("resources", [])}
 

@@ -34,8 +34,9 @@ class Machines:
         seal: str = "key-file",
         connections_max: int | None = None,
         processes: int | None = PROCESSES,
+        settings: str = "",
     ) -> None:
-        """Writes the configuration that the runbook shows, with loopback addresses."""
+        """Writes the configuration that the runbook shows, with loopback addresses. `settings` has further sections."""
         limit = "" if connections_max is None else f"\nconnections_max = {connections_max}"
         peer, native, aws = (f"127.0.0.1:{free_port()}" for _ in range(3))
         folder = self.folder / name
@@ -46,6 +47,7 @@ class Machines:
             f"[seal]\n{seal_lines}\n"
             f'[peer]\nlisten = "{peer}"\n[native]\nlisten = "{native}"{limit}\n[aws]\nlisten = "{aws}"{limit}\n'
             + ("" if processes is None else f"[serve]\nprocesses = {processes}\n")
+            + settings
         )
 
     def run(self, *words: str, given: bytes = b"", status: int = 0, seconds_max: float = WAIT_S_MAX) -> str:
