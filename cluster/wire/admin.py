@@ -350,11 +350,11 @@ class DueDestruction(Shape, frozen=True, kw_only=True):
     """`key`, or `material` for expired imported material."""
     date: UnixSeconds
     wait_seconds: float
-    """How much longer the region must run to destroy it without a confirmation."""
+    """The running time that is still needed to destroy it without a confirmation."""
     period_seconds: float | None = None
     """The length of its waiting period. Absent if the period's start is unknown."""
     elapsed_seconds: float | None = None
-    """How much of that period has passed in running time."""
+    """The part of that period that has passed in running time."""
 
 
 class DescribeTimeResponse(Shape, frozen=True, kw_only=True):

@@ -47,7 +47,7 @@ from keycluster.node.operations.handlers.keys import (
 from keycluster.node.operations.handlers.keys import rotation as key_rotation
 from keycluster.node.operations.handlers.multi_region import links, replicas
 from keycluster.node.operations.handlers.region import access_keys as region_access_keys
-from keycluster.node.operations.handlers.region import backups, clock, members, quotas, restore, status
+from keycluster.node.operations.handlers.region import archive, backups, clock, members, quotas, restore, status
 from keycluster.node.operations.handlers.region import rotation as region_rotation
 from keycluster.node.operations.handlers.replay import revocations
 
@@ -106,6 +106,7 @@ OPERATOR_HANDLERS: Final = handler_table(
     region_access_keys.OPERATOR_HANDLERS,
     quotas.OPERATOR_HANDLERS,
     clock.OPERATOR_HANDLERS,
+    archive.OPERATOR_HANDLERS,
     backups.OPERATOR_HANDLERS,
     restore.OPERATOR_HANDLERS,
     region_rotation.OPERATOR_HANDLERS,

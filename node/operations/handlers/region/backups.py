@@ -1,15 +1,14 @@
-"""Request handlers for backups, the archive and the recovery key."""
+"""Request handlers for backups and the recovery key."""
 
 from typing import Final
 
 import msgspec
 
-from keycluster.cluster.schema.region.archive import ReleaseKeyMaterial, StopArchive
 from keycluster.cluster.schema.region.backups import RecordBackup, load_recovery_key
 from keycluster.cluster.schema.region.rotation import load_generations
 from keycluster.cluster.types import ClusterTime, LogIndex
 from keycluster.cluster.wire import admin
-from keycluster.cluster.wire.errors import ConflictException, KMSInternalException
+from keycluster.cluster.wire.errors import KMSInternalException
 from keycluster.node.backup.producer import BackupProducer
 from keycluster.node.identity.recovery_key import RecoveryKey
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
@@ -33,21 +32,6 @@ async def record_backup(node: OperatorContext, call: OperatorCall) -> msgspec.St
     body = RecordBackup(ClusterTime(asked.taken), asked.recovery_key, LogIndex(asked.index or 0), asked.era or 0)
     await node.propose(call, body)
     return admin.RecordBackupResponse()
-
-
-async def release_key_material(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    await node.propose(call, ReleaseKeyMaterial())
-    return admin.ReleaseKeyMaterialResponse()
-
-
-async def stop_archive(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    if node.archiver() is not None:
-        raise ConflictException(
-            f"Node {node.context.node} would start the archive again: first remove [archive] from the configuration "
-            "of every node, and restart them one by one"
-        )
-    await node.propose(call, StopArchive())
-    return admin.StopArchiveResponse()
 
 
 def _producer(node: OperatorContext) -> BackupProducer:
@@ -77,7 +61,5 @@ OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
     "CreateBackup": create_backup,
     "ReadBackup": read_backup,
     "RecordBackup": record_backup,
-    "ReleaseKeyMaterial": release_key_material,
-    "StopArchive": stop_archive,
     "SetRecoveryKey": set_recovery_key,
 }
