@@ -11,6 +11,8 @@ from keycluster.cluster.environment import Bucket
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.types import MILLISECOND, NodeId
 from keycluster.node.config import (
+    KEEP_DAYS_MAX,
+    ArchiveConfig,
     AuditConfig,
     ConfigError,
     ListenerConfig,
@@ -282,3 +284,24 @@ def test_any_value_in_any_place(place: str, value: object) -> None:
 
     with pytest.raises(ConfigError):
         parse(toml_line(place, value) + GOOD.replace("region =", "zone ="))  # type: ignore[arg-type]  # That is the point.
+
+
+def test_an_archive_has_defaults_and_survives_rewriting() -> None:
+    assert parse(GOOD).archive is None
+    assert parse(f"{GOOD}\n[archive]\nobjects = '../archive'").archive == ArchiveConfig(Path("/etc/archive"), False, 14)
+    config = parse(f"{GOOD}\n[archive]\nobjects = 's3://kms/a'\nstrict = true\nkeep_days = {KEEP_DAYS_MAX}")
+    assert parse(write_config(config)).archive == ArchiveConfig(Bucket("kms", "a"), True, KEEP_DAYS_MAX)
+
+
+@pytest.mark.parametrize(
+    ("settings", "message"),
+    [
+        ("strict = true", "missing required field `objects`"),
+        ("objects = '/var/lib/keycluster/archive'", "outside the data directory"),
+        ("objects = '/srv/a'\nkeep_days = 0", "archive.keep_days: must be 1 to"),
+        (f"objects = '/srv/a'\nkeep_days = {KEEP_DAYS_MAX + 1}", "archive.keep_days: must be 1 to"),
+    ],
+)
+def test_bad_archive_settings_are_refused(settings: str, message: str) -> None:
+    with pytest.raises(ConfigError, match=message):
+        parse(f"{GOOD}\n[archive]\n{settings}")
