@@ -116,13 +116,17 @@ class Workload:
     async def prove_alive(self, caller: Caller, *, seconds: float) -> bool:
         """Whether the client can create and use a key within `seconds`."""
         step = self.next_step(caller)
-        begun = trio.current_time()
-        made = await step.ask(wire.CreateKeyRequest(description="proof of life"), seconds=seconds)
-        if not isinstance(made, wire.CreateKeyResponse):
-            return False
-        left = max(0.001, begun + seconds - trio.current_time())
-        encrypting = wire.EncryptRequest(key_id=made.key_metadata.key_id, plaintext=b"alive")
-        return await step.ask(encrypting, seconds=left) is not None
+        deadline = trio.current_time() + seconds
+        for _ in range(2):  # Another client may disable a key while it waits for a strict archive.
+            made = await step.ask(wire.CreateKeyRequest(description="proof of life"), seconds=seconds)
+            if not isinstance(made, wire.CreateKeyResponse):
+                break
+            encrypting = wire.EncryptRequest(key_id=made.key_metadata.key_id, plaintext=b"alive")
+            if await step.ask(encrypting, seconds=max(0.001, deadline - trio.current_time())) is not None:
+                return True
+            if (seconds := deadline - trio.current_time()) <= 0:
+                break
+        return False
 
     async def last_look(self, caller: Caller, *, nodes: Sequence[str], blobs_max: int) -> None:
         """Gives the checkers a final view: reads every key at every node, and decrypts a sample of the run's
