@@ -48,10 +48,9 @@ def record_backup(transition: Transition, body: RecordBackup) -> admin.RecordBac
         raise ConflictException("The backup isn't encrypted to the region's current recovery key")
     if body.taken > transition.now:  # A future time would silence the alert for stale backups.
         raise ValidationException("The backup's time is later than the region's")
-    if body.index and body.era != transition.clock.era:  # Its indexes may name other writes than this region's.
-        raise ConflictException(
-            "The backup is of another copy of the region, or precedes a restore or a time correction"
-        )
+    is_restored = body.era == transition.clock.backup_era and body.taken <= transition.region.backup_time
+    if body.index and body.era != transition.clock.era and not is_restored:  # Its indexes may name other writes.
+        raise ConflictException("The backup is of another copy of the region, or precedes a time correction")
     if body.index >= transition.index:  # Keys that don't exist yet would count as backed up.
         raise ValidationException("The backup's log index is later than the region's")
     last = load_last_backup(transition.state)

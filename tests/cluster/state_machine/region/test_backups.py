@@ -81,9 +81,14 @@ def test_a_restored_region_has_no_backup_yet(machine: KeyMachine) -> None:
 
 def test_a_backup_of_the_lost_region_covers_no_key_of_the_restored_one(machine: KeyMachine) -> None:
     machine.apply_payload(encode_version(4), EntryKind.VERSION)
-    machine.ok(restore(machine), caller=machine.region_speaks)
+    machine.create_key()
+    restored = RecordBackup(machine.time, KEY_ID, len(machine.entries), era=0)
+    machine.ok(replace(restore(machine), backup_time=restored.taken), caller=machine.region_speaks)
     machine.ok(ConfirmRestore(), caller=caller_of(access_key_id=NEW_KEY))
-    assert machine.code(RecordBackup(machine.time, KEY_ID, len(machine.entries), era=0)) == "ConflictException"
+    assert (
+        machine.code(RecordBackup(ClusterTime(restored.taken + 1), KEY_ID, restored.index + 1)) == "ConflictException"
+    )
+    machine.ok(restored)
     machine.ok(RecordBackup(machine.time, KEY_ID, len(machine.entries), era=load_clock(machine.state).era))
 
 
