@@ -79,6 +79,7 @@ _DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", hsm_clusters.Deregist
 _LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResponse)
 _PROMOTE_REPLICA = changing("PromoteReplica", admin.PromoteReplicaResponse)
 _DROP_REPLICA = changing("DropReplica", admin.DropReplicaResponse)
+_READMIT_REPLICA = changing("ReadmitReplica", admin.ReadmitReplicaResponse)
 _LIST_RELATED_KEYS = reading("ListRelatedKeys", admin.ListRelatedKeysResponse)
 _OFFER_REGION_LINK = changing("OfferRegionLink", admin.OfferRegionLinkResponse)
 _ACCEPT_REGION_LINK = changing("AcceptRegionLink", admin.AcceptRegionLinkResponse)
@@ -1051,6 +1052,13 @@ class Operations(Calls):
         """Removes a lost region from a multi-Region key, without that region's agreement."""
         request = admin.DropReplicaRequest(key_id=key_id, replica_region=replica_region)
         return await self._call(_DROP_REPLICA, request, timeout)
+
+    async def readmit_replica(
+        self, *, key_id: str, replica_region: str, timeout: float | None = None
+    ) -> admin.ReadmitReplicaResponse:
+        """Adds a dropped region that still has its replica to a multi-Region key again."""
+        request = admin.ReadmitReplicaRequest(key_id=key_id, replica_region=replica_region)
+        return await self._call(_READMIT_REPLICA, request, timeout)
 
     async def list_related_keys(
         self, *, related_region: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None

@@ -1011,6 +1011,14 @@ class SyncOperations(BlockingMethods[Operations]):
             lambda client: client.drop_replica(key_id=key_id, replica_region=replica_region, timeout=timeout)
         )
 
+    def readmit_replica(
+        self, *, key_id: str, replica_region: str, timeout: float | None = None
+    ) -> admin.ReadmitReplicaResponse:
+        """Adds a dropped region that still has its replica to a multi-Region key again."""
+        return self._run(
+            lambda client: client.readmit_replica(key_id=key_id, replica_region=replica_region, timeout=timeout)
+        )
+
     def list_related_keys(
         self, *, related_region: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
     ) -> admin.ListRelatedKeysResponse:

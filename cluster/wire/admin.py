@@ -737,6 +737,18 @@ class DropReplicaResponse(Shape, frozen=True, kw_only=True):
     """The ARN of the primary."""
 
 
+class ReadmitReplicaRequest(Shape, frozen=True, kw_only=True):
+    key_id: Annotated[str, Length(1, 64)]
+    """The id of a primary key, `mrk-…`, in any account."""
+    replica_region: Annotated[str, Length(1, 32)]
+    """A linked region that still has a related key. That key keeps its own policy."""
+
+
+class ReadmitReplicaResponse(Shape, frozen=True, kw_only=True):
+    key_id: str
+    """The ARN of the primary."""
+
+
 class ListRelatedKeysRequest(Shape, frozen=True, kw_only=True):
     related_region: Annotated[str, Length(1, 32)]
     limit: Annotated[int, Range(1, 1000)] | None = None
@@ -751,6 +763,12 @@ class RelatedKeyEntry(Shape, frozen=True, kw_only=True):
     primary_region: str
     is_rotating: bool
     """Whether new material waits to become current."""
+    key_state: str | None = None
+    """The state of this region's key. Release 0.3.0 reports neither this nor the next two fields."""
+    is_listed: bool | None = None
+    """Whether the key's configuration lists the related region."""
+    problem: str | None = None
+    """If the two keys disagree, the cause and the remedy."""
 
 
 class ListRelatedKeysResponse(Shape, frozen=True, kw_only=True):

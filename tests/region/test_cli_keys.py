@@ -64,7 +64,10 @@ NOT_LOOKED_UP = {
         for command in ("share", "unshare", "delete", "public-key", "sign", "csr", "certificate")
     },
     **dict.fromkeys(("key replicate KEY", "key set-primary KEY"), "tests/runbook/test_lost_region.py has a link"),
-    **dict.fromkeys(("key promote KEY", "key drop-replica --key"), "an operator names any account's key, by its id"),
+    **dict.fromkeys(
+        ("key promote KEY", "key drop-replica --key", "key readmit-replica --key"),
+        "an operator names any account's key, by its id",
+    ),
     "region confirm-restore --root-manages": "an operator names any account's key, by its id",
     "audit query --key": "it reads files without a region; tests/node/audit_tools/reading has its aliases",
 }

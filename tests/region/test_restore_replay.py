@@ -45,7 +45,7 @@ GRANTED = {
     ("keeper", "role/new"),
     *((user, "aliased") for user in every_iam_write.GAINERS),
 }
-WITH_ANOTHER_REGION = {"ReplicateKey", "UpdatePrimaryRegion", "PromoteReplica", "DropReplica"}
+WITH_ANOTHER_REGION = {"ReplicateKey", "UpdatePrimaryRegion", "PromoteReplica", "DropReplica", "ReadmitReplica"}
 """Writes that need a linked region. None is replayed: a restored region fetches their results over its links."""
 WITH_AN_ARCHIVE = {"ReleaseKeyMaterial", "StopArchive"}
 """Writes that need an archive. Neither is replayed: a restored region begins its own."""

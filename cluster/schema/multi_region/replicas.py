@@ -19,6 +19,8 @@ from keycluster.cluster.schema.operation import KeyStates, Scope, kms_operation,
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import KMSInternalException
 
+READMIT_SINCE: Final = 4
+
 
 class ReplicateKey(Body, frozen=True, tag=233):
     since: ClassVar[int] = SINCE
@@ -52,6 +54,15 @@ class DropReplica(Body, frozen=True, tag=236):
     """An operator removes a region from a primary's configuration, without that region's agreement."""
 
     since: ClassVar[int] = SINCE
+
+    key_id: KeyId
+    replica_region: str
+
+
+class ReadmitReplica(Body, frozen=True, tag=239):
+    """An operator adds a region that still has a related key to a primary's configuration."""
+
+    since: ClassVar[int] = READMIT_SINCE
 
     key_id: KeyId
     replica_region: str
@@ -135,6 +146,22 @@ DECLARATIONS: Final = (
         restore=AfterRestore(
             Effect.BOTH, has_steps=False, advice="if the key lists the replica again, run `keycluster key drop-replica`"
         ),
+    ),
+    write(
+        ReadmitReplica,
+        operator_operation(
+            "ReadmitReplica",
+            "Adds a dropped region that still has its replica to a multi-Region key again.",
+            scopes=(),
+            shown=("KeyId",),
+        ),
+        sent_by=SentBy.OPERATOR,
+        grows=False,
+        cost=size_only,
+        recorded={"key_id": lambda body: body.key_id, "replica_region": lambda body: body.replica_region},
+        resources=("key_id",),
+        details=no_details,
+        restore=AfterRestore(Effect.GRANTS, has_steps=False),
     ),
     read(
         operator_operation(

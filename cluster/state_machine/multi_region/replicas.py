@@ -25,6 +25,7 @@ from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, check_no
 from keycluster.cluster.schema.multi_region.replicas import (
     DropReplica,
     PromoteReplica,
+    ReadmitReplica,
     ReplicateKey,
     UpdatePrimaryRegion,
 )
@@ -188,6 +189,18 @@ def drop_replica(transition: Transition, body: DropReplica) -> admin.DropReplica
     return admin.DropReplicaResponse(key_id=transition.arn(key))
 
 
+def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.ReadmitReplicaResponse:
+    """Lists a linked region as a member again. Idempotent."""
+    key = _multi_region_key(transition, body.key_id)
+    check_primary(transition, key)
+    check_link(transition.state, body.replica_region, key.account)
+    members = tuple(sorted({*shared_of(key).config.members, body.replica_region}))
+    if len(members) > MEMBERS_MAX:
+        raise LimitExceededException(f"A multi-Region key has at most {MEMBERS_MAX - 1} replicas.")
+    transition.put_key(with_config(key, transition.now, members=members), replacing=key)
+    return admin.ReadmitReplicaResponse(key_id=transition.arn(key))
+
+
 def _multi_region_key(transition: Transition, key_id: KeyId) -> KeyRecord:
     key = load_key(transition.state, key_id)
     if key is None or key.multi_region is None:
@@ -200,4 +213,5 @@ HANDLERS: Final[Handlers] = {
     UpdatePrimaryRegion: update_primary_region,
     PromoteReplica: promote_replica,
     DropReplica: drop_replica,
+    ReadmitReplica: readmit_replica,
 }

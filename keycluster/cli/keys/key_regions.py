@@ -1,4 +1,4 @@
-"""The commands on multi-Region keys: `keycluster key replicate`, `set-primary`, `promote` and `drop-replica`."""
+"""The `keycluster key` commands on multi-Region keys."""
 
 import argparse
 from collections.abc import Awaitable, Callable
@@ -9,8 +9,17 @@ import keycluster
 from keycluster.cli.common.arguments import pair
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.key_names import with_key
+from keycluster.cli.common.link_status import links_at_leader
 from keycluster.cli.common.output import CommandFailed, Output
 from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
+from keycluster.cli.common.related_keys import (
+    AWAITS_REPLICAS,
+    Preview,
+    add_dry_run,
+    is_listed,
+    related_keys,
+    show_preview,
+)
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -39,6 +48,7 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
     which = promote.add_mutually_exclusive_group(required=True)
     which.add_argument("key_id", nargs="?", metavar="KEY", help=_KEY_HELP)
     which.add_argument("--all-from", metavar="REGION", help="promote every replica whose primary is in this region")
+    add_dry_run(promote)
     drop = add_command(
         "drop-replica", "remove a lost region from the primary in this region (operator)", _drop_replica, key=False
     )
@@ -46,6 +56,20 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
     which = drop.add_mutually_exclusive_group(required=True)
     which.add_argument("--key", dest="key_id", metavar="KEY", help=_KEY_HELP)
     which.add_argument("--all", action="store_true", help="remove it from every primary in this region")
+    add_dry_run(drop)
+    readmit = add_command(
+        "readmit-replica", "add a dropped region's replica to the primary again (operator)", _readmit_replica, key=False
+    )
+    readmit.add_argument("replica_region", metavar="REGION", help="a linked region that still has the replica")
+    which = readmit.add_mutually_exclusive_group(required=True)
+    which.add_argument("--key", dest="key_id", metavar="KEY", help=_KEY_HELP)
+    which.add_argument("--all", action="store_true", help="every primary here that has an unlisted replica there")
+    add_dry_run(readmit)
+    related = add_command(
+        "related", "list the keys that have a related key in a region (operator)", _related, key=False
+    )
+    related.add_argument("related_region", metavar="REGION", help="the other region")
+    related.add_argument("--problems", action="store_true", help="only keys on which the two regions disagree")
 
 
 def _replicate(options: argparse.Namespace, output: Output) -> None:
@@ -75,50 +99,160 @@ def _set_primary(options: argparse.Namespace, output: Output) -> None:
     output.result(response, lines=[f"the primary of {name} moves to {region}"])
 
 
-def _promote(options: argparse.Namespace, output: Output) -> None:
-    async def act(client: "KeyClient") -> _Results:
-        related = [] if options.key_id else await _related_keys(client, options.all_from)
-        key_ids = [key.key_id for key in related if key.primary_region == options.all_from]
-        return await _for_each(options, key_ids, lambda key_id: client.promote_replica(key_id=key_id))
+def _related(options: argparse.Namespace, output: Output) -> None:
+    keys = with_client(options, lambda client: related_keys(client, options.related_region))
+    if options.problems:
+        if any(key.is_listed is None for key in keys):
+            raise CommandFailed("release 0.3.0 doesn't report problems", hint="upgrade all nodes of this region")
+        keys = [key for key in keys if key.problem]
+    rows = [
+        (
+            key.key_id,
+            key.account,
+            key.key_state or "-",
+            key.primary_region,
+            "yes" if is_listed(key) else "no",
+            key.problem or "-",
+        )
+        for key in keys
+    ]
+    output.table(("KEY", "ACCOUNT", "STATE", "PRIMARY", "LISTED", "PROBLEM"), rows, value={"Keys": keys})
 
-    promoted, failures = with_client(options, act)
-    lines = [f"{response.key_id} is the primary" for response in promoted] or ["no key was promoted"]
-    for region in sorted({region for response in promoted for region in response.unlinked_regions}):
-        lines.append(f"rotation waits for {region}: link that region, or run `keycluster key drop-replica {region}`")
-    _report(output, promoted, failures, lines)
+
+def _promote(options: argparse.Namespace, output: Output) -> None:
+    def lines(promoted: list[Any]) -> list[str]:
+        unlinked = sorted({region for response in promoted for region in response.unlinked_regions})
+        return ([f"{response.key_id} is the primary" for response in promoted] or ["no key was promoted"]) + [
+            f"rotation waits for {region}: link that region, or run `keycluster key drop-replica {region}`"
+            for region in unlinked
+        ]
+
+    _change_keys(options, output, _preview_promotion, lambda client, key: client.promote_replica(key_id=key), lines)
+
+
+async def _preview_promotion(client: "KeyClient", options: argparse.Namespace) -> Preview:
+    key_id, here = _named_key(options), (await client.node_status()).region
+    links = {link.peer_region: link for link in await links_at_leader(client)}
+    if key_id is None:
+        keys = [key for key in await related_keys(client, options.all_from) if key.primary_region == options.all_from]
+    else:  # An operator can't describe another account's key.
+        keys = [key for region in links for key in await related_keys(client, region, key_id)]
+        if not keys:
+            return Preview({key_id: "no linked region shares it; if it is a replica, it will become the primary"})
+    primaries = {key.key_id: key.primary_region for key in keys if key.primary_region != here}
+    preview = Preview(
+        {
+            key: f"the replica here will replace the primary in {region}, and rotate without waiting for that region"
+            for key, region in primaries.items()
+        }
+    )
+    advice = "run `keycluster key set-primary` there instead, so that there are never two primaries"
+    for region in sorted(links.keys() & primaries.values()):
+        if links[region].connected:
+            preview.warnings.append(f"the primary's region {region} is reachable: {advice}")
+        elif links[region].connected is None:
+            preview.warnings.append(f"can't tell whether {region} is reachable. If it is, {advice}")
+    return preview
 
 
 def _drop_replica(options: argparse.Namespace, output: Output) -> None:
     region = options.replica_region
+    _change_keys(
+        options,
+        output,
+        _preview_drop,
+        lambda client, key: client.drop_replica(key_id=key, replica_region=region),
+        lambda dropped: (
+            [f"{one.key_id} has no replica in {region}" for one in dropped] or [f"no replica in {region} was dropped"]
+        ),
+    )
 
-    async def act(client: "KeyClient") -> _Results:
-        related = [] if options.key_id else await _related_keys(client, region)
-        here = (await client.node_status()).region
-        key_ids = [key.key_id for key in related if key.primary_region == here]
-        return await _for_each(
-            options, key_ids, lambda key_id: client.drop_replica(key_id=key_id, replica_region=region)
-        )
 
-    dropped, failures = with_client(options, act)
-    lines = [f"{response.key_id} has no replica in {region}" for response in dropped]
-    _report(output, dropped, failures, lines or [f"no replica in {region} was dropped"])
+async def _preview_drop(client: "KeyClient", options: argparse.Namespace) -> Preview:
+    region, key_id, here = options.replica_region, _named_key(options), (await client.node_status()).region
+    listed = list(filter(is_listed, await related_keys(client, region, key_id)))
+    preview = Preview({key.key_id: _effect_of_drop(key, region) for key in listed if key.primary_region == here})
+    for primary in sorted({key.primary_region for key in listed} - {here}):
+        remedy = "promote them first" if primary == region else "run this command there"
+        preview.warnings.append(f"to drop {region} from keys whose primary is in {primary}, {remedy}")
+    return preview
+
+
+def _effect_of_drop(key: "RelatedKeyEntry", region: str) -> str:
+    effects = [f"the replica in {region} will get no more key material"]
+    if key.is_rotating:
+        effects.append("the rotation in progress will finish without it")
+    deletion = "dropping its last replica starts the waiting period, after which the key is deleted"
+    if key.key_state == AWAITS_REPLICAS:
+        effects.append(f"the primary is in {AWAITS_REPLICAS}, so {deletion}")
+    elif key.key_state is None:
+        effects.append(f"if the primary is in {AWAITS_REPLICAS}, {deletion}")
+    return "; ".join(effects)
+
+
+def _readmit_replica(options: argparse.Namespace, output: Output) -> None:
+    region = options.replica_region
+    _change_keys(
+        options,
+        output,
+        _preview_readmission,
+        lambda client, key: client.readmit_replica(key_id=key, replica_region=region),
+        lambda added: (
+            [f"{one.key_id} lists its replica in {region}" for one in added]
+            or [f"no replica in {region} was readmitted"]
+        ),
+    )
+
+
+async def _preview_readmission(client: "KeyClient", options: argparse.Namespace) -> Preview:
+    region, key_id = options.replica_region, _named_key(options)
+    effect = f"the replica in {region} will get all key material, and keep its own policy"
+    if key_id is not None:
+        return Preview({key_id: effect})
+    here, keys = (await client.node_status()).region, await related_keys(client, region)
+    return Preview({key.key_id: effect for key in keys if key.primary_region == here and not is_listed(key)})
+
+
+def _named_key(options: argparse.Namespace) -> str | None:
+    return None if options.key_id is None else str(options.key_id).rpartition("/")[2]
 
 
 _Results = tuple[list[Any], dict[str, str]]
 """The responses, and the error for each key id that failed."""
 
 
-async def _related_keys(client: "KeyClient", region: str) -> "list[RelatedKeyEntry]":
-    pages = client.paginate(client.list_related_keys, related_region=region, limit=1000)
-    return [key async for page in pages for key in page.keys]
+def _change_keys(
+    options: argparse.Namespace,
+    output: Output,
+    find: "Callable[[KeyClient, argparse.Namespace], Awaitable[Preview]]",
+    call: "Callable[[KeyClient, str], Awaitable[Any]]",
+    lines: Callable[[list[Any]], list[str]],
+) -> None:
+    """Shows the preview, then calls `call` for the key in the options, or else for exactly the preview's keys."""
+    key_id = _named_key(options)
+
+    async def act(client: "KeyClient") -> tuple[Preview, _Results]:
+        preview = await show_preview(options, output, lambda: find(client, options), is_required=key_id is None)
+        if options.dry_run:
+            return preview, ([], {})
+        if key_id is not None:
+            return preview, ([await call(client, key_id)], {})
+        return preview, await _for_each(list(preview.effects), lambda key: call(client, key))
+
+    preview, (responses, failures) = with_client(options, act)
+    if options.dry_run:
+        return
+    failed = [f"{key} failed: {error}" for key, error in sorted(failures.items())]
+    warnings = {"Warnings": preview.warnings} if preview.warnings else {}
+    output.result({"Keys": responses, "Failures": failures, **warnings}, lines=lines(responses) + failed)
+    if failures:
+        raise CommandFailed(f"{len(failures):,} of the keys failed", hint="it is safe to run the command again")
 
 
-async def _for_each(options: argparse.Namespace, key_ids: list[str], call: Callable[[str], Awaitable[Any]]) -> _Results:
-    """Calls `call` for the key in the options, or else for all of `key_ids`. One failure doesn't stop the others."""
+async def _for_each(key_ids: list[str], call: Callable[[str], Awaitable[Any]]) -> _Results:
+    """Calls `call` for each key. One failure doesn't stop the others."""
     import trio
 
-    if options.key_id:
-        return [await call(options.key_id.rpartition("/")[2])], {}
     responses: dict[str, Any] = {}
     failures: dict[str, str] = {}
     left = iter(key_ids)
@@ -134,10 +268,3 @@ async def _for_each(options: argparse.Namespace, key_ids: list[str], call: Calla
         for _ in range(CONCURRENT_CALLS):
             nursery.start_soon(work)
     return [responses[key_id] for key_id in sorted(responses)], failures
-
-
-def _report(output: Output, responses: list[Any], failures: dict[str, str], lines: list[str]) -> None:
-    failed = [f"{key_id} failed: {error}" for key_id, error in sorted(failures.items())]
-    output.result({"Keys": responses, "Failures": failures}, lines=lines + failed)
-    if failures:
-        raise CommandFailed(f"{len(failures):,} of the keys failed", hint="it is safe to run the command again")

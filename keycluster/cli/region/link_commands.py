@@ -7,14 +7,22 @@ from pathlib import Path
 from typing import TYPE_CHECKING, Final, TypeVar
 
 from keycluster.cli.common.connection import region_command, with_client
-from keycluster.cli.common.link_status import link_line
+from keycluster.cli.common.link_status import link_line, links_at_leader
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
+from keycluster.cli.common.related_keys import (
+    AWAITS_REPLICAS,
+    Preview,
+    add_dry_run,
+    is_listed,
+    related_keys,
+    show_preview,
+)
 from keycluster.cli.common.text_files import read_text_file
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.cluster.wire.admin import RegionLink
+    from keycluster.cluster.wire.admin import RegionLink, RelatedKeyEntry
 
 OFFER_BYTES_MAX: Final = 65_536
 STEPS: Final = (
@@ -63,7 +71,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     confirm_help = "resume a link after a restore or recovery (operators only)"
     _add_peer(region_command(links, "confirm", confirm_help, _confirm, description=CONFIRM))
-    _add_peer(region_command(links, "remove", "remove a link (operators only)", _remove, description=REMOVE))
+    remove = region_command(links, "remove", "remove a link (operators only)", _remove, description=REMOVE)
+    _add_peer(remove)
+    add_dry_run(remove)
 
 
 def _add_peer(parser: argparse.ArgumentParser) -> None:
@@ -133,32 +143,45 @@ def _confirm(options: argparse.Namespace, output: Output) -> None:
 
 
 def _remove(options: argparse.Namespace, output: Output) -> None:
-    _with_links(options, lambda client: client.remove_region_link(peer_region=options.peer))
-    line = f"removed the link to {options.peer}; that region keeps the key material that it has"
-    output.result({"PeerRegion": options.peer}, lines=[line])
+    async def act(client: "KeyClient") -> None:
+        await show_preview(options, output, lambda: _preview_removal(client, options), is_required=False)
+        if not options.dry_run:
+            await client.remove_region_link(peer_region=options.peer)
+            line = f"removed the link to {options.peer}; that region keeps the key material that it has"
+            output.result({"PeerRegion": options.peer}, lines=[line])
+
+    _with_links(options, act)
+
+
+async def _preview_removal(client: "KeyClient", options: argparse.Namespace) -> Preview:
+    peer = options.peer
+    if all(link.peer_region != peer for link in (await client.list_region_links()).links):
+        return Preview(warnings=[f"there is no link to {peer}"] if options.dry_run else [])
+    here, keys = (await client.node_status()).region, filter(is_listed, await related_keys(client, peer))
+    return Preview({key.key_id: _effect_of_removal(key, here=here, peer=peer) for key in keys})
+
+
+def _effect_of_removal(key: "RelatedKeyEntry", *, here: str, peer: str) -> str:
+    if key.primary_region == peer:
+        return f"the replica here will get no more key material from its primary in {peer}"
+    if key.primary_region != here:
+        return f"`key set-primary` can't move the primary here while {peer} has a replica"
+    until = f"until {peer} is linked again or dropped"
+    if key.key_state == AWAITS_REPLICAS:
+        return f"the scheduled deletion will wait {until}"
+    if key.is_rotating:
+        return f"the rotation in progress may wait {until}"
+    return f"the replica in {peer} will get no more key material, and rotation may wait {until}"
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:
-    links = _with_links(options, _links_at_leader)
+    links = _with_links(options, links_at_leader)
     lines = []
     for link in links:
         lines += [link_line(link), *_details(link), *([f"  error: {printable(link.error)}"] if link.error else [])]
         if link.state == "offered":
             lines.append("  next: accept the other region's offer with `keycluster region link accept`")
     output.result({"Links": links}, lines=lines or ["this region has no links"])
-
-
-async def _links_at_leader(client: "KeyClient") -> "tuple[RegionLink, ...]":
-    """Lists the links at the leader, which knows whether they are connected, or else at any node."""
-    from keycluster import errors
-
-    links, status = (await client.list_region_links()).links, await client.node_status()
-    if not links or status.leader in (None, status.node_id):
-        return status.links
-    try:
-        return (await client.at(status.leader).list_region_links()).links
-    except (errors.KmsError, errors.KeyClientError, ValueError):
-        return links
 
 
 async def _find(client: "KeyClient", region: str) -> "RegionLink":

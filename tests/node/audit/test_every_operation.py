@@ -19,7 +19,8 @@ WEB_IDENTITY = "sts:AssumeRoleWithWebIdentity"
 FAILS_ANYWAY = {
     "ReplicateKey": "UnsupportedOperationException",
     "UpdatePrimaryRegion": "UnsupportedOperationException",
-    "DropReplica": "NotFoundException",  # These three need a linked region: tests/runbook/test_lost_region.py.
+    "ReadmitReplica": "ValidationException",
+    "DropReplica": "NotFoundException",  # These four need a linked region: tests/runbook/test_lost_region.py.
     "iam:GetLoginProfile": "NoSuchEntityException",
     "iam:DeleteLoginProfile": "NoSuchEntityException",
     "ReleaseKeyMaterial": "NotFoundException",  # These two need an archive: tests/node/archive/.

@@ -12,11 +12,12 @@ from keycluster.cluster.schema.multi_region.records import load_update, related_
 from keycluster.cluster.schema.multi_region.replicas import (
     DropReplica,
     PromoteReplica,
+    ReadmitReplica,
     ReplicateKey,
     UpdatePrimaryRegion,
 )
 from keycluster.cluster.schema.records import StateReader
-from keycluster.cluster.types import KeyId
+from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import error_of
@@ -63,8 +64,13 @@ async def drop_replica(node: OperatorContext, call: OperatorCall) -> msgspec.Str
     return msgspec.msgpack.decode(response, type=admin.DropReplicaResponse)
 
 
+async def readmit_replica(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
+    response = await node.propose(call, ReadmitReplica(call.request.key_id, call.request.replica_region))
+    return msgspec.msgpack.decode(response, type=admin.ReadmitReplicaResponse)
+
+
 async def list_related_keys(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    return await node.read(lambda view: related_keys_page(view, call.request))
+    return await node.read(lambda view: related_keys_page(view, call.request, node.context.consensus.cluster_time()))
 
 
 async def wait_for_other_region(consensus: ServerConsensus, body: Body | None, deadline: float) -> None:
@@ -98,7 +104,9 @@ def _is_finished(state: StateReader, body: ReplicateKey | UpdatePrimaryRegion) -
     return has_failed or has_succeeded
 
 
-def related_keys_page(state: StateReader, request: admin.ListRelatedKeysRequest) -> admin.ListRelatedKeysResponse:
+def related_keys_page(
+    state: StateReader, request: admin.ListRelatedKeysRequest, now: ClusterTime | None
+) -> admin.ListRelatedKeysResponse:
     limit = request.limit or RELATED_KEYS_PAGE_DEFAULT
     key_ids = related_keys(state, request.related_region, after=request.marker or "", limit=limit + 1)
     entries = tuple(
@@ -107,6 +115,8 @@ def related_keys_page(state: StateReader, request: admin.ListRelatedKeysRequest)
             account=key.account,
             primary_region=key.multi_region.config.primary,
             is_rotating=any(held.is_bound for held in key.held),
+            key_state=(key.state if now is None else key.state_at(now)).value,
+            is_listed=request.related_region in key.multi_region.config.members,
         )
         for key_id in key_ids[:limit]
         if (key := load_key(state, key_id)) is not None and key.multi_region is not None
@@ -119,5 +129,6 @@ HANDLERS: Final[dict[str, Handler]] = {"ReplicateKey": replicate_key, "UpdatePri
 OPERATOR_HANDLERS: Final[dict[str, OperatorFunction]] = {
     "PromoteReplica": promote_replica,
     "DropReplica": drop_replica,
+    "ReadmitReplica": readmit_replica,
     "ListRelatedKeys": list_related_keys,
 }

@@ -347,6 +347,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "RemoveRegionLink": _on_link,
     "PromoteReplica": _on_primary,
     "DropReplica": partial(_on_primary, ReplicaRegion="near"),
+    "ReadmitReplica": partial(_on_primary, ReplicaRegion="near"),
     "ListRelatedKeys": _fixed(RelatedRegion="near"),
     "RegisterService": lambda scene: Prepared({"Name": scene.node.name()}),
     "iam:CreateOpenIDConnectProvider": _new_provider,
