@@ -23,6 +23,7 @@ from msgspec import UNSET, Struct, UnsetType
 
 from keycluster.cluster.environment import Bucket
 from keycluster.cluster.raft.config import RaftConfig
+from keycluster.cluster.region_names import REGION_NAME, REGION_NAME_RULE
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.text import name_of, read_text
 from keycluster.cluster.types import MILLISECOND, NodeId
@@ -41,7 +42,6 @@ DEV_SETTINGS = "dev.json"
 NAME = re.compile(r"[A-Za-z0-9](?:[A-Za-z0-9_.-]{0,62}[A-Za-z0-9])?", re.ASCII)
 """Node ids and AZs: safe in file names and log lines. An X.509 common name has at most 64 characters (RFC 5280)."""
 
-REGION = re.compile(r"[a-z](?:[a-z0-9-]{0,30}[a-z0-9])?", re.ASCII)
 """Region names, as in ARNs. The limit of 32 characters keeps the common names of the region's CAs within 64."""
 
 LEASE_MS_DEFAULT = 1_000
@@ -523,7 +523,7 @@ def unknown_names(
 
 
 def _checked(file: _File, folder: Path) -> NodeConfig:
-    check_name("region", file.region, REGION, "at most 32 of a-z, 0-9 and -, starting with a letter")
+    check_name("region", file.region, REGION_NAME, REGION_NAME_RULE)
     check_name("node", file.node, NAME, NAME_TEXT)
     check_name("az", file.az, NAME, NAME_TEXT)
     data = checked_path("data", file.data, folder)

@@ -1,8 +1,10 @@
 """Generates cluster/wire/operations.py, iam.py and sts.py: the request and response types of supported operations."""
 
 from collections.abc import Iterable, Iterator
+from dataclasses import replace
 from typing import Final
 
+from keycluster.cluster.region_names import REGION_NAME
 from tools.api import Api, Member, Type, list_element
 from tools.python_types import attribute_name, plain_type
 
@@ -152,6 +154,8 @@ class _Module:
         """
         if _consists_of(self._api, name) in self._api.structures:
             return f"Annotated[{', '.join([self._annotation(type_.kind, has_constraints=True), *_constraints(type_)])}]"
+        if name == "RegionType":  # AWS's pattern fits only the names of its own regions.
+            type_ = replace(type_, pattern=REGION_NAME.pattern)
         alias = name[0].upper() + name[1:].removesuffix("Type") + ("Text" if type_.kind == "string" else "")
         if alias not in self.types:
             annotation = self._annotation(type_.kind, has_constraints=True)

@@ -6,6 +6,7 @@ encoded like those in operations.py.
 
 from typing import Annotated, Final
 
+from keycluster.cluster.region_names import REGION_NAME
 from keycluster.cluster.wire.constraints import Length, OneOf, Pattern, Range
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
 
@@ -797,7 +798,7 @@ class ListOrganisationAccountsResponse(Shape, frozen=True, kw_only=True):
     """Absent on the last page."""
 
 
-RegionText = Annotated[str, Length(1, 32), Pattern(r"^[a-z][a-z0-9-]*$")]
+RegionText = Annotated[str, Length(1, 32), Pattern(REGION_NAME.pattern)]
 LinkAccounts = Annotated[tuple[AccountText, ...], Length(0, 1_000)]
 LinkAddresses = Annotated[tuple[Annotated[str, Length(3, 261)], ...], Length(0, 32)]
 
@@ -845,7 +846,7 @@ class UpdateRegionLinkResponse(Shape, frozen=True, kw_only=True):
 
 
 class RemoveRegionLinkRequest(Shape, frozen=True, kw_only=True):
-    peer_region: RegionText
+    peer_region: Annotated[str, Length(1, 32)]  # Release 0.3.0 could offer a link to a name that no region can have.
 
 
 class RemoveRegionLinkResponse(Shape, frozen=True, kw_only=True):

@@ -25,6 +25,7 @@ from typing import Annotated, Generic, TypeVar
 import msgspec
 from msgspec import Meta, Raw, Struct
 
+from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.types import NodeId
 
 PROTOCOL_VERSION = 1
@@ -55,7 +56,7 @@ T = TypeVar("T")
 
 Nonce = Annotated[bytes, Meta(min_length=NONCE_BYTES, max_length=NONCE_BYTES)]
 ProofBytes = Annotated[bytes, Meta(min_length=PROOF_BYTES, max_length=PROOF_BYTES)]
-RegionName = Annotated[str, Meta(pattern=r"\A[a-z0-9-]{1,32}\Z")]
+RegionName = Annotated[str, Meta(pattern=rf"\A{STORED_REGION_NAME.pattern}\Z")]
 RequestNumber = Annotated[int, Meta(ge=1, le=2**32 - 1)]
 
 

@@ -199,7 +199,7 @@ AccountIdText = Annotated[str, Length(12, 12), Pattern(r"[0-9]{12}")]
 XksProxyAuthenticationAccessKeyIdText = Annotated[str, Length(20, 30), Pattern(r"^[A-Z2-7]+$")]
 XksProxyAuthenticationRawSecretAccessKeyText = Annotated[str, Length(43, 64), Pattern(r"^[a-zA-Z0-9\/+=]+$")]
 XksProxyConnectivityText = Annotated[str, OneOf("PUBLIC_ENDPOINT", "VPC_ENDPOINT_SERVICE")]
-RegionText = Annotated[str, Length(1, 32), Pattern(r"^([a-z]+-){2,3}\d+$")]
+RegionText = Annotated[str, Length(1, 32), Pattern(r"^[a-z]([a-z0-9-]{0,30}[a-z0-9])?$")]
 
 
 class EncryptRequest(Shape, frozen=True, kw_only=True):

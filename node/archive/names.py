@@ -11,6 +11,7 @@ from datetime import UTC, datetime
 from typing import Final, NamedTuple
 
 from keycluster.cluster.environment import Entropy
+from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.region.archive import ArchivedSegment, ArchivedSnapshot
 from keycluster.cluster.types import SECOND, ClusterTime, LogIndex
 
@@ -22,7 +23,7 @@ ID_BYTES: Final = 8
 PARTS_PER_OBJECT: Final = 10
 """The parts of a backup file in one object of a snapshot."""
 
-REGION_DIRECTORY: Final = re.compile(r"([a-z0-9-]{1,32})-([0-9a-f]{32})", re.ASCII)
+REGION_DIRECTORY: Final = re.compile(rf"({STORED_REGION_NAME.pattern})-([0-9a-f]{{32}})", re.ASCII)
 TIMELINE: Final = re.compile(r"\d{8}T\d{6}Z-[0-9a-f]{16}", re.ASCII)
 _PART: Final = re.compile(r"snapshots/(\d{16})-(\d{19})-([0-9a-f]{16})-(\d{16})/(\d{7})-of-(\d{7})\.kcpart", re.ASCII)
 _SEGMENT: Final = re.compile(r"changes/\d{12}/(\d{16})-(\d{16})-([0-9a-f]{16})-([0-9a-f]{16})\.kcchanges", re.ASCII)

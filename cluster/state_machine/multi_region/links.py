@@ -6,6 +6,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resolve import ACCOUNT_PATTERN
+from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.multi_region.links import (
     ACCOUNTS_MAX,
     ADDRESS_CHARACTERS_MAX,
@@ -39,13 +40,12 @@ from keycluster.cluster.wire.errors import (
     ValidationException,
 )
 
-_REGION_NAME: Final = re.compile(r"[a-z0-9-]{1,32}", re.ASCII)
 _REGION_ID: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
 
 def offer_link(transition: Transition, body: OfferRegionLink) -> None:
     region, accounts = body.peer_region, _checked_accounts(body.accounts)
-    if _REGION_NAME.fullmatch(region) is None:
+    if STORED_REGION_NAME.fullmatch(region) is None:
         raise ValidationException("A region's name has at most 32 of a-z, 0-9 and -")
     check_other_region(transition.region, region)
     present = load_link(transition.state, region)

@@ -1,9 +1,9 @@
 """Builds and validates the reports that related keys exchange."""
 
-import re
 from typing import Final
 
 from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES
+from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.commands import REQUEST_ID_BYTES, TIME_MAX
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.limits import check_rotation_period
@@ -14,7 +14,6 @@ from keycluster.cluster.wire.errors import ValidationException
 
 TEXT_CHARACTERS_MAX: Final = 4_096
 """The limit on a foreign caller's ARN, and on a refusal."""
-_REGION: Final = re.compile(r"[a-z0-9-]{1,32}", re.ASCII)
 
 
 def report_of(key: KeyRecord, to: str) -> KeyReport:
@@ -56,7 +55,7 @@ def check_report(report: KeyReport) -> None:
         len(report.lineage) == LINEAGE_BYTES
         and len(members) <= MEMBERS_MAX
         and list(members) == sorted(set(members))
-        and all(_REGION.fullmatch(member) for member in members)
+        and all(STORED_REGION_NAME.fullmatch(member) for member in members)
         and config.primary in members
         and len(config.lost) < len(members)
         and all(region in members for region in config.lost)

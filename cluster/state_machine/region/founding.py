@@ -1,8 +1,6 @@
 """Applies the commands for a region's creation."""
 
-import re
-from typing import Final
-
+from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.records import ONLY_ROW, StateWriter, Table, store
 from keycluster.cluster.schema.region.access_keys import NewAccessKey
 from keycluster.cluster.schema.region.founding import FoundRegion
@@ -20,12 +18,10 @@ from keycluster.cluster.state_machine.region.members import (
 from keycluster.cluster.state_machine.transition import check_field
 from keycluster.cluster.types import ClusterTime
 
-REGION_PATTERN: Final = re.compile(r"[a-z0-9-]{1,32}", re.ASCII)
-
 
 def found_region(state: StateWriter, now: ClusterTime, body: FoundRegion) -> None:
     """Applies the first command of a region's log. `apply.py` has checked that no region exists yet."""
-    check_field(REGION_PATTERN.fullmatch(body.region) is not None, "region")
+    check_field(STORED_REGION_NAME.fullmatch(body.region) is not None, "region")
     check_field(1 <= body.generation < 2**32, "generation")
     check_first(body.member, body.access_key)
     for authority in body.authorities:

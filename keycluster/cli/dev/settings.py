@@ -15,10 +15,11 @@ from msgspec import Struct
 
 from keycluster.cli.common.endpoints_file import write_private
 from keycluster.cli.common.output import CommandFailed
+from keycluster.cluster.region_names import REGION_NAME, REGION_NAME_RULE
 from keycluster.cluster.schema.region.members import MemberRole
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import AccountId
-from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX, REGION, ConfigError, parse_objects
+from keycluster.node.config import DEV_SETTINGS, PROCESSES_MAX, ConfigError, parse_objects
 from keycluster.node.hsm.token.interface import TokenKind
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.identity.access_keys import (
@@ -211,8 +212,8 @@ def _region_names(given: str | None, settings: DevSettings, folder: Path) -> lis
         return sorted(settings.regions) or [DEFAULT_REGION]
     names = given.split(",")
     for name in names:
-        if not REGION.fullmatch(name):
-            raise CommandFailed(f"--regions: {name[:100]!r} is not a region's name: a-z, 0-9 and -, a letter first")
+        if not REGION_NAME.fullmatch(name):
+            raise CommandFailed(f"--regions: {name[:100]!r} is not a region's name: {REGION_NAME_RULE}")
     if len(set(names)) < len(names):
         raise CommandFailed(f"--regions: {given} names one twice")
     if not set(settings.regions) <= set(names):

@@ -6,6 +6,7 @@ import msgspec
 import pytest
 from botocore.loaders import Loader
 
+from keycluster.cluster.region_names import REGION_NAME
 from keycluster.cluster.wire import operations
 from keycluster.cluster.wire.constraints import Length, OneOf, Pattern, Range
 from keycluster.cluster.wire.operations import Shape
@@ -86,6 +87,8 @@ def test_constraints_are_the_model_s(name: str) -> None:
             field.encode_name for field in msgspec.structs.fields(KINDS[name]) if field.name == member.attribute
         )
         shape = SHAPES[SHAPES[name]["members"][wire_name]["shape"]]
+        if shape is SHAPES["RegionType"]:  # Operators name their own regions.
+            shape = shape | {"pattern": REGION_NAME.pattern}
         check_rule(member.rule, shape, f"{name}.{wire_name}")
 
 
