@@ -8,7 +8,7 @@ from typing import Final, TypeVar
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
-from keycluster.cluster.policies import LINKED_PATH, Document, unknown_principal
+from keycluster.cluster.policies import LINKED_PATH, Document, NamedIdentity, unknown_principal
 from keycluster.cluster.schema.iam.identities import (
     BY_ID_SINCE,
     NAME_CHARACTERS_MAX,
@@ -164,13 +164,22 @@ def identities_behind(state: StateReader, document: Document) -> tuple[tuple[str
     """
     found = []
     for named in document.names:
-        kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
-        unique_id = unique_id_of(state, AccountId(named.account), named.name, named.path, kind)
+        unique_id = _unique_id(state, named)
         if unique_id is not None:
             found.append((named.arn, unique_id))
         elif not is_aws_linked_role(state, named):
             raise unknown_principal(document.kind, named)
     return tuple(found)
+
+
+def is_missing(state: StateReader, named: NamedIdentity) -> bool:
+    """Whether `identities_behind` rejects a policy because of this principal."""
+    return _unique_id(state, named) is None and not is_aws_linked_role(state, named)
+
+
+def _unique_id(state: StateReader, named: NamedIdentity) -> str | None:
+    kind = IdentityKind.ROLE if named.is_role else IdentityKind.USER
+    return unique_id_of(state, AccountId(named.account), named.name, named.path, kind)
 
 
 def check_name(name: str, member: str, *, most: int = NAME_CHARACTERS_MAX) -> None:

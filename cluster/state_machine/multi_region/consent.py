@@ -12,15 +12,18 @@ from keycluster.cluster.authorisation.policy import policy_of
 from keycluster.cluster.authorisation.principal_policies import load_identity_policies
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.request_context import values_of_new_replica
-from keycluster.cluster.policies import LOCKED_OUT, Reason, root
+from keycluster.cluster.authorisation.stored_policies import read_new_policy
+from keycluster.cluster.policies import LOCKED_OUT, PolicyKind, Reason, root
 from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord, load_identity, load_role, load_user
 from keycluster.cluster.schema.keys.records import KeyRecord, ReplicaOffer
+from keycluster.cluster.state_machine.iam.identities import is_missing
 from keycluster.cluster.state_machine.keys.policies import policy_fields
 from keycluster.cluster.state_machine.multi_region.replicas import creation_actions
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 
 ROLE_PREFIX: Final = "replicas-from-"
+EXPLAINED_SINCE: Final = 4
 ADMINISTRATORS_MAX: Final = 16
 """The number of a policy's users and roles that the lockout check tries."""
 
@@ -37,7 +40,18 @@ def check_new_replica(transition: Transition, replica: KeyRecord, offer: Replica
 def replica_policy(transition: Transition, replica: KeyRecord, offer: ReplicaOffer) -> dict[str, Any]:
     """Returns the record's fields for the offered policy, whose users and roles must exist in this region."""
     arn = transition.arn(replica)
-    return policy_fields(transition, offer.policy, arn=arn, account=replica.account, bypasses_lockout_check=True)
+    try:
+        return policy_fields(transition, offer.policy, arn=arn, account=replica.account, bypasses_lockout_check=True)
+    except MalformedPolicyDocumentException as error:
+        # This raises again if the fault is in the text. Otherwise a principal is missing.
+        names = read_new_policy(offer.policy or "", PolicyKind.KEY, transition.version).names
+        # The refusal leaves this region, and the link covers only the key's account.
+        own = (one.arn for one in names if one.account == replica.account and is_missing(transition.state, one))
+        raise MalformedPolicyDocumentException(
+            f"The replica's policy names {next(own, 'a user or role of another account')}, which doesn't exist in "
+            f"region {transition.region.region}. IAM is regional: create it there, or remove it from the policy.",
+            until=(EXPLAINED_SINCE, error.message_in(transition.version)),
+        ) from None
 
 
 def check_lockout(transition: Transition, replica: KeyRecord) -> None:
