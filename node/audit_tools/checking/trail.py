@@ -59,6 +59,7 @@ __all__ = [
     "Report",
     "check_trail",
     "first_day",
+    "is_before",
 ]
 
 DELIVERED_WITHIN: Final = timedelta(minutes=15)
@@ -151,7 +152,7 @@ def _chains_in(files: TrailFiles, head: TrailHead | None, since: datetime) -> tu
         return chains.setdefault((account, region), _Chain(region, account))
 
     for name in files.names:
-        if _is_before(name, since) or name.endswith(_UNFINISHED):
+        if is_before(name, since) or name.endswith(_UNFINISHED):
             continue
         if digest := DIGEST.fullmatch(name):
             chain_of(digest[1], digest[2]).digests.append(name)
@@ -213,9 +214,9 @@ class _Check:
     def _unexcused(self, chain: _Chain, absent: Iterable[Finding]) -> list[Finding]:
         """Drops the findings about files that retention has removed, or that predate the checked period."""
         excused = max(self._since, self._removals.signed_until(chain.region, chain.account))
-        left = [finding for finding in absent if not _is_before(finding.file, excused)]
+        left = [finding for finding in absent if not is_before(finding.file, excused)]
         claimed = self._removals.claimed_until(chain.region)
-        unclaimed = [finding for finding in left if not _is_before(finding.file, claimed)]
+        unclaimed = [finding for finding in left if not is_before(finding.file, claimed)]
         self._claimed[chain.region] += len(left) - len(unclaimed)
         return unclaimed
 
@@ -231,10 +232,10 @@ class _Check:
             except FileDamaged as error:
                 self._find(name, str(error))
                 continue
-            if not _is_before(name, whole_from):
+            if not is_before(name, whole_from):
                 pieces += inside
             if name not in named:
-                (self.report.left_out if _is_before(name, whole_from) else chain.unnamed).append(name)
+                (self.report.left_out if is_before(name, whole_from) else chain.unnamed).append(name)
         if self._since != EARLIEST and any(breaks_in(pieces, is_whole=False)):
             pieces = list(extended(pieces, self._pieces_before_period(chain)))
         for name, problem in breaks_in(pieces, is_whole=whole_from == EARLIEST):
@@ -268,7 +269,7 @@ class _Check:
         for part in parts:
             self._incidents[region].read(name, part, is_signed=expected is not None)
         self._checked(name, expected)
-        if expected is None and _is_before(name, DATED) and all(map(is_timeless, parts)):
+        if expected is None and is_before(name, DATED) and all(map(is_timeless, parts)):
             self._timeless.add(name)
         if pieces and (time := time_of(name)) is not None:
             writer = region, pieces[0].node
@@ -292,7 +293,7 @@ class _Check:
         confirmed = sorted(filter(incidents.is_confirmed, incidents.restores))
         unproven = []
         for name in chain.unnamed:
-            is_past = _is_before(name, now) and not _is_before(name, DATED)
+            is_past = is_before(name, now) and not is_before(name, DATED)
             restored = next((time for time in confirmed if _awaited_digest(name, chain, times, at=time)), None)
             if restored is not None and name not in self._timeless:
                 self._restore(chain.region, restored).never_signed.append(name)
@@ -386,6 +387,6 @@ def _latest(times: Sequence[datetime], until: datetime) -> datetime:
     return times[place - 1] if place else EARLIEST
 
 
-def _is_before(name: str, limit: datetime) -> bool:
+def is_before(name: str, limit: datetime) -> bool:
     time = None if limit == EARLIEST else time_of(name)
     return time is not None and time < limit

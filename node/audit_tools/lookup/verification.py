@@ -16,7 +16,7 @@ from keycluster.node.audit_tools.checking.files import TrailFiles
 from keycluster.node.audit_tools.checking.head import NotedDigest, TrailHead
 from keycluster.node.audit_tools.checking.removal_notes import check_notes, notes_in
 from keycluster.node.audit_tools.checking.report import Finding, Report
-from keycluster.node.audit_tools.checking.trail import check_trail
+from keycluster.node.audit_tools.checking.trail import check_trail, first_day, is_before
 from keycluster.node.audit_tools.reading.restores import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.sources import DIGESTS, RECORDS, ROOT, Source
 
@@ -43,7 +43,7 @@ def verification_report(
         head = TrailHead(region, "", (noted,))
     # Without a key nothing had been signed, so any digest is newer than the request, and can't be verified.
     kinds = (DIGESTS, RECORDS) if keys else (RECORDS,)
-    files = TrailFiles([source], since=since.date(), accounts={account, REGION_ACCOUNT}, kinds=kinds)
+    files = TrailFiles([source], since=first_day(since), accounts={account, REGION_ACCOUNT}, kinds=kinds)
     report = check_trail(files, keys=keys, head=head, since=since, progress=progress, region=region, now=now)
     digests, logs = f"{ROOT}{account}/{DIGESTS}/{region}/", f"{ROOT}{account}/{RECORDS}/{region}/"
     findings = [finding for finding in report.findings if finding.file.startswith((digests, logs))]
@@ -51,12 +51,13 @@ def verification_report(
         Finding("", f"gap: {lost.node} was removed at {lost.removed:%Y-%m-%d %H:%M} without draining its spool", False)
         for lost in report.lost
     )
+    checked = [name for name in files.names if name.endswith(".json.gz") and not is_before(name, since)]
     return trail.VerifyTrailResponse(
         status=trail.ReportStatus(node=""),
         verdict=Report(findings).verdict,
         since=since.timestamp(),
-        digests=sum(name.startswith(digests) and name.endswith(".json.gz") for name in files.names),
-        files=sum(name.startswith(logs) and name.endswith(".json.gz") for name in files.names),
+        digests=sum(name.startswith(digests) for name in checked),
+        files=sum(name.startswith(logs) for name in checked),
         unsigned_files=sum(name.startswith(logs) for name in report.unsigned),
         findings=tuple(trail.TrailFinding(file=one.file, problem=one.problem) for one in findings[:FINDINGS_MAX]),
         finding_count=len(findings),

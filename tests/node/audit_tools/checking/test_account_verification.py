@@ -6,17 +6,17 @@ from keycluster.cluster.types import SECOND
 from keycluster.node.audit.lookup_messages import NewestDigest, Verify
 from keycluster.node.audit_tools.lookup.verification import verification_report
 from keycluster.node.audit_tools.reading.sources import DirectorySource
-from tests.support.node.audit_tools.checking.small_trail import digests, logs
+from tests.support.node.audit_tools.checking.small_trail import SmallTrail, digests, logs
 
 pytestmark = pytest.mark.slow
 
 
-def report_of(made, folder, *, other_account=""):
+def report_of(made, folder, *, other_account="", days=7):
     head = made.head()
     (noted,) = head.digests
     newest = NewestDigest(noted.name, bytes.fromhex(noted.sha256), bytes.fromhex(noted.signature))
     now = made.region.machine.time / SECOND
-    asked = Verify(other_account or noted.account, now, 7, made.key.public_key, None if other_account else newest)
+    asked = Verify(other_account or noted.account, now, days, made.key.public_key, None if other_account else newest)
     return verification_report(DirectorySource(folder), head.region, asked, lambda done, total: None)
 
 
@@ -44,3 +44,19 @@ def test_digests_of_a_key_that_is_newer_than_the_request_are_not_checked(made, c
     assert (report.digests, report.fingerprint) == (0, None)
     # This trail's files are old enough to need a digest. Those of a region without a key are not.
     assert {finding.problem for finding in report.findings} == {"no digest names it"}
+
+
+async def test_a_late_record_dated_the_day_before_the_period_is_not_missing(tmp_path):
+    trail = SmallTrail(tmp_path)
+    await trail.make()
+    await trail.sign()
+    machine = trail.region.machine
+    machine.pass_time(86_400 - machine.time // SECOND % 86_400)
+    trail.deliver(1)
+    late = tmp_path / trail.deliver(1, age_s=120)
+    trail.deliver(1)
+    await trail.sign()
+    report = report_of(trail, tmp_path, days=1)
+    assert (report.findings, report.files) == ((), 2)
+    late.unlink()
+    assert report_of(trail, tmp_path, days=1).verdict == "broken"
