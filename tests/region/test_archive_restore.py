@@ -10,9 +10,10 @@ import pytest
 from keycluster import SyncKeyClient, errors
 from keycluster.client.endpoints import read_endpoints
 from tests.support.processes import start_node
+from tests.support.region.archived_region import FIRST, ArchivedRegion
 from tests.support.region.dev_region import DevRegion
 from tests.support.region.machines import Machines
-from tests.support.waiting import wait_for
+from tests.support.waiting import until, wait_for
 
 pytestmark = pytest.mark.timeout(300)
 LOST, LINKED = "on-prem-1", "eu-west-1"
@@ -167,3 +168,40 @@ def test_custom_key_store_is_connected_again_and_has_its_newest_key(site):
     assert state(restored) == "CONNECTED", restored.describe_custom_key_stores()
     wait_for(lambda: reaches_hsm(restored))
     assert restored.decrypt(ciphertext_blob=ciphertext).plaintext == b"secret"
+
+
+async def test_a_point_before_a_new_recovery_key_is_restored_with_the_old_shares(tmp_path):
+    """The old shares can't read the archive's end. The restore lists the later keys that they can read, and says so."""
+    with ArchivedRegion(tmp_path, str(tmp_path / "archive")) as region:
+        await region.found()
+        async with region.client() as client:
+            kept = (await client.create_key()).key_metadata.key_id
+            point = (await client.node_status()).applied_index
+            later = (await client.create_key()).key_metadata.key_id
+            index = (await client.node_status()).applied_index
+
+            async def archive():
+                return (await client.node_status()).backups.archive
+
+            async def has_later_key():
+                return (await archive()).archived_index >= index
+
+            async def has_new_snapshot():
+                return (await archive()).last_snapshot not in (None, snapshot)
+
+            await until(has_later_key)
+            snapshot = (await archive()).last_snapshot
+            region.run("recovery-key", "create", "--replace", "--shares=1/1", "--shares-to=new-shares")
+            await until(has_new_snapshot)
+        region.lose_machines()
+        region.prepare(FIRST)
+        restore = ("region", "restore", "archive", f"--until={point}", f"--endpoints={region.endpoints}")
+        restore += (*region.config(FIRST), *region.shares)
+        refusal = region.run(*restore, status=1)
+        assert f"later: key {later}" in refusal
+        assert "There may be more" in refusal
+        region.run(*restore, "--lose-later-keys")
+        region.start(FIRST)
+        async with region.client() as client:
+            await region.until_all_serve(client)
+            assert [key.key_id for key in (await client.list_keys()).keys] == [kept]
