@@ -8,6 +8,8 @@ Hours are clock hours in UTC, and a partial hour is billed in full. So a month's
 computed, and the totals of all months add up.
 
 A restore undoes the writes made after its backup. They count until the restore, and not afterwards.
+
+A deleted replica can be created again with the same id. Each of these lifecycles is billed like a separate key.
 """
 
 from collections.abc import Sequence
@@ -16,7 +18,7 @@ from datetime import UTC, datetime, timedelta
 from itertools import pairwise
 from typing import Final
 
-from keycluster.node.audit_tools.reading.events import Event
+from keycluster.node.audit_tools.reading.events import CALL, Event
 from keycluster.node.audit_tools.reading.files import Period
 from keycluster.node.audit_tools.reading.restores import Restore, history_after, is_after
 
@@ -124,6 +126,11 @@ class Lifecycle:
         elif asked.kind == "CancelKeyDeletion":
             self.cancelled.append(event.event_time)
 
+    @property
+    def has_ended(self) -> bool:
+        """Whether the key is deleted, or pending deletion."""
+        return self._end() != _OPEN
+
     def _end(self) -> datetime:
         """Returns the time at which billing for the key stopped.
 
@@ -155,8 +162,16 @@ class KeyHistory:
 
     @property
     def created(self) -> datetime | None:
-        """Creation time, or None if the key is older than the trail."""
-        return next((event.event_time for event in self.events if event.event_name == "CreateKey"), None)
+        """The time of the first creation, or None if the key is older than the trail."""
+        first = _split(self.events)[0].created
+        return first and min(self._creations)
+
+    def last_created(self, before: datetime) -> datetime | None:
+        return max((time for time in self._creations if time < before), default=None)
+
+    @property
+    def _creations(self) -> list[datetime]:
+        return [event.event_time for event in self.events if event.event_name == "CreateKey"]
 
     @property
     def has_recorded_manager(self) -> bool:
@@ -166,33 +181,42 @@ class KeyHistory:
 
     def hours(self, begin: datetime, end: datetime, restores: Sequence[Restore]) -> int:
         """Returns the billable hours between two full hours. The hour of a restore counts once."""
-        lives = [self._lifecycle(restores, count) for count in range(len(restores) + 1)]
+        known = [self._lifecycles(restores, count) for count in range(len(restores) + 1)]
         starts = [_NEVER, *(full_hour(restore.time) for restore in restores)]
         ends = [*(next_hour(restore.time) for restore in restores), _OPEN]
         cuts = sorted({cut for cut in (begin, end, *starts, *ends) if begin <= cut <= end})
         return sum(
             max(
-                life.hours(first, last) if life is not None and start <= first and last <= stop else 0
-                for life, start, stop in zip(lives, starts, ends, strict=True)
+                sum(life.hours(first, last) for life in lives) if start <= first and last <= stop else 0
+                for lives, start, stop in zip(known, starts, ends, strict=True)
             )
             for first, last in pairwise(cuts)
         )
 
     def rotations(self, before: datetime, restores: Sequence[Restore]) -> int:
         """Returns the number of rotations that the key had at time `before`."""
-        life = self._lifecycle(restores, sum(restore.time < before for restore in restores))
-        return 0 if life is None else sum(moment < before for moment in life.rotated)
+        lives = self._lifecycles(restores, sum(restore.time < before for restore in restores))
+        begun = [life for life in lives if (life.created or _NEVER) < before]
+        return sum(moment < before for moment in begun[-1].rotated) if begun else 0
 
-    def _lifecycle(self, restores: Sequence[Restore], count: int) -> Lifecycle | None:
-        """Returns the key's lifecycle as the region knew it after `count` restores, or None if it didn't have the
-        key."""
+    def _lifecycles(self, restores: Sequence[Restore], count: int) -> list[Lifecycle]:
+        """Returns the lifecycles that the region knew after `count` restores: none if it didn't have the key."""
         events = self.events
         if count < len(restores):
             events = [event for event in events if not is_after(event, restores[count])]
-        life = Lifecycle()
-        for event in sorted(history_after(restores[:count], events), key=lambda event: event.write_time):
-            life.note(event)
-        return None if life.created is None and self.created is not None else life
+        lives = _split(history_after(restores[:count], events))
+        return [life for life in lives if life.created is not None or self.created is None]
+
+
+def _split(events: Sequence[Event]) -> list[Lifecycle]:
+    """Returns the lifecycles of one key id, oldest first. There is at least one."""
+    lives = [Lifecycle()]
+    for event in sorted(events, key=lambda event: event.write_time):
+        # Only a linked region reuses an id. A call's record may follow later ones, if they are from the same second.
+        if event.event_name == "CreateKey" and event.event_type != CALL and lives[-1].has_ended:
+            lives.append(Lifecycle())
+        lives[-1].note(event)
+    return lives
 
 
 def full_hour(moment: datetime) -> datetime:

@@ -69,7 +69,7 @@ class KeyHours(NamedTuple):
 
     key: Key
     created: datetime | None
-    """Creation time, or None if the key is older than the files."""
+    """The last creation before the month's end, or None if the key is older than the files."""
     rotations: int
     """Number of recorded rotations before the month's end."""
     hours: int
@@ -280,7 +280,7 @@ class _Counter:
             of_region = [restore for restore in restores if restore.region == key.region]
             hours = history.hours(begin if created else known, until, of_region)
             if hours:
-                found.add(KeyHours(key, created, history.rotations(month.end, of_region), hours))
+                found.add(KeyHours(key, history.last_created(until), history.rotations(month.end, of_region), hours))
         return found
 
     def _histories(self, month: Month) -> Iterator[tuple[Key, KeyHistory]]:

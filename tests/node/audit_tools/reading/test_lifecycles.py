@@ -7,7 +7,7 @@ from hypothesis import given, settings
 from hypothesis import strategies as st
 
 from keycluster.node.audit_tools.reading.events import Event, KeyMetadata, Response, ServiceDetails
-from keycluster.node.audit_tools.reading.lifecycles import Lifecycle, Month, next_hour
+from keycluster.node.audit_tools.reading.lifecycles import KeyHistory, Lifecycle, Month, next_hour
 from tests.support.node.audit_tools.reading.delivered import moment
 
 MONTH = Month.parse("2026-12")
@@ -95,3 +95,24 @@ def test_months() -> None:
     full = datetime(2026, 12, 1, 10, tzinfo=UTC)
     assert next_hour(full) == full
     assert next_hour(full + timedelta(microseconds=1)) == full + timedelta(hours=1)
+
+
+@pytest.mark.parametrize(
+    ("earlier", "earlier_hours"),
+    [
+        ([(CREATE, "10-01"), (ROTATE, "10-02"), (ROTATE, "10-03"), (PLAN, "12-02"), (DELETE, "12-09")], 3 * 24),
+        ([(PLAN, "12-02"), (DELETE, "12-09")], 24),  # Older than the trail.
+        ([(CREATE, "12-01"), (PLAN, "12-02")], 24),  # The record of the deletion is lost.
+        ([(DELETE, "12-09")], 0),
+    ],
+)
+def test_each_replica_with_one_id_is_billed_like_a_separate_key(earlier, earlier_hours):
+    events = [
+        Event(event_id="", event_time=moment(f"2026-{day}T00:00:00"), event_name=name, event_type="AwsServiceEvent")
+        for name, day in (*earlier, (CREATE, "12-30"), (ROTATE, "12-31"))
+    ]
+    history = KeyHistory(events[::-1])
+    assert history.hours(MONTH.begin, MONTH.end, ()) == earlier_hours + 48 + 24
+    assert history.rotations(MONTH.end, ()) == 1
+    assert history.created == (events[0].event_time if earlier[0][0] == CREATE else None)
+    assert history.last_created(MONTH.end) == events[-2].event_time
