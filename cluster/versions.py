@@ -102,7 +102,10 @@ def encode(value: Struct) -> bytes:
 
 
 def version_of(value: Any) -> int:
-    """Returns the oldest version that can represent `value`: the newest that introduced any part of it."""
+    """Returns the oldest version that can represent `value`: the newest that introduced any part of it.
+
+    If a field has gained values, such as members of an enum, its struct reports their version as `values_since`.
+    """
     kind: type = type(value)
     growth = _growth(kind)
     if growth is None:
@@ -110,6 +113,7 @@ def version_of(value: Any) -> int:
     members = astuple(value)
     later = _later_in_use(members, growth)
     version = max(growth.since, growth.later[later - 1]) if later else growth.since
+    version = max(version, getattr(value, "values_since", FIRST))
     for place in growth.nested:
         version = max(version, version_of(members[place]))
     return version

@@ -46,7 +46,7 @@ GRANTED = {
     *((user, "aliased") for user in every_iam_write.GAINERS),
 }
 WITH_ANOTHER_REGION = {"ReplicateKey", "UpdatePrimaryRegion", "PromoteReplica", "DropReplica", "ReadmitReplica"}
-"""Writes that need a linked region. None is replayed: a restored region fetches their results over its links."""
+"""Writes that need a linked region. test_replica_commands.py replays a drop."""
 WITH_AN_ARCHIVE = {"ReleaseKeyMaterial", "StopArchive"}
 """Writes that need an archive. Neither is replayed: a restored region begins its own."""
 

@@ -91,7 +91,7 @@ DECLARATIONS: Final = (
         },
         resources=("key_id",),
         details=no_details,
-        restore=AfterRestore(Effect.GRANTS, has_steps=False),
+        restore=AfterRestore(Effect.GRANTS, has_steps=True),
     ),
     write(
         UpdatePrimaryRegion,
@@ -143,9 +143,7 @@ DECLARATIONS: Final = (
         recorded={"key_id": lambda body: body.key_id, "replica_region": lambda body: body.replica_region},
         resources=("key_id",),
         details=no_details,
-        restore=AfterRestore(
-            Effect.BOTH, has_steps=False, advice="if the key lists the replica again, run `keycluster key drop-replica`"
-        ),
+        restore=AfterRestore(Effect.REVOKES, has_steps=True),
     ),
     write(
         ReadmitReplica,
@@ -161,7 +159,7 @@ DECLARATIONS: Final = (
         recorded={"key_id": lambda body: body.key_id, "replica_region": lambda body: body.replica_region},
         resources=("key_id",),
         details=no_details,
-        restore=AfterRestore(Effect.GRANTS, has_steps=False),
+        restore=AfterRestore(Effect.GRANTS, has_steps=True),
     ),
     read(
         operator_operation(

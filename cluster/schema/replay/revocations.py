@@ -17,8 +17,11 @@ from keycluster.cluster.schema.operation import operator_operation
 from keycluster.cluster.versions import Since
 
 SINCE: Final = 3
+DROPS_SINCE: Final = 4
 
 
+UNKNOWN_KIND: Final = "Kind must be one of"
+"""Begins the error of a release that lacks a kind of revocation."""
 ROTATED_TO: Final = "rotated-to"
 """Marks material that its key may have been rotated to after the backup. Deleting it made the whole key unusable."""
 CHECK_ADMINISTRATOR: Final = "check-administrator"
@@ -60,6 +63,7 @@ class Revocation(StrEnum):
     REPLACE_AUTHORITIES = "ReplaceAuthorities"
     REMOVE_LINK = "RemoveLink"  # region
     REMOVE_LINK_ACCOUNT = "RemoveLinkAccount"  # region, account
+    DROP_REPLICA = "DropReplica"  # key id, region
     NARROW_GROUP_POLICY = "NarrowGroupPolicy"  # group, policy name, policy or None
     NARROW_MANAGED_POLICY = "NarrowManagedPolicy"  # policy ARN, -, the last default version's document
     DELETE_POLICY = "DeletePolicy"  # policy ARN
@@ -101,6 +105,10 @@ class ReplayRevocation(Body, frozen=True, tag=210):
     narrowed: str = ""  # The policy to store, as the proposer computed it from `value`. Empty deletes it.
     replaces: bytes = b""  # SHA-256 of the policy that the proposer narrowed.
     rebinds: Annotated[bool, Since(4)] = False  # Even an unchanged text is stored, if its ARNs mean others now.
+
+    @property
+    def values_since(self) -> int:
+        return DROPS_SINCE if self.kind is Revocation.DROP_REPLICA else SINCE
 
 
 DECLARATIONS: Final = (

@@ -21,7 +21,7 @@ from keycluster.cluster.schema.keys.records import (
 )
 from keycluster.cluster.schema.limits import check_description, check_tags, merge_tags
 from keycluster.cluster.schema.multi_region.links import check_link, load_link
-from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, check_not_restoring, is_primary
+from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, check_not_restoring, is_primary, is_restoring
 from keycluster.cluster.schema.multi_region.replicas import (
     DropReplica,
     PromoteReplica,
@@ -29,6 +29,7 @@ from keycluster.cluster.schema.multi_region.replicas import (
     ReplicateKey,
     UpdatePrimaryRegion,
 )
+from keycluster.cluster.schema.replay.revocations import DROPS_SINCE
 from keycluster.cluster.state_machine.keys.descriptions import new_key_metadata
 from keycluster.cluster.state_machine.multi_region.settle import (
     shared_of,
@@ -182,10 +183,14 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
 
 def drop_replica(transition: Transition, body: DropReplica) -> admin.DropReplicaResponse:
     key = _multi_region_key(transition, body.key_id)
-    check_primary(transition, key)
-    if body.replica_region not in shared_of(key).others:
-        raise NotFoundException(f"{transition.arn(key)} has no replica in {body.replica_region}.")
-    transition.put_key(without_member(key, body.replica_region, transition.now), replacing=key)
+    is_listed = body.replica_region in shared_of(key).others
+    is_restored = transition.region.held_before or is_restoring(transition.state, key.account)
+    if not (is_restored and transition.version >= DROPS_SINCE):
+        check_primary(transition, key)
+        if not is_listed:
+            raise NotFoundException(f"{transition.arn(key)} has no replica in {body.replica_region}.")
+    if is_listed and is_primary(key):
+        transition.put_key(without_member(key, body.replica_region, transition.now), replacing=key)
     return admin.DropReplicaResponse(key_id=transition.arn(key))
 
 

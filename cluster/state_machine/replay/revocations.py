@@ -23,6 +23,7 @@ from keycluster.cluster.authorisation.sharing import accounts_allowed
 from keycluster.cluster.authorisation.stored_policies import check_identity_budget, read_new_policy
 from keycluster.cluster.policies import Document, NamedIdentity, PolicyKind, read_policy
 from keycluster.cluster.policies.budget import Budget
+from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema import commands
 from keycluster.cluster.schema.iam.aws_policies import ALLOWS_NOTHING
 from keycluster.cluster.schema.iam.credentials import access_key_row, load_access_key
@@ -44,6 +45,7 @@ from keycluster.cluster.schema.keys.grants import load_grant
 from keycluster.cluster.schema.keys.records import DELETION_STATES, BackingKey, KeyRecord, KeyState, load_key
 from keycluster.cluster.schema.limits import check_alias_name, check_tags, merge_tags
 from keycluster.cluster.schema.multi_region.links import link_row, load_link
+from keycluster.cluster.schema.multi_region.replicas import DropReplica
 from keycluster.cluster.schema.records import StateReader, Table, load, store
 from keycluster.cluster.schema.region.access_keys import DeactivateAccessKey
 from keycluster.cluster.schema.region.records import RegionRecord
@@ -59,6 +61,7 @@ from keycluster.cluster.state_machine.keys import grants, imports
 from keycluster.cluster.state_machine.keys.descriptions import days_from
 from keycluster.cluster.state_machine.keys.material import put_material
 from keycluster.cluster.state_machine.multi_region.links import put_link
+from keycluster.cluster.state_machine.multi_region.replicas import drop_replica
 from keycluster.cluster.state_machine.region.access_keys import deactivate_access_key
 from keycluster.cluster.state_machine.replay import issuers
 from keycluster.cluster.state_machine.replay.iam import IAM_FINDERS, Change, IamReplay, find_holder
@@ -422,6 +425,15 @@ class _Replay:
         narrowed = replace(link, accounts=tuple(account for account in link.accounts if account != self.body.name))
         return Change(None, lambda transition: put_link(transition.state, narrowed))
 
+    def drop_replica(self) -> Change | None:
+        """Drops the region even if the key doesn't list it: a linked region may report it as a member later."""
+        key, region = self._key, self.body.name
+        if key is None or key.multi_region is None:
+            return None
+        if STORED_REGION_NAME.fullmatch(region) is None or region == self.region.region:
+            raise ValidationException("DropReplica needs another region's name as its Name")
+        return Change(self._arn(key), lambda transition: drop_replica(transition, DropReplica(key.key_id, region)))
+
     def replace_authorities(self) -> Change | None:
         """Schedules new CA keys, unless they were replaced after `time`, the time of the original request."""
         authority = load_authority(self.state, "client")
@@ -454,6 +466,7 @@ _FINDERS: Final[dict[Revocation, Callable[[_Replay], Change | None]]] = {
     Revocation.REPLACE_AUTHORITIES: _Replay.replace_authorities,
     Revocation.REMOVE_LINK: _Replay.remove_link,
     Revocation.REMOVE_LINK_ACCOUNT: _Replay.remove_link_account,
+    Revocation.DROP_REPLICA: _Replay.drop_replica,
 }
 
 

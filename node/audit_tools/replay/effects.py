@@ -393,6 +393,18 @@ def _update_link(record: WriteRecord) -> Iterable[Step]:
     ]
 
 
+def _drop_replica(record: WriteRecord) -> Iterable[Step]:
+    return [Step(Revocation.DROP_REPLICA, _key(record), _text(record.parameters, "replicaRegion"))]
+
+
+def _admit_replica(record: WriteRecord) -> Iterable[Step]:
+    """Returns a step that supersedes an earlier drop of the region."""
+    try:
+        return [step._replace(is_undo=True) for step in _drop_replica(record)]
+    except Incomplete:
+        return []
+
+
 def _replayed(record: WriteRecord) -> Iterable[Step]:
     """Returns the step for a ReplayRevocation record from an earlier restore. It is replayed again, because the trail
     may have lost the record of the original revocation."""
@@ -470,6 +482,9 @@ _STEPS: Final[dict[str, Steps]] = {
     "RemoveAccountFromOrganisation": _named_by(Revocation.SET_ORGANISATION, "account"),
     "UpdateRegionLink": _update_link,
     "RemoveRegionLink": _named_by(Revocation.REMOVE_LINK, "peerRegion"),
+    "DropReplica": _drop_replica,
+    "ReplicateKey": _admit_replica,
+    "ReadmitReplica": _admit_replica,
     "RemoveNode": _replace_authorities_if("stolen"),
     "RenewAuthorities": _replace_authorities_if("newKeys"),
     "ReplayRevocation": _replayed,

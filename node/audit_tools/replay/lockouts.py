@@ -15,6 +15,7 @@ from typing import Any, Final, NamedTuple
 from keycluster.cluster.policies.principal_element import named_identity
 from keycluster.cluster.schema.replay.revocations import ADMINISTRATOR_STEPS, Revocation
 from keycluster.node.audit_tools.replay.plan import Status, Task, Write
+from keycluster.node.audit_tools.replay.recreated_keys import RECREATION
 
 WRITES_NAMED_MAX: Final = 3
 """The revocations, and the grants, that are given as the reason for one lockout."""
@@ -274,7 +275,7 @@ class _History:
     def _follow_creation(self, write: Write, *, is_in_effect: bool) -> None:
         """Treats a user or role that replaces a deleted one as the same party, which has lost its means to log in."""
         event, subject = write.record.event, self._subject(write)
-        if event.operation == "CreateKey" and not is_in_effect:
+        if event.operation == "CreateKey" and not is_in_effect and write.rule is not RECREATION:
             self._party("key", "", event.key.rpartition("/")[2]).is_new = True
         if subject is None or event.operation != f"iam:Create{subject.kind.title()}":
             return

@@ -5,6 +5,7 @@ from datetime import datetime
 from typing import Final
 
 from keycluster.node.audit_tools.replay.plan import Write
+from keycluster.node.audit_tools.replay.recreated_keys import RECREATION
 
 _OPERATIONS: Final = ("CreateKey", "ImportKeyMaterial", "RotateKey", "RotateKeyOnDemand")
 
@@ -15,7 +16,7 @@ def find_lost_material(writes: Sequence[Write], *, restore_time: datetime) -> di
     for write in writes:
         event = write.record.event
         is_lost = not (write.is_in_backup or write.is_ignored or write.first.is_from(restore_time))
-        if is_lost and event.operation in _OPERATIONS:
+        if is_lost and event.operation in _OPERATIONS and write.rule is not RECREATION:
             key = str(event.key or write.record.parameters.get("keyId") or "unknown")
             found.setdefault(key.rpartition("/")[2], []).append(write)
     return found

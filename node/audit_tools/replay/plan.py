@@ -21,6 +21,7 @@ from keycluster.cluster.schema.replay.revocations import (
 from keycluster.node.audit_tools.reading.events import CALL
 from keycluster.node.audit_tools.replay.effects import RULES, Incomplete, Rule, Step
 from keycluster.node.audit_tools.replay.materials import follow_materials
+from keycluster.node.audit_tools.replay.recreated_keys import RECREATION, follow_recreations, is_recreation
 from keycluster.node.audit_tools.replay.renames import DELETIONS, WITH_PRINCIPALS, Ambiguous, Entry, follow_renames
 from keycluster.node.audit_tools.replay.writes import OWN_ERA, Moment, WriteRecord
 
@@ -104,6 +105,8 @@ class Task:
             return 1
         if kind in _DEPENDENT:
             return 5 if self.step.name in ADMINISTRATOR_STEPS else 4
+        if kind is Revocation.DROP_REPLICA:  # After ScheduleKeyDeletion, so that a primary gets a full waiting period.
+            return 3
         return 2 if self.step.value is None else 3
 
 
@@ -182,7 +185,10 @@ def plan_replay(
         )
         for one in recent
     ]
-    for write, steps in zip(recent, follow_renames(follow_materials(history)), strict=True):
+    history = list(follow_recreations(history))
+    for write, entry, steps in zip(recent, history, follow_renames(follow_materials(history)), strict=True):
+        if is_recreation(entry):
+            write.rule = RECREATION
         if isinstance(steps, Ambiguous):
             write.is_ambiguous, write.missing = True, _AMBIGUOUS.format(name=steps.name)
             # It can't supersede the old region's writes, so another replay would overwrite the operator's repeat of it.

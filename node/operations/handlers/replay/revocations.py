@@ -22,6 +22,7 @@ from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.schema.replay.revocations import (
     ADMINISTRATOR_STEPS,
     ROOT_MANAGES,
+    UNKNOWN_KIND,
     WITH_ID,
     ReplayRevocation,
     Revocation,
@@ -55,7 +56,7 @@ def replay_command(request: admin.ReplayRevocationRequest) -> ReplayRevocation:
     try:
         kind = Revocation(request.kind)
     except ValueError:
-        raise ValidationException(f"Kind must be one of: {', '.join(Revocation)}") from None
+        raise ValidationException(f"{UNKNOWN_KIND}: {', '.join(Revocation)}") from None
     needs_no_policy = kind is Revocation.NARROW_KEY_POLICY and request.name in ADMINISTRATOR_STEPS
     if (
         request.value is None

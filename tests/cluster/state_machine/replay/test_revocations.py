@@ -24,7 +24,9 @@ from keycluster.cluster.schema.region.restore import ConfirmRestore
 from keycluster.cluster.schema.region.rotation import Renewal, load_rotation
 from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.admin import ReplayRevocationResponse
 from keycluster.node.operations.handlers.replay.revocations import with_narrowed_policy
+from tests.support.cluster.related_regions import KEY, A, B, C, RelatedRegions, replicate
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.iam_machine import IamMachine
 from tests.support.identity_machine import IdentityMachine
@@ -196,3 +198,20 @@ def test_a_deletion_by_name_spares_a_user_of_the_restored_region():
     machine.pass_time(1)
     machine.create_user("ann")
     assert not changes(machine, revocation(Revocation.DELETE_USER, "ann", account=ACCOUNT))
+
+
+def test_a_drop_is_replayed_on_any_related_key_even_if_the_region_is_not_listed():
+    regions = RelatedRegions()
+    regions.run(A, replicate(B))
+    for name in (A, B):
+        restore(regions[name])
+        assert regions[name].ok(revocation(Revocation.DROP_REPLICA, KEY, name=C), ReplayRevocationResponse).changed
+        assert regions[name].code(revocation(Revocation.DROP_REPLICA, KEY, name=name)) == "ValidationException"
+    regions[A].ok(revocation(Revocation.DROP_REPLICA, KEY, name=B))
+    assert regions.config(A).members == (A,)
+
+
+def test_a_region_in_version_3_does_not_know_the_replay_of_a_drop():
+    machine = IdentityMachine(version=3)
+    restore(machine)
+    assert machine.code(revocation(Revocation.DROP_REPLICA, KEY, name=B)) == "KMSInternalException"

@@ -9,10 +9,11 @@ from keycluster.node.audit_tools.checking.coverage import Coverage
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.restores import REGION_ACCOUNT
 from keycluster.node.audit_tools.reading.sources import DirectorySource
+from keycluster.node.audit_tools.replay.lost_material import find_lost_material
 from keycluster.node.audit_tools.replay.plan import MARGIN, Status, plan_replay
 from keycluster.node.audit_tools.replay.writes import earliest_date, read_writes
 from tests.support.node.audit_tools.reading.delivered import OTHER, Heard, arn, moment
-from tests.support.node.audit_tools.reading.plain_records import event, write_files
+from tests.support.node.audit_tools.reading.plain_records import event, on_key, write_files
 
 BACKUP, RESTORE = moment("2025-12-01T10:00:00.5"), moment("2025-12-01T12:00")
 KEY = {"keyId": arn("k")}
@@ -265,3 +266,45 @@ def test_the_operator_orders_conflicting_writes_of_two_copies(plan, enabled, dis
 def test_successive_copies_need_no_operator(plan):
     first, second = in_era(0, "2025-12-01T10:30:00", "EnableKey"), in_era(9, "2025-12-01T11:00:00", "DisableKey")
     assert replayed(plan(first, second, restored_era=OWN)) == ["DisableKey"]
+
+
+REPLICA = KEY | {"replicaRegion": "frankfurt"}
+
+
+@pytest.mark.parametrize("undo", ["ReplicateKey", "ReadmitReplica"])
+@pytest.mark.parametrize(
+    ("seconds", "fields", "expected"),
+    [
+        (3, {}, []),
+        (1, {}, ["DropReplica"]),
+        (3, UNSIGNED, ["DropReplica"]),
+        (3, {"errorCode": "AccessDenied"}, ["DropReplica"]),
+        (3, {"parameters": KEY | {"replicaRegion": "paris"}}, ["DropReplica"]),
+    ],
+)
+def test_a_drop_is_replayed_unless_the_region_was_admitted_again(plan, undo, seconds, fields, expected):
+    drop = write(2, "DropReplica", REPLICA | {"keyId": "k"})
+    assert replayed(plan(drop, write(seconds, undo, **{"parameters": REPLICA} | fields))) == expected
+
+
+def by_region(seconds, operation, parameters=None, **fields):
+    return write(seconds, operation, parameters, eventType="AwsServiceEvent", resources=on_key(arn("k")), **fields)
+
+
+RECREATED = [by_region(2, "DeleteKey"), by_region(3, "CreateKey", {"policy": "new", "tags": tag("red")["tags"]})]
+RESTRICTED = ["DisableKey", "NarrowKeyPolicy new", "SetTag red"]
+
+
+@pytest.mark.parametrize(
+    ("records", "expected"),
+    [
+        (RECREATED, ["CancelKeyDeletion", *RESTRICTED]),
+        ([write(1, "ScheduleKeyDeletion"), *RECREATED, write(4, "EnableKey")], ["CancelKeyDeletion", *RESTRICTED]),
+        ([*RECREATED, write(4, "ScheduleKeyDeletion")], [*RESTRICTED, "ScheduleKeyDeletion"]),
+        ([RECREATED[0], by_region(3, "CreateKey", **UNSIGNED)], ["ScheduleKeyDeletion"]),
+    ],
+)
+def test_a_recreated_replica_is_kept_without_the_access_of_the_deleted_one(plan, records, expected):
+    writes = plan(*records)
+    assert replayed(writes) == expected
+    assert find_lost_material(writes, restore_time=RESTORE) == {}

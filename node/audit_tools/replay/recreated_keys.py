@@ -1,0 +1,59 @@
+"""Handles replicas that were deleted and then created again, with the same key id.
+
+The restored key is then the deleted replica. It has the right material, so it must not be deleted. But it also has the
+grants and aliases that the deletion revoked, and no record lists them. So the replay cancels the deletion, applies the
+new replica's policy and tags, and leaves the key disabled.
+"""
+
+from collections.abc import Iterator, Sequence
+from contextlib import suppress
+from typing import Final
+
+from keycluster.cluster.authorisation.policy import default_policy
+from keycluster.cluster.schema.declaration import Effect
+from keycluster.cluster.schema.replay.revocations import Revocation
+from keycluster.cluster.types import AccountId
+from keycluster.node.audit_tools.reading.events import CALL
+from keycluster.node.audit_tools.replay.effects import RULES, Incomplete, Rule, Step
+from keycluster.node.audit_tools.replay.renames import Entry
+from keycluster.node.audit_tools.replay.writes import WriteRecord
+
+RECREATION: Final = Rule(
+    Effect.BOTH,
+    advice="if the backup has the deleted replica with this id, it is kept but disabled: check its grants, aliases, "
+    "tags and imported material, then enable it",
+)
+
+
+def follow_recreations(entries: Sequence[Entry]) -> Iterator[Entry]:
+    """Yields the entries, with steps for each CreateKey that reuses a deleted key's id. They must be in time order."""
+    deleted: set[str] = set()
+    recreated: set[str] = set()
+    for entry in entries:
+        event, steps = entry.record.event, entry.steps
+        key_id = event.key.rpartition("/")[2]
+        if event.operation == "CreateKey" and event.event_type != CALL and key_id in deleted:
+            steps = tuple(_steps(entry.record, key_id))
+            if entry.is_trusted and not entry.is_ignored:
+                recreated.add(key_id)
+        elif event.operation == "EnableKey" and not entry.is_after_restore:  # It didn't enable the earlier grants.
+            steps = tuple(step for step in steps if step.target not in recreated)
+        deleted.update(step.target for step in steps if step.kind is Revocation.SCHEDULE_KEY_DELETION)
+        yield entry._replace(steps=steps)
+
+
+def is_recreation(entry: Entry) -> bool:
+    """Whether `follow_recreations` has found this entry to reuse a key id."""
+    return entry.record.event.operation == "CreateKey" and bool(entry.steps)
+
+
+def _steps(record: WriteRecord, key_id: str) -> Iterator[Step]:
+    yield Step(Revocation.CANCEL_KEY_DELETION, key_id)
+    yield Step(Revocation.DISABLE_KEY, key_id)
+    policy = record.parameters.get("policy")
+    if not isinstance(policy, str):
+        partition = record.event.key.removeprefix("arn:").partition(":")[0]
+        policy = default_policy(AccountId(record.event.recipient_account_id), partition)
+    yield Step(Revocation.NARROW_KEY_POLICY, key_id, value=policy)
+    with suppress(Incomplete):  # It has no tags.
+        yield from RULES["TagResource"].steps(record)
