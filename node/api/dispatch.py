@@ -81,7 +81,7 @@ from keycluster.node.operations.framework.slow import NotComputedYet, SliceDone,
 from keycluster.node.operations.handlers.audit.trails import TRAIL_HANDLERS
 from keycluster.node.operations.handlers.iam.credentials import with_secret
 from keycluster.node.operations.handlers.iam.sessions import caller_of
-from keycluster.node.operations.handlers.multi_region.replicas import wait_for_other_region
+from keycluster.node.operations.handlers.multi_region.replicas import CROSS_REGION_WRITES, wait_for_other_region
 from keycluster.node.operations.registry import HANDLERS, request_type
 from keycluster.node.shared_counters import ALONE, SharedCounters
 from keycluster.node.system.suspension import WatchedClock
@@ -289,7 +289,7 @@ class Dispatch:
         if is_decided or (receipt is not None and not receipt.time):  # Version 2's receipts list no resources.
             find_resources(self._context.view, route.operation, waiting.caller, waiting.request, waiting.details)
         request_id = (terms.request_id if route.operation.plane in _WITH_ID else None) or b""
-        needs_hsms = request_id and getattr(waiting.request, "custom_key_store_id", None)
+        is_logged_elsewhere = route.name in CROSS_REGION_WRITES or getattr(waiting.request, "custom_key_store_id", None)
         return CallResult(
             waiting.number,
             route.name,
@@ -298,7 +298,7 @@ class Dispatch:
             error,
             waiting.request,
             request_id,
-            logged_as=logged_as(request_id) if needs_hsms else "",
+            logged_as=logged_as(request_id) if request_id and is_logged_elsewhere else "",
             details=waiting.details,
         )
 

@@ -66,7 +66,7 @@ class CallResult(msgspec.Struct, frozen=True):
     stores: tuple[str, ...] = ()
     """The custom key stores whose HSMs served the call. The response is sent only if all are still connected."""
     logged_as: str = ""
-    """The request id in the HSMs' logs. The audit record uses the same id."""
+    """The request id in the HSMs' logs or a linked region's trail. The response and the audit record use it too."""
     details: CallDetails | None = None
 
 

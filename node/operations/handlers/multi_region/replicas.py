@@ -31,6 +31,8 @@ WAIT_S_MAX: Final = 3.0
 FIRST_POLL_S: Final = 0.01
 POLL_S_MAX: Final = 0.2
 RELATED_KEYS_PAGE_DEFAULT: Final = 100
+CROSS_REGION_WRITES: Final = ("ReplicateKey", "UpdatePrimaryRegion")
+"""The other region records these calls too, under the request id in their command."""
 
 
 def replicate_key(call: Invocation, request: wire.ReplicateKeyRequest) -> ReplicateKey:
