@@ -5,6 +5,8 @@ sync_operations.py  its methods, generated from the async ones
 blocking.py         its background thread, and fork handling
 key_client.py       KeyClient: opening, closing and envelope encryption
 operations.py       one typed method per operation, generated; likewise iam.py and sts.py
+failover.py         failover between regions
+related_keys.py     the ids and ARNs of multi-Region keys
 region.py           routing, retries, failover and node discovery
 nodes.py            each node's address and health
 connection.py       one pipelined connection: batching, deadlines and liveness checks

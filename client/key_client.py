@@ -18,6 +18,7 @@ from keycluster.client.envelope.format import FRAME_BYTES_DEFAULT, Suite
 from keycluster.client.envelope.regions import RegionList
 from keycluster.client.envelope.streams import EnvelopeResult, Progress
 from keycluster.client.environment import REAL, ClientEnvironment
+from keycluster.client.failover import Failover
 from keycluster.client.iam import IamOperations
 from keycluster.client.nodes import KnownNode, NodeStatistics
 from keycluster.client.operations import Operations
@@ -38,6 +39,7 @@ class RegionOperations(Operations):
         self._region = region
         self._timeout = _finite(timeout)
         self._only_at = only_at
+        self._failover: Failover | None = None
         self.iam = IamOperations(self)
         """IAM operations: users, roles and their policies."""
         self.sts = StsOperations(self)
@@ -45,6 +47,8 @@ class RegionOperations(Operations):
 
     def _call(self, operation: Operation[R], request: Shape, timeout: float | None) -> Awaitable[R]:
         seconds = self._timeout if timeout is None else _finite(timeout)
+        if self._failover is not None:
+            return self._failover.call(operation, request, seconds)
         return self._region.call(operation, request, timeout=seconds, only_at=self._only_at)
 
 
@@ -77,6 +81,7 @@ class KeyClient(RegionOperations):
         follows: bool = True,
         surroundings: ClientEnvironment = REAL,
         fallback_regions: Sequence[Endpoints] = (),
+        failover_regions: Sequence[Endpoints] = (),
     ) -> None:
         """Checks the arguments and reads the CA certificate. Opens no connection.
 
@@ -90,12 +95,16 @@ class KeyClient(RegionOperations):
         - `follows`, `surroundings`: aliases of `discover_nodes` and `environment`.
         - `fallback_regions`: more regions in which `decrypt_stream` and `decrypt_text` try a message's key, in order.
           With these, opening the client doesn't connect, so that it can start while its own region is down.
+        - `failover_regions`: more regions that serve cryptographic calls on multi-Region keys, in order, while the
+          earlier ones are unavailable. Opening the client needs any one region, and `timeout` covers all together.
 
         Raises OSError or ssl.SSLError if `ca_file` can't be read, ValueError if there are no nodes, a region is listed
-        twice or `timeout` is NaN.
+        twice, both lists of regions are given, or `timeout` is NaN.
         """
         if not endpoints.nodes:
             raise ValueError(f"no nodes of {endpoints.region} are listed in the endpoints")
+        if fallback_regions and failover_regions:
+            raise ValueError("give either failover_regions, or fallback_regions, which are also tried after a denial")
         if environment is REAL:
             environment = surroundings
         region = Region(
@@ -113,7 +122,7 @@ class KeyClient(RegionOperations):
         # A proxy, because a reference cycle would delay the finalisation of a client that wasn't closed.
         clients: dict[str, streams.DataKeys] = {endpoints.region: weakref.proxy(self)}
         self._fallbacks: list[KeyClient] = []
-        for other in fallback_regions:
+        for other in (*fallback_regions, *failover_regions):
             if other.region in clients:
                 raise ValueError(f"region {other.region} is listed twice")
             clients[other.region] = fallback = KeyClient(
@@ -124,6 +133,10 @@ class KeyClient(RegionOperations):
                 environment=environment,
             )
             self._fallbacks.append(fallback)
+        if failover_regions:
+            regions = (client._region for client in (self, *self._fallbacks))
+            self._failover = Failover(dict(zip(clients, regions, strict=True)))
+            clients = {endpoints.region: clients[endpoints.region]}  # Its `decrypt` fails over.
         self._regions = RegionList(clients, now=environment.machine_seconds)
 
     @classmethod
@@ -163,12 +176,16 @@ class KeyClient(RegionOperations):
         try:
             for fallback in self._fallbacks:
                 await fallback._open(connect=False)
+            if connect and self._failover is not None:
+                await self._connect()
         except BaseException:
             await self.aclose()
             raise
 
     async def _connect(self) -> None:
-        if not self._fallbacks:
+        if self._failover is not None:
+            await self._failover.connect(self._timeout)
+        elif not self._fallbacks:
             await self._region.connect(self._timeout)
 
     async def aclose(self) -> None:

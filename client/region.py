@@ -77,6 +77,7 @@ class _RetryState:
         "began",
         "deadline",
         "failed_at",
+        "gives_up_at",
         "last_error",
         "machine_deadline",
         "nodes",
@@ -86,10 +87,11 @@ class _RetryState:
         "was_throttled",
     )
 
-    def __init__(self, nodes: list[KnownNode], began: float, timeout: float) -> None:
+    def __init__(self, nodes: list[KnownNode], began: float, timeout: float, patience: float = math.inf) -> None:
         self.nodes = nodes
         self.began = began
         self.deadline = began + timeout
+        self.gives_up_at = began + patience
         self.machine_deadline = math.inf  # Writes only, on the clock `ClientEnvironment.machine_seconds`.
         self.repeated_until = math.inf  # Likewise.
         self.failed_at: list[KnownNode] = []  # In the current round through the nodes.
@@ -215,15 +217,22 @@ class Region:
         return tuple(node.statistics() for node in self._nodes)
 
     async def call(
-        self, operation: Operation[R], request: Shape, *, timeout: float, only_at: list[KnownNode] | None = None
+        self,
+        operation: Operation[R],
+        request: Shape,
+        *,
+        timeout: float,
+        only_at: list[KnownNode] | None = None,
+        patience: float = math.inf,
     ) -> R:
         """Makes one call, with retries for up to `timeout` seconds. With `only_at`, no other node is tried.
 
+        After `patience` seconds it starts no new round through the nodes, but still waits for a response.
         Raises a `KmsError` for an error response, or a `KeyClientError`.
         """
         self.check_event_loop()
         self._task_group()  # Raises if the client isn't running.
-        tries = _RetryState(only_at or self._nodes, self._clock(), timeout)
+        tries = _RetryState(only_at or self._nodes, self._clock(), timeout, patience)
         body = Raw(_encode(request))
         request_id = None
         if operation.is_change:
@@ -298,7 +307,7 @@ class Region:
         tried_all = all(node in tries.failed_at for node in tries.nodes)
         if tried_all or tries.was_throttled:
             tries.pause_seconds = decorrelated(tries.pause_seconds, PAUSE_SECONDS_MIN, PAUSE_SECONDS_MAX, self._jitter)
-            no_time_left = self._clock() + tries.pause_seconds >= tries.deadline
+            no_time_left = self._clock() + tries.pause_seconds >= min(tries.deadline, tries.gives_up_at)
             if no_time_left or self._are_all_untrusted(tries):
                 self._raise_outcome(tries, operation)
             await anyio.sleep(tries.pause_seconds)

@@ -50,10 +50,14 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
         discover_nodes: bool = True,
         environment: ClientEnvironment = REAL,
         fallback_regions: Sequence[Endpoints] = (),
+        failover_regions: Sequence[Endpoints] = (),
     ) -> None:
         """Takes the arguments of `KeyClient` and raises the same errors. Opens no connection and starts no thread."""
         # Read once: a forked worker may have changed its user or its working directory.
-        connect = {one.ca_file: environment.connect_by(one.ca_file) for one in (endpoints, *fallback_regions)}
+        connect = {
+            one.ca_file: environment.connect_by(one.ca_file)
+            for one in (endpoints, *fallback_regions, *failover_regions)
+        }
         new_client = partial(
             KeyClient,
             endpoints,
@@ -64,6 +68,7 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
             discover_nodes=discover_nodes,
             environment=replace(environment, connect_by=connect.__getitem__),
             fallback_regions=tuple(fallback_regions),
+            failover_regions=tuple(failover_regions),
         )
         new_client()  # Checks the arguments.
         super().__init__(BlockingRunner(new_client), lambda client: client)

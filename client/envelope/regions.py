@@ -1,27 +1,17 @@
-"""Chooses the regions, and the keys in them, that are asked to decrypt a message's data key.
-
-Related multi-Region keys have ARNs that differ only in the region. The AWS Encryption SDK matches them the same way.
-"""
+"""Chooses the regions, and the keys in them, that are asked to decrypt a message's data key."""
 
 import math
-import re
 from collections.abc import Callable, Mapping
 from typing import Final, Generic, TypeVar
+
+from keycluster.client.related_keys import are_related, multi_region_id, region_of, related_key
+
+__all__ = ["OUTAGE_SECONDS", "RegionList", "are_related"]
 
 C = TypeVar("C")
 
 OUTAGE_SECONDS: Final = 30.0
 """The time for which a region that didn't respond is tried last, so that not every message waits for its timeout."""
-
-_KEY_ARN: Final = re.compile(r"(?P<head>arn:[^:]+:kms:)(?P<region>[^:]+)(?P<tail>:[^:]+:key/(?P<mrk>mrk-)?[^:]+)")
-
-
-def are_related(one: str, other: str) -> bool:
-    """Whether both are ARNs of the same multi-Region key, in any regions."""
-    first, second = _KEY_ARN.fullmatch(one), _KEY_ARN.fullmatch(other)
-    if first is None or second is None or not first["mrk"]:
-        return False
-    return first.group("head", "tail") == second.group("head", "tail")
 
 
 class RegionList(Generic[C]):
@@ -50,9 +40,8 @@ class RegionList(Generic[C]):
 
         A single-Region key of a region that isn't listed goes to the first region, whose error the caller then gets.
         """
-        parts = _KEY_ARN.fullmatch(arn)
-        if parts is not None and parts["mrk"] and region:
-            return f"{parts['head']}{region}{parts['tail']}"
-        is_listed = parts is not None and parts["region"] in self._clients
-        owner = parts["region"] if parts is not None and is_listed else next(iter(self._clients))
+        named = region_of(arn)
+        if named and multi_region_id(arn) and region:
+            return related_key(arn, region=region)
+        owner = named if named in self._clients else next(iter(self._clients))
         return arn if region == owner else None

@@ -26,7 +26,7 @@ from keycluster.client.envelope.format import (
     Suite,
 )
 from keycluster.client.envelope.keys import DATA_KEY_BYTES, Signer
-from keycluster.client.envelope.regions import RegionList, are_related
+from keycluster.client.envelope.regions import RegionList
 from keycluster.client.environment import REAL, ClientEnvironment
 from keycluster.client.errors import (
     DeadlineExceeded,
@@ -36,6 +36,7 @@ from keycluster.client.errors import (
     NodeNotTrusted,
     NodesUnreachable,
 )
+from keycluster.client.related_keys import are_related
 from keycluster.cluster.wire.operations import DecryptResponse, GenerateDataKeyResponse
 
 PORTION_BYTES = 1024 * 1024  # A thread hop costs 0.1 ms; a portion takes 1.5 ms, or 0.3 ms without a signature.
@@ -65,7 +66,8 @@ class EnvelopeResult:
     """Describes a message that has been completely encrypted, or decrypted and verified."""
 
     key_id: str
-    """The ARN of the KMS key that wraps the message's data key, in the region that encrypted or decrypted it."""
+    """The ARN of the KMS key that wraps the message's data key, in the region that encrypted or decrypted it.
+    With `failover_regions`, decryption always reports the related key in the client's own region."""
     encryption_context: Mapping[str, str]
     """The caller's pairs, without the public key that the format adds."""
     suite: Suite
@@ -386,7 +388,7 @@ async def _unwrap(
 
 async def _open_data_key(keys: DataKeys, arn: str, blob: bytes, context: dict[str, str]) -> bytes:
     opened = await keys.decrypt(ciphertext_blob=blob, encryption_context=context or None, key_id=arn)
-    if opened.key_id != arn:
+    if opened.key_id != arn and not are_related(opened.key_id, arn):
         raise EnvelopeError(f"the data key was decrypted under {opened.key_id}, not {arn}")
     return opened.plaintext
 
