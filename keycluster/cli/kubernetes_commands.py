@@ -8,7 +8,14 @@ from pathlib import Path
 from typing import Final
 
 from keycluster.cli.common.arguments import context_of
-from keycluster.cli.common.connection import client_for, endpoints_file, read_region, region_command
+from keycluster.cli.common.connection import (
+    add_failover_option,
+    client_for,
+    endpoints_file,
+    other_regions,
+    read_region,
+    region_command,
+)
 from keycluster.cli.common.key_names import KEY_HELP
 from keycluster.cli.common.node_setup import hardened
 from keycluster.cli.common.output import CommandFailed, Output
@@ -53,6 +60,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         help="a pair of the encryption context, such as cluster=prod; stored Secrets need it unchanged (repeatable)",
     )
     kms.add_argument("--az", metavar="NAME", help="prefer the nodes in this availability zone")
+    add_failover_option(kms)
 
     init = group.add_parser("init-pod", help="prepare the node of a Helm chart's pod", description=INIT_DESCRIPTION)
     init.add_argument(
@@ -94,9 +102,10 @@ def _kms(options: argparse.Namespace, output: Output) -> None:
         raise CommandFailed("--key and --context must be printable UTF-8", status=2)
     group = None if options.group is None else _group_id(options.group)
     endpoints = read_region(endpoints_file(options), options.region)
-    client = client_for(endpoints, options.timeout, az=options.az, discover_nodes=True)
+    others = other_regions(options.failover_endpoints, endpoints.region)
+    client = client_for(endpoints, options.timeout, az=options.az, discover_nodes=True, failover_regions=others)
     set_up_logging("info", json=output.json)
-    plugin = KmsPlugin(client, options.key, context)
+    plugin = KmsPlugin(client, options.key, context, region=endpoints.region)
     trio.run(lambda: serve(plugin, client, options.socket, group=group, call_s_max=options.timeout))
 
 

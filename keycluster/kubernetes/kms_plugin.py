@@ -2,6 +2,9 @@
 
 The key id that Kubernetes sees is `KEY_ARN/KEY_MATERIAL_ID`. It changes when the key is rotated or the alias moves, and
 the API server then generates a new data key. The plugin stores nothing and caches nothing.
+
+A multi-Region key's ARN is always that of the plugin's own region. The API server rejects an Encrypt response whose key
+id differs from that of the preceding Status, so a failover must not change it.
 """
 
 import re
@@ -18,6 +21,7 @@ from google.protobuf.message import DecodeError
 from keycluster.client import errors
 from keycluster.client.default_messages import default_message
 from keycluster.client.key_client import KeyClient
+from keycluster.client.related_keys import region_of, related_key
 from keycluster.kubernetes import kms_messages
 from keycluster.kubernetes.grpc_server import Code, GrpcError, GrpcServer, Method
 from keycluster.kubernetes.unix_socket import listening_socket
@@ -51,9 +55,12 @@ log = structlog.get_logger(__name__)
 class KmsPlugin:
     """Encrypts with `key`, which may be an alias, and decrypts with the key that a stored key id names."""
 
-    def __init__(self, client: KeyClient, key: str, context: Mapping[str, str]) -> None:
+    def __init__(self, client: KeyClient, key: str, context: Mapping[str, str], *, region: str = "") -> None:
+        """`region`: the client's own region, whose related key stands for another region's multi-Region key."""
         self._client = client
-        self._key = key
+        self._region = region
+        self._serving_region: str | None = region
+        self._key = related_key(key, region=region)
         self._context = context
         self._key_id: str | None = None
         """The key id that was logged last, or None after a failed health check."""
@@ -95,7 +102,7 @@ class KmsPlugin:
                 raise GrpcError(Code.INVALID_ARGUMENT, f"key id {request.key_id[:100]!r} is not from this plugin")
             response = await self._client.decrypt(
                 ciphertext_blob=request.ciphertext,
-                key_id=found[1],
+                key_id=related_key(found[1], region=self._region),
                 encryption_context={**self._context, PURPOSE: DATA_KEY},
                 timeout=_seconds_left(),
             )
@@ -118,7 +125,11 @@ class KmsPlugin:
             encryption_context=context,
             timeout=_seconds_left(),
         )
-        return encrypted.ciphertext_blob, f"{decrypted.key_id}/{decrypted.key_material_id}"
+        if (serving := region_of(decrypted.key_id)) != self._serving_region:
+            self._serving_region = serving
+            log.warning("serving region changed", region=serving)
+        arn = related_key(decrypted.key_id, region=self._region)
+        return encrypted.ciphertext_blob, f"{arn}/{decrypted.key_material_id}"
 
 
 async def serve(plugin: KmsPlugin, client: KeyClient, path: Path, *, group: int | None, call_s_max: float) -> None:
@@ -174,5 +185,5 @@ def _grpc_error(error: Exception) -> GrpcError:
         code = next((code for kinds, code in _CODES if isinstance(error, kinds)), Code.UNAVAILABLE)
         return GrpcError(code, f"{error.code}: {error.message or default_message(error.code)}")
     if isinstance(error, errors.KeyClientError):
-        return GrpcError(Code.UNAVAILABLE, str(error))
+        return GrpcError(Code.UNAVAILABLE, "; ".join([str(error), *getattr(error, "__notes__", ())]))
     return GrpcError(Code.INVALID_ARGUMENT, "the request is not a valid protobuf message")

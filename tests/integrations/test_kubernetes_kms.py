@@ -6,11 +6,14 @@ import time
 
 import pytest
 
+from keycluster import SyncKeyClient
 from tests.support.full import FULL
 from tests.support.integrations.kubernetes import control_plane
+from tests.support.region.application_load import application_load
 from tests.support.region.cli_shell import CommandLine
 from tests.support.region.dev_region import dev_region
 from tests.support.region.kms_plugin import kms_plugin
+from tests.support.region.two_sites import EAST, WEST, replicated_key, two_sites
 from tests.support.waiting import wait_for
 
 pytestmark = pytest.mark.timeout(900)
@@ -115,3 +118,34 @@ def test_secrets_survive_a_dead_node_a_rotation_and_a_restart(tmp_path, capfd, m
             seconds_until(lambda: plane.request("GET", f"{SECRETS}/new")[0] == 200)
     with capfd.disabled():
         print(f"\nseconds until: {figures}")
+
+
+def test_secrets_and_an_application_survive_the_destruction_of_their_region(tmp_path):
+    """First with a plugin that fails over, then with one that knows only the surviving region."""
+    with two_sites(tmp_path, east_nodes=3) as (east, west):
+        key = replicated_key(east, west, "alias/app")
+        first, second = (site.user("app", "Encrypt", "Decrypt", "GenerateDataKey") for site in (east, west))
+        options = ("--key", "alias/app", "--endpoints")
+        with (
+            kms_plugin(*options, east.file_of("app"), "--failover-endpoints", west.file_of("app")) as plugin,
+            control_plane(tmp_path / "kubernetes", encryption_flags(tmp_path, plugin)) as plane,
+        ):
+            assert write(plane, "old")[0] == 201
+            assert key.encode() in stored(plane, "old")
+            key_id = plugin.call("Status").key_id
+            client = SyncKeyClient(first, failover_regions=[second])
+            with client, application_load(client, "alias/app") as load:
+                load.wait_until_served_by(EAST)
+                east.destroy()
+                load.wait_until_served_by(WEST)
+                assert plugin.call("Status").key_id == key_id
+                plugin.kill()
+                plugin.start()
+                plane.restart()
+                assert read(plane, "old") == "hunter2-old"
+                assert write(plane, "new")[0] == 201
+
+            with kms_plugin(*options, west.file_of("app")) as moved:
+                plane.flags |= encryption_flags(tmp_path, moved)
+                plane.restart()
+                assert (read(plane, "old"), read(plane, "new")) == ("hunter2-old", "hunter2-new")

@@ -75,6 +75,7 @@ TEXTS = {
 }
 """Maps each text file argument to a command line that succeeds, and the file."""
 OTHERS = {
+    "read like --endpoints (tests/region/test_failover.py)": {"--failover-endpoints"},
     "read like --endpoints (tests/region/test_multi_region_clients.py)": {"--fallback-endpoints"},
     "the user's bytes, which are read unchanged": {
         "data encrypt --in", "data encrypt-file FROM", "data decrypt-file FROM", "data sign --in",
@@ -121,6 +122,7 @@ SHARED = {
     "--config",
     "--dir",
     "--endpoints",
+    "--failover-endpoints",
     "--fallback-endpoints",
     "--passphrase-file",
     "--password-file",

@@ -61,6 +61,18 @@ def add_connection_options(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def add_failover_option(parser: argparse.ArgumentParser, *, required: bool = False) -> None:
+    parser.add_argument(
+        "--failover-endpoints",
+        action="append",
+        default=[],
+        required=required,
+        type=Path,
+        metavar="FILE",
+        help="an endpoints file with more regions of a multi-Region key, and their credentials (repeatable)",
+    )
+
+
 def region_command(
     commands: "argparse._SubParsersAction[argparse.ArgumentParser]",
     name: str,
@@ -115,6 +127,17 @@ def region_names(path: Path) -> list[str]:
     return list(read_region_names(path))
 
 
+def other_regions(paths: Sequence[Path], own: str) -> "list[Endpoints]":
+    """Reads the regions in endpoints files, each once and without `own`. Raises CommandFailed if a file has none."""
+    regions: dict[str, Endpoints] = {}
+    for path in paths:
+        names = [name for name in region_names(path) if name != own]
+        if not names:
+            raise CommandFailed(f"{path} lists no region other than {own}")
+        regions |= {name: read_region(path, name) for name in names}
+    return list(regions.values())
+
+
 def client_for(
     endpoints: "Endpoints",
     seconds_max: float,
@@ -122,6 +145,7 @@ def client_for(
     az: str | None = None,
     discover_nodes: bool = False,
     fallback_regions: "Sequence[Endpoints]" = (),
+    failover_regions: "Sequence[Endpoints]" = (),
 ) -> "KeyClient":
     """Returns an unopened client that prefers nodes in `az`. Raises CommandFailed if the CA file is unusable.
 
@@ -130,11 +154,16 @@ def client_for(
     """
     import ssl
 
-    for other in fallback_regions:
+    for other in (*fallback_regions, *failover_regions):
         client_for(other, seconds_max)  # Names the right file if its CA certificate is unusable.
     try:
         return keycluster.KeyClient(
-            endpoints, az=az, timeout=seconds_max, discover_nodes=discover_nodes, fallback_regions=fallback_regions
+            endpoints,
+            az=az,
+            timeout=seconds_max,
+            discover_nodes=discover_nodes,
+            fallback_regions=fallback_regions,
+            failover_regions=failover_regions,
         )
     except FileNotFoundError:
         raise CommandFailed(

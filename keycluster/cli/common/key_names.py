@@ -8,6 +8,7 @@ from typing import TYPE_CHECKING, Final, TypeVar
 import keycluster
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.output import CommandFailed
+from keycluster.client.related_keys import is_alias
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -17,10 +18,6 @@ KEY_HELP: Final = "key id, ARN, alias or alias ARN"
 ALIASES_PER_PAGE: Final = 100  # The maximum page size of ListAliases.
 
 T = TypeVar("T")
-
-
-def is_alias(key: str) -> bool:
-    return key.startswith("alias/") or (key.startswith("arn:") and ":alias/" in key)
 
 
 def with_key(options: argparse.Namespace, act: "Callable[[KeyClient, str], Awaitable[T]]") -> tuple[T, str]:

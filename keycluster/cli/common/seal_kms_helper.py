@@ -19,6 +19,7 @@ import trio
 from keycluster.client import errors
 from keycluster.client.endpoints import Endpoints, read_endpoints
 from keycluster.client.key_client import KeyClient
+from keycluster.client.related_keys import related_key
 from keycluster.cluster.dialling.resolver import RESOLVER, Addresses
 from keycluster.node.seals.programs import HelperRequest, HelperResponse, serve_helper
 from keycluster.node.seals.sealing import SealError, SealUnavailable
@@ -43,6 +44,7 @@ _REMEDIES: Final = {
 
 
 def handle(request: HelperRequest) -> HelperResponse:
+    request = msgspec.structs.replace(request, key=related_key(request.key, region=request.region))
     found: dict[str, Addresses] = {}
     response = (_call_keycluster if request.endpoints else _call_aws)(request, found)
     named = {host: sorted(addresses) for host, addresses in sorted(found.items()) if host not in addresses}
