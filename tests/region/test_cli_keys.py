@@ -56,6 +56,7 @@ WITH_ALIAS = {
 }
 """A command that succeeds for each argument that names a key, in an order that works."""
 NOT_LOOKED_UP = {
+    "key check-failover KEY": "it passes the alias to each region; tests/region/test_failover.py has two",
     "kubernetes run-plugin --key": "it passes the alias to Encrypt; tests/region/test_kubernetes_kms.py moves one",
     "hsm quorum approve --key-file": "it names the file of an officer's key",
     "hsm cluster-key delete KEY": "a key in an HSM has no alias",

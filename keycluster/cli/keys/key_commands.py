@@ -15,7 +15,7 @@ from keycluster.cli.common.key_names import KEY_HELP, all_aliases, store_id_of, 
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.policy_documents import read_document, warn_of_unknown_keys
-from keycluster.cli.keys import key_access, key_import, key_regions
+from keycluster.cli.keys import key_access, key_failover, key_import, key_regions
 from keycluster.cli.keys.key_describe import describe
 from keycluster.cli.keys.key_list import add_filters, list_keys
 
@@ -34,6 +34,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     key_import.add_to(key)
     _add_rotation(key)
     key_regions.add_to(partial(_command, key))
+    key_failover.add_to(key)
     _add_tags(key)
     alias = commands.add_parser("alias", help="manage key aliases").add_subparsers(
         title="commands", metavar="COMMAND", required=True
