@@ -134,8 +134,15 @@ def workstation(directory, *programs, options=("--nodes", "1")):
     """Yields a workstation with these programs. Fails the test if one of them tried to reach another host."""
     with (
         dev_region(directory / "my-region", "--tls", "--regions", REGION, *options) as region,
-        RefusingProxy() as proxy,
+        workstation_beside(region, directory, *programs) as shell,
     ):
+        yield shell
+
+
+@contextmanager
+def workstation_beside(region, directory, *programs):
+    """Like `workstation`, for a region that already runs."""
+    with RefusingProxy() as proxy:
         threading.Thread(target=proxy.serve_forever, daemon=True).start()
         try:
             yield Workstation(directory, region, programs, proxy.server_address[1])
