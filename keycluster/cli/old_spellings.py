@@ -63,5 +63,7 @@ RENAMED_FLAGS: Final = {
     "node create-token": {"--role": "--node-role"},
 }
 
-ADDED_FLAGS: Final = {"region confirm-time": ("--dry-run",)}
+ADDED_FLAGS: Final = dict.fromkeys(
+    ("region confirm-time", "region link remove", "key promote", "key drop-replica"), ("--dry-run",)
+)
 """New flags of released commands that would otherwise make a released abbreviation ambiguous."""

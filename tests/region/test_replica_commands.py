@@ -1,0 +1,174 @@
+"""The operator's commands on multi-Region keys, and their audit records, with real processes."""
+
+import json
+from contextlib import ExitStack, suppress
+from uuid import UUID
+
+import pytest
+
+from keycluster import KeyClient, SyncKeyClient, errors
+from keycluster.cli.backup.confirm_restore import _send_one
+from keycluster.client.endpoints import read_endpoints
+from keycluster.cluster.schema.replay.revocations import Revocation
+from keycluster.node.api.aws import request_id_of
+from keycluster.node.audit_tools.replay.effects import Step
+from keycluster.node.audit_tools.replay.plan import Status, Task
+from tests.support.full import FULL
+from tests.support.node.audit_tools.checking.small_trail import records_in
+from tests.support.ports import free_port
+from tests.support.processes import ServerProcess
+from tests.support.region.cli_shell import CommandLine
+from tests.support.region.dev_region import REGION_PORTS, DevRegion, dev_region
+from tests.support.region.machines import Machines
+from tests.support.released import released_python
+from tests.support.waiting import wait_for
+
+HOME, OTHER = "on-prem-1", "frankfurt"
+
+
+class Pair:
+    """Two linked regions, with a client and a command line for each."""
+
+    def __init__(self, dev, other, shell, stack):
+        self.dev, self.other, self.shell = dev, other, shell
+        self.home, self.away = (
+            stack.enter_context(SyncKeyClient(read_endpoints(dev.endpoints_file, name))) for name in (HOME, other)
+        )
+
+    def run(self, line, region=HOME):
+        """Returns standard output and standard error."""
+        status, printed, said = self.shell.run(f"{line} --region {region}")
+        assert status == 0, said
+        return printed, said
+
+    def create_key(self):
+        return self.home.create_key(multi_region=True).key_metadata.key_id
+
+    def replicated_key(self):
+        key = self.create_key()
+        self.run(f"key replicate {key} {self.other}")
+        wait_for(lambda: state(self.away, key) == "Enabled")
+        return key
+
+
+def state(client, key):
+    with suppress(errors.NotFoundException):
+        return client.describe_key(key_id=key).key_metadata.key_state
+
+
+def replicas(client, key):
+    return [one.region for one in client.describe_key(key_id=key).key_metadata.multi_region_configuration.replica_keys]
+
+
+@pytest.fixture
+def pair(request, tmp_path, capfd, monkeypatch):
+    release, folder = getattr(request, "param", None), tmp_path / "dev"
+    other = OTHER if release is None else "eu-west-1"
+    options = ("--regions", f"{HOME},{other}", "--nodes", "1")
+    with ExitStack() as stack:
+        if release is None:
+            dev = stack.enter_context(dev_region(folder, *options))
+        else:
+            dev, program = DevRegion(folder), (released_python(release), "-m", "keycluster")
+            monkeypatch.delenv("PYTHONPATH", raising=False)  # Not this checkout's code.
+            monkeypatch.chdir(tmp_path)
+            options += ("--dir", folder, "--port-base", str(free_port(2 * REGION_PORTS)))
+            stack.callback(ServerProcess("dev", *options, log=tmp_path / "dev.log", program=program).stop)
+            wait_for(dev.dev_endpoints_file.exists)
+            dev.endpoints_file.write_text(dev.dev_endpoints_file.read_text())
+        yield Pair(dev, other, CommandLine(dev, tmp_path, capfd, monkeypatch), stack)
+
+
+RELEASED = pytest.param("0.3.0", marks=pytest.mark.skipif(not FULL, reason="runs a release: KEYCLUSTER_TESTS=full"))
+
+
+@pytest.mark.timeout(400)  # The release may have to be installed.
+@pytest.mark.parametrize("pair", [None, RELEASED], indirect=True)
+def test_commands_name_their_keys_first_and_a_dry_run_changes_nothing(pair):
+    other, kept, doomed, alone = pair.other, pair.replicated_key(), pair.replicated_key(), pair.create_key()
+    pair.home.schedule_key_deletion(key_id=doomed)
+    for line, region in (
+        (f"region link remove {other}", HOME),
+        (f"key drop-replica {other} --all", HOME),
+        (f"key promote --all-from {HOME}", other),
+    ):
+        preview = json.loads(pair.run(f"{line} --dry-run --json", region)[0])
+        assert {key["KeyId"] for key in preview["Keys"]} == {kept, doomed}
+    assert f"region {HOME} is reachable" in pair.run(f"key promote {kept} --dry-run", other)[0]
+    assert replicas(pair.home, kept) == replicas(pair.away, kept) == [other]
+    listed, _ = pair.run(f"key related {other}")
+    assert (kept in listed, alone in listed) == (True, False)
+
+    printed, said = pair.run(f"key drop-replica {other} --key {doomed}")
+    assert printed == f"{pair.home.describe_key(key_id=doomed).key_metadata.arn} has no replica in {other}\n"
+    assert ("starts the waiting period" in said, doomed in said, kept in said) == (True, True, False)
+    assert state(pair.home, doomed) == "PendingDeletion"
+
+    assert kept in pair.run(f"region link remove {other}")[1]
+    wait_for(lambda: not pair.away.list_region_links().links[0].connected)
+    printed, said = pair.run(f"key promote {kept}", other)
+    assert (f"{kept} is the primary" in printed, kept in said, "warning" in said) == (True, True, False)
+
+
+def test_a_replay_repeats_a_drop_unless_the_region_was_readmitted(pair, tmp_path, request):
+    dropped, readmitted = pair.replicated_key(), pair.replicated_key()
+    pair.run("recovery-key create --shares 1/1 --shares-to shares")
+    pair.run("backup create region.backup")
+    pair.run(f"key drop-replica {OTHER} --all")
+    pair.run(f"key readmit-replica {OTHER} --key {readmitted}")
+    assert replicas(pair.home, readmitted) == [OTHER]
+    assert readmitted not in pair.run(f"key related {OTHER} --problems")[0]
+    pair.home.deliver_audit_records()
+    pair.dev.stop()
+
+    machines = Machines(tmp_path)
+    request.addfinalizer(machines.end)
+    machines.configure("new", az="room-a", processes=1)
+    options = (*machines.config("new"), f"--endpoints={machines.endpoints}", "--shares-file=shares/share-1.txt")
+    machines.run("region", "restore", "region.backup", *options)
+    machines.start("new")
+    machines.until_serves("new", "voter")
+    (trail,) = {path.parents[3] for path in pair.dev.folder.rglob(f"AWSLogs/*/CloudTrail/{HOME}")}
+    machines.run("region", "confirm-restore", f"--trail={trail}", "--accept-unsigned", "--replay", "--yes")
+    with SyncKeyClient(read_endpoints(machines.endpoints)) as restored:
+        assert (replicas(restored, dropped), replicas(restored, readmitted)) == ([], [OTHER])
+
+
+@pytest.mark.timeout(400)
+@pytest.mark.parametrize("pair", [RELEASED], indirect=True)
+async def test_a_release_that_cannot_replay_a_drop_leaves_it_to_the_operator(pair):
+    task = Task(Step(Revocation.DROP_REPLICA, "mrk-" + "0" * 32, pair.other), "event", Status.TO_REPLAY)
+    async with KeyClient.from_endpoints(pair.dev.endpoints_file, region=HOME) as client:
+        await _send_one(client, task, dry_run=True, seconds_max=30)
+    assert (task.status, "key drop-replica" in task.note) == (Status.NOT_REPLAYED, True)
+
+
+def test_the_aws_api_returns_the_request_id_that_is_sent_to_the_other_region(pair):
+    kms, key, sent = pair.dev.boto3(pair.dev.node("n1", HOME), region_name=HOME), pair.create_key(), []
+    kms.meta.events.register("before-send", lambda request, **_: sent.append(request))
+    for operation, call, field in (
+        ("ReplicateKey", kms.replicate_key, "ReplicaRegion"),
+        ("UpdatePrimaryRegion", kms.update_primary_region, "PrimaryRegion"),
+    ):
+        returned = call(KeyId=key, **{field: OTHER})["ResponseMetadata"]["RequestId"]
+        assert UUID(returned).bytes == request_id_of(
+            operation, sent[-1].body, sent[-1].headers["amz-sdk-invocation-id"]
+        )
+        wait_for(lambda: pair.home.list_region_links().links[0].lag_seconds == 0)
+
+
+@pytest.mark.skipif(not FULL, reason="the other region records a call after 30 s: KEYCLUSTER_TESTS=full")
+def test_both_regions_record_a_call_under_its_request_id(pair):
+    def recorded(client, region, operation):
+        client.deliver_audit_records()
+        files = pair.dev.folder.rglob(f"CloudTrail/{region}/**/*.json.gz")
+        return {one["requestID"] for file in files for one in records_in(file) if one["eventName"] == operation}
+
+    kms, key = pair.dev.boto3(pair.dev.node("n1", HOME), region_name=HOME), pair.create_key()
+    replicated = kms.replicate_key(KeyId=key, ReplicaRegion=OTHER)
+    pair.home.update_primary_region(key_id=pair.replicated_key(), primary_region=OTHER)
+    moved = kms.update_primary_region(KeyId=key, PrimaryRegion=OTHER)
+    wait_for(lambda: len(recorded(pair.away, OTHER, "UpdatePrimaryRegion")) == 2, seconds_max=90)
+    for response, here, there in ((replicated, "ReplicateKey", "CreateKey"), (moved, *["UpdatePrimaryRegion"] * 2)):
+        assert response["ResponseMetadata"]["RequestId"] in recorded(pair.home, HOME, here)
+        assert recorded(pair.home, HOME, here) == recorded(pair.away, OTHER, there)
