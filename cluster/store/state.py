@@ -42,7 +42,7 @@ from keycluster.cluster.store.rows import (
     read_meta,
     verify_state,
 )
-from keycluster.cluster.store.transaction import StateTx
+from keycluster.cluster.store.transaction import BulkTx, StateTx, UndoNeeded
 from keycluster.cluster.types import LogIndex, NodeId, Term
 
 FILE_NAME = "state.db"
@@ -234,12 +234,27 @@ class StateStore:
         entries, in order. An exception from it rolls back the whole batch and propagates. So `apply_one` must itself
         catch failures that are deterministic, and undo their changes with `StateTx.savepoint`.
         """
+        return self._apply(entries, apply_one, StateTx)
+
+    def apply_bulk(self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T]) -> tuple[T | None, ...]:
+        """Like `apply`, but returns only the results, and its memory doesn't grow with the number of rows written.
+
+        If a savepoint has writes to undo, the batch is rolled back and repeated by `apply`, without that bound.
+        """
+        try:
+            return self._apply(entries, apply_one, BulkTx).results
+        except UndoNeeded:
+            return self.apply(entries, apply_one).results
+
+    def _apply(
+        self, entries: Sequence[Entry], apply_one: Callable[[StateTx, Entry], T], tx_type: type[StateTx]
+    ) -> AppliedBatch[T]:
         require(bool(entries), "an empty batch")
         with self._database.writing:
             self.checkpoint_if_large()
             with self._database.transaction() as connection:
                 batch: _Batch[T] = _Batch(
-                    StateTx(connection, self._path, self._authentication, self._total), self._meta
+                    tx_type(connection, self._path, self._authentication, self._total), self._meta
                 )
                 for entry in entries:
                     batch.apply(entry, apply_one, self._authentication)

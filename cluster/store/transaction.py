@@ -181,5 +181,28 @@ class StateTx:
             raise translated(error, self._path) from error
 
 
+class UndoNeeded(Exception):
+    """A savepoint of a `BulkTx` failed after a write, so the whole transaction must be rolled back."""
+
+
+class BulkTx(StateTx):
+    """A transaction without an undo log or a list of touched rows, both of which grow with every write."""
+
+    @contextmanager
+    def savepoint(self) -> Iterator[None]:
+        """Raises `UndoNeeded` if the block changes the state and then raises an exception."""
+        total = self.total
+        try:
+            yield
+        except Exception as error:
+            if self.total != total:
+                raise UndoNeeded from error
+            raise
+
+    def _replace(self, place: Place, new: _Row) -> None:
+        super()._replace(place, new)
+        self._touched.clear()
+
+
 def _term(place: Place, row: _Row) -> int:
     return row.authentication.set_term(*place, row.value or b"") if row.term is None else row.term

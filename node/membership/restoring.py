@@ -173,7 +173,8 @@ def _begin(
         log.write(hard_state=HardState(term, config.node), entries=entries)
     finally:
         log.close()
-    for outcome in state.apply(entries, apply_entry).results:
+    # The command deletes all stored request outcomes: two rows for each write of the region's last minutes.
+    for outcome in state.apply_bulk(entries, apply_entry):
         refusal = None if outcome is None else outcome.error()
         if refusal is not None:
             raise RestoreFailed(f"can't start a region from the backup's state: {refusal.message}")

@@ -9,7 +9,7 @@ from hypothesis import strategies as st
 from keycluster.cluster.store import transaction
 from keycluster.cluster.store.state import StateStore
 from keycluster.simulations.disk import CrashDisk
-from tests.support.cluster.store.generations import FOLDER, ROWS, entry, filled, keys_of, write
+from tests.support.cluster.store.generations import FOLDER, OTHER, ROWS, entry, filled, keys_of, write
 
 PLACES = [(3, b"000"), (3, b"new"), (10, b"098"), (10, b"099"), (10, b"new")]
 places = st.sampled_from(PLACES)
@@ -69,6 +69,16 @@ def test_a_batch_leaves_what_a_dictionary_does_and_a_sum_that_verifies(all_steps
     assert touched >= {place for place in PLACES if rows.get(place) != ROWS.get(place)}
     state.close()
     disk.close()
+
+
+@pytest.mark.parametrize("undone", [("get", PLACES[0]), ("delete", PLACES[0]), ("put", PLACES[1], b"one")])
+def test_a_bulk_batch_rolls_back_a_failed_savepoint(disk, undone) -> None:
+    all_steps = [("keep", [("delete", PLACES[2]), ("undo", [undone, ("scan", undone[1])])]), ("put", PLACES[4], b"two")]
+    usual, bulk = filled(disk), filled(disk, OTHER)
+    for apply in (usual.apply, bulk.apply_bulk):
+        apply([entry(2)], lambda tx, _: take(tx, dict(ROWS), all_steps))
+    assert bulk.digest_at(2) == usual.digest_at(2) is not None
+    bulk.verify()
 
 
 def test_a_row_that_every_entry_changes_is_read_and_written_once(disk) -> None:

@@ -1,14 +1,18 @@
 """Restoring a node from a backup in real directories: rejected and interrupted restores."""
 
+import tracemalloc
 from collections.abc import Iterator
+from contextlib import closing
 from dataclasses import replace
 from pathlib import Path
 
 import pytest
 from msgspec.structs import replace as changed
 
+from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import FolderInUse
-from keycluster.cluster.raft.messages import SnapshotMeta
+from keycluster.cluster.raft.messages import Entry, EntryKind, SnapshotMeta
+from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.backups import load_recovery_key
 from keycluster.cluster.schema.region.members import MemberRole, load_members
 from keycluster.cluster.schema.region.records import region_version
@@ -17,6 +21,7 @@ from keycluster.cluster.store.errors import SnapshotRefused
 from keycluster.cluster.types import LogIndex
 from keycluster.node.backup.data_directory import opened_folder, read_recovery_key
 from keycluster.node.backup.format import BackupRefused, OpenedBackup
+from keycluster.node.backup.state_files import install_backup, snapshot_as_backup
 from keycluster.node.config import ConfigError, NodeConfig
 from keycluster.node.data_directory import DirectoryTaken, holds_node, open_stores
 from keycluster.node.identity.access_keys import AccessKeySecret
@@ -87,6 +92,24 @@ def test_an_interrupted_restore_is_done_again(tmp_path: Path, backup: OpenedBack
     stores.state.close()
     with pytest.raises(DirectoryTaken, match="holds a node already"):
         restore(config, backup)
+
+
+def test_a_restore_does_not_hold_the_deleted_request_outcomes_in_memory(tmp_path: Path, backup: OpenedBackup) -> None:
+    count, outcome = 4_000, bytes(4_000)
+    disk, copy = ENVIRONMENT.disk, tmp_path / "copy"
+    keyring = Keyring(backup.region, dict(backup.generations), backup.generations[-1][0])
+    entry = Entry(backup.snapshot.term, LogIndex(backup.snapshot.index + 1), EntryKind.COMMAND, b"")
+    with closing(install_backup(backup, keyring, copy, tmp_path / "busy", disk)) as state:
+        state.apply([entry], lambda tx, _: [tx.put(Table.REQUESTS, b"%d" % row, outcome) for row in range(count)])
+        busy = snapshot_as_backup(state, copy, backup.region, backup.generations, disk)
+    restore(node_config(tmp_path, "m1"), backup)  # Builds the decoders, which would count otherwise.
+    tracemalloc.start()
+    try:
+        restore(node_config(tmp_path, "m2"), busy)
+        _, peak = tracemalloc.get_traced_memory()
+    finally:
+        tracemalloc.stop()
+    assert peak < count * len(outcome) / 2
 
 
 def test_a_restore_that_makes_no_sense_is_refused(
