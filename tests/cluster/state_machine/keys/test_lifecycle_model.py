@@ -35,6 +35,7 @@ from keycluster.cluster.schema.records import Table, decode_record
 from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.schema.requests import PrincipalRecord
 from keycluster.cluster.state_machine.apply import apply_entry
+from keycluster.cluster.state_machine.region.archive import RELEASED_KEYS_MAX
 from keycluster.cluster.state_machine.requests import PRINCIPALS_PER_TICK
 from keycluster.cluster.types import ClusterTime, KeyId
 from tests.support.context_on_memory import ACCOUNT, MemoryState
@@ -57,8 +58,15 @@ class ModelKey:
     deletion_at: int | None = None
 
 
-SCANNED = {Table.PRINCIPALS: PRINCIPALS_PER_TICK, Table.SESSION_ENDS: 1, Table.REVOCATIONS: 1, Table.KEY_GRANTS: 1}
-"""The number of rows that one entry may scan. `Tick` expires requests and sessions, and drops deleted keys' grants."""
+SCANNED = {
+    Table.PRINCIPALS: PRINCIPALS_PER_TICK,
+    Table.SESSION_ENDS: 1,
+    Table.REVOCATIONS: 1,
+    Table.KEY_GRANTS: 1,
+    Table.UNARCHIVED: RELEASED_KEYS_MAX,
+}
+"""The number of rows that one entry may scan. `Tick` expires requests and sessions, drops deleted keys' grants, and
+releases archived material."""
 
 
 class NoScans(MemoryState):
