@@ -90,8 +90,15 @@ async def test_region_and_hsm_cluster_go_on(region: StoredRegion) -> None:
     with trio.fail_after(TIMEOUT_S):
         while not has_last_call(region):  # noqa: ASYNC110 (no event: it is another process)
             await trio.sleep(0.5)
+    # That file has the date of the recording, so it looks backdated until the next digest names it.
+    wait_for(lambda: verifies(region))
     region.stop()
     region.run(*KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD)
+
+
+def verifies(region: StoredRegion) -> bool:
+    command = [sys.executable, *KEYCLUSTER, "audit", "verify", TRAIL, "--head", HEAD]
+    return subprocess.run(command, cwd=region.folder, capture_output=True, check=False).returncode == 0
 
 
 def check_application_keys(region: StoredRegion) -> None:
