@@ -1061,10 +1061,18 @@ class Operations(Calls):
         return await self._call(_READMIT_REPLICA, request, timeout)
 
     async def list_related_keys(
-        self, *, related_region: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+        self,
+        *,
+        related_region: str,
+        limit: int | None = None,
+        marker: str | None = None,
+        include_unlisted: bool | None = None,
+        timeout: float | None = None,
     ) -> admin.ListRelatedKeysResponse:
         """Lists the multi-Region keys that have a related key in a region (paginated)."""
-        request = admin.ListRelatedKeysRequest(related_region=related_region, limit=limit, marker=marker)
+        request = admin.ListRelatedKeysRequest(
+            related_region=related_region, limit=limit, marker=marker, include_unlisted=include_unlisted
+        )
         return await self._call(_LIST_RELATED_KEYS, request, timeout)
 
     async def offer_region_link(

@@ -1020,12 +1020,22 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def list_related_keys(
-        self, *, related_region: str, limit: int | None = None, marker: str | None = None, timeout: float | None = None
+        self,
+        *,
+        related_region: str,
+        limit: int | None = None,
+        marker: str | None = None,
+        include_unlisted: bool | None = None,
+        timeout: float | None = None,
     ) -> admin.ListRelatedKeysResponse:
         """Lists the multi-Region keys that have a related key in a region (paginated)."""
         return self._run(
             lambda client: client.list_related_keys(
-                related_region=related_region, limit=limit, marker=marker, timeout=timeout
+                related_region=related_region,
+                limit=limit,
+                marker=marker,
+                include_unlisted=include_unlisted,
+                timeout=timeout,
             )
         )
 

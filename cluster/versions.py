@@ -72,6 +72,7 @@ FIXES: Final = {
         "revocation and a quota for GetSessionToken's credentials",
         "rejection of unsafe trust policies and of costly wildcards",
         "the right KeyManager for new multi-Region keys",
+        "lasting drops of replicas, and the comparison of multi-Region keys between regions",
     ),
 }
 """The fixes that take full effect only with each region version. `keycluster status` lists those that still wait."""

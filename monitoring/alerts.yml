@@ -194,6 +194,11 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.job }}: the link to {{ $labels.peer }} is held, or hasn't caught up"}
+      - alert: KeyclusterMultiRegionKeyProblem
+        expr: max by (job, cause, peer) (keycluster_multi_region_problem_keys) > 0
+        for: 5m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.job }}: {{ $value }} multi-Region keys have the problem {{ $labels.cause }} {{ $labels.peer }}. `keycluster status` names the keys and the remedy"}
 
       # Custom key stores.
       - alert: KeyclusterHsmAway

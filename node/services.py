@@ -40,6 +40,7 @@ from keycluster.node.key_stores.deletions import HsmDeletions
 from keycluster.node.key_stores.monitor import KeyStoreMonitor
 from keycluster.node.links.supervisor import RegionLinks
 from keycluster.node.membership.admission import Admitter
+from keycluster.node.multi_region.monitor import ProblemMonitor
 from keycluster.node.multi_region.replicator import KeyReplicator
 from keycluster.node.operations.framework.operator_context import AuditStatus, OperatorCall, OperatorContext
 from keycluster.node.operations.registry import OPERATOR_HANDLERS
@@ -154,6 +155,8 @@ class NodeServices:
         )
         self.exposure = ExposureTracker(consensus.view)
         consensus.subscribe(self.exposure)
+        self.key_problems = ProblemMonitor(consensus.view, config.region)
+        consensus.subscribe(self.key_problems)
         self._precheck = PolicyPrecheck(lambda: consensus.view, environment.helpers)
         self._operator_context = OperatorContext(
             server.context,
@@ -165,6 +168,7 @@ class NodeServices:
             deliver=self._deliver_now,
             dial_https=environment.dial_https,
             links=self.links.describe,
+            key_warnings=self.key_problems.warnings,
             precheck_warnings=self._precheck.warnings,
             seals=lambda: seals().seals,
             archiver=archiver,
@@ -241,6 +245,7 @@ class NodeServices:
             ActorSpec("key store monitor", self._key_stores.run, OnFailure.RESTART),
             ActorSpec("issuer keys", self._issuer_keys.run, OnFailure.RESTART),
             ActorSpec("region links", self.links.run, OnFailure.RESTART),
+            ActorSpec("multi-Region problems", self.key_problems.run, OnFailure.RESTART),
             ActorSpec("backups", self._backups.run, OnFailure.RESTART),
             ActorSpec("backup exposure", self.exposure.run, OnFailure.RESTART),
             ActorSpec("policy precheck", self._precheck.run, OnFailure.RESTART),

@@ -61,7 +61,7 @@ from keycluster.cluster.schema.region.clock import ClockRecord
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine import row_charges
 from keycluster.cluster.state_machine.keys.material import put_material
-from keycluster.cluster.state_machine.multi_region.settle import settle
+from keycluster.cluster.state_machine.multi_region.settle import settle, upgraded
 from keycluster.cluster.state_machine.quotas import count_key, in_blocks
 from keycluster.cluster.state_machine.sealed_rows import generation_claimed
 from keycluster.cluster.types import FIRST_GENERATION, ClusterTime, KeyId, LogIndex
@@ -193,7 +193,7 @@ class Transition:
         """
         key = self._awaiting_archive(key)
         if key.multi_region is not None:
-            key = settle(self.state, key, replacing, self.now, self.index)
+            key = settle(self.state, upgraded(key, self.region), replacing, self.now, self.index)
         old = set() if replacing is None else _index_rows(replacing)
         new = _index_rows(key)
         for table, row in sorted(old - new):
@@ -324,7 +324,9 @@ def _index_rows(key: KeyRecord) -> set[tuple[Table, bytes]]:
         if material.awaits_archive:
             rows.add((Table.UNARCHIVED, unarchived_row(material.index, key.key_id)))
     if key.multi_region is not None:
-        rows.update((Table.RELATED_KEYS, region_key_row(region, key.key_id)) for region in key.multi_region.others)
+        rows.update(
+            (Table.RELATED_KEYS, region_key_row(region, key.key_id)) for region in key.multi_region.known_regions
+        )
     if key.imported is not None:
         if expiries := [one.valid_to for one in key.materials if one.valid_to is not None]:
             rows.add((Table.DUE, due_row(DueKind.EXPIRY, min(expiries), key.key_id)))

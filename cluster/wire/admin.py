@@ -740,14 +740,14 @@ class DropReplicaResponse(Shape, frozen=True, kw_only=True):
 
 class ReadmitReplicaRequest(Shape, frozen=True, kw_only=True):
     key_id: Annotated[str, Length(1, 64)]
-    """The id of a primary key, `mrk-…`, in any account."""
+    """The key's id, `mrk-…`, in any account."""
     replica_region: Annotated[str, Length(1, 32)]
     """A linked region that still has a related key. That key keeps its own policy."""
 
 
 class ReadmitReplicaResponse(Shape, frozen=True, kw_only=True):
     key_id: str
-    """The ARN of the primary."""
+    """The key's ARN in this region."""
 
 
 class ListRelatedKeysRequest(Shape, frozen=True, kw_only=True):
@@ -756,6 +756,8 @@ class ListRelatedKeysRequest(Shape, frozen=True, kw_only=True):
     """The maximum number of entries in the response. The default is 100."""
     marker: Annotated[str, Length(1, 64)] | None = None
     """The previous response's `next_marker`."""
+    include_unlisted: bool | None = None
+    """Whether to include keys that don't list the region, although it has reported a related key."""
 
 
 class RelatedKeyEntry(Shape, frozen=True, kw_only=True):
@@ -765,9 +767,11 @@ class RelatedKeyEntry(Shape, frozen=True, kw_only=True):
     is_rotating: bool
     """Whether new material waits to become current."""
     key_state: str | None = None
-    """The state of this region's key. Release 0.3.0 reports neither this nor the next two fields."""
+    """The state of this region's key. Release 0.3.0 reports neither this nor the later fields."""
     is_listed: bool | None = None
     """Whether the key's configuration lists the related region."""
+    is_dropped: bool | None = None
+    """Whether an operator is known to have dropped the related region."""
     problem: str | None = None
     """If the two keys disagree, the cause and the remedy."""
 

@@ -21,7 +21,7 @@ class Replicator(Protocol):
     """
 
     async def replicate(self, channel: LinkChannel) -> None:
-        """Sends writes over an active link, until cancelled."""
+        """Sends writes over an active link, and compares the two regions' state, until cancelled."""
         ...
 
     async def catch_up(self, channel: LinkChannel) -> None:

@@ -313,6 +313,12 @@ METRICS: Final = (
         ("peer",),
         lambda seen: {(link.peer_region,): link.lag_seconds for link in seen.links if link.lag_seconds is not None},
     ),
+    _each(
+        "multi_region_problem_keys",
+        "Multi-Region keys that disagree with a related key until somebody acts. `keycluster status` names them",
+        ("cause", "peer"),
+        lambda seen: seen.duties.key_problems.counts(),
+    ),
     # Backups.
     _one(
         "recovery_key",

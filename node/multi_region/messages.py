@@ -1,18 +1,23 @@
 """The payloads that linked regions exchange, and their conversion from rows and into commands. Nothing here waits."""
 
 from collections.abc import Callable, Iterable
-from typing import Final
+from typing import Annotated, Final
 
 import msgspec
+from msgspec import Meta
 from msgspec.structs import replace
 
+from keycluster.cluster import versions
 from keycluster.cluster.schema.command_parts import Part
 from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, Refusal, load_key
-from keycluster.cluster.schema.multi_region.records import material_ids
+from keycluster.cluster.schema.multi_region import roster
+from keycluster.cluster.schema.multi_region.links import LinkPeer, LinkRecord
+from keycluster.cluster.schema.multi_region.records import bound_ids, material_ids, related_keys
 from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport, SharedMaterial
 from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.region.records import load_region, region_version
 from keycluster.cluster.state_machine.multi_region.reports import is_related, report_of
-from keycluster.cluster.state_machine.multi_region.settle import shared_of
+from keycluster.cluster.state_machine.multi_region.settle import shared_of, upgraded
 from keycluster.cluster.types import AccountId, KeyId, LogIndex
 from keycluster.cluster.wire.errors import ValidationException
 
@@ -25,6 +30,7 @@ MATERIALS_PER_KEY: Final = 64
 MATERIALS_PER_RESPONSE: Final = 64
 """After this many, each further key gets one material. This bounds the time that wrapping takes from the event loop."""
 LISTED_MAX: Final = 256
+COMPARED_MAX: Final = 64
 
 
 class KeyMessage(Part, frozen=True):
@@ -55,10 +61,20 @@ class KeyList(Part, frozen=True, tag=3):
     next: str  # The next request's `after`. Empty on the last page.
 
 
-Message = Exchange | ListKeys | KeyList
+class Compare(Part, frozen=True, tag=4):
+    """Asks which of these keys differ from the sender's knowledge of them. A region of version 3 rejects it."""
+
+    keys: Annotated[tuple[tuple[KeyId, bytes], ...], Meta(max_length=COMPARED_MAX)]  # Each key's id and digest.
+
+
+class Differences(Part, frozen=True, tag=5):
+    keys: Annotated[tuple[KeyId, ...], Meta(max_length=COMPARED_MAX)]
+
+
+Message = Exchange | ListKeys | KeyList | Compare | Differences
 _DECODER: Final = msgspec.msgpack.Decoder(Message)
 
-encode: Final = msgspec.msgpack.encode
+encode: Final = versions.encode
 
 
 def decode(payload: bytes) -> Message:
@@ -87,19 +103,32 @@ def batch(messages: Iterable[KeyMessage]) -> Exchange:
     return Exchange(tuple(taken))
 
 
-def request_for(state: StateReader, region: str, account: AccountId, key_id: KeyId) -> KeyMessage:
+def request_for(
+    state: StateReader, region: str, peer: LinkPeer, account: AccountId, key_id: KeyId, *, knows_lineage: bool = False
+) -> KeyMessage:
+    """`knows_lineage` says that the region has presented the key's lineage, so that the report reveals nothing new."""
     key = load_key(state, key_id)
-    return _describe(key, region) if key and is_related(key, account, None) else KeyMessage(account, key_id)
+    if key is None or not is_related(key, account, None):
+        return KeyMessage(account, key_id)
+    if not knows_lineage and not shared_of(key).reports_to(region, peer.region_id):
+        return KeyMessage(account, key_id)
+    return _describe(state, key, region, peer, bound_ids(key))
 
 
 def response_to(
-    state: StateReader, region: str, request: KeyMessage, wrap: Callable[[KeyRecord, BackingKey], bytes], limit: int
+    state: StateReader,
+    region: str,
+    peer: LinkPeer,
+    request: KeyMessage,
+    *,
+    wrap: Callable[[KeyRecord, BackingKey], bytes],
+    limit: int,
 ) -> KeyMessage:
     """Returns the response to a request that has been applied, with at most `limit` materials."""
     key = load_key(state, request.key_id)
     if key is None or request.report is None or not is_related(key, request.account, request.report):
         return KeyMessage(request.account, request.key_id)
-    response = _describe(key, region)
+    response = _describe(state, key, region, peer, material_ids(key))
     wanted = set(response.material_ids) - set(request.material_ids)
     materials = tuple(
         SharedMaterial(one.id, wrap(key, one) if key.imported is None else b"", one.created, one.rotation)
@@ -108,19 +137,33 @@ def response_to(
     return replace(response, materials=materials)
 
 
-def _describe(key: KeyRecord, region: str) -> KeyMessage:
-    is_member = region in shared_of(key).others
-    return KeyMessage(key.account, key.key_id, report_of(key, region), material_ids(key) if is_member else ())
+def _describe(state: StateReader, key: KeyRecord, region: str, peer: LinkPeer, ids: tuple[bytes, ...]) -> KeyMessage:
+    own = load_region(state)
+    key = key if own is None else upgraded(key, own)
+    is_member = shared_of(key).shares_with(region, peer.region_id)
+    return KeyMessage(key.account, key.key_id, report_of(key, region), ids if is_member else ())
+
+
+def key_list(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str) -> KeyList:
+    """Returns the response to `ListKeys`."""
+    page = related_keys(state, link.region, after=after, limit=LISTED_MAX)
+    keys = (key for key_id in page if (key := load_key(state, key_id)) and link.allows(key.account))
+    shown = (key for key in keys if shared_of(key).reports_to(link.region, peer.region_id))
+    return KeyList(
+        tuple((key.key_id, shared_of(key).lineage) for key in shown), page[-1] if len(page) == LISTED_MAX else ""
+    )
 
 
 def command_for(
     state: StateReader,
     region: str,
+    peer: LinkPeer,
     message: KeyMessage,
+    *,
     seal: Callable[[KeyRecord, SharedMaterial], bytes],
     acknowledges: LogIndex,
 ) -> ReceiveKeyReport:
-    """Returns the command that merges a message. `seal` turns wrapped material into a key token."""
+    """Returns the command that merges a message from `peer`. `seal` turns wrapped material into a key token."""
     key = load_key(state, message.key_id)
     materials: tuple[SharedMaterial, ...] = ()
     known: set[bytes] = set()
@@ -128,8 +171,14 @@ def command_for(
         materials = tuple(
             replace(one, secret=seal(key, one) if key.imported is None else b"") for one in message.materials
         )
-        known = {*material_ids(key), *(one.id for one in materials)}
+        known = {*bound_ids(key), *(one.id for one in materials)}
     lacks_more = not known.issuperset(message.material_ids)
-    return ReceiveKeyReport(
+    body = ReceiveKeyReport(
         region, message.account, message.key_id, message.report, materials, lacks_more, message.refusal, acknowledges
     )
+    if region_version(state) >= roster.SINCE:
+        return replace(body, region_id=peer.region_id, incarnation=peer.incarnation)
+    if (report := message.report) is None:
+        return body
+    # Until its upgrade is complete, this region ignores the later fields, as release 0.3.0 does.
+    return replace(body, report=replace(report, roster=None, config=replace(report.config, tenure=0, discarded=b"")))

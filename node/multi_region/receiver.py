@@ -2,6 +2,8 @@
 
 from collections.abc import Iterator, Sequence
 from functools import partial
+from math import inf
+from typing import Final
 
 import msgspec
 import trio
@@ -10,9 +12,10 @@ from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Keyring
 from keycluster.cluster.crypto.token import TokenInvalid, open_backing_key
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.commands import COMMAND_BYTES_MAX, encode_command, region_caller
-from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, Refusal, load_key
-from keycluster.cluster.schema.multi_region.records import related_keys
+from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, Refusal
+from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.reports import SharedMaterial
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.multi_region.reports import TEXT_CHARACTERS_MAX
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.state_machine.sealed_rows import token_meta
@@ -29,7 +32,14 @@ from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.consensus.proposing import PROPOSAL_S
 from keycluster.node.links.keys import OpenLink
 from keycluster.node.multi_region import messages
-from keycluster.node.multi_region.messages import Exchange, KeyList, KeyMessage, ListKeys
+from keycluster.node.multi_region.comparison import differences
+from keycluster.node.multi_region.messages import Compare, Exchange, KeyMessage, ListKeys
+
+WRITES_A_SECOND: Final = 500
+"""The rate limit on the commands that one linked region causes, for each process and direction."""
+WRITE_BYTES: Final = 4_096
+"""A message counts as one more command for this many bytes."""
+BURST_S: Final = 1.0
 
 
 class KeyReceiver:
@@ -40,12 +50,15 @@ class KeyReceiver:
         self._consensus = consensus
         self._keyring = keyring
         self._entropy = entropy
+        self._busy_until: dict[str, float] = {}  # By region: when its rate limit will have covered its commands so far.
 
     async def respond(self, link: OpenLink, payload: bytes) -> bytes:
         """The links' `Responder`. Raises KmsError."""
-        request = messages.decode(payload)
+        request, view = messages.decode(payload), self._consensus.view
         if isinstance(request, ListKeys):
-            return messages.encode(self._list(link, request.after))
+            return messages.encode(messages.key_list(view, link.record, link.peer, request.after))
+        if isinstance(request, Compare) and region_version(view) >= roster.SINCE:
+            return messages.encode(differences(view, link.record, link.peer, request))
         if not isinstance(request, Exchange) or any(one.materials or one.refusal for one in request.keys):
             raise ValidationException("The message about multi-Region keys is not a request")
         errors = await self.merge(link, request.keys, [LogIndex(0)] * len(request.keys))
@@ -68,6 +81,7 @@ class KeyReceiver:
             except KmsError as error:
                 errors[place] = error
 
+        await self._limit_rate(link.region, keys)
         with trio.move_on_after(PROPOSAL_S):
             async with trio.open_nursery() as nursery:
                 for place in range(len(keys)):
@@ -75,9 +89,23 @@ class KeyReceiver:
                     await trio.lowlevel.checkpoint()  # Unwrapping takes time, and the order must be reproducible.
         return errors
 
+    async def _limit_rate(self, region: str, keys: Sequence[KeyMessage]) -> None:
+        """Delays the messages. Few can wait, because each of a link's connections has one request in flight."""
+        while (free_at := self._busy_until.get(region, -inf) - BURST_S) > trio.current_time():  # noqa: ASYNC110
+            await trio.sleep_until(free_at)
+        cost = sum(1 + len(messages.encode(one)) // WRITE_BYTES for one in keys)
+        self._busy_until[region] = max(self._busy_until.get(region, -inf), trio.current_time()) + cost / WRITES_A_SECOND
+
     async def _propose(self, link: OpenLink, message: KeyMessage, acknowledges: LogIndex) -> KmsError | None:
         link.check_account(message.account)
-        body = messages.command_for(self._consensus.view, link.region, message, partial(self._seal, link), acknowledges)
+        body = messages.command_for(
+            self._consensus.view,
+            link.region,
+            link.peer,
+            message,
+            seal=partial(self._seal, link),
+            acknowledges=acknowledges,
+        )
         command = encode_command(body, self._caller)
         if len(command) > COMMAND_BYTES_MAX:
             raise ValidationException("The report of a multi-Region key is too large")
@@ -89,19 +117,12 @@ class KeyReceiver:
         view, wrap, left = self._consensus.view, partial(self._wrap, link), messages.MATERIALS_PER_RESPONSE
         for request, error in zip(requests, errors, strict=True):
             if error is None:
-                response = messages.response_to(view, link.region, request, wrap, max(left, 1))
+                response = messages.response_to(view, link.region, link.peer, request, wrap=wrap, limit=max(left, 1))
                 left -= len(response.materials)
                 yield response
             else:
                 refusal = Refusal(link.own_region, error.code, error.message[:TEXT_CHARACTERS_MAX])
                 yield KeyMessage(request.account, request.key_id, refusal=refusal)
-
-    def _list(self, link: OpenLink, after: str) -> KeyList:
-        view = self._consensus.view
-        page = related_keys(view, link.region, after=after, limit=messages.LISTED_MAX)
-        keys = (load_key(view, key_id) for key_id in page)
-        allowed = tuple((key.key_id, shared_of(key).lineage) for key in keys if key and link.record.allows(key.account))
-        return KeyList(allowed, page[-1] if len(page) == messages.LISTED_MAX else "")
 
     def _wrap(self, link: OpenLink, key: KeyRecord, backing: BackingKey) -> bytes:
         try:

@@ -1,6 +1,7 @@
-"""Sends the queued multi-Region keys over a link, and fetches the writes that a restored region has missed."""
+"""Sends the queued multi-Region keys over a link, compares all of them, and fetches the writes that a restore lost."""
 
 from collections.abc import Iterable
+from contextlib import suppress
 from hmac import compare_digest
 from itertools import chain, zip_longest
 from typing import Final, TypeVar
@@ -8,20 +9,22 @@ from typing import Final, TypeVar
 import structlog
 import trio
 
+from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.crypto.hierarchy import Keyring
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import load_link
 from keycluster.cluster.schema.multi_region.records import (
     is_restoring,
     load_update,
-    material_ids,
     queued_accounts,
     queued_keys,
     region_key_row,
     related_keys,
 )
 from keycluster.cluster.schema.records import Table
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.state_machine.voiding import VOID
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex, NodeId
 from keycluster.cluster.wire.errors import DependencyTimeoutException, KmsError, ValidationException, error_of
@@ -29,13 +32,19 @@ from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import is_final
 from keycluster.node.consensus.table_watcher import TableWatcher
 from keycluster.node.links.channel import LinkChannel, printable
+from keycluster.node.links.keys import OpenLink
 from keycluster.node.multi_region import messages
-from keycluster.node.multi_region.messages import KEYS_MAX, Exchange, KeyList, KeyMessage, ListKeys
+from keycluster.node.multi_region.comparison import page_after
+from keycluster.node.multi_region.messages import KEYS_MAX, Differences, Exchange, KeyList, KeyMessage, ListKeys
 from keycluster.node.multi_region.receiver import KeyReceiver
 
 IDLE_S: Final = 60.0
 RETRY_S: Final = 2.0
 """The pause for an account whose keys all failed in an exchange. Other accounts continue."""
+COMPARE_EVERY_S: Final = 900.0
+COMPARE_RETRY_S: Final = 10.0
+COMPARE_PAUSE_S: Final = 0.02
+"""The pause after each page, which keeps both event loops mostly free."""
 
 T = TypeVar("T")
 
@@ -58,6 +67,39 @@ class KeyReplicator:
         )
 
     async def replicate(self, channel: LinkChannel) -> None:
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(self._keep_comparing, channel)
+            await self._send_queued(channel)
+
+    async def _keep_comparing(self, channel: LinkChannel) -> None:
+        """Compares immediately, because the link or its peer may have changed, and then periodically."""
+        while region_version(self._consensus.view) < roster.SINCE:  # noqa: ASYNC110
+            await trio.sleep(COMPARE_RETRY_S)
+        backoff = Backoff(first_s=COMPARE_RETRY_S, longest_s=COMPARE_EVERY_S)
+        while True:
+            while not await self._compare(channel):  # noqa: ASYNC110  # A retry, not a poll.
+                await trio.sleep(backoff.take())
+            backoff.reset()
+            await trio.sleep(COMPARE_EVERY_S)
+
+    async def _compare(self, channel: LinkChannel) -> bool:
+        """Exchanges the keys that differ, unless they are queued anyway. Returns whether all of that succeeded."""
+        view, link, after, has_succeeded = self._consensus.view, channel.link, "", True
+        while True:
+            page, found = page_after(view, link.record, link.peer, after), Differences(())
+            if page.request.keys:
+                with suppress(ValidationException):  # With a region of version 3, only the outdated keys are known.
+                    found = await self._call(channel, page.request, Differences)
+            keys = [key for key in page.to_exchange(found) if load_update(view, link.region, key[1]) is None]
+            while keys:
+                results = await self._exchange(channel, keys)
+                has_succeeded &= all(error is None for _, error in results)
+                keys = keys[len(results) :]
+            if not (after := page.next):
+                return has_succeeded
+            await trio.sleep(COMPARE_PAUSE_S)
+
+    async def _send_queued(self, channel: LinkChannel) -> None:
         watcher, last = self._watcher(channel.region), AccountId("")
         paused: dict[AccountId, float] = {}
         while True:
@@ -90,7 +132,7 @@ class KeyReplicator:
         waiting = [
             account
             for account, _ in queued_accounts(view, region)
-            if account not in paused and link.record.allows(account) and account in link.peer.accounts
+            if account not in paused and link.record.carries(account)
         ]
         turns = sorted(waiting, key=lambda account: (account <= after, account))
         accounts = [account for account in turns if not is_restoring(view, account)][:KEYS_MAX]
@@ -101,11 +143,13 @@ class KeyReplicator:
         return list(filter(None, chain.from_iterable(zip_longest(*queues))))
 
     async def _exchange(
-        self, channel: LinkChannel, keys: list[tuple[AccountId, KeyId]]
+        self, channel: LinkChannel, keys: list[tuple[AccountId, KeyId]], *, knows_lineage: bool = False
     ) -> list[tuple[KeyMessage, KmsError | None]]:
         """Exchanges the first one or more of the keys. Returns each response, with its error if it wasn't merged."""
-        view, region = self._consensus.view, channel.region
-        requests = messages.batch(messages.request_for(view, region, *key) for key in keys).keys
+        view, region, link = self._consensus.view, channel.region, channel.link
+        requests = messages.batch(
+            messages.request_for(view, region, link.peer, *key, knows_lineage=knows_lineage) for key in keys
+        ).keys
         queued = {one.key_id: load_update(view, region, one.key_id) for one in requests}
         responses = await self._call(channel, Exchange(requests), Exchange)
         named = [(one.account, one.key_id) for one in responses.keys]
@@ -116,7 +160,7 @@ class KeyReplicator:
         offered -= {one.key_id for one in responses.keys if one.refusal and one.refusal.code == VOID.error_code}
         merged = [one for one in responses.keys if one.refusal is None or one.key_id in offered]
         indexes = [update.index if (update := queued[one.key_id]) else LogIndex(0) for one in merged]
-        errors = await self._receiver.merge(channel.link, merged, indexes)
+        errors = await self._receiver.merge(link, merged, indexes)
         refused = [
             (one, one.refusal) for one in responses.keys if one.refusal is not None and one.key_id not in offered
         ]
@@ -141,7 +185,7 @@ class KeyReplicator:
         while True:
             listed = await self._call(channel, ListKeys(after), KeyList)
             forgotten = [key_id for key_id, lineage in listed.keys if self._is_forgotten(region, key_id, lineage)]
-            await self._fetch(channel, forgotten)
+            await self._fetch(channel, forgotten, knows_lineage=True)
             if listed.next <= after:
                 return
             after = listed.next
@@ -149,7 +193,7 @@ class KeyReplicator:
     def _is_forgotten(self, region: str, key_id: KeyId, lineage: bytes) -> bool:
         """Whether the key doesn't list `region`, although that region has been offered a replica of it.
 
-        A request reveals the lineage, which admits a region while its link is syncing. So it must know it already.
+        A request reveals the lineage, with which a region can claim a forgotten admission. So it must know it already.
         """
         view = self._consensus.view
         key = load_key(view, key_id)
@@ -157,26 +201,25 @@ class KeyReplicator:
             return False
         return view.get(Table.RELATED_KEYS, region_key_row(region, key_id)) is None
 
-    async def _fetch(self, channel: LinkChannel, key_ids: list[KeyId]) -> None:
+    async def _fetch(self, channel: LinkChannel, key_ids: list[KeyId], *, knows_lineage: bool = False) -> None:
         """Exchanges those of the keys that this region has, until it has all of the other region's material."""
         view, link = self._consensus.view, channel.link
         records = (load_key(view, key_id) for key_id in key_ids)
         keys = [
             (key.account, key.key_id)
             for key in records
-            if key and key.multi_region and link.record.allows(key.account) and key.account in link.peer.accounts
+            if key and key.multi_region and link.record.carries(key.account)
         ]
         while keys:
-            results = await self._exchange(channel, keys)
-            for _, error in results:
+            before = {key: self._listed_ids(link, *key) for key in keys[:KEYS_MAX]}
+            for response, error in await self._exchange(channel, keys, knows_lineage=knows_lineage):
                 if error is not None:
                     raise error
-            done = {response.key_id for response, _ in results if not self._has_more(response)}
-            keys = [key for key in keys if key[1] not in done]
+                key = response.account, response.key_id
+                known = self._listed_ids(link, *key)
+                if known == before[key] or known.issuperset(response.material_ids):
+                    keys.remove(key)
 
-    def _has_more(self, response: KeyMessage) -> bool:
-        """Whether the response's materials were accepted, and the other region has further ones."""
-        key = load_key(self._consensus.view, response.key_id)
-        known = set(() if key is None else material_ids(key))
-        has_progressed = any(one.id in known for one in response.materials)
-        return has_progressed and not known.issuperset(response.material_ids)
+    def _listed_ids(self, link: OpenLink, account: AccountId, key_id: KeyId) -> set[bytes]:
+        """Returns the materials that a request would list. Unless they change, another one would bring nothing new."""
+        return set(messages.request_for(self._consensus.view, link.region, link.peer, account, key_id).material_ids)

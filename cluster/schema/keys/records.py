@@ -10,6 +10,7 @@ from typing import Annotated, Final
 from msgspec.structs import replace
 
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
+from keycluster.cluster.schema.multi_region.roster import Roster
 from keycluster.cluster.schema.records import Record, StateReader, Table, load
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
 from keycluster.cluster.versions import Since
@@ -68,11 +69,18 @@ class BackingKey(Record, frozen=True):
     description: Annotated[str | None, Since(3)] = None  # This and `valid_to`: see `KeyRecord.materials`.
     valid_to: Annotated[ClusterTime | None, Since(3)] = None
     awaits_archive: Annotated[bool, Since(4)] = False  # Whether the region's archive must get it before it is current.
+    is_foreign: Annotated[bool, Since(4)] = False
+    """Whether another region has bound this imported material, which wasn't here. The key works without it."""
 
     @property
     def is_bound(self) -> bool:
         """Whether it is a permanent part of its key. Held material is not, until a rotation to it is requested."""
         return not self.held or self.rotation is not RotationType.INITIAL
+
+    @property
+    def is_required(self) -> bool:
+        """Whether the key, and any new replica of it, can't be used without this material."""
+        return self.is_bound and not self.is_foreign
 
     def is_usable(self, now: ClusterTime) -> bool:
         """Whether imported material, from `KeyRecord.materials`, is present and hasn't expired."""
@@ -135,7 +143,7 @@ class KeyConfig(Record, frozen=True):
     """The state that related keys share. Only the primary writes it (docs/internals/decisions/multi-region-keys.md)."""
 
     primary: str
-    members: tuple[str, ...]  # All regions with a related key, including the primary's. Sorted.
+    members: tuple[str, ...]  # All regions with a related key, including the primary's. Sorted. See `roster`.
     promotions: int = 0
     handovers: int = 0
     revision: int = 0  # At least the cluster time of the write, so a restored primary never reuses one.
@@ -146,10 +154,12 @@ class KeyConfig(Record, frozen=True):
     rotation_next: ClusterTime | None = None
     handover: ForeignCall | None = None  # Set until the new primary has accepted or refused its role.
     refusal: Refusal | None = None  # The latest one, for the call that waits for it.
+    tenure: Annotated[int, Since(4)] = 0  # The primary's `Admission.overrides` when it got its role.
+    discarded: Annotated[bytes, Since(4)] = b""  # The pending material that was last deleted at the primary.
 
     @property
     def rank(self) -> tuple[int, int, str, int]:
-        """The order of configurations. A region adopts any that ranks higher than its own."""
+        """The order of configurations, unless the primary of one has been dropped."""
         return self.promotions, self.handovers, self.primary, self.revision
 
 
@@ -164,6 +174,10 @@ class RelatedKey(Record, frozen=True):
     offer: ReplicaOffer | None = None  # Set at the primary until the region has accepted the replica.
     offered_at: int = 0  # The revision that added the region. A report of an earlier one is from a deleted replica.
     incarnation: Annotated[int, Since(4)] = 0  # The region's `LinkRecord.incarnation`, within which `clock` rises.
+    region_id: Annotated[str, Since(4)] = ""  # Empty unless the region is known to have a related key.
+    generation: Annotated[int, Since(4)] = 0  # The admission that the report, or the key's absence, belongs to.
+    has_more: Annotated[bool, Since(4)] = False  # Whether it has materials that this key lacks.
+    is_missing: Annotated[bool, Since(4)] = False  # Whether the region has no related key, although none was deleted.
 
 
 class MultiRegion(Record, frozen=True):
@@ -179,6 +193,11 @@ class MultiRegion(Record, frozen=True):
     updating_until: ClusterTime = ClusterTime(0)
     deletion_window_days: int | None = None  # Set while the key's deletion is scheduled.
     created_index: LogIndex = LogIndex(0)  # The entry that created this key as a replica, or 0.
+    roster: Annotated[Roster | None, Since(4)] = None
+    """Decides the membership, from the key's first write in version 4 on. `config.members` is then derived from it."""
+    region_id: Annotated[str, Since(4)] = ""  # This region's id. Set with `roster`.
+    holds_deletion: Annotated[bool, Since(4)] = False
+    """Whether the key was waiting for its replicas' deletion when another region demoted it, or took them away."""
 
     @property
     def is_primary(self) -> bool:
@@ -198,7 +217,46 @@ class MultiRegion(Record, frozen=True):
     @property
     def outlives_replicas(self) -> bool:
         """Whether deletion must wait: the key is a primary with replicas, or may get that role handed back."""
-        return bool(self.others if self.is_primary else self.updating_with)
+        return self.holds_deletion or bool(self.others if self.is_primary else self.updating_with)
+
+    @property
+    def is_member(self) -> bool:
+        """Whether this region still gets the key's new material, as far as it knows."""
+        if self.roster is None:
+            return self.region in self.config.members
+        return self.roster.entry(self.region).admits(self.region_id)
+
+    @property
+    def known_regions(self) -> tuple[str, ...]:
+        """The other regions that are listed or, like a dropped one, have reported a related key."""
+        return tuple(sorted({*self.others, *(one.region for one in self.related if one.region_id)}))
+
+    def shares_with(self, region: str, region_id: str) -> bool:
+        """Whether this key exchanges material with that region."""
+        if self.roster is None:
+            return region in self.others
+        return self.is_member and self.roster.entry(region).admits(region_id)
+
+    def reports_to(self, region: str, region_id: str) -> bool:
+        """Whether that region may learn the key's lineage. One that was rebuilt under a member's name may not."""
+        if self.roster is None or self.related_in(region).region_id == region_id:
+            return True
+        return self.roster.knows(region) and self.roster.entry(region).is_for(region_id)
+
+    def is_stray(self, region: str) -> bool:
+        """Whether the region has reported a related key, but is neither a member nor known to be dropped."""
+        related = self.related_in(region)
+        if self.roster is None or not related.region_id or related.offer is not None:
+            return False
+        entry = self.roster.entry(region)
+        return not entry.admits(related.region_id) and not entry.is_dropped
+
+    def has_key_in(self, region: str) -> bool:
+        """Whether the region is listed, and isn't known to have lost its key."""
+        if self.roster is None:
+            return region in self.config.members
+        entry, related = self.roster.entry(region), self.related_in(region)
+        return entry.is_listed and not (related.is_missing and related.generation == entry.generation)
 
     def related_in(self, region: str) -> RelatedKey:
         return next((one for one in self.related if one.region == region), RelatedKey(region))
@@ -255,7 +313,7 @@ class KeyRecord(Record, frozen=True):
         valid_to = self.imported.valid_to
         if not self.backing_keys or (valid_to is not None and valid_to <= now):
             return True
-        return not all(one.is_usable(now) or not one.is_bound for one in self.backing_keys)
+        return not all(one.is_usable(now) or not one.is_required for one in self.backing_keys)
 
     def state_at(self, now: ClusterTime) -> KeyState:
         """Returns the key state that callers see, for a key outside custom key stores."""

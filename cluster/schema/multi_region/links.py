@@ -7,6 +7,7 @@
 A link's row is keyed by the other region's name, because that is all that an ARN says about a region.
 """
 
+import re
 from enum import StrEnum
 from typing import Any, ClassVar, Final
 
@@ -33,6 +34,7 @@ ADDRESSES_MAX: Final = 32
 ADDRESS_CHARACTERS_MAX: Final = 261  # The longest host name in brackets, and a port.
 SIGNING_KEY_BYTES: Final = 32
 WRAP_KEY_BYTES: Final = 1_216
+REGION_ID_PATTERN: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
 
 class LinkState(StrEnum):
@@ -89,6 +91,10 @@ class LinkRecord(Record, frozen=True):
     def allows(self, account: str) -> bool:
         """Whether this region's operators have listed the account."""
         return account in self.accounts
+
+    def carries(self, account: str) -> bool:
+        """Whether the operators of both regions have listed the account."""
+        return self.allows(account) and self.peer is not None and account in self.peer.accounts
 
     def __repr__(self) -> str:
         return f"LinkRecord({self.region}, state={self.state})"

@@ -63,7 +63,7 @@ def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:
     shared = key.multi_region
     if shared is None:
         return True
-    awaited = (region for region in shared.others if region not in shared.config.lost)
+    awaited = (region for region in shared.others if region not in shared.config.lost and shared.has_key_in(region))
     return all(shared.related_in(region).ready == backing_key_id for region in awaited)
 
 
@@ -75,6 +75,11 @@ def ready_material(key: KeyRecord) -> bytes:
 
 def material_ids(key: KeyRecord) -> tuple[bytes, ...]:
     """Returns the ids of the materials that all related keys must have."""
+    return tuple(one.id for one in key.backing_keys if one.is_required)
+
+
+def bound_ids(key: KeyRecord) -> tuple[bytes, ...]:
+    """Returns the ids of the materials that the key needn't pull: `material_ids`, and those that await an import."""
     return tuple(one.id for one in key.backing_keys if one.is_bound)
 
 
@@ -97,7 +102,7 @@ def region_key_row(region: str, key_id: str) -> bytes:
 
 
 def related_keys(state: StateReader, region: str, *, after: str = "", limit: int) -> list[KeyId]:
-    """Returns a page of the keys that have a related key in `region`, in order of key id."""
+    """Returns a page of the keys that have a related key in `region`, listed or not, in order of key id."""
     prefix = region_key_row(region, "")
     rows = state.scan(Table.RELATED_KEYS, prefix=prefix, after=region_key_row(region, after), limit=limit)
     return [KeyId(row[len(prefix) :].decode()) for row, _ in rows]

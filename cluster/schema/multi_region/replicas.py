@@ -14,12 +14,11 @@ from keycluster.cluster.schema.declaration import (
     size_only,
     write,
 )
+from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.records import SINCE
 from keycluster.cluster.schema.operation import KeyStates, Scope, kms_operation, operator_operation
 from keycluster.cluster.types import KeyId
 from keycluster.cluster.wire.errors import KMSInternalException
-
-READMIT_SINCE: Final = 4
 
 
 class ReplicateKey(Body, frozen=True, tag=233):
@@ -60,9 +59,9 @@ class DropReplica(Body, frozen=True, tag=236):
 
 
 class ReadmitReplica(Body, frozen=True, tag=239):
-    """An operator adds a region that still has a related key to a primary's configuration."""
+    """An operator makes a region that still has a related key a member again."""
 
-    since: ClassVar[int] = READMIT_SINCE
+    since: ClassVar[int] = roster.SINCE
 
     key_id: KeyId
     replica_region: str
@@ -168,7 +167,7 @@ DECLARATIONS: Final = (
             scopes=(Scope.READ,),
             shown=(),
         ),
-        recorded=("related_region", "limit", "marker"),
+        recorded=("related_region", "limit", "marker", "include_unlisted"),
         resources=(),
     ),
 )

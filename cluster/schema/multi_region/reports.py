@@ -1,12 +1,14 @@
 """The command for the reports that related keys exchange."""
 
-from typing import ClassVar, Final
+from typing import Annotated, ClassVar, Final
 
 from keycluster.cluster.schema.command_parts import Body, Part
 from keycluster.cluster.schema.declaration import AfterRestore, Effect, audited_internal, no_details, size_only
 from keycluster.cluster.schema.keys.records import ForeignCall, KeyConfig, Refusal, ReplicaOffer, RotationType
 from keycluster.cluster.schema.multi_region.records import SINCE
+from keycluster.cluster.schema.multi_region.roster import Roster
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
+from keycluster.cluster.versions import Since
 
 
 class KeyReport(Part, frozen=True):
@@ -22,6 +24,11 @@ class KeyReport(Part, frozen=True):
     is_complete: bool
     ready: bytes
     offer: ReplicaOffer | None
+    roster: Annotated[Roster | None, Since(4)] = None  # None from a region of version 3, which also ignores it.
+
+    def shares_with(self, region: str, region_id: str) -> bool:
+        """Whether the reported key gives its material to that region."""
+        return region in self.config.members if self.roster is None else self.roster.entry(region).admits(region_id)
 
 
 class SharedMaterial(Part, frozen=True):
@@ -49,6 +56,8 @@ class ReceiveKeyReport(Body, frozen=True, tag=237):
     lacks_more: bool  # Whether the region has materials that are neither in the key nor in this command.
     refusal: Refusal | None
     acknowledges: LogIndex  # For a response, `KeyUpdateRecord.index` when the request was built. Otherwise 0.
+    region_id: Annotated[str, Since(4)] = ""  # This and `incarnation` are the link's peer that sent the message.
+    incarnation: Annotated[int, Since(4)] = 0
 
 
 class KeyEvent(Part, frozen=True):

@@ -101,6 +101,7 @@ def _multi_region_configuration(key: KeyRecord, region: RegionRecord) -> MultiRe
     if key.multi_region is None:
         return None
     config = key.multi_region.config
+    members = filter(key.multi_region.has_key_in, config.members)
 
     def related(name: str) -> MultiRegionKey:
         return MultiRegionKey(arn=key_arn(replace(region, region=name), key.account, key.key_id), region=name)
@@ -108,7 +109,7 @@ def _multi_region_configuration(key: KeyRecord, region: RegionRecord) -> MultiRe
     return MultiRegionConfiguration(
         multi_region_key_type=key_type(key),
         primary_key=related(config.primary),
-        replica_keys=tuple(related(member) for member in config.members if member != config.primary),
+        replica_keys=tuple(related(member) for member in members if member != config.primary),
     )
 
 

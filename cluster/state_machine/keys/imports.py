@@ -37,7 +37,8 @@ from keycluster.cluster.schema.keys.records import (
     RotationType,
     load_key,
 )
-from keycluster.cluster.schema.multi_region.records import check_not_restoring, is_replica, replicas_have
+from keycluster.cluster.schema.multi_region import roster
+from keycluster.cluster.schema.multi_region.records import check_not_restoring, is_primary, is_replica, replicas_have
 from keycluster.cluster.schema.region import archive
 from keycluster.cluster.schema.region.rotation import change_rotation
 from keycluster.cluster.state_machine.keys.descriptions import (
@@ -46,7 +47,14 @@ from keycluster.cluster.state_machine.keys.descriptions import (
     key_material_id,
     unix_seconds,
 )
-from keycluster.cluster.state_machine.keys.material import drop_pending, hold, make_current, put_material
+from keycluster.cluster.state_machine.keys.material import (
+    drop_pending,
+    hold,
+    make_current,
+    put_material,
+    with_materials,
+)
+from keycluster.cluster.state_machine.multi_region.settle import shared_of, with_discarded
 from keycluster.cluster.state_machine.region.clock import check_waited
 from keycluster.cluster.state_machine.region.time_correction import awaits_sweep
 from keycluster.cluster.state_machine.transition import PROPOSER_BEHIND, Handlers, Transition, check_public_key
@@ -132,7 +140,7 @@ def import_key_material(transition: Transition, body: ImportKeyMaterial) -> oper
     default_type = EXISTING_KEY_MATERIAL if key.backing_keys or is_replica(key) else NEW_KEY_MATERIAL
     if (body.import_type or default_type) == NEW_KEY_MATERIAL:
         _check_new(transition, key, material)
-    elif known is None:
+    elif known is None or (known.is_foreign and key.spec != SYMMETRIC_DEFAULT):
         raise _unknown_material(key)
     if body.key_material_id is not None and (known is None or body.key_material_id != material_id_of(key, known)):
         raise IncorrectKeyMaterialException("The key material is not the one that KeyMaterialId names.")
@@ -143,8 +151,10 @@ def import_key_material(transition: Transition, body: ImportKeyMaterial) -> oper
     description = body.key_material_description
     if description is None and known is not None:
         description = known.description
-    new = replace(new, description=description, valid_to=body.expires)
+    new = replace(new, description=description, valid_to=body.expires, is_foreign=False)
     filled = hold(key, new) if known is None and key.backing_keys else put_material(key, new)
+    if known is not None and known.is_foreign and shared_of(key).config.current == backing_id:
+        filled = make_current(filled, backing_id)
     if filled.backing_keys[0].id == backing_id:
         imported = replace(imported_of(filled), fingerprint=material.fingerprint)
         filled = replace(filled, public_key=material.public_key, imported=imported)
@@ -240,6 +250,8 @@ def delete_imported_key_material(
     material = find_material(key, material_id)
     if material is None and body.key_material_id is not None:
         raise NotFoundException(f"{arn} has no key material {body.key_material_id}")
+    if material is not None and material.is_foreign and not material.token:
+        transition.put_key(with_materials(key, (one for one in key.materials if one != material)), replacing=key)
     if material is not None and not material.is_bound and not is_replica(key):
         check_not_restoring(transition.state, key)  # The key may have been rotated to it after the backup.
     if material is not None and (material.token or material.held):
@@ -300,6 +312,8 @@ def find_material(key: KeyRecord, material_id: str | None) -> BackingKey | None:
 def erase_material(transition: Transition, key: KeyRecord, material: BackingKey) -> None:
     """Erases one material. The key remembers it for a reimport if it is bound, or if the key is a replica."""
     erased = put_material(key, replace(material, token=b"", valid_to=None))
+    if is_primary(key) and not material.is_bound and transition.version >= roster.SINCE:
+        erased = with_discarded(transition.state, erased, material.id, transition.now)
     transition.put_key(erased if is_replica(key) else drop_pending(erased, material.id), replacing=key)
     change_rotation(transition.state, erased_at=transition.index)
 

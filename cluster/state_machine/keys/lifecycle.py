@@ -39,6 +39,7 @@ from keycluster.cluster.schema.limits import (
     check_tags,
     merge_tags,
 )
+from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.records import LINEAGE_BYTES, is_primary, is_restoring, queue_update
 from keycluster.cluster.schema.records import EMPTY_ROW, Table
 from keycluster.cluster.schema.region.rotation import change_rotation
@@ -107,7 +108,11 @@ def _new_primary(transition: Transition, body: CreateKey) -> MultiRegion:
     if len(body.lineage) != LINEAGE_BYTES or body.custom_key_store_id is not None:
         raise ValidationException("The command's multi-Region key is malformed")
     here = transition.region.region
-    return MultiRegion(here, body.lineage, KeyConfig(primary=here, members=(here,)))
+    shared = MultiRegion(here, body.lineage, KeyConfig(primary=here, members=(here,)))
+    if transition.version < roster.SINCE:
+        return shared
+    first = roster.Admission(here, transition.now, roster.Stage.JOINED, transition.region.region_id)
+    return replace(shared, roster=roster.Roster((first,)), region_id=first.region_id)
 
 
 def _first_backing_keys(transition: Transition, body: CreateKey) -> tuple[BackingKey, ...]:

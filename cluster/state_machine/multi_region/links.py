@@ -1,6 +1,5 @@
 """Applies the commands on links to other regions."""
 
-import re
 from typing import Final
 
 from msgspec.structs import replace
@@ -12,6 +11,7 @@ from keycluster.cluster.schema.multi_region.links import (
     ADDRESS_CHARACTERS_MAX,
     ADDRESSES_MAX,
     LINKS_MAX,
+    REGION_ID_PATTERN,
     SIGNING_KEY_BYTES,
     WRAP_KEY_BYTES,
     AcceptRegionLink,
@@ -39,8 +39,6 @@ from keycluster.cluster.wire.errors import (
     NotFoundException,
     ValidationException,
 )
-
-_REGION_ID: Final = re.compile(r"[0-9a-f]{32}", re.ASCII)
 
 
 def offer_link(transition: Transition, body: OfferRegionLink) -> None:
@@ -183,7 +181,7 @@ def _check_keys(keys: LinkKeys) -> None:
 
 
 def _check_peer(peer: LinkPeer) -> None:
-    if _REGION_ID.fullmatch(peer.region_id) is None:
+    if REGION_ID_PATTERN.fullmatch(peer.region_id) is None:
         raise ValidationException("The command's region id is malformed")
     _check_keys(peer.keys)
     _checked_accounts(peer.accounts)

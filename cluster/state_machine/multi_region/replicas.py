@@ -9,18 +9,18 @@ from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.request_context import Values, values_of_new_replica
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
 from keycluster.cluster.policies import PolicyKind
+from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.keys.records import (
     ForeignCall,
     Imported,
     KeyRecord,
     KeyState,
     MultiRegion,
-    RelatedKey,
     ReplicaOffer,
     load_key,
 )
 from keycluster.cluster.schema.limits import check_description, check_tags, merge_tags
-from keycluster.cluster.schema.multi_region.links import check_link, load_link
+from keycluster.cluster.schema.multi_region.links import LinkRecord, check_link, load_link
 from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, check_not_restoring, is_primary, is_restoring
 from keycluster.cluster.schema.multi_region.replicas import (
     DropReplica,
@@ -29,15 +29,17 @@ from keycluster.cluster.schema.multi_region.replicas import (
     ReplicateKey,
     UpdatePrimaryRegion,
 )
-from keycluster.cluster.schema.replay.revocations import DROPS_SINCE
+from keycluster.cluster.schema.multi_region.roster import Stage
 from keycluster.cluster.state_machine.keys.descriptions import new_key_metadata
+from keycluster.cluster.state_machine.multi_region import membership, version_3
 from keycluster.cluster.state_machine.multi_region.settle import (
     shared_of,
+    upgraded,
     with_config,
+    with_listed_members,
     with_own_materials,
     with_related,
     with_shared,
-    without_member,
 )
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.types import SECOND, ClusterTime, KeyId
@@ -67,16 +69,19 @@ def replicate_key(transition: Transition, body: ReplicateKey) -> operations.Repl
     check_tags(body.tags)
     key, region = transition.key(body.key), body.replica_region
     check_primary(transition, key)
-    shared = shared_of(key)
+    primary = upgraded(key, transition.region)
+    shared = shared_of(primary)
     if region == shared.region:
         raise ValidationException(f"ReplicaRegion must differ from the region of the primary key, {region}.")
-    if region in shared.config.members:
+    _check_member(transition, primary)
+    if shared.has_key_in(region):
         raise AlreadyExistsException(f"{transition.arn(key)} already has a replica in {region}.")
-    if len(shared.config.members) >= MEMBERS_MAX:
+    members = tuple(sorted({*shared.config.members, region}))
+    if len(members) > MEMBERS_MAX:
         raise LimitExceededException(f"A multi-Region key has at most {MEMBERS_MAX - 1} replicas.")
     call = ForeignCall(shared.region, transition.caller.principal, body.request_id)
     offer = ReplicaOffer(call, body.description, body.policy, merge_tags((), body.tags), body.bypasses_lockout_check)
-    primary = with_config(key, transition.now, members=tuple(sorted((*shared.config.members, region))), refusal=None)
+    primary = with_config(primary, transition.now, members=members, refusal=None)
     replica = replace(
         key,
         created=transition.now,
@@ -86,10 +91,17 @@ def replicate_key(transition: Transition, body: ReplicateKey) -> operations.Repl
         multi_region=MultiRegion(region, shared.lineage, shared_of(primary).config, is_complete=False),
     )
     _authorise_creation(transition, replica, offer)
-    check_link(transition.state, region, key.account)
+    link = check_link(transition.state, region, key.account)
     if body.policy is not None:
         read_new_policy(body.policy, PolicyKind.KEY, transition.version)
-    offered = RelatedKey(region, offer=offer, offered_at=shared_of(primary).config.revision)
+    if shared.roster is not None:
+        if not shared.is_member:  # It has dropped the regions that dropped it, and continues without them.
+            primary = membership.admit(
+                primary, shared.region, region_id=shared.region_id, stage=Stage.JOINED, now=transition.now
+            )
+        primary = _admit(transition, primary, link, Stage.OFFERED)
+    offered = replace(shared.related_in(region), offer=offer, offered_at=shared_of(primary).config.revision)
+    offered = replace(offered, is_complete=False, ready=b"", members=(), is_missing=False)
     transition.put_key(with_related(primary, offered), replacing=key)
     metadata = new_key_metadata(replica, replace(transition.region, region=region), transition.state)
     return operations.ReplicateKeyResponse(
@@ -97,6 +109,25 @@ def replicate_key(transition: Transition, body: ReplicateKey) -> operations.Repl
         replica_policy=body.policy or default_policy(key.account, transition.region.partition),
         replica_tags=tuple(operations.Tag(tag_key=name, tag_value=value) for name, value in offer.tags),
     )
+
+
+def _check_member(transition: Transition, key: KeyRecord) -> None:
+    """Raises KMSInvalidStateException if the key still lists regions that have dropped it."""
+    shared = shared_of(key)
+    if shared.others and not shared.is_member:
+        raise KMSInvalidStateException(
+            f"{transition.arn(key)} was dropped by its related keys in {', '.join(shared.others)}. An operator must "
+            "readmit it there, or drop those regions here."
+        )
+
+
+def _admit(transition: Transition, key: KeyRecord, link: LinkRecord, stage: Stage) -> KeyRecord:
+    region_id = "" if link.peer is None else link.peer.region_id
+    key = membership.admit(key, link.region, region_id=region_id, stage=stage, now=transition.now)
+    shared = shared_of(key)
+    if not shared.is_primary:
+        return key
+    return with_config(key, transition.now, lost=tuple(one for one in shared.config.lost if one != link.region))
 
 
 def creation_actions(offer: ReplicaOffer) -> tuple[str, ...]:
@@ -121,7 +152,8 @@ def update_primary_region(transition: Transition, body: UpdatePrimaryRegion) -> 
     shared, arn = shared_of(key), transition.arn(key)
     if region == shared.region:
         return operations.UpdatePrimaryRegionResponse()
-    if region not in shared.others:
+    _check_member(transition, key)
+    if not shared.has_key_in(region):
         raise NotFoundException(f"{arn} has no replica in {region}.")
     check_link(transition.state, region, key.account)
     if waiting := _blocks_handover(shared, region):
@@ -139,7 +171,7 @@ def _blocks_handover(shared: MultiRegion, successor: str) -> str:
     Every member must know the successor, or it would ignore its reports. And a predecessor that didn't know of this
     primary could take the role back, if this key were deleted after the next handover.
     """
-    for region in shared.others:
+    for region in filter(shared.has_key_in, shared.others):
         if region in shared.config.lost:
             if region == successor:
                 return region
@@ -154,15 +186,16 @@ def unlinked_members(transition: Transition, key: KeyRecord) -> tuple[str, ...]:
 
     def is_linked(region: str) -> bool:
         link = load_link(transition.state, region)
-        return link is not None and link.allows(key.account) and key.account in getattr(link.peer, "accounts", ())
+        return link is not None and link.carries(key.account)
 
     return tuple(region for region in shared.others if region not in shared.config.lost and not is_linked(region))
 
 
 def promote_replica(transition: Transition, body: PromoteReplica) -> admin.PromoteReplicaResponse:
     """Makes a replica the primary. Idempotent."""
-    key = promoted = _multi_region_key(transition, body.key_id)
-    shared, arn = shared_of(key), transition.arn(key)
+    key = _multi_region_key(transition, body.key_id)
+    promoted = upgraded(key, transition.region)
+    shared, arn = shared_of(promoted), transition.arn(key)
     config = shared.config
     if not shared.is_complete:
         raise KMSInvalidStateException(f"{arn} is {KeyState.CREATING.lower()}: it lacks some of the key material.")
@@ -171,8 +204,14 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
         members = config.members if is_member else (shared.region,)
         lost = tuple(one for one in members if one != shared.region and one in (config.primary, *config.lost))
         fields = {"primary": shared.region, "promotions": config.promotions + 1, "handover": None, "refusal": None}
-        promoted = with_config(key, transition.now, members=members, lost=lost, **fields)
+        promoted = with_config(promoted, transition.now, members=members, lost=lost, **fields)
         promoted = with_own_materials(promoted, transition.now)
+    if shared.roster is not None:
+        may_configure = not is_restoring(transition.state, key.account)
+        promoted = with_listed_members(promoted, transition.now, may_configure=may_configure)
+        if may_configure:  # A primary too may wait for material, or for regions, that will never come.
+            lost = shared_of(promoted).config.lost if shared.is_member else shared_of(promoted).others
+            promoted = with_own_materials(with_config(promoted, transition.now, lost=lost), transition.now)
     transition.put_key(promoted, replacing=key)
     return admin.PromoteReplicaResponse(
         key_id=arn,
@@ -182,27 +221,38 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
 
 
 def drop_replica(transition: Transition, body: DropReplica) -> admin.DropReplicaResponse:
-    key = _multi_region_key(transition, body.key_id)
-    is_listed = body.replica_region in shared_of(key).others
+    """Drops a region at the primary. Any key can drop a region that it doesn't list, but that has a related key.
+
+    A restored key can drop any region, because it may have forgotten that region, or its own promotion.
+    """
+    key, region = _multi_region_key(transition, body.key_id), body.replica_region
+    dropped = upgraded(key, transition.region)
+    shared = shared_of(dropped)
     is_restored = transition.region.held_before or is_restoring(transition.state, key.account)
-    if not (is_restored and transition.version >= DROPS_SINCE):
+    if shared.roster is not None and is_restored and region != shared.region:
+        if not STORED_REGION_NAME.fullmatch(region):
+            raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")
+    elif not shared.is_stray(region):
         check_primary(transition, key)
-        if not is_listed:
-            raise NotFoundException(f"{transition.arn(key)} has no replica in {body.replica_region}.")
-    if is_listed and is_primary(key):
-        transition.put_key(without_member(key, body.replica_region, transition.now), replacing=key)
+        if region not in shared.others:
+            raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")
+    remove = version_3.without_member if shared.roster is None else membership.drop
+    transition.put_key(remove(dropped, region, transition.now), replacing=key)
     return admin.DropReplicaResponse(key_id=transition.arn(key))
 
 
 def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.ReadmitReplicaResponse:
-    """Lists a linked region as a member again. Idempotent."""
+    """Makes a linked region's related key a member again. Idempotent.
+
+    A replica can do it too, because the region that it doesn't list may be the primary's.
+    """
     key = _multi_region_key(transition, body.key_id)
-    check_primary(transition, key)
-    check_link(transition.state, body.replica_region, key.account)
-    members = tuple(sorted({*shared_of(key).config.members, body.replica_region}))
-    if len(members) > MEMBERS_MAX:
-        raise LimitExceededException(f"A multi-Region key has at most {MEMBERS_MAX - 1} replicas.")
-    transition.put_key(with_config(key, transition.now, members=members), replacing=key)
+    check_not_restoring(transition.state, key)
+    link = check_link(transition.state, body.replica_region, key.account)
+    admitted = upgraded(key, transition.region)
+    if link.peer is not None and not membership.roster_of(admitted).entry(link.region).admits(link.peer.region_id):
+        admitted = _admit(transition, admitted, link, Stage.JOINED)
+    transition.put_key(admitted, replacing=key)
     return admin.ReadmitReplicaResponse(key_id=transition.arn(key))
 
 

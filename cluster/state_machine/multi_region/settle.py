@@ -7,6 +7,7 @@ from msgspec.structs import replace
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.keys.records import DELETION_STATES, KeyRecord, KeyState, MultiRegion, RelatedKey
 from keycluster.cluster.schema.limits import DAY, DELETION_WINDOW_DAYS_DEFAULT
+from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import load_link
 from keycluster.cluster.schema.multi_region.records import (
     is_restoring,
@@ -15,7 +16,9 @@ from keycluster.cluster.schema.multi_region.records import (
     ready_material,
     replicas_have,
 )
-from keycluster.cluster.schema.records import StateWriter
+from keycluster.cluster.schema.multi_region.roster import Roster, Stage
+from keycluster.cluster.schema.records import StateReader, StateWriter
+from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine.keys.material import make_current
 from keycluster.cluster.types import ClusterTime, LogIndex
 
@@ -37,17 +40,53 @@ def with_related(key: KeyRecord, related: RelatedKey) -> KeyRecord:
 
 def with_config(key: KeyRecord, now: ClusterTime, **fields: Any) -> KeyRecord:
     """Returns the key with a new revision of its configuration, unless `fields` change nothing."""
-    before = shared_of(key).config
-    config = replace(before, **fields)
+    shared = shared_of(key)
+    before, config = shared.config, replace(shared.config, **fields)
+    if "primary" in fields and shared.roster is not None:
+        config = replace(config, tenure=shared.roster.entry(config.primary).overrides)
+    if config.pending == config.discarded:  # It was imported again.
+        config = replace(config, discarded=b"")
     return key if config == before else with_shared(key, config=replace(config, revision=max(before.revision + 1, now)))
 
 
-def without_member(key: KeyRecord, region: str, now: ClusterTime, **fields: Any) -> KeyRecord:
-    config = shared_of(key).config
-    members, lost = (tuple(one for one in regions if one != region) for regions in (config.members, config.lost))
-    # Pending material that a new primary hasn't pulled yet may be gone with that region. Nothing was encrypted with it.
-    pending = config.pending if key.backing_key(config.pending) is not None else b""
-    return with_config(key, now, members=members, lost=lost, pending=pending, **fields)
+def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
+    """Returns the key with a roster, if the region's version has them. Rows are migrated when they are next written."""
+    shared = shared_of(key)
+    if region.version < roster.SINCE or shared.roster is not None:
+        return key
+    inherited = Roster.inherited(shared.config.members)
+    entries = tuple(
+        entry if shared.related_in(entry.region).offer is None else replace(entry, stage=Stage.OFFERED)
+        for entry in inherited.entries
+    )
+    return with_shared(key, roster=replace(inherited, entries=entries), region_id=region.region_id)
+
+
+def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:
+    """Returns the key with a configuration that lists the roster's members, and the regions that it gives a role.
+
+    A primary writes a new revision, which regions of version 3 need, unless a restore may have lost a later one.
+    """
+    shared = shared_of(key)
+    if shared.roster is None:
+        return key
+    config = shared.config
+    roles = (config.primary,) if config.handover is None else (config.primary, config.handover.region)
+    members = tuple(sorted({*shared.roster.listed, *roles}))
+    lost = tuple(one for one in config.lost if one in members and one != config.primary)
+    if not (shared.is_primary and may_configure):
+        return with_shared(key, config=replace(config, members=members, lost=lost))
+    pending = config.pending if {*config.members} <= {*members} else obtainable_pending(key)
+    return with_config(key, now, members=members, lost=lost, pending=pending)
+
+
+def obtainable_pending(key: KeyRecord) -> bytes:
+    """Returns the id of the pending material after a member has left.
+
+    If a new primary hasn't pulled that material yet, it may be gone with the member. Nothing was encrypted with it.
+    """
+    pending = shared_of(key).config.pending
+    return pending if key.backing_key(pending) is not None else b""
 
 
 def with_own_materials(key: KeyRecord, now: ClusterTime) -> KeyRecord:
@@ -57,15 +96,28 @@ def with_own_materials(key: KeyRecord, now: ClusterTime) -> KeyRecord:
     return with_config(key, now, current=current, pending=pending if pending in held else next(iter(held), b""))
 
 
+def with_discarded(state: StateReader, key: KeyRecord, material: bytes, now: ClusterTime) -> KeyRecord:
+    """Returns the primary with a configuration that makes its replicas erase this pending material.
+
+    A restored primary may have forgotten a rotation to it.
+    """
+    pending = shared_of(key).config.pending
+    if is_restoring(state, key.account):
+        return key
+    return with_config(key, now, discarded=material, pending=b"" if pending == material else pending)
+
+
 def settle(
     state: StateWriter, key: KeyRecord, before: KeyRecord | None, now: ClusterTime, index: LogIndex
 ) -> KeyRecord:
     """Returns the record to store in place of `before`, and queues it for the regions that need it."""
-    key = _forget_former_members(key)
-    if shared_of(key).is_primary and (before is None or not is_restoring(state, key.account)):
+    may_configure = shared_of(key).is_primary and (before is None or not is_restoring(state, key.account))
+    key = _forget_former_members(with_listed_members(key, now, may_configure=may_configure))
+    if may_configure:
         key = with_config(key, now, rotation_period_days=key.rotation_period_days, rotation_next=key.rotation_next)
         if _has_configured_materials(key, before):
-            key = with_own_materials(_finish_rotation(key), now)
+            rotated = finishable_rotation(key)
+            key = with_own_materials(key if rotated is None else make_current(key, rotated), now)
     key = _settle_deletion(key, now)
     if before is not None and _reported(key) == _reported(before):
         return key
@@ -78,9 +130,17 @@ def settle(
 def _forget_former_members(key: KeyRecord) -> KeyRecord:
     shared = shared_of(key)
     others = shared.others
-    related = (one if shared.is_primary else replace(one, offer=None) for one in shared.related if one.region in others)
+    known = (one for one in shared.related if one.region in others or one.region_id)
+    related = (one if _is_offering(shared, one.region) else replace(one, offer=None) for one in known)
     predecessor = shared.predecessor if shared.is_primary and shared.predecessor in others else ""
     return with_shared(key, related=tuple(related), predecessor=predecessor)
+
+
+def _is_offering(shared: MultiRegion, region: str) -> bool:
+    if shared.roster is None or not shared.is_primary:
+        return shared.is_primary
+    entry = shared.roster.entry(region)
+    return entry.stage is Stage.OFFERED and entry.is_listed and entry.sponsor in ("", shared.region)
 
 
 def _has_configured_materials(key: KeyRecord, before: KeyRecord | None) -> bool:
@@ -90,18 +150,19 @@ def _has_configured_materials(key: KeyRecord, before: KeyRecord | None) -> bool:
     return config.current in (b"", *material_ids(key)) and config.pending in known
 
 
-def _finish_rotation(key: KeyRecord) -> KeyRecord:
+def finishable_rotation(key: KeyRecord) -> bytes | None:
+    """Returns the id of rotated material that needn't wait any longer to become current."""
     for held in key.held:
         if held.is_bound and not held.awaits_archive and replicas_have(key, held.id):
-            return make_current(key, held.id)
-    return key
+            return held.id
+    return None
 
 
 def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
-    """A primary's deletion window begins when it has no replica left, or stops being the primary."""
+    """A primary's deletion window begins when it has no replica left, or has handed its role over."""
     shared = shared_of(key)
     if key.state not in DELETION_STATES:
-        return with_shared(key, deletion_window_days=None)
+        return with_shared(key, deletion_window_days=None, holds_deletion=False)
     days = shared.deletion_window_days or DELETION_WINDOW_DAYS_DEFAULT
     key = with_shared(key, deletion_window_days=days)
     if shared.outlives_replicas:
@@ -111,13 +172,13 @@ def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
 
 def _reported(key: KeyRecord) -> tuple[object, ...]:
     shared = shared_of(key)
-    return shared.config, shared.is_complete, ready_material(key), material_ids(key)
+    return shared.config, shared.roster, shared.is_complete, ready_material(key), material_ids(key)
 
 
 def _audience(key: KeyRecord, before: KeyRecord | None) -> list[str]:
-    """A primary informs all members, including former ones and when it steps down. A replica informs the primary."""
+    """Returns the members before and after a write. In version 3, a replica only informs the primary."""
     states = [shared_of(record) for record in (key, before) if record is not None]
     regions = {states[0].config.primary}
-    if any(shared.config.primary == shared.region for shared in states):
+    if any(shared.config.primary == shared.region or shared.roster is not None for shared in states):
         regions.update(member for shared in states for member in shared.config.members)
     return sorted(regions - {states[0].region})

@@ -76,9 +76,11 @@ async def related_keys(client: "KeyClient", region: str, key_id: str | None = No
     """Lists the keys that have a related key in `region`, or only the one with this id."""
     if key_id is not None:
         # Ids are sorted and end in a hex digit, so the key is among the 16 that follow its prefix.
-        page = await client.list_related_keys(related_region=region, marker=key_id[:-1] or None, limit=16)
+        page = await client.list_related_keys(
+            related_region=region, marker=key_id[:-1] or None, limit=16, include_unlisted=True
+        )
         return [key for key in page.keys if key.key_id == key_id]
-    pages = client.paginate(client.list_related_keys, related_region=region, limit=PAGE_KEYS)
+    pages = client.paginate(client.list_related_keys, related_region=region, limit=PAGE_KEYS, include_unlisted=True)
     return [key async for page in pages for key in page.keys]
 
 

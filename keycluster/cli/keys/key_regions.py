@@ -58,12 +58,12 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
     which.add_argument("--all", action="store_true", help="remove it from every primary in this region")
     add_dry_run(drop)
     readmit = add_command(
-        "readmit-replica", "add a dropped region's replica to the primary again (operator)", _readmit_replica, key=False
+        "readmit-replica", "share new key material with a dropped replica again (operator)", _readmit_replica, key=False
     )
     readmit.add_argument("replica_region", metavar="REGION", help="a linked region that still has the replica")
     which = readmit.add_mutually_exclusive_group(required=True)
     which.add_argument("--key", dest="key_id", metavar="KEY", help=_KEY_HELP)
-    which.add_argument("--all", action="store_true", help="every primary here that has an unlisted replica there")
+    which.add_argument("--all", action="store_true", help="every key here that has an unlisted replica there")
     add_dry_run(readmit)
     related = add_command(
         "related", "list the keys that have a related key in a region (operator)", _related, key=False
@@ -111,7 +111,7 @@ def _related(options: argparse.Namespace, output: Output) -> None:
             key.account,
             key.key_state or "-",
             key.primary_region,
-            "yes" if is_listed(key) else "no",
+            "yes" if is_listed(key) else "dropped" if key.is_dropped else "no",
             key.problem or "-",
         )
         for key in keys
@@ -170,8 +170,11 @@ def _drop_replica(options: argparse.Namespace, output: Output) -> None:
 
 async def _preview_drop(client: "KeyClient", options: argparse.Namespace) -> Preview:
     region, key_id, here = options.replica_region, _named_key(options), (await client.node_status()).region
-    listed = list(filter(is_listed, await related_keys(client, region, key_id)))
+    keys = await related_keys(client, region, key_id)
+    listed = list(filter(is_listed, keys))
     preview = Preview({key.key_id: _effect_of_drop(key, region) for key in listed if key.primary_region == here})
+    undecided = (key.key_id for key in keys if not is_listed(key) and not key.is_dropped)
+    preview.effects |= dict.fromkeys(undecided, f"the unlisted key in {region} will count as dropped")
     for primary in sorted({key.primary_region for key in listed} - {here}):
         remedy = "promote them first" if primary == region else "run this command there"
         preview.warnings.append(f"to drop {region} from keys whose primary is in {primary}, {remedy}")
@@ -209,8 +212,8 @@ async def _preview_readmission(client: "KeyClient", options: argparse.Namespace)
     effect = f"the replica in {region} will get all key material, and keep its own policy"
     if key_id is not None:
         return Preview({key_id: effect})
-    here, keys = (await client.node_status()).region, await related_keys(client, region)
-    return Preview({key.key_id: effect for key in keys if key.primary_region == here and not is_listed(key)})
+    keys = (key for key in await related_keys(client, region) if not is_listed(key))
+    return Preview({key.key_id: f"{effect}, although it was dropped" if key.is_dropped else effect for key in keys})
 
 
 def _named_key(options: argparse.Namespace) -> str | None:

@@ -144,7 +144,7 @@ class CachedKey(msgspec.Struct, eq=False, gc=False):
         backing = self.record.backing_key(backing_key_id)
         if backing is None or not backing.token:
             return None
-        if backing.is_bound or backing.valid_to is None:
+        if backing.is_required or backing.valid_to is None:
             return self._unwrap(backing.id, backing.token)
         # The key's state doesn't reflect the expiry of pending material, so that is checked at each use.
         now = self._consensus.cluster_time()

@@ -66,6 +66,7 @@ class OperatorContext:
     deliver: Callable[[], Awaitable[admin.DeliverAuditRecordsResponse]] | None = None
     dial_https: DialHttps = no_https
     links: Callable[[], tuple[admin.RegionLink, ...]] = tuple
+    key_warnings: Callable[[], tuple[str, ...]] = tuple
     precheck_warnings: Callable[[], tuple[str, ...]] = tuple
     seals: Callable[[], tuple[admin.SealStatus, ...]] = tuple
     archiver: Callable[[], ArchiverCondition | None] = lambda: None

@@ -2,7 +2,9 @@
 
 import os
 import time
+from collections.abc import Awaitable, Callable
 from contextlib import suppress
+from functools import partial
 from pathlib import Path
 from statistics import median, quantiles
 
@@ -11,6 +13,7 @@ import trio
 
 from keycluster import KeyClient, errors
 from keycluster.cli.dev.runner import DELIVER_SECONDS, DIGEST_SECONDS
+from keycluster.node.multi_region.replicator import COMPARE_EVERY_S
 from keycluster.simulations.benchmarks.processes import processor_seconds
 from tests.support.region.dev_region import DevRegion, dev_region
 
@@ -35,7 +38,9 @@ async def replicate(east: KeyClient, west: KeyClient) -> float:
         await trio.sleep(0.005)
 
 
-async def idle_shares(dev: DevRegion) -> dict[str, float]:
+async def idle_shares(
+    dev: DevRegion, begin: Callable[[], Awaitable[object]] = trio.lowlevel.checkpoint
+) -> dict[str, float]:
     """Returns the share of a core that each region's three nodes use together."""
     await trio.sleep(SETTLE_S)
 
@@ -43,13 +48,17 @@ async def idle_shares(dev: DevRegion) -> dict[str, float]:
         return sum(processor_seconds(node.pid) for node in dev.nodes(region))
 
     before, began = {region: used(region) for region in (EAST, WEST)}, time.monotonic()
+    await begin()
     await trio.sleep(IDLE_S)
     return {region: (used(region) - seconds) / (time.monotonic() - began) for region, seconds in before.items()}
 
 
 @pytest.mark.timeout(3_600)
 async def test_an_idle_link_takes_under_1_percent_of_a_core(tmp_path: Path) -> None:
-    """The link's cost is the difference to the same six nodes, with the same keys, after the link is removed."""
+    """The link's cost is the difference to the same six nodes, with the same keys, after the link is removed.
+
+    A change to the link starts a comparison in both directions. Its CPU time is spread over the comparisons' interval.
+    """
     with dev_region(tmp_path / "dev", "--regions", f"{EAST},{WEST}", "--nodes", "3") as dev:
         east, west = (KeyClient.from_endpoints(dev.endpoints_file, region=name, timeout=60) for name in (EAST, WEST))
         async with east, west:
@@ -66,6 +75,9 @@ async def test_an_idle_link_takes_under_1_percent_of_a_core(tmp_path: Path) -> N
             times = [await replicate(east, west) * 1_000 for _ in range(TIMED_KEYS)]
             print(f"ReplicateKey to Enabled: median {median(times):.0f} ms, p90 {quantiles(times, n=10)[-1]:.0f} ms")
             linked = await idle_shares(dev)
+            comparing = await idle_shares(
+                dev, partial(east.update_region_link, peer_region=WEST, add_accounts=["1" * 12])
+            )
             for client, peer in ((east, WEST), (west, EAST)):
                 leader = (await client.node_status()).leader
                 [link] = (await client.at(leader).list_region_links()).links
@@ -75,4 +87,9 @@ async def test_an_idle_link_takes_under_1_percent_of_a_core(tmp_path: Path) -> N
             unlinked = await idle_shares(dev)
     for region in (EAST, WEST):
         print(f"{region}, idle, of a core: {linked[region]:.2%} with the link, {unlinked[region]:.2%} without")
-    assert sum(linked.values()) - sum(unlinked.values()) < 0.01
+    comparison_s = (sum(comparing.values()) - sum(linked.values())) * IDLE_S
+    share = sum(linked.values()) - sum(unlinked.values()) + comparison_s / COMPARE_EVERY_S
+    print(
+        f"a comparison takes at most {comparison_s:.1f} s of CPU time; with them, the link takes {share:.2%} of a core"
+    )
+    assert share < 0.01

@@ -29,6 +29,7 @@ CASES = [
     ({'void_commands{command="DisableKey",revokes="true"}': 1}, "KeyclusterRevocationVoid"),
     ({"link_connected": 0}, "KeyclusterLinkDown"),
     ({"link_connected": 1, "link_lag_seconds": 400}, "KeyclusterLinkLagging"),
+    ({"multi_region_problem_keys": 1}, "KeyclusterMultiRegionKeyProblem"),
     ({'link_state{state="held"}': 1, 'link_state{state="active"}': 0}, "KeyclusterLinkInactive"),
     ({'link_state{state="syncing"}': 1}, "KeyclusterLinkInactive"),
     ({'link_state{state="held"}': 0, 'link_state{state="active"}': 1}, None),

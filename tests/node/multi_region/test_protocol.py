@@ -7,19 +7,28 @@ import random
 import pytest
 from msgspec.structs import replace
 
-from keycluster.cluster.raft.messages import EntryKind, encode_version
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from keycluster.cluster.schema.keys.lifecycle import DisableKey, EnableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.policies import PutKeyPolicy
 from keycluster.cluster.schema.keys.records import DueKind, KeyState, due_prefix
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation, RotateKeyAutomatically
-from keycluster.cluster.schema.multi_region.links import LinkState, link_row, load_link
+from keycluster.cluster.schema.multi_region.links import LinkState, link_row
 from keycluster.cluster.schema.multi_region.records import material_ids
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.quotas import SetAccountQuota
 from keycluster.cluster.wire.operations import ScheduleKeyDeletionResponse
-from tests.support.cluster.related_regions import KEY, REGIONS, A, B, C, RelatedRegions, hand_over, replicate
+from tests.support.cluster.related_regions import (
+    KEY,
+    REGIONS,
+    A,
+    B,
+    C,
+    RelatedRegions,
+    hand_over,
+    replicate,
+    with_replicas,
+)
 from tests.support.context_on_memory import ACCOUNT
 from tests.support.full import FULL
 from tests.support.key_machine import backing_key
@@ -30,13 +39,6 @@ ROOT = {"AWS": f"arn:aws:iam::{ACCOUNT}:root"}
 
 def policy(*statements):
     return json.dumps({"Version": "2012-10-17", "Statement": [{"Resource": "*", **one} for one in statements]})
-
-
-def with_replicas(*names):
-    regions = RelatedRegions()
-    for name in names:
-        regions.run(A, replicate(name))
-    return regions
 
 
 def random_step(regions, rng, in_flight, *, is_forced):
@@ -66,10 +68,11 @@ def random_step(regions, rng, in_flight, *, is_forced):
 @pytest.mark.slow
 @pytest.mark.parametrize("first_seed", range(0, 1_000 if FULL else 40, 20))
 @pytest.mark.parametrize("is_forced", [False, True], ids=["unforced", "with forced promotions"])
-def test_regions_converge_and_lose_no_material(first_seed, is_forced):
+@pytest.mark.parametrize("versions", [(3, 3, 3), (4, 4, 4)], ids=["version 3", "version 4"])
+def test_regions_converge_and_lose_no_material(first_seed, is_forced, versions):
     """Without force there is never a second primary, and every usable key has all material that was ever current."""
     for seed in range(first_seed, first_seed + 20):
-        regions = with_replicas(B, C) if is_forced else RelatedRegions()
+        regions = with_replicas(*((B, C) if is_forced else ()), versions=versions)
         rng, in_flight, used = random.Random(seed), [], set()
         for _ in range(250):
             random_step(regions, rng, in_flight, is_forced=is_forced)
@@ -286,7 +289,7 @@ def test_a_restored_primary_fetches_a_forgotten_replica_and_its_own_demotion():
     regions.change_link(A, B, state=LinkState.SYNCING, is_restoring=True)
     for body in (regions.rotation(), replicate(C), EnableKeyRotation(KEY, 90)):
         assert "may be out of date" in regions[A].refusal(body)[1]
-    regions.exchange(A, B)
+    regions.catch_up(A, B)
     assert (regions.primaries(), regions.key(A).current.id) == ([B], regions.key(B).current.id)
 
 
@@ -305,14 +308,13 @@ def test_a_malformed_report_changes_nothing(fields):
 
 def test_a_restored_replica_is_heard_although_fast_clocks_dated_its_last_report():
     regions = with_replicas(B)
-    for machine in regions.values():
-        if machine.region.version < 4:
-            machine.apply_payload(encode_version(4), EntryKind.VERSION)
-    backup = copy.deepcopy(regions[B].state)
+    backup = regions[B].rows()
     regions[B].pass_time(40 * DAY_S, running=False)
     regions.run(A, regions.rotation())
     regions[B].pass_time(-40 * DAY_S, running=False)
-    regions[B].state, before = backup, regions.key(A).current.id
-    regions.change_link(A, B, peer=replace(load_link(regions[A].state, B).peer, incarnation=2))
+    before = regions.key(A).current.id
+    regions.restore(B, backup)
+    regions.confirm_links(B)
+    regions.synchronise()
     regions.run(A, regions.rotation())
     assert regions.key(B).current.id == regions.key(A).current.id != before

@@ -16,35 +16,22 @@ from keycluster.node.consensus import void_backoff
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.multi_region import messages
 from keycluster.node.system.environment import real_environment
-from tests.support.node.linked_regions import EAST, NEW_KEY, WEST, backup_of, linked_regions, operator_of, until_state
+from tests.support.node.linked_regions import (
+    EAST,
+    NEW_KEY,
+    WEST,
+    backup_of,
+    described,
+    linked_regions,
+    operator_of,
+    replicated,
+    rotated,
+    until_state,
+)
 from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, client_of, region_in_process
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
-
-
-async def described(client, key_id, condition):
-    with trio.fail_after(UNTIL_S):
-        while True:
-            try:
-                if condition(key := (await client.describe_key(key_id=key_id)).key_metadata):
-                    return key
-            except errors.NotFoundException:
-                pass
-            await trio.sleep(0.01)
-
-
-async def replicated(east, west, **kind):
-    key_id = (await east.create_key(multi_region=True, **kind)).key_metadata.key_id
-    await east.replicate_key(key_id=key_id, replica_region=WEST)
-    await described(west, key_id, lambda key: key.key_state == "Enabled")
-    return key_id
-
-
-async def rotated(client, key_id):
-    before = (await client.describe_key(key_id=key_id)).key_metadata.current_key_material_id
-    await client.rotate_key_on_demand(key_id=key_id)
-    return (await described(client, key_id, lambda key: key.current_key_material_id != before)).current_key_material_id
 
 
 async def test_related_keys_read_each_other_through_rotations_and_a_change_of_primary(tmp_path):

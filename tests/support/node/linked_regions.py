@@ -13,6 +13,7 @@ from pathlib import Path
 
 import trio
 
+from keycluster import errors
 from keycluster.cluster.schema.multi_region.links import LinkState, load_link
 from keycluster.cluster.versions import KNOWN
 from keycluster.cluster.wire.admin import RegionLink
@@ -89,6 +90,30 @@ async def until_described(region: RegionInProcess, condition: Callable[[RegionLi
                     if condition(described):
                         return described
             await trio.sleep(0.01)  # A link's health changes without a step of consensus.
+
+
+async def described(client, key_id, condition):
+    with trio.fail_after(UNTIL_S):
+        while True:
+            try:
+                if condition(key := (await client.describe_key(key_id=key_id)).key_metadata):
+                    return key
+            except errors.NotFoundException:
+                pass
+            await trio.sleep(0.01)
+
+
+async def replicated(east, west, **kind):
+    key_id = (await east.create_key(multi_region=True, **kind)).key_metadata.key_id
+    await east.replicate_key(key_id=key_id, replica_region=WEST)
+    await described(west, key_id, lambda key: key.key_state == "Enabled")
+    return key_id
+
+
+async def rotated(client, key_id):
+    before = (await client.describe_key(key_id=key_id)).key_metadata.current_key_material_id
+    await client.rotate_key_on_demand(key_id=key_id)
+    return (await described(client, key_id, lambda key: key.current_key_material_id != before)).current_key_material_id
 
 
 async def backup_of(client, path):

@@ -35,6 +35,7 @@ from keycluster.cluster.state_machine.keys.descriptions import key_material_id
 from keycluster.cluster.wire.errors import (
     IncorrectKeyException,
     InvalidCiphertextException,
+    KeyUnavailableException,
     UnsupportedOperationException,
     ValidationException,
 )
@@ -56,6 +57,7 @@ from keycluster.cluster.wire.operations import (
     ReEncryptRequest,
     ReEncryptResponse,
 )
+from keycluster.node.multi_region.problems import may_be_behind
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
@@ -119,7 +121,7 @@ def decrypt(call: Invocation, request: DecryptRequest) -> DecryptResponse | KeyS
         return DecryptResponse(key_id=key.arn, plaintext=plaintext, encryption_algorithm=algorithm)
     if key.store:
         return decrypt_in_store(key, blob, encryption_context, partial(_decrypted, request, key, blob))
-    return _decrypted(request, key, blob, _open(key, blob, encryption_context))
+    return _decrypted(request, key, blob, _open(call, key, blob, encryption_context))
 
 
 def _decrypted(request: DecryptRequest, key: CachedKey, blob: Blob | StoreBlob, plaintext: bytes) -> DecryptResponse:
@@ -162,7 +164,7 @@ def re_encrypt(call: Invocation, request: ReEncryptRequest) -> ReEncryptResponse
         return encrypt_again(_open_bare(call, source, algorithm, ciphertext))
     if source.store:
         return decrypt_in_store(source, blob, source_context, encrypt_again)
-    return encrypt_again(_open(source, blob, source_context))
+    return encrypt_again(_open(call, source, blob, source_context))
 
 
 def _precompile(call: Invocation, request: ReEncryptRequest) -> None:
@@ -381,10 +383,15 @@ def _decrypt_in_vain(call: Invocation, blob: Blob | StoreBlob, encryption_contex
             call.node.decoy.decrypt(blob, encryption_context)
 
 
-def _open(key: CachedKey, blob: Blob | StoreBlob, encryption_context: bytes) -> bytes:
+def _open(call: Invocation, key: CachedKey, blob: Blob | StoreBlob, encryption_context: bytes) -> bytes:
     """Decrypts a blob. An unknown backing key, a wrong encryption context and tampered bytes all give the same error,
-    without a message."""
+    without a message, unless a related key may have that backing key."""
     backing = key.blob_key(blob.backing_key_id)
+    if backing is None and may_be_behind(call.node.view, key.record, blob.backing_key_id):
+        raise KeyUnavailableException(
+            f"{key.arn} lacks the key material of this ciphertext, and may be behind its related keys. "
+            "Try again later, or in another region. An operator can see the cause with `keycluster status`."
+        )
     if backing is None or isinstance(blob, StoreBlob):
         raise InvalidCiphertextException
     try:

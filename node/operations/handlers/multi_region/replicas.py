@@ -7,7 +7,7 @@ import trio
 
 from keycluster.cluster.schema import limits
 from keycluster.cluster.schema.command_parts import Body
-from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.schema.keys.records import KeyRecord, load_key
 from keycluster.cluster.schema.multi_region.records import load_update, related_keys
 from keycluster.cluster.schema.multi_region.replicas import (
     DropReplica,
@@ -17,11 +17,13 @@ from keycluster.cluster.schema.multi_region.replicas import (
     UpdatePrimaryRegion,
 )
 from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire import operations as wire
 from keycluster.cluster.wire.errors import error_of
 from keycluster.node.consensus.interface import ServerConsensus
+from keycluster.node.multi_region.problems import problems_of
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.operator_context import OperatorCall, OperatorContext, OperatorFunction
 from keycluster.node.operations.handlers.keys.policies import check_new_policy
@@ -111,19 +113,31 @@ def related_keys_page(
 ) -> admin.ListRelatedKeysResponse:
     limit = request.limit or RELATED_KEYS_PAGE_DEFAULT
     key_ids = related_keys(state, request.related_region, after=request.marker or "", limit=limit + 1)
+    keys = (key for key_id in key_ids[:limit] if (key := load_key(state, key_id)) is not None)
     entries = tuple(
-        admin.RelatedKeyEntry(
-            key_id=key.key_id,
-            account=key.account,
-            primary_region=key.multi_region.config.primary,
-            is_rotating=any(held.is_bound for held in key.held),
-            key_state=(key.state if now is None else key.state_at(now)).value,
-            is_listed=request.related_region in key.multi_region.config.members,
-        )
-        for key_id in key_ids[:limit]
-        if (key := load_key(state, key_id)) is not None and key.multi_region is not None
+        _related_key_entry(state, key, request.related_region, now)
+        for key in keys
+        if request.include_unlisted or request.related_region in shared_of(key).others
     )
     return admin.ListRelatedKeysResponse(keys=entries, next_marker=key_ids[limit - 1] if key_ids[limit:] else None)
+
+
+def _related_key_entry(
+    state: StateReader, key: KeyRecord, region: str, now: ClusterTime | None
+) -> admin.RelatedKeyEntry:
+    shared = shared_of(key)
+    is_dropped = shared.roster is not None and shared.roster.entry(region).is_dropped
+    problems = (one.describe(shared.region) for one in problems_of(state, key) if one.region in ("", region))
+    return admin.RelatedKeyEntry(
+        key_id=key.key_id,
+        account=key.account,
+        primary_region=shared.config.primary,
+        is_rotating=any(held.is_bound for held in key.held),
+        key_state=(key.state if now is None else key.state_at(now)).value,
+        is_listed=region in shared.others and not is_dropped and not shared.is_stray(region),
+        is_dropped=is_dropped,
+        problem="; ".join(problems) or None,
+    )
 
 
 HANDLERS: Final[dict[str, Handler]] = {"ReplicateKey": replicate_key, "UpdatePrimaryRegion": update_primary_region}

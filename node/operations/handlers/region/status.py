@@ -29,6 +29,7 @@ async def node_status(node: OperatorContext, call: OperatorCall) -> msgspec.Stru
     of_region: tuple[str, ...] = ()
     if reports_region:
         of_region = (*policy_warnings(context.view), *issuer_warnings(context.view), *link_warnings(links))
+        of_region += node.key_warnings()
     return admin.NodeStatusResponse(
         region=context.region,
         node_id=context.node,

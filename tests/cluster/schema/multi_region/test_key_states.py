@@ -99,7 +99,7 @@ def test_request_meets_the_cell_of_its_key(operation, state, mark):
     request, key = usual_request(ask, operation, arn), region.machine.key(arn.rpartition("/")[2])
     shared = key.multi_region
     config = replace(shared.config, members=tuple(sorted((shared.region, OTHER))))
-    shared = replace(shared, config=config, related=(RelatedKey(OTHER),))
+    shared = replace(shared, config=config, related=(RelatedKey(OTHER),), roster=None)
     if state is KeyState.CREATING:
         shared = replace(shared, config=replace(config, primary=OTHER), is_complete=False)
     elif state is KeyState.UPDATING:

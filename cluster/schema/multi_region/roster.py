@@ -1,0 +1,86 @@
+"""The regions that share a multi-Region key, from version 4 on (docs/internals/decisions/multi-region-keys.md).
+
+A roster is a state-based CRDT: its entries are never removed, and two entries for a region merge by taking maxima. So
+no promotion or restore can undo an admission or a drop that any member remembers.
+"""
+
+from enum import IntEnum
+from typing import Final
+
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.records import Record
+
+SINCE: Final = 4
+ENTRIES_MAX: Final = 256
+"""The most region names that can ever have shared one key."""
+INHERITED: Final = 0
+"""The generation of an entry that was derived from a configuration of version 3."""
+
+
+class Stage(IntEnum):
+    """The progress of one admission. It only rises."""
+
+    OFFERED = 0  # ReplicateKey was called, and the region hasn't accepted yet.
+    JOINED = 1
+    UNLISTED = 2  # A primary of version 3 doesn't list the region, so it may have been dropped.
+    GONE = 3  # The region has refused the offer, or a caller has deleted its key.
+
+
+class Admission(Record, frozen=True):
+    """A roster's entry for one region name: its latest admission, and its latest drop."""
+
+    region: str
+    generation: int = INHERITED  # Rises with each admission, to at least its cluster time.
+    stage: Stage = Stage.UNLISTED
+    region_id: str = ""  # Empty in an inherited entry, until the region has reported its key.
+    sponsor: str = ""  # The region that admitted it.
+    dropped: int = 0  # Rises with each drop, like `generation`.
+    overrides: int = 0  # The `dropped` that the sponsor knew. So a drop beats an admission that was unaware of it.
+
+    @property
+    def is_dropped(self) -> bool:
+        return self.dropped > self.overrides
+
+    @property
+    def is_listed(self) -> bool:
+        return self.stage <= Stage.JOINED and not self.is_dropped
+
+    def is_for(self, region_id: str) -> bool:
+        """Whether the entry means this region, and not another of the same name."""
+        return self.region_id in ("", region_id)
+
+    def admits(self, region_id: str) -> bool:
+        """Whether the region may exchange key material and configurations."""
+        return self.stage is Stage.JOINED and not self.is_dropped and self.is_for(region_id)
+
+    def merged(self, other: "Admission") -> "Admission":
+        later = max(self, other, key=lambda one: (one.overrides, one.generation, one.stage, one.region_id, one.sponsor))
+        return replace(later, dropped=max(self.dropped, other.dropped))
+
+
+class Roster(Record, frozen=True):
+    entries: tuple[Admission, ...]  # Sorted by region.
+    has_gaps: bool = False  # Whether a primary of version 3 may have dropped regions without leaving an entry.
+
+    @classmethod
+    def inherited(cls, members: tuple[str, ...]) -> "Roster":
+        """Returns the roster for the members of a configuration of version 3."""
+        return cls(tuple(Admission(region, INHERITED, Stage.JOINED) for region in members), has_gaps=True)
+
+    @property
+    def listed(self) -> tuple[str, ...]:
+        return tuple(entry.region for entry in self.entries if entry.is_listed)
+
+    def knows(self, region: str) -> bool:
+        return any(entry.region == region for entry in self.entries)
+
+    def entry(self, region: str) -> Admission:
+        """Returns the region's entry, or an unlisted one if there is none."""
+        return next((entry for entry in self.entries if entry.region == region), None) or Admission(region)
+
+    def merged(self, *entries: Admission) -> "Roster":
+        by_region = {entry.region: entry for entry in self.entries}
+        for entry in entries:
+            by_region[entry.region] = by_region.get(entry.region, entry).merged(entry)
+        return replace(self, entries=tuple(by_region[region] for region in sorted(by_region)))

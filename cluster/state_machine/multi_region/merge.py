@@ -1,0 +1,173 @@
+"""Computes a key's record after a linked region's report, or its response that it has no related key."""
+
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, KeyState, MultiRegion, Refusal, RelatedKey
+from keycluster.cluster.schema.multi_region.records import is_restoring
+from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport
+from keycluster.cluster.schema.multi_region.roster import Stage
+from keycluster.cluster.state_machine.multi_region import materials
+from keycluster.cluster.state_machine.multi_region.membership import (
+    precedence,
+    roster_of,
+    with_entry,
+    with_other_entries,
+    with_senders_entry,
+)
+from keycluster.cluster.state_machine.multi_region.settle import (
+    shared_of,
+    with_config,
+    with_listed_members,
+    with_related,
+    with_shared,
+)
+from keycluster.cluster.state_machine.transition import Transition
+from keycluster.cluster.wire.errors import AlreadyExistsException, NotFoundException
+
+
+def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
+    """Raises KmsError to refuse the report's offer."""
+    before = shared_of(key)
+    if report.roster is None:
+        report = replace(report, config=_upgraded_config(key, report.config))
+    key = with_senders_entry(key, report, region=body.region, region_id=body.region_id)
+    if roster_of(key).entry(body.region).admits(body.region_id):
+        key = with_other_entries(key, report, region=body.region)
+        key = _accept_offer(transition, key, report, before)
+        key = _merge_members_state(transition, key, body, report)
+    elif report.offer is not None:
+        raise AlreadyExistsException(
+            f"{transition.arn(key)} exists, and doesn't list region {body.region}. An operator of {before.region} can "
+            f"run `keycluster key readmit-replica {body.region}`."
+        )
+    return _conclude(transition, _note_report(key, body, report), before)
+
+
+def _upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
+    """Infers the fields that a region of version 3 doesn't send."""
+    own = shared_of(key).config
+    if config.rank[:-1] != own.rank[:-1]:
+        return replace(config, tenure=roster_of(key).entry(config.primary).overrides)
+    is_discarded = config.current == own.current and config.pending != own.pending
+    return replace(config, tenure=own.tenure, discarded=own.pending if is_discarded else b"")
+
+
+def _accept_offer(transition: Transition, key: KeyRecord, report: KeyReport, before: MultiRegion) -> KeyRecord:
+    """Lets an existing key rejoin, unless that would change it: the caller has no permission in this region."""
+    offer, own = report.offer, roster_of(key).entry(before.region)
+    is_new = not before.is_member if report.roster is None else own.stage is Stage.OFFERED
+    if offer is None or not is_new or not own.is_listed or not own.is_for(before.region_id):
+        return key
+    if (offer.policy, offer.description, offer.tags) != (key.policy, key.description, key.tags):
+        difference = "has another policy, description or tags than requested"
+    elif key.state is not KeyState.ENABLED:
+        difference = f"is in the state {key.state}"
+    else:
+        return with_entry(key, before.region, stage=Stage.JOINED)
+    raise AlreadyExistsException(
+        f"{transition.arn(key)} still exists, and {difference}. To keep it as it is, an operator of "
+        f"{offer.call.region} can run `keycluster key readmit-replica {before.region}`."
+    )
+
+
+def _merge_members_state(
+    transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport
+) -> KeyRecord:
+    shared, roster = shared_of(key), roster_of(key)
+    theirs, ours = precedence(report.config, roster), precedence(shared.config, roster)
+    if not shared.is_member:  # A dropped primary continues alone. A dropped replica only learns who the primary is.
+        is_foreign = shared.region not in (shared.config.primary, report.config.primary)
+        return with_shared(key, config=report.config) if theirs > ours and is_foreign else key
+    if theirs > ours:
+        key = with_shared(key, config=report.config)
+    key = materials.merge(transition, key, body, report)
+    if theirs >= ours:
+        return note_agreement(transition, key, body, report)
+    if report.roster is None and report.config.rank > shared.config.rank and _may_configure(transition, key):
+        # The sender follows a dropped region, and version 3 only compares ranks.
+        return with_config(key, transition.now, promotions=report.config.promotions + 1)
+    return key
+
+
+def note_agreement(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
+    """Ends whatever waited for the sender to have the key's configuration: a creation, a handover or its return."""
+    shared, region = shared_of(key), body.region
+    has_all = not body.lacks_more and report.shares_with(shared.region, shared.region_id)
+    if has_all and report.is_complete and (key.backing_keys or key.imported is not None):
+        key = with_shared(key, is_complete=True)
+    if region == shared.predecessor:
+        key = with_shared(key, predecessor="")
+    if has_all and region in shared.config.lost and _may_configure(transition, key):
+        key = with_config(key, transition.now, lost=tuple(one for one in shared.config.lost if one != region))
+    return key
+
+
+def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
+    """Stores the report as the region's latest, unless it is late. After a restore it replaces any earlier one."""
+    shared, region = shared_of(key), body.region
+    known, roster = shared.related_in(region), report.roster
+    if (known.region_id, known.incarnation) == (body.region_id, body.incarnation) and report.clock < known.clock:
+        return key
+    is_member = shared.shares_with(region, body.region_id)
+    members = report.config.members if roster is None else roster.listed
+    latest = replace(
+        known,
+        clock=report.clock,
+        is_complete=is_member and report.is_complete,
+        ready=report.ready if is_member else b"",
+        members=tuple(one for one in members if one != shared.region or report.shares_with(one, shared.region_id)),
+        incarnation=body.incarnation,
+        region_id=body.region_id,
+        generation=(roster or roster_of(key)).entry(region).generation,
+        has_more=is_member and body.lacks_more,
+        is_missing=False,
+    )
+    return with_related(key, latest)
+
+
+def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> KeyRecord:
+    """Returns the key after a region has responded that it has no related key, or refuses the offer of one.
+
+    Only a caller can delete a key. So absence proves a deletion if this incarnation of the region has reported the key
+    before. Otherwise a restore or a rebuild may have lost it, and the region stays listed.
+    """
+    before, region = shared_of(key), body.region
+    known, entry = before.related_in(region), roster_of(key).entry(region)
+    seen = known.region_id, known.incarnation, known.generation
+    if body.refusal is not None:
+        if known.offer is not None:
+            refusal = replace(body.refusal, region=region)
+            key = with_config(with_entry(key, region, stage=Stage.GONE), transition.now, refusal=refusal)
+    elif entry.admits(body.region_id) and seen == (body.region_id, body.incarnation, entry.generation):
+        key = with_related(with_entry(key, region, stage=Stage.GONE), RelatedKey(region))
+    else:
+        is_expected = entry.is_listed and (entry.stage is Stage.JOINED or before.is_primary)
+        key = with_related(key, RelatedKey(region, generation=entry.generation, is_missing=is_expected))
+    return _conclude(transition, key, before)
+
+
+def _conclude(transition: Transition, key: KeyRecord, before: MultiRegion) -> KeyRecord:
+    """Draws the conclusions from a changed roster."""
+    shared, roster = shared_of(key), roster_of(key)
+    config, restoring = shared.config, is_restoring(transition.state, key.account)
+    has_stepped_down = config.handover is not None and config.handover.region == shared.region
+    if has_stepped_down and not restoring and not shared.has_key_in(config.primary):
+        key = with_config(key, transition.now, **retaken_role(shared))
+    key = with_listed_members(key, transition.now, may_configure=not restoring)
+    if key.state is KeyState.PENDING_REPLICA_DELETION and not shared_of(key).outlives_replicas:
+        are_deleted = all(roster.entry(region).stage is Stage.GONE for region in {*before.others, *shared.others})
+        has_handed_over = before.config.handover is not None and before.config.rank[:-1] == config.rank[:-1]
+        key = with_shared(key, holds_deletion=not are_deleted and not has_handed_over)
+    return key
+
+
+def retaken_role(shared: MultiRegion) -> dict[str, object]:
+    """Returns the configuration's fields that make this key the primary again, because its successor is gone."""
+    successor = shared.config.primary
+    refusal = Refusal(successor, NotFoundException.code, f"The replica in {successor} doesn't exist any more.")
+    # This must outrank the configuration with which that key may have refused the role before its deletion.
+    return {"primary": shared.region, "handovers": shared.config.handovers + 2, "handover": None, "refusal": refusal}
+
+
+def _may_configure(transition: Transition, key: KeyRecord) -> bool:
+    return shared_of(key).is_primary and not is_restoring(transition.state, key.account)

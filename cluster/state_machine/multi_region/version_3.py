@@ -1,0 +1,60 @@
+"""Merges reports in a region of version 3, where the highest configuration alone decides the membership.
+
+Members of release 0.3.0 apply the same log, so the results must not change. `merge.py` has the current rules.
+"""
+
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.multi_region.links import LinkRecord, LinkState
+from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport
+from keycluster.cluster.state_machine.multi_region import materials
+from keycluster.cluster.state_machine.multi_region.merge import note_agreement, retaken_role
+from keycluster.cluster.state_machine.multi_region.settle import (
+    obtainable_pending,
+    shared_of,
+    with_config,
+    with_related,
+    with_shared,
+)
+from keycluster.cluster.state_machine.transition import Transition
+from keycluster.cluster.types import ClusterTime
+
+
+def accepts(key: KeyRecord, body: ReceiveKeyReport, link: LinkRecord) -> bool:
+    """A restored region may have forgotten a member, so while it catches up the lineage alone is enough."""
+    return body.region in shared_of(key).others or (link.state is LinkState.SYNCING and body.report is not None)
+
+
+def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> KeyRecord:
+    shared = shared_of(key)
+    is_up_to_date = report.config.rank >= shared.config.rank
+    if report.config.rank > shared.config.rank:
+        key = with_shared(key, config=report.config)
+    key = materials.merge(transition, key, body, report)
+    known = shared.related_in(body.region)
+    if report.clock >= known.clock and (is_up_to_date or report.config.revision >= known.offered_at):
+        latest = replace(known, clock=report.clock, is_complete=report.is_complete, ready=report.ready, offer=None)
+        key = with_related(key, replace(latest, members=report.config.members))
+    return note_agreement(transition, key, body, report) if is_up_to_date else key
+
+
+def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport) -> KeyRecord:
+    """Returns the key after a region has responded that it has no related key, or refuses the offer of one."""
+    shared, region, now = shared_of(key), body.region, transition.now
+    config = shared.config
+    if body.refusal is not None and shared.related_in(region).offer is None:
+        return key
+    if shared.is_primary:
+        return without_member(key, region, now, refusal=body.refusal and replace(body.refusal, region=region))
+    if config.handover is not None and shared.updating_with == region:
+        return without_member(key, region, now, **retaken_role(shared))
+    if region == config.primary and not shared.is_complete and not key.backing_keys:
+        return with_shared(key, config=replace(config, members=shared.others))  # The empty key is then deleted.
+    return key
+
+
+def without_member(key: KeyRecord, region: str, now: ClusterTime, **fields: object) -> KeyRecord:
+    config = shared_of(key).config
+    members, lost = (tuple(one for one in regions if one != region) for regions in (config.members, config.lost))
+    return with_config(key, now, members=members, lost=lost, pending=obtainable_pending(key), **fields)

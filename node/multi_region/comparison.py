@@ -1,0 +1,73 @@
+"""Anti-entropy: finds the keys on which two linked regions disagree, without writing to either log.
+
+Each region sends a digest of what it believes the other's key to be, and then exchanges the keys that differ.
+"""
+
+from hashlib import sha256
+from hmac import compare_digest
+from typing import Final, NamedTuple
+
+import msgspec
+
+from keycluster.cluster.schema.keys.records import KeyRecord, load_key
+from keycluster.cluster.schema.multi_region.links import LinkPeer, LinkRecord
+from keycluster.cluster.schema.multi_region.records import material_ids, related_keys
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.state_machine.multi_region.settle import shared_of
+from keycluster.cluster.types import AccountId, KeyId
+from keycluster.node.multi_region.messages import COMPARED_MAX, Compare, Differences
+
+DIGEST_BYTES: Final = 16
+NO_KEY: Final = b""
+
+
+class Page(NamedTuple):
+    request: Compare
+    accounts: dict[KeyId, AccountId]
+    """The accounts of all of the page's keys."""
+    outdated: list[KeyId]
+    """The keys that need an exchange whatever the response is. They aren't in the request."""
+    next: str
+    """The next page's `after`, or empty."""
+
+    def to_exchange(self, response: Differences) -> list[tuple[AccountId, KeyId]]:
+        wanted = {*self.outdated, *response.keys}
+        return [(account, key_id) for key_id, account in self.accounts.items() if key_id in wanted]
+
+
+def page_after(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str) -> Page:
+    key_ids = related_keys(state, link.region, after=after, limit=COMPARED_MAX)
+    digests, accounts, outdated = [], {}, []
+    for key in (load_key(state, key_id) for key_id in key_ids):
+        if key is None or not link.carries(key.account):
+            continue
+        accounts[key.key_id] = key.account
+        related = shared_of(key).related_in(link.region)
+        if related.is_missing:
+            digests.append((key.key_id, NO_KEY))
+        elif related.has_more or (related.region_id, related.incarnation) != (peer.region_id, peer.incarnation):
+            outdated.append(key.key_id)
+        else:
+            digests.append((key.key_id, _digest(key, related.clock, link, peer)))
+    return Page(Compare(tuple(digests)), accounts, outdated, key_ids[-1] if len(key_ids) == COMPARED_MAX else "")
+
+
+def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: Compare) -> Differences:
+    """Responds to a comparison. Keys of accounts that the link doesn't list count as absent."""
+
+    def digest_of(key_id: KeyId) -> bytes:
+        key = load_key(state, key_id)
+        if key is None or key.multi_region is None or not link.allows(key.account):
+            return NO_KEY
+        return _digest(key, key.multi_region.clock, link, peer)
+
+    return Differences(
+        tuple(key_id for key_id, digest in request.keys if not compare_digest(digest_of(key_id), digest))
+    )
+
+
+def _digest(key: KeyRecord, clock: int, link: LinkRecord, peer: LinkPeer) -> bytes:
+    """`clock` is that of the responder's key. The lineage keeps a stranger from testing guesses about the rest."""
+    shared = shared_of(key)
+    agreed = (shared.config.rank, sorted(material_ids(key))) if shared.shares_with(link.region, peer.region_id) else ()
+    return sha256(msgspec.msgpack.encode((shared.lineage, clock, *agreed))).digest()[:DIGEST_BYTES]

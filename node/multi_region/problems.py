@@ -1,0 +1,133 @@
+"""Diagnoses the disagreements between related keys that only an operator or the key's owner can end."""
+
+from collections.abc import Iterator
+from enum import Enum
+from typing import NamedTuple
+
+from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
+from keycluster.cluster.schema.multi_region.links import LinkState, load_link
+from keycluster.cluster.schema.multi_region.records import bound_ids, is_restoring, load_update
+from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.state_machine.multi_region.settle import finishable_rotation, shared_of
+
+
+class Cause(Enum):
+    """Each value is the explanation and the remedy. The name, in lower case, is a metric's label."""
+
+    DROPPED = (
+        "{region} doesn't list this region, and sends it no new material. An operator there can run `keycluster key "
+        "readmit-replica {here} --key KEY`. Or delete the key here, or continue alone: promote it, and drop the others"
+    )
+    UNLISTED = (
+        "{region} has a related key, but isn't listed here. Run `keycluster key readmit-replica {region} --key KEY` if "
+        "it should get new material, or else `keycluster key drop-replica {region} --key KEY`"
+    )
+    NO_PRIMARY = (
+        "the primary in {region} is gone or dropped. Run `keycluster key promote` in one region, or delete a replica "
+        "that is still being created"
+    )
+    MISSING = (
+        "{region} has lost its replica, as after a restore or rebuild. Run `keycluster key replicate` again, or "
+        "`keycluster key drop-replica {region} --key KEY`"
+    )
+    UNLINKED = (
+        "no link to {region} lists the key's account, so new material can't pass. Link the regions, or run `keycluster "
+        "key drop-replica {region} --key KEY`, after `keycluster key promote` if the primary is there"
+    )
+    NOT_IMPORTED = (
+        "another region has rotated to imported material that isn't here. Import it, or drop that region and delete "
+        "the material here"
+    )
+    BEHIND = (
+        "the key lacks material that no linked region has sent. Link the region that has it, or run `keycluster key "
+        "promote` to continue without it"
+    )
+    ROTATION_UNDONE = "after a promotion, the key encrypts with material that isn't its newest. Rotate it"
+    ROTATION_STALLED = "a restore has interrupted a rotation. Run `keycluster key promote` to finish it"
+    DELETION_HELD = (
+        "the deletion waits, because another region has demoted the key or dropped its replicas. Cancel the deletion, "
+        "and schedule it again if it is still wanted"
+    )
+
+
+class Problem(NamedTuple):
+    cause: Cause
+    region: str = ""
+    """The other region, if the problem concerns one."""
+
+    def describe(self, here: str) -> str:
+        return self.cause.value.format(region=self.region, here=here)
+
+
+def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
+    """Returns the key's problems, except those that a queued exchange may end. A link's lag accounts for those."""
+    shared = shared_of(key)
+    if key.state is KeyState.PENDING_DELETION or is_restoring(state, key.account):
+        return ()
+    linked = [one for one in shared.known_regions if (link := load_link(state, one)) and link.carries(key.account)]
+    queued = [one for one in linked if load_update(state, one, key.key_id)]
+    found = [Problem(Cause.DELETION_HELD)] if shared.holds_deletion else []
+    if not shared.is_member and shared.others:
+        return (*found, Problem(Cause.DROPPED, shared.others[0] if shared.is_primary else shared.config.primary))
+    for region in shared.known_regions:
+        if region not in queued and (cause := _disagreement(key, region, is_linked=region in linked)):
+            found.append(Problem(cause, region))
+    return (*found, *map(Problem, _material_faults(key, is_idle=not queued)))
+
+
+def _disagreement(key: KeyRecord, region: str, *, is_linked: bool) -> Cause | None:
+    shared = shared_of(key)
+    related = shared.related_in(region)
+    if is_linked and shared.is_stray(region):
+        return Cause.UNLISTED
+    if region == shared.config.primary and not shared.has_key_in(region):
+        return Cause.NO_PRIMARY
+    if region not in shared.others:
+        return None
+    if not shared.has_key_in(region):
+        return Cause.MISSING if shared.is_primary else None
+    if not is_linked:  # Replicas need no link to each other.
+        return Cause.UNLINKED if shared.config.primary in (region, shared.region) else None
+    return Cause.DROPPED if related.region_id and shared.region not in related.members else None
+
+
+def _material_faults(key: KeyRecord, *, is_idle: bool) -> Iterator[Cause]:
+    if any(one.is_foreign for one in key.backing_keys):
+        yield Cause.NOT_IMPORTED
+    elif _lacks_material(key):
+        if is_idle:
+            yield Cause.BEHIND
+    elif shared_of(key).is_primary and finishable_rotation(key):
+        if is_idle:
+            yield Cause.ROTATION_STALLED
+    elif shared_of(key).is_primary and key.backing_keys and not key.held:
+        # Dates alone would mislead after wrong clocks, and the order of arrival alone after a late transfer.
+        later = key.backing_keys[key.backing_keys.index(key.current) :]
+        if any(one.created > key.current.created for one in later):
+            yield Cause.ROTATION_UNDONE
+
+
+def _lacks_material(key: KeyRecord) -> bool:
+    """Whether the configuration or a member's report has named material that the key doesn't know."""
+    shared = shared_of(key)
+    config = shared.config
+    if config.current not in (b"", *bound_ids(key)) or (config.pending and not key.backing_key(config.pending)):
+        return True
+    return any(one.has_more and shared.has_key_in(one.region) for one in shared.related)
+
+
+def may_be_behind(state: StateReader, key: KeyRecord, backing_key_id: bytes) -> bool:
+    """Whether this region has a reason to think that a related key has encrypted with material that this key lacks."""
+    shared = key.multi_region
+    if shared is None:
+        return False
+    if key.backing_key(backing_key_id) is not None or is_restoring(state, key.account) or _lacks_material(key):
+        return True
+    if shared.config.lost or not shared.is_member:
+        return True
+    for region in shared.known_regions:
+        link = load_link(state, region)
+        is_linked = link is not None and link.carries(key.account) and link.state is LinkState.ACTIVE
+        if _disagreement(key, region, is_linked=is_linked) not in (None, Cause.MISSING):
+            return True
+    return False

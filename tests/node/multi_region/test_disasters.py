@@ -1,0 +1,41 @@
+"""Seeded histories of restores, rebuilds, promotions, drops and changes to links, over three state machines."""
+
+from itertools import product
+
+import pytest
+
+from tests.support.cluster import disaster_history as rules
+from tests.support.cluster.disaster_history import History
+from tests.support.full import FULL
+
+pytestmark = pytest.mark.slow
+BATCH = 100
+
+
+def explain(seed, violations):
+    return "\n".join(f"seed {seed}: {rule}, after:\n" + "\n".join(steps) for rule, steps in violations.items())
+
+
+@pytest.mark.parametrize("first_seed", range(0, 5_000 if FULL else 200, BATCH))
+def test_no_history_breaks_a_rule(first_seed):
+    for seed in range(first_seed, first_seed + BATCH):
+        violations = History(seed).run()
+        assert not violations, explain(seed, violations)
+
+
+@pytest.mark.parametrize("versions", list(product((3, 4), repeat=3))[:-1], ids=str)
+def test_regions_agree_after_upgrades_at_any_moment(versions):
+    """Version 3 breaks rules 1 and 2 meanwhile. Whatever it leaves behind is reported, and has a remedy."""
+    for seed in range(BATCH if FULL else 10):
+        found = History(seed, versions=versions, upgrades=True).run()
+        violations = {rule: steps for rule, steps in found.items() if not rule.startswith(("rule 1", "rule 2"))}
+        assert not violations, explain(seed, violations)
+
+
+def test_the_histories_find_the_faults_of_version_3():
+    unfound = {rules.READMITTED, rules.TAKEN_OVER, rules.UNREADABLE, rules.DELETION, rules.PHANTOM, rules.STUCK}
+    for seed in range(1_000):
+        unfound -= History(seed, versions=(3, 3, 3)).run().keys()
+        if not unfound:
+            return
+    pytest.fail(f"not found: {unfound}")

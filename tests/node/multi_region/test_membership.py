@@ -1,0 +1,225 @@
+"""Scenarios for the rules of membership, including forged reports and regions of version 3."""
+
+import dataclasses
+
+import pytest
+from hypothesis import given
+from hypothesis import strategies as st
+from msgspec.structs import replace
+
+from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
+from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL, DeleteImportedKeyMaterial
+from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, ScheduleKeyDeletion
+from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.cluster.schema.multi_region.links import RemoveRegionLink
+from keycluster.cluster.schema.multi_region.records import material_ids
+from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
+from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Admission, Roster, Stage
+from keycluster.cluster.state_machine.keys.imports import material_id_of
+from keycluster.cluster.versions import version_of
+from keycluster.node.multi_region.problems import may_be_behind
+from tests.support.cluster.related_regions import (
+    KEY,
+    REGIONS,
+    A,
+    B,
+    C,
+    hand_over,
+    replicate,
+    with_replicas,
+)
+
+FIRST, SECOND = b"1" * 16, b"2" * 16
+SMALL = st.integers(0, 2)
+ADMISSIONS = st.builds(
+    Admission,
+    st.just(A),
+    SMALL,
+    st.sampled_from(Stage),
+    st.sampled_from(["", "x"]),
+    st.sampled_from(REGIONS),
+    SMALL,
+    SMALL,
+)
+
+
+@given(ADMISSIONS, ADMISSIONS, ADMISSIONS)
+def test_admissions_merge_in_any_order_and_any_number_of_times(one, two, three):
+    assert one.merged(two) == two.merged(one) == one.merged(two).merged(one)
+    assert one.merged(two).merged(three) == one.merged(two.merged(three))
+
+
+def forged(regions, sender, receiver, roster):
+    """Returns the response to a request for all materials, with this roster."""
+    sent = regions.request(sender, receiver)
+    message = replace(sent.message, material_ids=(), report=replace(sent.message.report, roster=roster))
+    return regions.deliver(dataclasses.replace(sent, message=message)).message
+
+
+def test_a_dropped_region_cannot_readmit_itself_even_through_a_replica_that_missed_the_drop():
+    regions = with_replicas(B, C)
+    regions[A].ok(DropReplica(KEY, C))
+    regions[A].ok(rotation := regions.rotation())
+    roster = regions.key(C).multi_region.roster
+    claim = roster.merged(replace(roster.entry(C), generation=2**61, dropped=2**61, overrides=2**61))
+    forged(regions, C, B, claim)
+    regions.synchronise()
+    assert forged(regions, C, A, claim).materials == forged(regions, C, B, claim).materials == ()
+    assert rotation.backing.id == regions.key(B).current.id not in material_ids(regions.key(C))
+
+
+def test_a_replica_that_followed_a_dropped_region_returns_to_the_primary():
+    regions = with_replicas(B, C)
+    regions[A].ok(DropReplica(KEY, C))
+    regions.run(C, PromoteReplica(KEY), without=A)
+    assert regions.config(B).primary == C
+    regions.run(A, rotation := regions.rotation())
+    assert (regions.config(B).primary, regions.key(B).current.id) == (A, rotation.backing.id)
+    assert [regions.causes(name) for name in REGIONS] == [set(), set(), {"DROPPED"}]
+    regions.run(A, ReadmitReplica(KEY, C))
+    assert (regions.primaries(), regions.key(C).current.id) == ([A], rotation.backing.id)
+
+
+def test_a_drop_by_version_3_holds_until_an_operator_readmits_the_region():
+    regions = with_replicas(B, C, versions=(3, 3, 3))
+    regions[A].ok(RemoveRegionLink(C))
+    regions[A].ok(DropReplica(KEY, C))
+    regions[A].ok(rotation := regions.rotation())
+    for name in REGIONS:
+        regions.upgrade(name)
+    regions.link(A, C)
+    regions.exchange(B, A)  # It still lists the dropped region.
+    regions.synchronise()
+    claim = Roster((Admission(C, 2**61, Stage.JOINED, sponsor=A),))
+    assert forged(regions, C, A, claim).materials == ()
+    assert rotation.backing.id not in material_ids(regions.key(C))
+    regions.settle()
+    assert (regions.causes(A), regions.causes(C)) == ({"UNLISTED"}, {"DROPPED"})
+    regions.run(A, ReadmitReplica(KEY, C))
+    assert regions.key(C).current.id == rotation.backing.id
+    assert not any(map(regions.causes, REGIONS))
+
+
+def test_a_promotion_keeps_a_replica_that_the_promoted_region_never_heard_of():
+    regions = with_replicas(B)
+    regions.run(A, replicate(C), without=B)
+    regions.run(B, PromoteReplica(KEY), without=A)
+    regions.run(B, rotation := regions.rotation(), without=A)
+    assert regions.key(C).current.id == rotation.backing.id
+
+
+def test_a_promotion_that_undoes_a_rotation_is_reported():
+    regions = with_replicas(B, C)
+    regions[B].ok(PromoteReplica(KEY))
+    regions[A].pass_time(1)
+    regions.run(A, regions.rotation())
+    assert regions.causes(B) == {"ROTATION_UNDONE"}
+    regions.run(B, regions.rotation())
+    assert regions.causes(B) == set()
+
+
+def test_an_offer_does_not_change_a_replica_that_still_exists():
+    regions = with_replicas(B, C)
+    regions.run(A, DropReplica(KEY, B))
+    regions.run(A, rotation := regions.rotation())
+    regions[A].ok(replicate(B, description="new"))
+    regions.exchange(A, C)
+    assert regions.exchange(B, C).materials == regions.exchange(B, A).materials == ()
+    regions.settle()
+    assert "readmit-replica" in regions.config(A).refusal.message
+    assert (regions.key(B).description, len(regions.key(B).backing_keys)) == ("", 1)
+    regions.run(A, replicate(B))
+    assert regions.key(B).current.id == rotation.backing.id
+
+
+def test_a_rebuilt_region_is_not_the_member_of_that_name():
+    regions = with_replicas(B)
+    regions.run(A, ScheduleKeyDeletion(KEY, 7))
+    regions.found(B)
+    regions.link(A, B)
+    assert regions.request(A, B).message.report is None
+    regions.synchronise()
+    assert (regions.state(A), regions.causes(A)) == (KeyState.PENDING_REPLICA_DELETION, {"MISSING"})
+    assert not regions.differs(A, B)
+    regions.run(A, DropReplica(KEY, B))
+    assert regions.state(A) is KeyState.PENDING_DELETION
+
+
+def test_a_demotion_does_not_start_the_deletion_of_a_waiting_primary():
+    regions = with_replicas(B)
+    regions.run(A, ScheduleKeyDeletion(KEY, 7))
+    regions.run(B, PromoteReplica(KEY))
+    assert (regions.key(A).deletion_at, regions.causes(A)) == (None, {"DELETION_HELD"})
+    regions.run(A, CancelKeyDeletion(KEY))
+    regions.run(A, ScheduleKeyDeletion(KEY, 7))
+    assert regions.delete(A)
+
+
+@pytest.mark.parametrize("remedy", ["import", "drop"])
+def test_foreign_imported_material_leaves_the_key_usable(remedy):
+    regions = with_replicas(is_imported=True, backing=NO_BACKING_KEY)
+    regions.import_material(A, FIRST)
+    regions.run(A, replicate(B))
+    regions.import_material(B, FIRST)
+    regions[B].ok(PromoteReplica(KEY))
+    regions.import_material(B, SECOND, NEW_KEY_MATERIAL)
+    regions.run(B, regions.rotation())
+    key = regions.key(A)
+    assert (regions.state(A), key.current.id, regions.causes(A)) == (KeyState.ENABLED, FIRST, {"NOT_IMPORTED"})
+    assert may_be_behind(regions[A].state, key, SECOND)
+    if remedy == "import":
+        assert regions.import_material(A, SECOND) is None
+    else:
+        forget = DeleteImportedKeyMaterial(KEY, material_id_of(key, key.backing_key(SECOND)))
+        for body in (PromoteReplica(KEY), DropReplica(KEY, B), forget):
+            regions[A].ok(body)
+    regions.synchronise()
+    assert (regions.key(A).current.id, regions.causes(A)) == (SECOND if remedy == "import" else FIRST, set())
+
+
+def test_keys_that_agree_need_no_exchange_and_are_not_behind():
+    regions = with_replicas(B, C)
+    regions.run(A, regions.rotation())
+    assert not any(regions.differs(name, other) for name in REGIONS for other in REGIONS if name != other)
+    assert not any(may_be_behind(regions[name].state, regions.key(name), SECOND) for name in REGIONS)
+    regions[A].ok(regions.rotation())
+    assert (regions.differs(A, B), regions.differs(B, A), regions.differs(B, C)) == (True, True, False)
+
+
+@pytest.mark.parametrize("versions", [(3, 4, 4), (4, 3, 4), (4, 4, 3), (3, 4, 3), (4, 3, 3)], ids=str)
+def test_a_key_lives_its_whole_life_with_regions_of_version_3(versions):
+    regions = with_replicas(B, C, versions=versions)
+    for primary, successor in ((A, B), (B, C), (C, A)):
+        regions.run(primary, rotation := regions.rotation())
+        assert {regions.key(name).current.id for name in REGIONS} == {rotation.backing.id}
+        regions.run(primary, hand_over(successor))
+    assert tuple(version_of(regions.key(name)) for name in REGIONS) == versions
+    regions.run(A, DropReplica(KEY, C))
+    regions.run(A, rotation := regions.rotation())
+    regions.synchronise()
+    assert rotation.backing.id not in material_ids(regions.key(C))
+    regions.run(A, replicate(C))
+    assert regions.key(C).current.id == rotation.backing.id
+    assert not any(map(regions.causes, REGIONS))
+    for name in REGIONS:
+        regions.run(name, ScheduleKeyDeletion(KEY, 7))
+    for name in (C, B, A):
+        assert regions.delete(name)
+        regions.settle()
+
+
+@pytest.mark.parametrize(
+    ("entries", "code"),
+    [
+        ([Admission("No name")], "ValidationException"),
+        ([Admission(C, region_id="x")], "ValidationException"),
+        ([Admission(C, overrides=1)], "ValidationException"),
+        ([Admission(C, 2**63)], "ValidationException"),
+        ([Admission(f"r{number:03}") for number in range(ENTRIES_MAX)], "LimitExceededException"),
+        ([Admission(f"r{number:03}", 1, Stage.JOINED) for number in range(64)], "LimitExceededException"),
+    ],
+)
+def test_a_malformed_or_oversized_roster_changes_nothing(entries, code):
+    regions = with_replicas(B)
+    before = regions.key(A)
+    assert (forged(regions, B, A, Roster(tuple(entries))).refusal.code, regions.key(A)) == (code, before)
