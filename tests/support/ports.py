@@ -4,8 +4,10 @@ An ephemeral port isn't safe: the kernel may give it to an outgoing connection i
 """
 
 import itertools
-import os
 import random
+import socket
+from contextlib import suppress
+from functools import cache
 
 from keycluster.cli.dev.settings import is_free
 
@@ -14,9 +16,21 @@ PORTS_FROM, WORKER_PORTS, WORKERS = 10_000, 1_000, 8  # Below the ports of `keyc
 _turns = itertools.count(random.randrange(WORKER_PORTS))
 
 
+@cache
+def _claim_range() -> int:
+    """Claims a range of ports until this process exits, by binding an abstract socket with its number."""
+    with socket.socket(socket.AF_UNIX) as claim:
+        for worker in range(WORKERS):
+            with suppress(OSError):
+                claim.bind(f"\0keycluster-test-ports-{worker}")
+                claim.detach()
+                return worker
+    return random.randrange(WORKERS)
+
+
 def free_port(in_a_row: int = 1) -> int:
-    """Returns an unused port. Each pytest worker cycles through its own range, so workers never collide."""
-    worker = int(os.environ.get("PYTEST_XDIST_WORKER", "gw0").removeprefix("gw")) % WORKERS
+    """Returns an unused port. Each process cycles through its own range, so concurrent test runs don't collide."""
+    worker = _claim_range()
     for _ in range(WORKER_PORTS):
         ports = [PORTS_FROM + worker * WORKER_PORTS + next(_turns) % WORKER_PORTS for _ in range(in_a_row)]
         if ports[0] <= ports[-1] and all(map(is_free, ports)):
