@@ -10,6 +10,7 @@ import pytest
 from keycluster import SyncKeyClient, errors
 from keycluster.client import failover
 from keycluster.cluster.wire import operations as wire
+from tests.support.full import FULL
 from tests.support.node.identity.seals import SECRETS, sealed_node, secrets_in
 from tests.support.region.application_load import application_load
 from tests.support.region.cli_shell import CommandLine
@@ -39,7 +40,7 @@ def asking(client):
 
 
 def test_no_call_fails_while_a_region_loses_its_quorum_returns_and_is_destroyed(tmp_path):
-    with two_sites(tmp_path, east_nodes=3) as (east, west):
+    with two_sites(tmp_path, east_nodes=3 if FULL else 1) as (east, west):
         replicated_key(east, west, "alias/app")
         client = client_of((east, west), "app", "Encrypt", "Decrypt", "GenerateDataKey")
         with client, application_load(client, "alias/app") as load:
