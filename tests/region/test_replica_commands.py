@@ -110,6 +110,15 @@ def test_commands_name_their_keys_first_and_a_dry_run_changes_nothing(pair):
     assert (f"{kept} is the primary" in printed, kept in said, "warning" in said) == (True, True, False)
 
 
+def test_a_dropped_region_lists_the_problem_until_all_its_keys_are_readmitted(pair):
+    dropped, kept = pair.replicated_key(), pair.replicated_key()
+    pair.run(f"key drop-replica {OTHER} --key {dropped}")
+    wait_for(lambda: f"readmit-replica {OTHER}" in pair.run(f"key related {HOME} --problems", OTHER)[0])
+    printed, said = pair.run(f"key readmit-replica {OTHER} --all")
+    assert (dropped in printed, kept in printed, "although it was dropped" in said) == (True, False, True)
+    wait_for(lambda: dropped not in pair.run(f"key related {HOME} --problems", OTHER)[0])
+
+
 def test_a_replay_repeats_a_drop_unless_the_region_was_readmitted(pair, tmp_path, request):
     dropped, readmitted = pair.replicated_key(), pair.replicated_key()
     pair.run("recovery-key create --shares 1/1 --shares-to shares")

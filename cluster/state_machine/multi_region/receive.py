@@ -9,6 +9,7 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster.authorisation.resolve import MULTI_REGION_PATTERN
+from keycluster.cluster.schema.keys.grants import load_key_grants
 from keycluster.cluster.schema.keys.records import (
     AWS_KMS,
     EXTERNAL,
@@ -176,6 +177,9 @@ def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyR
     is_named = MULTI_REGION_PATTERN.fullmatch(body.key_id) and here in config.members and config.primary == body.region
     if not is_named or report.origin not in (AWS_KMS, EXTERNAL) or offer.call.region != body.region:
         raise ValidationException("The offer of a replica is malformed")
+    if transition.version >= roster.SINCE and load_key_grants(transition.state, body.key_id, is_gone=True).grants:
+        # Grants are stored under the key's id, so the new replica would inherit them.
+        raise KMSInvalidStateException("The grants of the deleted replica are still being removed. Try again later.")
     check_kind(report.spec, report.usage, is_imported=is_imported)
     if report.public_key or not is_imported:
         check_public_key(report.public_key, report.spec)

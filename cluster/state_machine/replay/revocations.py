@@ -432,6 +432,10 @@ class _Replay:
             return None
         if STORED_REGION_NAME.fullmatch(region) is None or region == self.region.region:
             raise ValidationException("DropReplica needs another region's name as its Name")
+        entry = None if key.multi_region.roster is None else key.multi_region.roster.entry(region)
+        # A drop in the backup isn't enough: other regions may know of a readmission between it and this one.
+        if entry is not None and entry.is_dropped and entry.dropped >= self.region.held_before:
+            return None
         return Change(self._arn(key), lambda transition: drop_replica(transition, DropReplica(key.key_id, region)))
 
     def replace_authorities(self) -> Change | None:

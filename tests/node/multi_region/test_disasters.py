@@ -32,6 +32,7 @@ def test_regions_agree_after_upgrades_at_any_moment(versions):
         assert not violations, explain(seed, violations)
 
 
+@pytest.mark.timeout(300)
 def test_the_histories_find_the_faults_of_version_3():
     unfound = {rules.READMITTED, rules.TAKEN_OVER, rules.UNREADABLE, rules.DELETION, rules.PHANTOM, rules.STUCK}
     for seed in range(1_000):

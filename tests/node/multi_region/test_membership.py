@@ -8,6 +8,7 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
+from keycluster.cluster.schema.keys.grants import CreateGrant, grants_of
 from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL, DeleteImportedKeyMaterial
 from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyState
@@ -15,6 +16,7 @@ from keycluster.cluster.schema.multi_region.links import RemoveRegionLink
 from keycluster.cluster.schema.multi_region.records import material_ids
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
 from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Admission, Roster, Stage
+from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.state_machine.keys.imports import material_id_of
 from keycluster.cluster.versions import version_of
 from keycluster.node.multi_region.problems import may_be_behind
@@ -130,6 +132,19 @@ def test_an_offer_does_not_change_a_replica_that_still_exists():
     assert (regions.key(B).description, len(regions.key(B).backing_keys)) == ("", 1)
     regions.run(A, replicate(B))
     assert regions.key(B).current.id == rotation.backing.id
+
+
+def test_a_new_replica_does_not_inherit_the_grants_of_a_deleted_one():
+    regions = with_replicas(B)
+    regions[B].ok(CreateGrant(KEY, regions[B].other.principal, None, ("Decrypt",), *[None] * 6, bytes(32)))
+    regions[B].ok(ScheduleKeyDeletion(KEY, 7))
+    regions.delete(B)
+    regions.settle()
+    regions.run(A, replicate(B))
+    assert (regions.key(B), regions.config(A).refusal.code) == (None, "KMSInvalidStateException")
+    regions[B].ok(Tick(), caller=regions[B].region_speaks)
+    regions.run(A, replicate(B))
+    assert (regions.state(B), grants_of(regions[B].state, KEY, limit=1)) == (KeyState.ENABLED, [])
 
 
 def test_a_rebuilt_region_is_not_the_member_of_that_name():

@@ -205,7 +205,8 @@ def test_a_drop_is_replayed_on_any_related_key_even_if_the_region_is_not_listed(
     regions.run(A, replicate(B))
     for name in (A, B):
         restore(regions[name])
-        assert regions[name].ok(revocation(Revocation.DROP_REPLICA, KEY, name=C), ReplayRevocationResponse).changed
+        drop = revocation(Revocation.DROP_REPLICA, KEY, name=C)
+        assert [regions[name].ok(drop, ReplayRevocationResponse).changed for _ in range(2)] == [True, False]
         assert regions[name].code(revocation(Revocation.DROP_REPLICA, KEY, name=name)) == "ValidationException"
     regions[A].ok(revocation(Revocation.DROP_REPLICA, KEY, name=B))
     assert regions.config(A).members == (A,)
