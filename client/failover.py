@@ -24,6 +24,7 @@ from keycluster.client.calls import Operation, R, reading
 from keycluster.client.envelope.format import PUBLIC_KEY_NAME
 from keycluster.client.region import PAUSE_SECONDS_MAX, Region
 from keycluster.client.related_keys import in_region, is_alias, multi_region_id, multi_region_id_in, region_of
+from keycluster.cluster.wire.errors import AWAITS_CONFIRMATION
 from keycluster.cluster.wire.operations import Shape
 from keycluster.cluster.wire.sts import GetCallerIdentityRequest, GetCallerIdentityResponse
 
@@ -73,6 +74,8 @@ log.addHandler(logging.NullHandler())
 
 def is_unavailability(error: errors.KeyclusterError) -> bool:
     """Whether the region couldn't decide the call. Throttling is a decision: failing over would evade a rate limit."""
+    if isinstance(error, errors.UnrecognizedClientException):
+        return error.message.endswith(AWAITS_CONFIRMATION)
     if isinstance(error, errors.KmsError):
         return error.retryable and not isinstance(error, errors.ThrottlingException)
     return isinstance(error, errors.DeadlineExceeded | errors.NodesUnreachable | errors.NodeNotTrusted)
@@ -96,8 +99,8 @@ class _Call:
     """The multi-Region key's id or the alias, by request field."""
 
 
-class _UnrelatedKey(errors.KeyClientError):
-    """An alias names the wrong key in another region. Callers see it only as a note."""
+class _WrongKey(errors.KeyClientError):
+    """An alias names an unrelated or refused key in another region. Callers see it only as a note."""
 
 
 class Failover:
@@ -164,7 +167,7 @@ class Failover:
                     raise
                 await anyio.sleep(PAUSE_SECONDS)
             except errors.KeyclusterError as error:
-                lacks_key = state is not self._home and isinstance(error, errors.NotFoundException | _UnrelatedKey)
+                lacks_key = state is not self._home and isinstance(error, errors.NotFoundException | _WrongKey)
                 if is_unavailability(error):
                     self._start_check(state)
                 elif not lacks_key:
@@ -176,7 +179,7 @@ class Failover:
         error = failures[self._home]
         for state, other in failures.items():
             if state is not self._home:
-                error.add_note(f"in {state.name}: {other if isinstance(other, _UnrelatedKey) else repr(other)}")
+                error.add_note(f"in {state.name}: {other if isinstance(other, _WrongKey) else repr(other)}")
         if limit:
             error.add_note(f"no failover: {limit}")
         return error
@@ -204,7 +207,10 @@ class Failover:
         if state is self._home:
             _remember(self._aliases, alias, key_id)
         elif key_id is None or key_id != self._aliases.get(alias, key_id):
-            raise _UnrelatedKey(f"{alias} names {arn}, which isn't related to its key in {self._home.name}")
+            raise _WrongKey(f"{alias} names {arn}, which isn't related to its key in {self._home.name}")
+        for earlier in self._regions[: self._regions.index(state)]:
+            if key_id in earlier.refusals:
+                raise _WrongKey(f"{alias} names a key that {earlier.name} refused with {earlier.refusals[key_id]}")
 
     # Refusals.
 
@@ -226,7 +232,7 @@ class Failover:
 
     def _refused_scopes(self, call: _Call, error: errors.KmsError) -> list[Hashable]:
         if isinstance(error, errors.UnrecognizedClientException | errors.InvalidSignatureException):
-            return [_LOGIN]
+            return [] if is_unavailability(error) else [_LOGIN]
         if isinstance(error, errors.AccessDeniedException):
             return [self._permission(call)]
         if isinstance(error, errors.DisabledException | errors.KMSInvalidStateException):

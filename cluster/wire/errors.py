@@ -77,6 +77,8 @@ class DryRunOperationException(KmsError):
     code = "DryRunOperationException"
 
 
+AWAITS_CONFIRMATION = "The region was restored, and accepts no older access key until an operator confirms that."
+"""Ends the refusal of a native login. Clients match it to tell a region that isn't back yet from a revocation."""
 DRY_RUN_SUCCEEDED = "The request would have succeeded, but the DryRun option is set."
 
 

@@ -192,9 +192,11 @@ class _Connection(ConnectionHandler):
                 if isinstance(message, Hello):
                     await self._say(log_in.greet(message))
                     continue
+                is_current = self._server.context.consensus.may_serve()
                 self._credential, welcome = log_in.conclude(
                     message,
-                    is_current=self._server.context.consensus.may_serve(),
+                    is_current=is_current,
+                    is_restored=is_current and bool(self._server.context.region_record.held_before),
                     find=self._server.dispatch.credential,
                     frame_bytes_max=self._limits.frame_bytes_max,
                     requests_in_flight_max=self._limits.connection_requests_max,

@@ -94,6 +94,19 @@ def test_throttling_and_single_region_keys_stay_in_the_region(run, regions):
     run(body)
 
 
+def test_a_disabled_key_does_not_fail_over_under_a_new_alias(run, regions):
+    async def body():
+        async with regions() as (client, a, b, c):
+            responds(a, errors.DisabledException(f"{arn(a)} is disabled."), UNAVAILABLE, errors.DisabledException())
+            responds(b, KEY)
+            responds(c, KEY)
+            for key in (KEY, "alias/new"):
+                with pytest.raises(errors.DisabledException):
+                    await encrypt(client, key)
+
+    run(body)
+
+
 def test_a_region_without_the_related_key_is_skipped_but_a_denial_ends_the_call(run, regions):
     async def body():
         async with regions() as (client, a, b, c):
