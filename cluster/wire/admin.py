@@ -772,6 +772,8 @@ class RelatedKeyEntry(Shape, frozen=True, kw_only=True):
     """Whether the key's configuration lists the related region."""
     is_dropped: bool | None = None
     """Whether an operator is known to have dropped the related region."""
+    may_be_outdated: bool | None = None
+    """Whether this region hasn't caught up after a restore. `include_unlisted` then lists all multi-Region keys."""
     problem: str | None = None
     """If the two keys disagree, the cause and the remedy."""
 

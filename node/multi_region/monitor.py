@@ -12,6 +12,7 @@ from typing import Final
 import trio
 
 from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.multi_region.records import ROW_PREFIX
 from keycluster.cluster.schema.records import StateReader, Table, load
 from keycluster.node.multi_region.problems import Cause, Problem, problems_of
 
@@ -24,7 +25,6 @@ WRITTEN_MAX: Final = 50_000
 """The written keys that may wait to be read. Beyond that, a scan replaces them."""
 NAMED_KEYS_MAX: Final = 3
 
-_PREFIX: Final = b"mrk-"
 _KEYS: Final = int(Table.KEYS)
 _KEY_UPDATES: Final = int(Table.KEY_UPDATES)
 _LINKS: Final = int(Table.LINKS)
@@ -43,7 +43,7 @@ class ProblemMonitor:
 
     def invalidate(self, touched: Iterable[tuple[int, bytes]]) -> None:
         for table, row in touched:
-            if table == _KEY_UPDATES or (table == _KEYS and row.startswith(_PREFIX)):
+            if table == _KEY_UPDATES or (table == _KEYS and row.startswith(ROW_PREFIX)):
                 self._written.add(row.rpartition(b"\0")[2])
                 self._woken.set()
             elif table == _LINKS:
@@ -88,7 +88,7 @@ class ProblemMonitor:
     async def _scan(self) -> None:
         await self._check({row for rows in self._keys.values() for row in rows})  # Some may have been deleted.
         after: bytes | None = None
-        while page := self._view.scan(Table.KEYS, prefix=_PREFIX, after=after, limit=PAGE_KEYS):
+        while page := self._view.scan(Table.KEYS, prefix=ROW_PREFIX, after=after, limit=PAGE_KEYS):
             await self._check(row for row, _ in page)
             after = page[-1][0]
 

@@ -35,12 +35,16 @@ class Cause(Enum):
         "key drop-replica {region} --key KEY`, after `keycluster key promote` if the primary is there"
     )
     NOT_IMPORTED = (
-        "another region has rotated to imported material that isn't here. Import it, or drop that region and delete "
-        "the material here"
+        "another region has imported material that isn't here. Import it too, if this is a symmetric encryption key. "
+        "Or run `keycluster key promote` here, and drop the regions that have it"
     )
     BEHIND = (
         "the key lacks material that no linked region has sent. Link the region that has it, or run `keycluster key "
         "promote` to continue without it"
+    )
+    NOT_READY = (
+        "a rotation waits until {region} has stored the new material. If this lasts, see `keycluster status` there: "
+        "its archive or its link may be failing"
     )
     ROTATION_UNDONE = "after a promotion, the key encrypts with material that isn't its newest. Rotate it"
     ROTATION_STALLED = "a restore has interrupted a rotation. Run `keycluster key promote` to finish it"
@@ -70,7 +74,8 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
     if not shared.is_member and shared.others:
         return (*found, Problem(Cause.DROPPED, shared.others[0] if shared.is_primary else shared.config.primary))
     for region in shared.known_regions:
-        if region not in queued and (cause := _disagreement(key, region, is_linked=region in linked)):
+        cause = _disagreement(key, region, is_linked=region in linked) or _delay(key, region)
+        if cause is not None and region not in queued:
             found.append(Problem(cause, region))
     return (*found, *map(Problem, _material_faults(key, is_idle=not queued)))
 
@@ -89,6 +94,13 @@ def _disagreement(key: KeyRecord, region: str, *, is_linked: bool) -> Cause | No
     if not is_linked:  # Replicas need no link to each other.
         return Cause.UNLINKED if shared.config.primary in (region, shared.region) else None
     return Cause.DROPPED if related.region_id and shared.region not in related.members else None
+
+
+def _delay(key: KeyRecord, region: str) -> Cause | None:
+    shared = shared_of(key)
+    is_awaited = shared.is_primary and shared.has_key_in(region) and region not in shared.config.lost
+    lacks_rotated = any(one.is_bound and one.id != shared.related_in(region).ready for one in key.held)
+    return Cause.NOT_READY if is_awaited and lacks_rotated else None
 
 
 def _material_faults(key: KeyRecord, *, is_idle: bool) -> Iterator[Cause]:
@@ -123,7 +135,7 @@ def may_be_behind(state: StateReader, key: KeyRecord, backing_key_id: bytes) -> 
         return False
     if key.backing_key(backing_key_id) is not None or is_restoring(state, key.account) or _lacks_material(key):
         return True
-    if shared.config.lost or not shared.is_member:
+    if shared.config.lost or (shared.others and not shared.is_member):
         return True
     for region in shared.known_regions:
         link = load_link(state, region)

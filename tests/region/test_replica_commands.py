@@ -2,6 +2,7 @@
 
 import json
 from contextlib import ExitStack, suppress
+from dataclasses import replace
 from uuid import UUID
 
 import pytest
@@ -40,6 +41,11 @@ class Pair:
         status, printed, said = self.shell.run(f"{line} --region {region}")
         assert status == 0, said
         return printed, said
+
+    def recorded(self, client, region, operation):
+        client.deliver_audit_records()
+        files = self.dev.folder.rglob(f"CloudTrail/{region}/**/*.json.gz")
+        return {one.get("requestID") for file in files for one in records_in(file) if one["eventName"] == operation}
 
     def create_key(self):
         return self.home.create_key(multi_region=True).key_metadata.key_id
@@ -119,6 +125,63 @@ def test_a_dropped_region_lists_the_problem_until_all_its_keys_are_readmitted(pa
     wait_for(lambda: dropped not in pair.run(f"key related {HOME} --problems", OTHER)[0])
 
 
+def restore_home(tmp_path, request):
+    machines = Machines(tmp_path)
+    request.addfinalizer(machines.end)
+    machines.configure("new", az="room-a", processes=1)
+    options = (*machines.config("new"), f"--endpoints={machines.endpoints}", "--shares-file=shares/share-1.txt")
+    machines.run("region", "restore", "region.backup", *options)
+    machines.start("new")
+    machines.until_serves("new", "voter")
+    return machines
+
+
+def test_a_restored_region_gets_clients_back_once_confirmed_and_can_drop_forgotten_replicas(pair, tmp_path, request):
+    key = pair.create_key()
+    pair.run("recovery-key create --shares 1/1 --shares-to shares")
+    pair.run("backup create region.backup")
+    pair.run(f"key replicate {key} {OTHER}")
+    wait_for(lambda: state(pair.away, key) == "Enabled")
+    machines = restore_home(tmp_path, request)
+    old, away = (read_endpoints(pair.dev.endpoints_file, name) for name in (HOME, OTHER))
+    home = replace(read_endpoints(machines.endpoints), credentials=old.credentials)
+    with SyncKeyClient(home, failover_regions=[away]) as client:
+        assert OTHER in client.encrypt(key_id=key, plaintext=b"x").key_id
+        with SyncKeyClient(read_endpoints(machines.endpoints)) as operator:
+            operator.confirm_restore()
+            wait_for(lambda: HOME in client.encrypt(key_id=key, plaintext=b"x").key_id)
+            machines.run("key", "drop-replica", OTHER, "--all")
+            operator.confirm_region_link(peer_region=OTHER)
+    wait_for(lambda: replicas(pair.away, key) == [])
+
+
+def replayed_home(pair, tmp_path, request):
+    """Stops the regions, restores `HOME` with a replay of its trail, and returns a client."""
+    pair.dev.stop()
+    machines = restore_home(tmp_path, request)
+    (trail,) = {path.parents[3] for path in pair.dev.folder.rglob(f"AWSLogs/*/CloudTrail/{HOME}")}
+    machines.run("region", "confirm-restore", f"--trail={trail}", "--accept-unsigned", "--replay", "--yes")
+    return SyncKeyClient(read_endpoints(machines.endpoints))
+
+
+@pytest.mark.skipif(not FULL, reason="a linked region's write is recorded after 30 s: KEYCLUSTER_TESTS=full")
+@pytest.mark.timeout(400)
+def test_a_replay_repeats_a_drop_that_the_region_learnt_from_the_primary(tmp_path, capfd, monkeypatch, request):
+    with ExitStack() as stack:
+        dev = stack.enter_context(dev_region(tmp_path / "dev", "--regions", f"{HOME},{OTHER},stolen", "--nodes", "1"))
+        pair = Pair(dev, OTHER, CommandLine(dev, tmp_path, capfd, monkeypatch), stack)
+        key = pair.away.create_key(multi_region=True).key_metadata.key_id
+        for region in ("stolen", HOME):
+            pair.away.replicate_key(key_id=key, replica_region=region)
+        wait_for(lambda: state(pair.home, key) == "Enabled")
+        pair.run("recovery-key create --shares 1/1 --shares-to shares")
+        pair.run("backup create region.backup")
+        pair.away.drop_replica(key_id=key, replica_region="stolen")
+        wait_for(lambda: pair.recorded(pair.home, HOME, "DropReplica"))
+        with replayed_home(pair, tmp_path, request) as restored:
+            assert replicas(restored, key) == [HOME]
+
+
 def test_a_replay_repeats_a_drop_unless_the_region_was_readmitted(pair, tmp_path, request):
     dropped, readmitted = pair.replicated_key(), pair.replicated_key()
     pair.run("recovery-key create --shares 1/1 --shares-to shares")
@@ -128,18 +191,7 @@ def test_a_replay_repeats_a_drop_unless_the_region_was_readmitted(pair, tmp_path
     assert replicas(pair.home, readmitted) == [OTHER]
     assert readmitted not in pair.run(f"key related {OTHER} --problems")[0]
     pair.home.deliver_audit_records()
-    pair.dev.stop()
-
-    machines = Machines(tmp_path)
-    request.addfinalizer(machines.end)
-    machines.configure("new", az="room-a", processes=1)
-    options = (*machines.config("new"), f"--endpoints={machines.endpoints}", "--shares-file=shares/share-1.txt")
-    machines.run("region", "restore", "region.backup", *options)
-    machines.start("new")
-    machines.until_serves("new", "voter")
-    (trail,) = {path.parents[3] for path in pair.dev.folder.rglob(f"AWSLogs/*/CloudTrail/{HOME}")}
-    machines.run("region", "confirm-restore", f"--trail={trail}", "--accept-unsigned", "--replay", "--yes")
-    with SyncKeyClient(read_endpoints(machines.endpoints)) as restored:
+    with replayed_home(pair, tmp_path, request) as restored:
         assert (replicas(restored, dropped), replicas(restored, readmitted)) == ([], [OTHER])
 
 
@@ -168,11 +220,7 @@ def test_the_aws_api_returns_the_request_id_that_is_sent_to_the_other_region(pai
 
 @pytest.mark.skipif(not FULL, reason="the other region records a call after 30 s: KEYCLUSTER_TESTS=full")
 def test_both_regions_record_a_call_under_its_request_id(pair):
-    def recorded(client, region, operation):
-        client.deliver_audit_records()
-        files = pair.dev.folder.rglob(f"CloudTrail/{region}/**/*.json.gz")
-        return {one["requestID"] for file in files for one in records_in(file) if one["eventName"] == operation}
-
+    recorded = pair.recorded
     kms, key = pair.dev.boto3(pair.dev.node("n1", HOME), region_name=HOME), pair.create_key()
     replicated = kms.replicate_key(KeyId=key, ReplicaRegion=OTHER)
     pair.home.update_primary_region(key_id=pair.replicated_key(), primary_region=OTHER)

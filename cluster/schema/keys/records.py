@@ -10,7 +10,7 @@ from typing import Annotated, Final
 from msgspec.structs import replace
 
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
-from keycluster.cluster.schema.multi_region.roster import Roster
+from keycluster.cluster.schema.multi_region.roster import Rank, Roster
 from keycluster.cluster.schema.records import Record, StateReader, Table, load
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
 from keycluster.cluster.versions import Since
@@ -158,7 +158,7 @@ class KeyConfig(Record, frozen=True):
     discarded: Annotated[bytes, Since(4)] = b""  # The pending material that was last deleted at the primary.
 
     @property
-    def rank(self) -> tuple[int, int, str, int]:
+    def rank(self) -> Rank:
         """The order of configurations, unless the primary of one has been dropped."""
         return self.promotions, self.handovers, self.primary, self.revision
 

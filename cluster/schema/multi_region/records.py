@@ -10,8 +10,10 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import load_links
 from keycluster.cluster.schema.records import EMPTY_ROW, Record, StateReader, StateWriter, Table, load, store
+from keycluster.cluster.schema.region.records import load_region
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
 from keycluster.cluster.wire.errors import KMSInvalidStateException
 
@@ -21,6 +23,8 @@ MEMBERS_MAX: Final = 65
 """The most regions that share a key: one region and all of its links."""
 MATERIALS_MAX: Final = 8_192
 """The most materials that a key accepts from other regions: 2,000 years of the shortest rotation period."""
+ROW_PREFIX: Final = b"mrk-"
+"""Selects the multi-Region keys in the table of keys."""
 PRIMARY: Final = "PRIMARY"
 REPLICA: Final = "REPLICA"
 
@@ -86,6 +90,14 @@ def bound_ids(key: KeyRecord) -> tuple[bytes, ...]:
 def is_restoring(state: StateReader, account: AccountId) -> bool:
     """Whether this region may have lost writes to the account's multi-Region keys, and hasn't fetched them yet."""
     return any(link.is_restoring and link.allows(account) for link in load_links(state))
+
+
+def may_lack_admissions(state: StateReader) -> bool:
+    """Whether any key may have related keys that a restore has forgotten, so that any region can be dropped from it."""
+    region = load_region(state)
+    if region is None or region.version < roster.SINCE:
+        return False
+    return bool(region.held_before) or any(link.is_restoring for link in load_links(state))
 
 
 def check_not_restoring(state: StateReader, key: KeyRecord) -> None:

@@ -67,6 +67,7 @@ class KeyEvent(Part, frozen=True):
     primary: str  # The region of the primary, afterwards.
     call: ForeignCall | None = None
     refusal: Refusal | None = None
+    regions: Annotated[tuple[str, ...], Since(4)] = ()  # Those that were dropped or readmitted.
 
 
 DECLARATIONS: Final = (

@@ -14,8 +14,11 @@ from keycluster.cluster.schema.records import Record
 SINCE: Final = 4
 ENTRIES_MAX: Final = 256
 """The most region names that can ever have shared one key."""
-INHERITED: Final = 0
-"""The generation of an entry that was derived from a configuration of version 3."""
+UNLINKED_ENTRIES_MAX: Final = 128
+"""Beyond this many entries, reports only add linked regions. So invented names can't fill a roster."""
+
+Rank = tuple[int, int, str, int]
+"""A configuration's forced promotions, handovers, primary and revision."""
 
 
 class Stage(IntEnum):
@@ -31,7 +34,7 @@ class Admission(Record, frozen=True):
     """A roster's entry for one region name: its latest admission, and its latest drop."""
 
     region: str
-    generation: int = INHERITED  # Rises with each admission, to at least its cluster time.
+    generation: int = 0  # Rises with each admission, to at least its cluster time.
     stage: Stage = Stage.UNLISTED
     region_id: str = ""  # Empty in an inherited entry, until the region has reported its key.
     sponsor: str = ""  # The region that admitted it.
@@ -61,12 +64,13 @@ class Admission(Record, frozen=True):
 
 class Roster(Record, frozen=True):
     entries: tuple[Admission, ...]  # Sorted by region.
-    has_gaps: bool = False  # Whether a primary of version 3 may have dropped regions without leaving an entry.
+    baseline: Rank | None = None
+    """The latest configuration of version 3 that the roster has followed. Drops until then have left no entry."""
 
     @classmethod
-    def inherited(cls, members: tuple[str, ...]) -> "Roster":
+    def inherited(cls, members: tuple[str, ...], rank: Rank) -> "Roster":
         """Returns the roster for the members of a configuration of version 3."""
-        return cls(tuple(Admission(region, INHERITED, Stage.JOINED) for region in members), has_gaps=True)
+        return cls(tuple(Admission(region, stage=Stage.JOINED) for region in members), rank)
 
     @property
     def listed(self) -> tuple[str, ...]:

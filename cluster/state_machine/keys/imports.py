@@ -52,7 +52,6 @@ from keycluster.cluster.state_machine.keys.material import (
     hold,
     make_current,
     put_material,
-    with_materials,
 )
 from keycluster.cluster.state_machine.multi_region.settle import shared_of, with_discarded
 from keycluster.cluster.state_machine.region.clock import check_waited
@@ -250,8 +249,6 @@ def delete_imported_key_material(
     material = find_material(key, material_id)
     if material is None and body.key_material_id is not None:
         raise NotFoundException(f"{arn} has no key material {body.key_material_id}")
-    if material is not None and material.is_foreign and not material.token:
-        transition.put_key(with_materials(key, (one for one in key.materials if one != material)), replacing=key)
     if material is not None and not material.is_bound and not is_replica(key):
         check_not_restoring(transition.state, key)  # The key may have been rotated to it after the backup.
     if material is not None and (material.token or material.held):

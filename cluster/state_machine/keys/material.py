@@ -57,6 +57,12 @@ def drop_pending(key: KeyRecord, backing_key_id: bytes) -> KeyRecord:
     return with_materials(key, (one for one in key.materials if one.id != backing_key_id or one.is_bound))
 
 
+def without_foreign(key: KeyRecord) -> KeyRecord:
+    """Returns the key without the ids of material that was never imported here. A member that has it names it again."""
+    kept = [one for one in key.materials if one.token or not one.is_foreign]
+    return key if len(kept) == len(key.backing_keys) else with_materials(key, kept)
+
+
 def material_state(key: KeyRecord, material: BackingKey) -> str:
     """Returns AWS's `KeyMaterialState`."""
     if not material.is_bound and is_primary(key) and not replicas_have(key, material.id):

@@ -6,9 +6,18 @@ from msgspec.structs import replace
 
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, MultiRegion
+from keycluster.cluster.schema.multi_region.links import load_link
 from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX
 from keycluster.cluster.schema.multi_region.reports import KeyReport
-from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, INHERITED, Admission, Roster, Stage
+from keycluster.cluster.schema.multi_region.roster import (
+    ENTRIES_MAX,
+    UNLINKED_ENTRIES_MAX,
+    Admission,
+    Rank,
+    Roster,
+    Stage,
+)
+from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.state_machine.multi_region.settle import shared_of, with_shared
 from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import LimitExceededException
@@ -47,13 +56,16 @@ def drop(key: KeyRecord, region: str, now: ClusterTime) -> KeyRecord:
     return with_entry(key, region, dropped=max(now, roster_of(key).entry(region).dropped + 1))
 
 
-def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, tuple[int, int, str, int]]:
+def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, Rank]:
     """Orders configurations. A dropped primary's lose to all others, and its readmission doesn't revive them."""
     primary = roster.entry(config.primary)
-    return not primary.is_dropped, config.tenure >= primary.dropped, config.rank
+    is_dropped = primary.is_dropped or (primary.stage is Stage.UNLISTED and roster.knows(config.primary))
+    return not is_dropped, config.tenure >= primary.dropped, config.rank
 
 
-def with_senders_entry(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> KeyRecord:
+def with_senders_entry(
+    state: StateReader, key: KeyRecord, report: KeyReport, *, region: str, region_id: str
+) -> KeyRecord:
     """Merges a region's statement about itself. It can accept an offer or reveal its drop, but not readmit itself."""
     roster = roster_of(key)
     known = roster.entry(region)
@@ -63,12 +75,21 @@ def with_senders_entry(key: KeyRecord, report: KeyReport, *, region: str, region
         has_joined = known.is_listed and _has_joined_without_roster(shared_of(key), report, known)
         return with_entry(key, region, stage=Stage.JOINED, region_id=region_id) if has_joined else key
     claim = report.roster.entry(region)
-    # An admission is unknown here after a restore, or if its sponsor was lost before it could report it.
-    is_forgotten = not roster.knows(region) and not roster.has_gaps and roster.entry(claim.sponsor).is_listed
-    if claim.is_for(region_id) and report.roster.knows(region) and (known.is_listed or is_forgotten):
+    if claim.is_for(region_id) and report.roster.knows(region) and (known.is_listed or _is_missed(state, key, claim)):
         overrides = min(claim.overrides, known.overrides)
         return with_roster(key, roster.merged(replace(claim, region_id=region_id, overrides=overrides)))
     return with_entry(key, region, dropped=claim.dropped) if claim.dropped else key
+
+
+def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
+    """Whether to believe an unknown admission: its sponsor may have been lost, or this region restored.
+
+    A restore also loses drops. They are repeated before a held link is confirmed, but not before a new link.
+    """
+    roster, link = roster_of(key), load_link(state, claim.region)
+    if roster.knows(claim.region) or roster.baseline is not None or not roster.entry(claim.sponsor).is_listed:
+        return False
+    return claim.sponsor != shared_of(key).region or (link is not None and link.is_restoring)
 
 
 def _has_joined_without_roster(shared: MultiRegion, report: KeyReport, known: Admission) -> bool:
@@ -77,28 +98,51 @@ def _has_joined_without_roster(shared: MultiRegion, report: KeyReport, known: Ad
     return known.stage is Stage.JOINED or (has_seen_offer and known.region in config.members)
 
 
-def with_other_entries(key: KeyRecord, report: KeyReport, *, region: str) -> KeyRecord:
+def knows_own_admission(key: KeyRecord, reported: Roster, *, region: str, region_id: str) -> bool:
+    """Whether a member's report is from after its latest admission. Before that, it may have dropped everybody."""
+    claim, known = reported.entry(region), roster_of(key).entry(region)
+    return claim.admits(region_id) and (claim.overrides, claim.generation) >= (known.overrides, known.generation)
+
+
+def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *, region: str) -> KeyRecord:
     """Merges a member's statements about all other regions."""
-    roster, config = roster_of(key), shared_of(key).config
-    is_later = precedence(report.config, roster) > precedence(config, roster)
+    shared, roster = shared_of(key), roster_of(key)
     if report.roster is not None:
-        entries, has_gaps = _reported_entries(roster, report.roster, is_later=is_later), report.roster.has_gaps
-    elif is_later:
-        entries, has_gaps = _entries_for_members(roster, report.config.members), True
+        entries, baseline = _reported_entries(key, report.config, report.roster), report.roster.baseline
+    elif precedence(report.config, roster) > precedence(shared.config, roster):
+        entries, baseline = _entries_for_members(roster, report.config.members), report.config.rank
     else:
         return key
-    merged = roster.merged(*(entry for entry in entries if entry.region != region))
-    return with_roster(key, replace(merged, has_gaps=roster.has_gaps or has_gaps))
+    known, accepted = {entry.region for entry in roster.entries}, []
+    for entry in entries:
+        if entry.region in known or len(known) < UNLINKED_ENTRIES_MAX or load_link(state, entry.region):
+            known.add(entry.region)
+            accepted.append(entry)
+    merged = roster.merged(*(entry for entry in accepted if entry.region != region))
+    return with_roster(key, replace(merged, baseline=max(filter(None, (roster.baseline, baseline)), default=None)))
 
 
-def _reported_entries(roster: Roster, reported: Roster, *, is_later: bool) -> Iterator[Admission]:
-    """A drop of version 3 left no entry. So if only one side has inherited a region, the later configuration wins."""
-    for entry in reported.entries:
-        is_stale = entry.generation == INHERITED and not is_later and not roster.knows(entry.region)
-        yield replace(entry, stage=max(entry.stage, Stage.UNLISTED)) if is_stale else entry
-    for entry in roster.entries:
-        if entry.generation == INHERITED and is_later and not reported.knows(entry.region):
-            yield replace(entry, stage=Stage.UNLISTED)
+def _reported_entries(key: KeyRecord, config: KeyConfig, reported: Roster) -> Iterator[Admission]:
+    """If one side may have missed a drop of version 3, the regions that only that side lists count as dropped."""
+    shared, roster = shared_of(key), roster_of(key)
+    yield from reported.entries
+    ours, theirs = roster.baseline, reported.baseline
+    if ours == theirs:
+        return
+    if ours is not None and (theirs is None or theirs < ours or shared.is_primary) and not _descends(config, ours):
+        yield from _unlisted(reported, keeping=roster)
+    if theirs is not None and (ours is None or ours < theirs) and not _descends(shared.config, theirs):
+        yield from _unlisted(roster, keeping=reported)
+
+
+def _descends(config: KeyConfig, earlier: Rank) -> bool:
+    """Whether the configuration's writer knew the earlier one. A promoted replica may not have."""
+    return config.promotions == earlier[0] and config.rank >= earlier
+
+
+def _unlisted(roster: Roster, *, keeping: Roster) -> Iterator[Admission]:
+    for region in sorted({*roster.listed} - {*keeping.listed}):
+        yield replace(roster.entry(region), stage=Stage.UNLISTED)
 
 
 def _entries_for_members(roster: Roster, members: tuple[str, ...]) -> Iterator[Admission]:

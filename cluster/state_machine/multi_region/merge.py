@@ -6,12 +6,15 @@ from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, KeyStat
 from keycluster.cluster.schema.multi_region.records import is_restoring
 from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport
 from keycluster.cluster.schema.multi_region.roster import Stage
+from keycluster.cluster.state_machine.keys.material import without_foreign
 from keycluster.cluster.state_machine.multi_region import materials
 from keycluster.cluster.state_machine.multi_region.membership import (
+    knows_own_admission,
     precedence,
     roster_of,
     with_entry,
     with_other_entries,
+    with_roster,
     with_senders_entry,
 )
 from keycluster.cluster.state_machine.multi_region.settle import (
@@ -30,16 +33,20 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
     before = shared_of(key)
     if report.roster is None:
         report = replace(report, config=_upgraded_config(key, report.config))
-    key = with_senders_entry(key, report, region=body.region, region_id=body.region_id)
-    if roster_of(key).entry(body.region).admits(body.region_id):
-        key = with_other_entries(key, report, region=body.region)
+    region, region_id = body.region, body.region_id
+    key = with_senders_entry(transition.state, key, report, region=region, region_id=region_id)
+    if not roster_of(key).entry(region).admits(region_id):
+        if report.offer is not None:
+            raise AlreadyExistsException(
+                f"{transition.arn(key)} exists, and doesn't list region {region}. An operator of {before.region} can "
+                f"run `keycluster key readmit-replica {region}`."
+            )
+    elif report.roster is None or knows_own_admission(key, report.roster, region=region, region_id=region_id):
+        key = with_other_entries(transition.state, key, report, region=region)
         key = _accept_offer(transition, key, report, before)
         key = _merge_members_state(transition, key, body, report)
-    elif report.offer is not None:
-        raise AlreadyExistsException(
-            f"{transition.arn(key)} exists, and doesn't list region {body.region}. An operator of {before.region} can "
-            f"run `keycluster key readmit-replica {body.region}`."
-        )
+    elif (own := report.roster.entry(before.region)).is_listed:  # Two regions may have readmitted each other.
+        key = with_roster(key, roster_of(key).merged(own))
     return _conclude(transition, _note_report(key, body, report), before)
 
 
@@ -141,7 +148,9 @@ def merge_absence(transition: Transition, key: KeyRecord, body: ReceiveKeyReport
     elif entry.admits(body.region_id) and seen == (body.region_id, body.incarnation, entry.generation):
         key = with_related(with_entry(key, region, stage=Stage.GONE), RelatedKey(region))
     else:
-        is_expected = entry.is_listed and (entry.stage is Stage.JOINED or before.is_primary)
+        is_expected = entry.is_listed and (
+            entry.stage is Stage.JOINED or before.config.primary in (region, before.region)
+        )
         key = with_related(key, RelatedKey(region, generation=entry.generation, is_missing=is_expected))
     return _conclude(transition, key, before)
 
@@ -153,9 +162,13 @@ def _conclude(transition: Transition, key: KeyRecord, before: MultiRegion) -> Ke
     has_stepped_down = config.handover is not None and config.handover.region == shared.region
     if has_stepped_down and not restoring and not shared.has_key_in(config.primary):
         key = with_config(key, transition.now, **retaken_role(shared))
+    if before.roster is not None and not {*before.roster.listed} <= {*roster.listed}:
+        key = without_foreign(key)
     key = with_listed_members(key, transition.now, may_configure=not restoring)
     if key.state is KeyState.PENDING_REPLICA_DELETION and not shared_of(key).outlives_replicas:
         are_deleted = all(roster.entry(region).stage is Stage.GONE for region in {*before.others, *shared.others})
+        # A report isn't proof: the region itself must have responded that its key is gone.
+        are_deleted &= not any(one.region_id and not roster.entry(one.region).is_dropped for one in shared.related)
         has_handed_over = before.config.handover is not None and before.config.rank[:-1] == config.rank[:-1]
         key = with_shared(key, holds_deletion=not are_deleted and not has_handed_over)
     return key

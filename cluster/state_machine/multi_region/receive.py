@@ -14,6 +14,7 @@ from keycluster.cluster.schema.keys.records import (
     AWS_KMS,
     EXTERNAL,
     Imported,
+    KeyConfig,
     KeyRecord,
     KeyState,
     MultiRegion,
@@ -39,7 +40,7 @@ from keycluster.cluster.state_machine.keys.lifecycle import destroy_key
 from keycluster.cluster.state_machine.multi_region import consent, version_3
 from keycluster.cluster.state_machine.multi_region.merge import merge_absence, merge_report
 from keycluster.cluster.state_machine.multi_region.replicas import UPDATING_NS, unlinked_members
-from keycluster.cluster.state_machine.multi_region.reports import check_report, is_related
+from keycluster.cluster.state_machine.multi_region.reports import check_report, counter_max, is_related
 from keycluster.cluster.state_machine.multi_region.settle import (
     shared_of,
     upgraded,
@@ -65,7 +66,7 @@ def receive_key_report(transition: Transition, body: ReceiveKeyReport) -> KeyEve
     state, report = transition.state, body.report
     link = _senders_link(transition, body)
     if report is not None:
-        check_report(report)
+        check_report(report, most=counter_max(transition.version, transition.now))
     offer = None if report is None else report.offer
     key = load_key(state, body.key_id)
     is_current = _acknowledge(transition, body)
@@ -116,7 +117,8 @@ def _must_ask(
         is_settled = shared.related_in(region).is_missing and not shared.reports_to(region, body.region_id)
         return not is_current and not is_settled
     # A pull that brought nothing isn't repeated, or a region that withholds material would keep both logs busy.
-    pulls = body.lacks_more and (bool(body.materials) or not is_current)
+    has_progressed = bool(body.materials) if shared.roster is None else bound_ids(merged) != bound_ids(key)
+    pulls = body.lacks_more and (has_progressed or not is_current)
     if shared.roster is None:
         return pulls
     if _sighting(key, region) != _sighting(merged, region) and not is_current:
@@ -140,14 +142,32 @@ def _store(transition: Transition, key: KeyRecord, merged: KeyRecord, *, may_dec
         merged = _decide_handover(transition, merged, handover.region)
     if merged != key or shared.is_primary:  # A rotation may have waited for the end of a restore.
         transition.put_key(merged, replacing=key)
+    return _event(key, merged, shared.config)
+
+
+def _event(key: KeyRecord, merged: KeyRecord, received: KeyConfig) -> KeyEvent | None:
+    """Returns the most important effect of a message. `received` is from before the decision on a handover."""
+    primary, handover = received.primary, received.handover
+    # The replay after a restore needs the drops that this region has learnt, as much as its own.
+    if dropped := _dropped(merged) - _dropped(key):
+        return KeyEvent("DropReplica", primary, regions=tuple(sorted(dropped)))
     if handover is not None and shared_of(merged).is_primary:
-        return KeyEvent("UpdatePrimaryRegion", shared.region, handover)
+        return KeyEvent("UpdatePrimaryRegion", primary, handover)
     if shared_of(key).is_complete and _has_rotated(key, merged):
-        return KeyEvent("RotateKey", shared.config.primary)
+        return KeyEvent("RotateKey", primary)
+    if readmitted := _dropped(key) - _dropped(merged):
+        return KeyEvent("ReadmitReplica", primary, regions=tuple(sorted(readmitted)))
     before, after = shared_of(key).config, shared_of(merged).config
     if (after, material_ids(merged)) == (before, material_ids(key)):
         return None
     return KeyEvent(SYNCHRONIZE, after.primary, refusal=None if after.refusal == before.refusal else after.refusal)
+
+
+def _dropped(key: KeyRecord) -> set[str]:
+    """Returns the other regions that are dropped."""
+    shared = shared_of(key)
+    entries = () if shared.roster is None else shared.roster.entries
+    return {entry.region for entry in entries if entry.is_dropped} - {shared.region}
 
 
 def _has_rotated(before: KeyRecord, after: KeyRecord) -> bool:

@@ -21,7 +21,13 @@ from keycluster.cluster.schema.keys.records import (
 )
 from keycluster.cluster.schema.limits import check_description, check_tags, merge_tags
 from keycluster.cluster.schema.multi_region.links import LinkRecord, check_link, load_link
-from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, check_not_restoring, is_primary, is_restoring
+from keycluster.cluster.schema.multi_region.records import (
+    MEMBERS_MAX,
+    check_not_restoring,
+    is_primary,
+    is_restoring,
+    may_lack_admissions,
+)
 from keycluster.cluster.schema.multi_region.replicas import (
     DropReplica,
     PromoteReplica,
@@ -31,6 +37,7 @@ from keycluster.cluster.schema.multi_region.replicas import (
 )
 from keycluster.cluster.schema.multi_region.roster import Stage
 from keycluster.cluster.state_machine.keys.descriptions import new_key_metadata
+from keycluster.cluster.state_machine.keys.material import without_foreign
 from keycluster.cluster.state_machine.multi_region import membership, version_3
 from keycluster.cluster.state_machine.multi_region.settle import (
     shared_of,
@@ -177,6 +184,8 @@ def _blocks_handover(shared: MultiRegion, successor: str) -> str:
                 return region
         elif region == shared.predecessor or successor not in shared.related_in(region).members:
             return region
+        elif shared.roster is not None and shared.roster.entry(region).stage is Stage.OFFERED:
+            return region  # Its report is from an earlier key.
     return ""
 
 
@@ -208,7 +217,7 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
         promoted = with_own_materials(promoted, transition.now)
     if shared.roster is not None:
         may_configure = not is_restoring(transition.state, key.account)
-        promoted = with_listed_members(promoted, transition.now, may_configure=may_configure)
+        promoted = with_listed_members(without_foreign(promoted), transition.now, may_configure=may_configure)
         if may_configure:  # A primary too may wait for material, or for regions, that will never come.
             lost = shared_of(promoted).config.lost if shared.is_member else shared_of(promoted).others
             promoted = with_own_materials(with_config(promoted, transition.now, lost=lost), transition.now)
@@ -228,8 +237,7 @@ def drop_replica(transition: Transition, body: DropReplica) -> admin.DropReplica
     key, region = _multi_region_key(transition, body.key_id), body.replica_region
     dropped = upgraded(key, transition.region)
     shared = shared_of(dropped)
-    is_restored = transition.region.held_before or is_restoring(transition.state, key.account)
-    if shared.roster is not None and is_restored and region != shared.region:
+    if may_lack_admissions(transition.state) and region != shared.region:
         if not STORED_REGION_NAME.fullmatch(region):
             raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")
     elif not shared.is_stray(region):
@@ -237,7 +245,7 @@ def drop_replica(transition: Transition, body: DropReplica) -> admin.DropReplica
         if region not in shared.others:
             raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")
     remove = version_3.without_member if shared.roster is None else membership.drop
-    transition.put_key(remove(dropped, region, transition.now), replacing=key)
+    transition.put_key(remove(without_foreign(dropped), region, transition.now), replacing=key)
     return admin.DropReplicaResponse(key_id=transition.arn(key))
 
 

@@ -5,17 +5,19 @@ from typing import Final
 from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES
 from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.commands import REQUEST_ID_BYTES, TIME_MAX
-from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, MultiRegion
 from keycluster.cluster.schema.limits import check_rotation_period
 from keycluster.cluster.schema.multi_region.links import REGION_ID_PATTERN
 from keycluster.cluster.schema.multi_region.records import LINEAGE_BYTES, MEMBERS_MAX, ready_material
 from keycluster.cluster.schema.multi_region.reports import KeyReport
-from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Roster
+from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, SINCE, Roster
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
+from keycluster.cluster.types import ClusterTime
 from keycluster.cluster.wire.errors import ValidationException
 
 TEXT_CHARACTERS_MAX: Final = 4_096
 """The limit on a foreign caller's ARN, and on a refusal."""
+_COUNTER_STEP_NS: Final = 1_000_000
 
 
 def report_of(key: KeyRecord, to: str) -> KeyReport:
@@ -27,13 +29,21 @@ def report_of(key: KeyRecord, to: str) -> KeyReport:
         usage=key.usage,
         origin=key.origin,
         public_key=key.public_key,
-        config=shared.config,
+        config=_reported_config(shared),
         clock=shared.clock,
         is_complete=shared.is_complete,
         ready=ready_material(key),
         offer=shared.related_in(to).offer,
         roster=shared.roster,
     )
+
+
+def _reported_config(shared: MultiRegion) -> KeyConfig:
+    """A dropped key reports the lowest rank, because a region of version 3 would adopt its promotion at a new link."""
+    if shared.roster is None or shared.is_member:
+        return shared.config
+    first = shared.roster.entries[0].region
+    return KeyConfig(first, (first,))
 
 
 def is_related(key: KeyRecord, account: str, report: KeyReport | None) -> bool:
@@ -44,7 +54,12 @@ def is_related(key: KeyRecord, account: str, report: KeyReport | None) -> bool:
     return report is None or mine == (report.lineage, report.spec, report.usage, report.origin)
 
 
-def check_report(report: KeyReport) -> None:
+def counter_max(version: int, now: ClusterTime) -> int:
+    """Returns the limit on a report's counters. It rises with time, so any accepted value can be outranked later."""
+    return TIME_MAX if version < SINCE else TIME_MAX - (TIME_MAX - now) // _COUNTER_STEP_NS
+
+
+def check_report(report: KeyReport, *, most: int) -> None:
     """Raises ValidationException unless the report can be stored. Another region's bug must not stop this one."""
     config = report.config
     members, handover = config.members, config.handover
@@ -70,7 +85,7 @@ def check_report(report: KeyReport) -> None:
         and len(config.lost) < len(members)
         and all(region in members for region in config.lost)
         and (handover is None or (handover.region in members and handover.region != config.primary))
-        and all(0 <= number <= TIME_MAX for number in numbers)
+        and all(0 <= number <= most for number in numbers)
         and all(
             len(one) in (0, BACKING_KEY_ID_BYTES)
             for one in (config.current, config.pending, config.discarded, report.ready)
@@ -78,7 +93,7 @@ def check_report(report: KeyReport) -> None:
         and (config.rotation_next is None) == (config.rotation_period_days is None)
         and all(len(call.request_id) <= REQUEST_ID_BYTES for call in calls)
         and all(len(text) <= TEXT_CHARACTERS_MAX for text in texts)
-        and (report.roster is None or _is_valid_roster(report.roster))
+        and (report.roster is None or _is_valid_roster(report.roster, most))
     )
     if not is_valid:
         raise ValidationException("The report of a multi-Region key is malformed")
@@ -86,15 +101,17 @@ def check_report(report: KeyReport) -> None:
         check_rotation_period(config.rotation_period_days)
 
 
-def _is_valid_roster(roster: Roster) -> bool:
+def _is_valid_roster(roster: Roster, most: int) -> bool:
     regions = [entry.region for entry in roster.entries]
     if len(regions) > ENTRIES_MAX or regions != sorted(set(regions)):
+        return False
+    if roster.baseline is not None and not STORED_REGION_NAME.fullmatch(roster.baseline[2]):
         return False
     return all(
         STORED_REGION_NAME.fullmatch(entry.region)
         and (not entry.sponsor or STORED_REGION_NAME.fullmatch(entry.sponsor))
         and (not entry.region_id or REGION_ID_PATTERN.fullmatch(entry.region_id))
-        and 0 <= entry.generation <= TIME_MAX
-        and 0 <= entry.overrides <= entry.dropped <= TIME_MAX
+        and 0 <= entry.generation <= most
+        and 0 <= entry.overrides <= entry.dropped <= most
         for entry in roster.entries
     )

@@ -10,6 +10,7 @@ from keycluster.cluster.schema.limits import DAY, DELETION_WINDOW_DAYS_DEFAULT
 from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import load_link
 from keycluster.cluster.schema.multi_region.records import (
+    bound_ids,
     is_restoring,
     material_ids,
     queue_update,
@@ -54,7 +55,7 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
     shared = shared_of(key)
     if region.version < roster.SINCE or shared.roster is not None:
         return key
-    inherited = Roster.inherited(shared.config.members)
+    inherited = Roster.inherited(shared.config.members, shared.config.rank)
     entries = tuple(
         entry if shared.related_in(entry.region).offer is None else replace(entry, stage=Stage.OFFERED)
         for entry in inherited.entries
@@ -172,7 +173,7 @@ def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
 
 def _reported(key: KeyRecord) -> tuple[object, ...]:
     shared = shared_of(key)
-    return shared.config, shared.roster, shared.is_complete, ready_material(key), material_ids(key)
+    return shared.config, shared.roster, shared.is_complete, ready_material(key), material_ids(key), bound_ids(key)
 
 
 def _audience(key: KeyRecord, before: KeyRecord | None) -> list[str]:

@@ -171,6 +171,9 @@ def _drop_replica(options: argparse.Namespace, output: Output) -> None:
 async def _preview_drop(client: "KeyClient", options: argparse.Namespace) -> Preview:
     region, key_id, here = options.replica_region, _named_key(options), (await client.node_status()).region
     keys = await related_keys(client, region, key_id)
+    if any(key.may_be_outdated for key in keys):
+        forgotten = f"any replica in {region} that the restore has forgotten will get no more key material"
+        return Preview({key.key_id: _effect_of_drop(key, region) if is_listed(key) else forgotten for key in keys})
     listed = list(filter(is_listed, keys))
     preview = Preview({key.key_id: _effect_of_drop(key, region) for key in listed if key.primary_region == here})
     undecided = (key.key_id for key in keys if not is_listed(key) and not key.is_dropped)

@@ -394,7 +394,9 @@ def _update_link(record: WriteRecord) -> Iterable[Step]:
 
 
 def _drop_replica(record: WriteRecord) -> Iterable[Step]:
-    return [Step(Revocation.DROP_REPLICA, _key(record), _text(record.parameters, "replicaRegion"))]
+    """A record of drops that a linked region has reported can name several regions."""
+    regions = _text(record.parameters, "replicaRegion").split(",")
+    return [Step(Revocation.DROP_REPLICA, _key(record), region) for region in regions]
 
 
 def _admit_replica(record: WriteRecord) -> Iterable[Step]:

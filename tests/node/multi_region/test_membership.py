@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
 from keycluster.cluster.schema.keys.grants import CreateGrant, grants_of
-from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL, DeleteImportedKeyMaterial
+from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL
 from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.multi_region.links import RemoveRegionLink
@@ -17,9 +17,11 @@ from keycluster.cluster.schema.multi_region.records import material_ids
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
 from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Admission, Roster, Stage
 from keycluster.cluster.schema.region.clock import Tick
-from keycluster.cluster.state_machine.keys.imports import material_id_of
+from keycluster.cluster.state_machine.multi_region.reports import counter_max
 from keycluster.cluster.versions import version_of
+from keycluster.cluster.wire.admin import ListRelatedKeysRequest
 from keycluster.node.multi_region.problems import may_be_behind
+from keycluster.node.operations.handlers.multi_region.replicas import related_keys_page
 from tests.support.cluster.related_regions import (
     KEY,
     REGIONS,
@@ -51,10 +53,11 @@ def test_admissions_merge_in_any_order_and_any_number_of_times(one, two, three):
     assert one.merged(two).merged(three) == one.merged(two.merged(three))
 
 
-def forged(regions, sender, receiver, roster):
+def forged(regions, sender, receiver, roster, **config):
     """Returns the response to a request for all materials, with this roster."""
     sent = regions.request(sender, receiver)
-    message = replace(sent.message, material_ids=(), report=replace(sent.message.report, roster=roster))
+    report = replace(sent.message.report, roster=roster, config=replace(sent.message.report.config, **config))
+    message = replace(sent.message, material_ids=(), report=report)
     return regions.deliver(dataclasses.replace(sent, message=message)).message
 
 
@@ -82,8 +85,9 @@ def test_a_replica_that_followed_a_dropped_region_returns_to_the_primary():
     assert (regions.primaries(), regions.key(C).current.id) == ([A], rotation.backing.id)
 
 
-def test_a_drop_by_version_3_holds_until_an_operator_readmits_the_region():
-    regions = with_replicas(B, C, versions=(3, 3, 3))
+@pytest.mark.parametrize("versions", [(3, 3, 3), (3, 4, 3), (3, 4, 4)], ids=str)
+def test_a_drop_by_version_3_holds_until_an_operator_readmits_the_region(versions):
+    regions = with_replicas(B, C, versions=versions)
     regions[A].ok(RemoveRegionLink(C))
     regions[A].ok(DropReplica(KEY, C))
     regions[A].ok(rotation := regions.rotation())
@@ -100,6 +104,95 @@ def test_a_drop_by_version_3_holds_until_an_operator_readmits_the_region():
     regions.run(A, ReadmitReplica(KEY, C))
     assert regions.key(C).current.id == rotation.backing.id
     assert not any(map(regions.causes, REGIONS))
+
+
+def test_a_region_that_version_3_dropped_does_not_take_over_through_a_third():
+    regions = with_replicas(B, C, versions=(3, 3, 3))
+    regions[A].ok(DropReplica(KEY, C))
+    regions[A].ok(rotation := regions.rotation())
+    regions.run(C, PromoteReplica(KEY), without=A)
+    for name in REGIONS:
+        regions.upgrade(name)
+    regions.synchronise()
+    assert (regions.config(B).primary, regions.key(B).current.id) == (A, rotation.backing.id)
+    assert rotation.backing.id not in material_ids(regions.key(C))
+
+
+def test_readmitting_a_region_that_continued_alone_expels_nobody():
+    regions = with_replicas(B, C)
+    regions.run(A, DropReplica(KEY, B))
+    for body in (PromoteReplica(KEY), DropReplica(KEY, A), DropReplica(KEY, C)):
+        regions.run(B, body)
+    assert not may_be_behind(regions[B].state, regions.key(B), SECOND)
+    regions.run(A, ReadmitReplica(KEY, B))
+    assert (regions.config(C).members, regions.causes(A)) == (REGIONS, {"DROPPED"})
+    for name in (A, C):
+        regions[B].ok(ReadmitReplica(KEY, name))
+    regions.synchronise()
+    [primary] = regions.primaries()
+    regions.run(primary, rotation := regions.rotation())
+    assert {regions.key(name).current.id for name in REGIONS} == {rotation.backing.id}
+
+
+def test_a_stolen_region_can_exhaust_neither_the_counters_nor_the_roster():
+    regions = with_replicas(B)
+    roster, most = regions.key(B).multi_region.roster, counter_max(4, regions[A].time)
+    invented = (Admission(f"r{number}", dropped=1) for number in range(ENTRIES_MAX - 2))
+    assert forged(regions, B, A, roster.merged(*invented)).refusal is None
+    assert forged(regions, B, A, roster, primary=B, promotions=most + 1).refusal.code == "ValidationException"
+    assert forged(regions, B, A, roster, primary=B, promotions=most).refusal is None
+    for machine in regions.values():
+        machine.pass_time(1)
+    for body in (PromoteReplica(KEY), DropReplica(KEY, B), replicate(C), rotation := regions.rotation()):
+        regions.run(A, body, without=B)
+    assert regions.key(C).current.id == rotation.backing.id
+
+
+def test_a_late_report_of_a_deleted_replica_does_not_qualify_its_successor_as_primary():
+    regions = with_replicas(B)
+    late = regions.request(B, A)
+    regions[B].ok(ScheduleKeyDeletion(KEY, 7))
+    regions.delete(B)
+    regions.settle()
+    regions[A].ok(replicate(B))
+    regions.deliver(late)
+    assert f"waiting for region {B}" in regions[A].refusal(hand_over(B))[1]
+
+
+@pytest.mark.parametrize("how", ["repeats the drop", "links again"])
+def test_a_restored_primary_does_not_readmit_a_dropped_replica_that_it_has_forgotten(how):
+    regions = with_replicas()
+    backup = regions[A].rows()
+    regions.run(A, replicate(B))
+    regions[A].ok(DropReplica(KEY, B))
+    regions.restore(A, backup)
+    if how == "links again":
+        regions.link(A, B)
+    else:
+        request = ListRelatedKeysRequest(related_region=B, include_unlisted=True)
+        for key in related_keys_page(regions[A].state, request, None).keys:
+            regions[A].ok(DropReplica(key.key_id, B))
+    regions.confirm_links(A)
+    regions.synchronise()
+    regions.run(A, rotation := regions.rotation())
+    assert regions.key(A).current.id == rotation.backing.id not in material_ids(regions.key(B))
+
+
+def test_a_key_that_knows_of_its_drop_does_not_depose_a_primary_of_version_3():
+    regions = with_replicas(B, versions=(3, 4, 4))
+    regions.run(A, DropReplica(KEY, B))
+    regions.run(A, rotation := regions.rotation())
+    regions.run(B, PromoteReplica(KEY))
+    regions.link(A, B)
+    regions.synchronise()
+    assert (regions.config(A).members, regions.key(A).current.id) == ((A,), rotation.backing.id)
+
+
+def test_the_primary_names_a_replica_that_has_acknowledged_a_rotation_but_is_not_ready():
+    regions = with_replicas(B)
+    regions[A].ok(regions.rotation())
+    regions.exchange(A, B)
+    assert regions.causes(A) == {"NOT_READY"}
 
 
 def test_a_promotion_keeps_a_replica_that_the_promoted_region_never_heard_of():
@@ -160,6 +253,15 @@ def test_a_rebuilt_region_is_not_the_member_of_that_name():
     assert regions.state(A) is KeyState.PENDING_DELETION
 
 
+def test_a_report_that_replicas_are_deleted_does_not_start_the_primarys_deletion():
+    regions = with_replicas(B, C)
+    regions.run(A, ScheduleKeyDeletion(KEY, 7))
+    roster = regions.key(B).multi_region.roster
+    for name in (C, B):
+        forged(regions, B, A, roster.merged(replace(roster.entry(name), stage=Stage.GONE)))
+    assert (regions.config(A).members, regions.key(A).deletion_at) == ((A,), None)
+
+
 def test_a_demotion_does_not_start_the_deletion_of_a_waiting_primary():
     regions = with_replicas(B)
     regions.run(A, ScheduleKeyDeletion(KEY, 7))
@@ -185,9 +287,8 @@ def test_foreign_imported_material_leaves_the_key_usable(remedy):
     if remedy == "import":
         assert regions.import_material(A, SECOND) is None
     else:
-        forget = DeleteImportedKeyMaterial(KEY, material_id_of(key, key.backing_key(SECOND)))
-        for body in (PromoteReplica(KEY), DropReplica(KEY, B), forget):
-            regions[A].ok(body)
+        for body in (PromoteReplica(KEY), DropReplica(KEY, B)):
+            regions.run(A, body)
     regions.synchronise()
     assert (regions.key(A).current.id, regions.causes(A)) == (SECOND if remedy == "import" else FIRST, set())
 
@@ -230,11 +331,14 @@ def test_a_key_lives_its_whole_life_with_regions_of_version_3(versions):
         ([Admission(C, region_id="x")], "ValidationException"),
         ([Admission(C, overrides=1)], "ValidationException"),
         ([Admission(C, 2**63)], "ValidationException"),
-        ([Admission(f"r{number:03}") for number in range(ENTRIES_MAX)], "LimitExceededException"),
+        ([Admission(f"r{number:03}") for number in range(ENTRIES_MAX + 1)], "ValidationException"),
         ([Admission(f"r{number:03}", 1, Stage.JOINED) for number in range(64)], "LimitExceededException"),
     ],
 )
 def test_a_malformed_or_oversized_roster_changes_nothing(entries, code):
     regions = with_replicas(B)
     before = regions.key(A)
-    assert (forged(regions, B, A, Roster(tuple(entries))).refusal.code, regions.key(A)) == (code, before)
+    assert (
+        forged(regions, B, A, regions.key(B).multi_region.roster.merged(*entries)).refusal.code,
+        regions.key(A),
+    ) == (code, before)

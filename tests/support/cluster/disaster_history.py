@@ -196,7 +196,7 @@ class History:
         key = self.regions.key(name)
         for material in key.backing_keys if key else ():
             body = DeleteImportedKeyMaterial(KEY, material_id_of(key, material))
-            if not material.is_required and self.succeeds(name, body) and key.multi_region.is_primary:
+            if not material.is_bound and self.succeeds(name, body) and key.multi_region.is_primary:
                 self.discarded.add(material.id)
 
     def hand_over(self, name, other):

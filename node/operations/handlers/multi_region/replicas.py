@@ -8,7 +8,7 @@ import trio
 from keycluster.cluster.schema import limits
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.keys.records import KeyRecord, load_key
-from keycluster.cluster.schema.multi_region.records import load_update, related_keys
+from keycluster.cluster.schema.multi_region.records import ROW_PREFIX, load_update, may_lack_admissions, related_keys
 from keycluster.cluster.schema.multi_region.replicas import (
     DropReplica,
     PromoteReplica,
@@ -16,7 +16,7 @@ from keycluster.cluster.schema.multi_region.replicas import (
     ReplicateKey,
     UpdatePrimaryRegion,
 )
-from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.schema.records import StateReader, Table
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.types import ClusterTime, KeyId
 from keycluster.cluster.wire import admin
@@ -112,10 +112,15 @@ def related_keys_page(
     state: StateReader, request: admin.ListRelatedKeysRequest, now: ClusterTime | None
 ) -> admin.ListRelatedKeysResponse:
     limit = request.limit or RELATED_KEYS_PAGE_DEFAULT
-    key_ids = related_keys(state, request.related_region, after=request.marker or "", limit=limit + 1)
+    after, is_incomplete = request.marker or "", bool(request.include_unlisted) and may_lack_admissions(state)
+    if is_incomplete:
+        rows = state.scan(Table.KEYS, prefix=ROW_PREFIX, after=max(after.encode(), ROW_PREFIX), limit=limit + 1)
+        key_ids = [KeyId(row.decode()) for row, _ in rows]
+    else:
+        key_ids = related_keys(state, request.related_region, after=after, limit=limit + 1)
     keys = (key for key_id in key_ids[:limit] if (key := load_key(state, key_id)) is not None)
     entries = tuple(
-        _related_key_entry(state, key, request.related_region, now)
+        _related_key_entry(state, key, request.related_region, now, is_outdated=is_incomplete)
         for key in keys
         if request.include_unlisted or request.related_region in shared_of(key).others
     )
@@ -123,7 +128,7 @@ def related_keys_page(
 
 
 def _related_key_entry(
-    state: StateReader, key: KeyRecord, region: str, now: ClusterTime | None
+    state: StateReader, key: KeyRecord, region: str, now: ClusterTime | None, *, is_outdated: bool
 ) -> admin.RelatedKeyEntry:
     shared = shared_of(key)
     is_dropped = shared.roster is not None and shared.roster.entry(region).is_dropped
@@ -136,6 +141,7 @@ def _related_key_entry(
         key_state=(key.state if now is None else key.state_at(now)).value,
         is_listed=region in shared.others and not is_dropped and not shared.is_stray(region),
         is_dropped=is_dropped,
+        may_be_outdated=is_outdated,
         problem="; ".join(problems) or None,
     )
 
