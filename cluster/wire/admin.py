@@ -736,6 +736,8 @@ class DropReplicaRequest(Shape, frozen=True, kw_only=True):
 class DropReplicaResponse(Shape, frozen=True, kw_only=True):
     key_id: str
     """The ARN of the primary."""
+    drop_id: str | None = None
+    """Lets the replay after a restore repeat this drop without undoing a later readmission. Since region version 4."""
 
 
 class ReadmitReplicaRequest(Shape, frozen=True, kw_only=True):

@@ -18,6 +18,8 @@ def replication_event(body: ReceiveKeyReport, change: ChangeRecord) -> tuple[str
         details["refusal"] = f"{event.refusal.region}: {event.refusal.code}: {event.refusal.message}"
     if event.regions:
         fields["requestParameters"] = {"keyId": body.key_id, "replicaRegion": ",".join(event.regions)}
+    if event.drop_ids:
+        fields["responseElements"] = {"dropId": ",".join(map(str, event.drop_ids))}
     if event.call is not None:
         details["callerArn"] = event.call.principal
         fields |= {"requestID": uuid_text(event.call.request_id), "requestParameters": _parameters(body, event)}

@@ -156,6 +156,7 @@ class KeyConfig(Record, frozen=True):
     refusal: Refusal | None = None  # The latest one, for the call that waits for it.
     tenure: Annotated[int, Since(4)] = 0  # The primary's `Admission.overrides` when it got its role.
     discarded: Annotated[bytes, Since(4)] = b""  # The pending material that was last deleted at the primary.
+    is_alone: Annotated[bool, Since(4)] = False  # Whether the primary knew of its own drop when it was promoted.
 
     @property
     def rank(self) -> Rank:

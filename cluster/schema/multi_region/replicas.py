@@ -134,7 +134,7 @@ DECLARATIONS: Final = (
             "DropReplica",
             "Removes a lost region from a multi-Region key, without that region's agreement.",
             scopes=(),
-            shown=("KeyId",),
+            shown=("KeyId", "DropId"),
         ),
         sent_by=SentBy.OPERATOR,
         grows=False,

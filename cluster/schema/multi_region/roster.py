@@ -36,7 +36,7 @@ class Admission(Record, frozen=True):
     region: str
     generation: int = 0  # Rises with each admission, to at least its cluster time.
     stage: Stage = Stage.UNLISTED
-    region_id: str = ""  # Empty in an inherited entry, until the region has reported its key.
+    region_id: str = ""  # Empty in an entry from version 3, until the region has reported its key.
     sponsor: str = ""  # The region that admitted it.
     dropped: int = 0  # Rises with each drop, like `generation`.
     overrides: int = 0  # The `dropped` that the sponsor knew. So a drop beats an admission that was unaware of it.
@@ -67,14 +67,15 @@ class Roster(Record, frozen=True):
     baseline: Rank | None = None
     """The latest configuration of version 3 that the roster has followed. Drops until then have left no entry."""
 
-    @classmethod
-    def inherited(cls, members: tuple[str, ...], rank: Rank) -> "Roster":
-        """Returns the roster for the members of a configuration of version 3."""
-        return cls(tuple(Admission(region, stage=Stage.JOINED) for region in members), rank)
-
     @property
     def listed(self) -> tuple[str, ...]:
         return tuple(entry.region for entry in self.entries if entry.is_listed)
+
+    @property
+    def expelled(self) -> dict[str, int]:
+        """The dropped regions, each with its `Admission.dropped`, or with 0 if it only counts as dropped."""
+        unlisted = {entry.region: 0 for entry in self.entries if entry.stage is Stage.UNLISTED}
+        return unlisted | {entry.region: entry.dropped for entry in self.entries if entry.is_dropped}
 
     def knows(self, region: str) -> bool:
         return any(entry.region == region for entry in self.entries)

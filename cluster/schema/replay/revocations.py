@@ -63,7 +63,7 @@ class Revocation(StrEnum):
     REPLACE_AUTHORITIES = "ReplaceAuthorities"
     REMOVE_LINK = "RemoveLink"  # region
     REMOVE_LINK_ACCOUNT = "RemoveLinkAccount"  # region, account
-    DROP_REPLICA = "DropReplica"  # key id, region
+    DROP_REPLICA = "DropReplica"  # key id, region, drop id if it has one
     NARROW_GROUP_POLICY = "NarrowGroupPolicy"  # group, policy name, policy or None
     NARROW_MANAGED_POLICY = "NarrowManagedPolicy"  # policy ARN, -, the last default version's document
     DELETE_POLICY = "DeletePolicy"  # policy ARN

@@ -2,7 +2,7 @@
 
 from collections.abc import Iterator
 
-from msgspec.structs import replace
+from msgspec.structs import astuple, replace
 
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, MultiRegion
@@ -52,15 +52,10 @@ def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: Clu
     return with_entry(key, region, generation=generation, stage=stage, **fields)
 
 
-def drop(key: KeyRecord, region: str, now: ClusterTime) -> KeyRecord:
-    return with_entry(key, region, dropped=max(now, roster_of(key).entry(region).dropped + 1))
-
-
-def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, Rank]:
+def precedence(config: KeyConfig, roster: Roster) -> tuple[bool, bool, bool, Rank]:
     """Orders configurations. A dropped primary's lose to all others, and its readmission doesn't revive them."""
     primary = roster.entry(config.primary)
-    is_dropped = primary.is_dropped or (primary.stage is Stage.UNLISTED and roster.knows(config.primary))
-    return not is_dropped, config.tenure >= primary.dropped, config.rank
+    return config.primary not in roster.expelled, not config.is_alone, config.tenure >= primary.dropped, config.rank
 
 
 def with_senders_entry(
@@ -98,9 +93,11 @@ def _has_joined_without_roster(shared: MultiRegion, report: KeyReport, known: Ad
     return known.stage is Stage.JOINED or (has_seen_offer and known.region in config.members)
 
 
-def knows_own_admission(key: KeyRecord, reported: Roster, *, region: str, region_id: str) -> bool:
+def knows_own_admission(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
     """Whether a member's report is from after its latest admission. Before that, it may have dropped everybody."""
-    claim, known = reported.entry(region), roster_of(key).entry(region)
+    if report.roster is None:
+        return True
+    claim, known = report.roster.entry(region), roster_of(key).entry(region)
     return claim.admits(region_id) and (claim.overrides, claim.generation) >= (known.overrides, known.generation)
 
 
@@ -113,13 +110,20 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
         entries, baseline = _entries_for_members(roster, report.config.members), report.config.rank
     else:
         return key
-    known, accepted = {entry.region for entry in roster.entries}, []
-    for entry in entries:
-        if entry.region in known or len(known) < UNLINKED_ENTRIES_MAX or load_link(state, entry.region):
-            known.add(entry.region)
-            accepted.append(entry)
-    merged = roster.merged(*(entry for entry in accepted if entry.region != region))
+    merged = roster
+    for entry in sorted({*entries} - {*roster.entries}, key=astuple):
+        if entry.region != region and _fits(state, merged, entry):
+            merged = merged.merged(entry)
     return with_roster(key, replace(merged, baseline=max(filter(None, (roster.baseline, baseline)), default=None)))
+
+
+def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:
+    """Entries beyond the limits are skipped. Refusing the report would also refuse the drop of their author."""
+    if entry.is_listed and not roster.entry(entry.region).is_listed and len(roster.listed) >= MEMBERS_MAX:
+        return False
+    if len(roster.entries) < UNLINKED_ENTRIES_MAX or roster.knows(entry.region):
+        return True
+    return load_link(state, entry.region) is not None
 
 
 def _reported_entries(key: KeyRecord, config: KeyConfig, reported: Roster) -> Iterator[Admission]:
@@ -136,8 +140,8 @@ def _reported_entries(key: KeyRecord, config: KeyConfig, reported: Roster) -> It
 
 
 def _descends(config: KeyConfig, earlier: Rank) -> bool:
-    """Whether the configuration's writer knew the earlier one. A promoted replica may not have."""
-    return config.promotions == earlier[0] and config.rank >= earlier
+    """Whether the configuration's writer knew the earlier one. Promotions can fork the history."""
+    return config.rank >= earlier and (config.promotions == 0 or config.rank[:-1] == earlier[:-1])
 
 
 def _unlisted(roster: Roster, *, keeping: Roster) -> Iterator[Admission]:

@@ -1,5 +1,7 @@
 """Computes a key's record after a linked region's report, or its response that it has no related key."""
 
+from collections.abc import Iterable
+
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, KeyState, MultiRegion, Refusal, RelatedKey
@@ -41,11 +43,15 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
                 f"{transition.arn(key)} exists, and doesn't list region {region}. An operator of {before.region} can "
                 f"run `keycluster key readmit-replica {region}`."
             )
-    elif report.roster is None or knows_own_admission(key, report.roster, region=region, region_id=region_id):
+    elif knows_own_admission(key, report, region=region, region_id=region_id):
         key = with_other_entries(transition.state, key, report, region=region)
         key = _accept_offer(transition, key, report, before)
+        if body.materials and before.roster is not None and before.roster.expelled != roster_of(key).expelled:
+            # A command has one audit event. The changed roster queues the key, so the material comes again.
+            body = replace(body, materials=(), lacks_more=True)
         key = _merge_members_state(transition, key, body, report)
-    elif (own := report.roster.entry(before.region)).is_listed:  # Two regions may have readmitted each other.
+    elif report.roster is not None and (own := report.roster.entry(before.region)).is_listed:
+        # Two regions may have readmitted each other.
         key = with_roster(key, roster_of(key).merged(own))
     return _conclude(transition, _note_report(key, body, report), before)
 
@@ -56,7 +62,7 @@ def _upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
     if config.rank[:-1] != own.rank[:-1]:
         return replace(config, tenure=roster_of(key).entry(config.primary).overrides)
     is_discarded = config.current == own.current and config.pending != own.pending
-    return replace(config, tenure=own.tenure, discarded=own.pending if is_discarded else b"")
+    return replace(config, tenure=own.tenure, is_alone=own.is_alone, discarded=own.pending if is_discarded else b"")
 
 
 def _accept_offer(transition: Transition, key: KeyRecord, report: KeyReport, before: MultiRegion) -> KeyRecord:
@@ -165,13 +171,21 @@ def _conclude(transition: Transition, key: KeyRecord, before: MultiRegion) -> Ke
     if before.roster is not None and not {*before.roster.listed} <= {*roster.listed}:
         key = without_foreign(key)
     key = with_listed_members(key, transition.now, may_configure=not restoring)
-    if key.state is KeyState.PENDING_REPLICA_DELETION and not shared_of(key).outlives_replicas:
-        are_deleted = all(roster.entry(region).stage is Stage.GONE for region in {*before.others, *shared.others})
-        # A report isn't proof: the region itself must have responded that its key is gone.
-        are_deleted &= not any(one.region_id and not roster.entry(one.region).is_dropped for one in shared.related)
-        has_handed_over = before.config.handover is not None and before.config.rank[:-1] == config.rank[:-1]
-        key = with_shared(key, holds_deletion=not are_deleted and not has_handed_over)
-    return key
+    if key.state is not KeyState.PENDING_REPLICA_DELETION:
+        return key
+    if shared.holds_deletion:
+        everybody = (entry.region for entry in roster.entries if entry.region != shared.region)
+        return with_shared(key, holds_deletion=not (shared.is_primary and _are_deleted(key, everybody)))
+    has_handed_over = before.config.handover is not None and before.config.rank[:-1] == config.rank[:-1]
+    is_expected = shared_of(key).outlives_replicas or has_handed_over
+    return with_shared(key, holds_deletion=not is_expected and not _are_deleted(key, (*before.others, *shared.others)))
+
+
+def _are_deleted(key: KeyRecord, regions: Iterable[str]) -> bool:
+    """Whether their keys are gone. Another region's word isn't proof while a key's own last report stands."""
+    roster = roster_of(key)
+    is_any_left = any(one.region_id and not roster.entry(one.region).is_dropped for one in shared_of(key).related)
+    return not is_any_left and all(roster.entry(region).stage is Stage.GONE for region in regions)
 
 
 def retaken_role(shared: MultiRegion) -> dict[str, object]:

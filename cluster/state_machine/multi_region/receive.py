@@ -149,13 +149,13 @@ def _event(key: KeyRecord, merged: KeyRecord, received: KeyConfig) -> KeyEvent |
     """Returns the most important effect of a message. `received` is from before the decision on a handover."""
     primary, handover = received.primary, received.handover
     # The replay after a restore needs the drops that this region has learnt, as much as its own.
-    if dropped := _dropped(merged) - _dropped(key):
-        return KeyEvent("DropReplica", primary, regions=tuple(sorted(dropped)))
+    if dropped := dict(sorted(_dropped(merged).items() - _dropped(key).items())):
+        return KeyEvent("DropReplica", primary, regions=tuple(dropped), drop_ids=tuple(dropped.values()))
     if handover is not None and shared_of(merged).is_primary:
         return KeyEvent("UpdatePrimaryRegion", primary, handover)
     if shared_of(key).is_complete and _has_rotated(key, merged):
         return KeyEvent("RotateKey", primary)
-    if readmitted := _dropped(key) - _dropped(merged):
+    if readmitted := _dropped(key).keys() - _dropped(merged):
         return KeyEvent("ReadmitReplica", primary, regions=tuple(sorted(readmitted)))
     before, after = shared_of(key).config, shared_of(merged).config
     if (after, material_ids(merged)) == (before, material_ids(key)):
@@ -163,11 +163,11 @@ def _event(key: KeyRecord, merged: KeyRecord, received: KeyConfig) -> KeyEvent |
     return KeyEvent(SYNCHRONIZE, after.primary, refusal=None if after.refusal == before.refusal else after.refusal)
 
 
-def _dropped(key: KeyRecord) -> set[str]:
+def _dropped(key: KeyRecord) -> dict[str, int]:
     """Returns the other regions that are dropped."""
     shared = shared_of(key)
-    entries = () if shared.roster is None else shared.roster.entries
-    return {entry.region for entry in entries if entry.is_dropped} - {shared.region}
+    expelled = {} if shared.roster is None else shared.roster.expelled
+    return {region: drop_id for region, drop_id in expelled.items() if region != shared.region}
 
 
 def _has_rotated(before: KeyRecord, after: KeyRecord) -> bool:
@@ -195,6 +195,8 @@ def _accepts(transition: Transition, key: KeyRecord, body: ReceiveKeyReport, lin
 def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyReport, offer: ReplicaOffer) -> KeyEvent:
     here, config, is_imported = transition.region.region, report.config, report.origin == EXTERNAL
     is_named = MULTI_REGION_PATTERN.fullmatch(body.key_id) and here in config.members and config.primary == body.region
+    roles = () if report.roster is None else map(report.roster.entry, (here, body.region))
+    is_named = is_named and all(entry.is_listed for entry in roles)
     if not is_named or report.origin not in (AWS_KMS, EXTERNAL) or offer.call.region != body.region:
         raise ValidationException("The offer of a replica is malformed")
     if transition.version >= roster.SINCE and load_key_grants(transition.state, body.key_id, is_gone=True).grants:

@@ -229,10 +229,11 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
     )
 
 
-def drop_replica(transition: Transition, body: DropReplica) -> admin.DropReplicaResponse:
+def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0) -> admin.DropReplicaResponse:
     """Drops a region at the primary. Any key can drop a region that it doesn't list, but that has a related key.
 
-    A restored key can drop any region, because it may have forgotten that region, or its own promotion.
+    A restored key can drop any region, because it may have forgotten that region, or its own promotion. A replay
+    passes the original `drop_id`.
     """
     key, region = _multi_region_key(transition, body.key_id), body.replica_region
     dropped = upgraded(key, transition.region)
@@ -244,9 +245,12 @@ def drop_replica(transition: Transition, body: DropReplica) -> admin.DropReplica
         check_primary(transition, key)
         if region not in shared.others:
             raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")
-    remove = version_3.without_member if shared.roster is None else membership.drop
-    transition.put_key(remove(without_foreign(dropped), region, transition.now), replacing=key)
-    return admin.DropReplicaResponse(key_id=transition.arn(key))
+    if shared.roster is None:
+        transition.put_key(version_3.without_member(key, region, transition.now), replacing=key)
+        return admin.DropReplicaResponse(key_id=transition.arn(key))
+    drop_id = drop_id or max(transition.now, shared.roster.entry(region).dropped + 1)
+    transition.put_key(membership.with_entry(without_foreign(dropped), region, dropped=drop_id), replacing=key)
+    return admin.DropReplicaResponse(key_id=transition.arn(key), drop_id=str(drop_id))
 
 
 def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.ReadmitReplicaResponse:

@@ -17,7 +17,7 @@ from keycluster.cluster.schema.multi_region.records import (
     ready_material,
     replicas_have,
 )
-from keycluster.cluster.schema.multi_region.roster import Roster, Stage
+from keycluster.cluster.schema.multi_region.roster import Admission, Roster, Stage
 from keycluster.cluster.schema.records import StateReader, StateWriter
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine.keys.material import make_current
@@ -44,7 +44,7 @@ def with_config(key: KeyRecord, now: ClusterTime, **fields: Any) -> KeyRecord:
     shared = shared_of(key)
     before, config = shared.config, replace(shared.config, **fields)
     if "primary" in fields and shared.roster is not None:
-        config = replace(config, tenure=shared.roster.entry(config.primary).overrides)
+        config = replace(config, tenure=shared.roster.entry(config.primary).overrides, is_alone=not shared.is_member)
     if config.pending == config.discarded:  # It was imported again.
         config = replace(config, discarded=b"")
     return key if config == before else with_shared(key, config=replace(config, revision=max(before.revision + 1, now)))
@@ -55,12 +55,13 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
     shared = shared_of(key)
     if region.version < roster.SINCE or shared.roster is not None:
         return key
-    inherited = Roster.inherited(shared.config.members, shared.config.rank)
+    config = shared.config
+    generation = config.revision if shared.is_primary else 0  # A replica's list may be out of date.
     entries = tuple(
-        entry if shared.related_in(entry.region).offer is None else replace(entry, stage=Stage.OFFERED)
-        for entry in inherited.entries
+        Admission(member, generation, Stage.JOINED if shared.related_in(member).offer is None else Stage.OFFERED)
+        for member in config.members
     )
-    return with_shared(key, roster=replace(inherited, entries=entries), region_id=region.region_id)
+    return with_shared(key, roster=Roster(entries, config.rank), region_id=region.region_id)
 
 
 def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:

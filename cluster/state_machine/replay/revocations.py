@@ -8,6 +8,7 @@ enable a key, add a grant, an access key or an identity, or widen a policy.
 effect, or whose target isn't in the backup, changes nothing.
 """
 
+import re
 from base64 import b32encode
 from collections.abc import Callable
 from dataclasses import dataclass
@@ -25,6 +26,7 @@ from keycluster.cluster.policies import Document, NamedIdentity, PolicyKind, rea
 from keycluster.cluster.policies.budget import Budget
 from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema import commands
+from keycluster.cluster.schema.commands import TIME_MAX
 from keycluster.cluster.schema.iam.aws_policies import ALLOWS_NOTHING
 from keycluster.cluster.schema.iam.credentials import access_key_row, load_access_key
 from keycluster.cluster.schema.iam.identities import (
@@ -432,11 +434,15 @@ class _Replay:
             return None
         if STORED_REGION_NAME.fullmatch(region) is None or region == self.region.region:
             raise ValidationException("DropReplica needs another region's name as its Name")
-        entry = None if key.multi_region.roster is None else key.multi_region.roster.entry(region)
-        # A drop in the backup isn't enough: other regions may know of a readmission between it and this one.
-        if entry is not None and entry.is_dropped and entry.dropped >= self.region.held_before:
+        text = self.body.value or "0"
+        if re.fullmatch(r"[0-9]{1,19}", text) is None or (drop_id := int(text)) > TIME_MAX:
+            raise ValidationException("DropReplica needs a drop id as its Value, or none")
+        # Without an id, a drop in the backup isn't enough: other regions may know of a readmission after it.
+        roster = key.multi_region.roster
+        if roster is not None and roster.entry(region).dropped >= (drop_id or self.region.held_before):
             return None
-        return Change(self._arn(key), lambda transition: drop_replica(transition, DropReplica(key.key_id, region)))
+        drop = DropReplica(key.key_id, region)
+        return Change(self._arn(key), lambda transition: drop_replica(transition, drop, drop_id=drop_id))
 
     def replace_authorities(self) -> Change | None:
         """Schedules new CA keys, unless they were replaced after `time`, the time of the original request."""

@@ -171,13 +171,15 @@ def _drop_replica(options: argparse.Namespace, output: Output) -> None:
 async def _preview_drop(client: "KeyClient", options: argparse.Namespace) -> Preview:
     region, key_id, here = options.replica_region, _named_key(options), (await client.node_status()).region
     keys = await related_keys(client, region, key_id)
-    if any(key.may_be_outdated for key in keys):
-        forgotten = f"any replica in {region} that the restore has forgotten will get no more key material"
-        return Preview({key.key_id: _effect_of_drop(key, region) if is_listed(key) else forgotten for key in keys})
-    listed = list(filter(is_listed, keys))
-    preview = Preview({key.key_id: _effect_of_drop(key, region) for key in listed if key.primary_region == here})
-    undecided = (key.key_id for key in keys if not is_listed(key) and not key.is_dropped)
-    preview.effects |= dict.fromkeys(undecided, f"the unlisted key in {region} will count as dropped")
+    listed, preview = list(filter(is_listed, keys)), Preview()
+    for key in keys:
+        decides = key.primary_region == here or (key.may_be_outdated and key_id is not None)
+        if decides and is_listed(key):
+            preview.effects[key.key_id] = _effect_of_drop(key, region)
+        elif decides and key.may_be_outdated:
+            preview.effects[key.key_id] = f"any replica in {region} that the restore has forgotten will be dropped"
+        elif not (is_listed(key) or key.is_dropped or key.may_be_outdated):
+            preview.effects[key.key_id] = f"the unlisted key in {region} will count as dropped"
     for primary in sorted({key.primary_region for key in listed} - {here}):
         remedy = "promote them first" if primary == region else "run this command there"
         preview.warnings.append(f"to drop {region} from keys whose primary is in {primary}, {remedy}")

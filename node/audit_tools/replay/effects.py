@@ -396,7 +396,8 @@ def _update_link(record: WriteRecord) -> Iterable[Step]:
 def _drop_replica(record: WriteRecord) -> Iterable[Step]:
     """A record of drops that a linked region has reported can name several regions."""
     regions = _text(record.parameters, "replicaRegion").split(",")
-    return [Step(Revocation.DROP_REPLICA, _key(record), region) for region in regions]
+    drop_ids = dict(zip(regions, str(record.response.get("dropId", "")).split(","), strict=False))
+    return [Step(Revocation.DROP_REPLICA, _key(record), region, drop_ids.get(region) or None) for region in regions]
 
 
 def _admit_replica(record: WriteRecord) -> Iterable[Step]:

@@ -2,20 +2,24 @@
 
 import dataclasses
 
+import msgspec
 import pytest
 from hypothesis import given
 from hypothesis import strategies as st
 from msgspec.structs import replace
 
+from keycluster.cluster.schema.audit.journal import ChangeRecord
 from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
 from keycluster.cluster.schema.keys.grants import CreateGrant, grants_of
 from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL
 from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.multi_region.links import RemoveRegionLink
-from keycluster.cluster.schema.multi_region.records import material_ids
+from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, material_ids
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
+from keycluster.cluster.schema.multi_region.reports import KeyEvent
 from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Admission, Roster, Stage
+from keycluster.cluster.schema.records import Table, decode_record
 from keycluster.cluster.schema.region.clock import Tick
 from keycluster.cluster.state_machine.multi_region.reports import counter_max
 from keycluster.cluster.versions import version_of
@@ -129,8 +133,7 @@ def test_readmitting_a_region_that_continued_alone_expels_nobody():
     for name in (A, C):
         regions[B].ok(ReadmitReplica(KEY, name))
     regions.synchronise()
-    [primary] = regions.primaries()
-    regions.run(primary, rotation := regions.rotation())
+    regions.run(A, rotation := regions.rotation())
     assert {regions.key(name).current.id for name in REGIONS} == {rotation.backing.id}
 
 
@@ -193,6 +196,75 @@ def test_the_primary_names_a_replica_that_has_acknowledged_a_rotation_but_is_not
     regions[A].ok(regions.rotation())
     regions.exchange(A, B)
     assert regions.causes(A) == {"NOT_READY"}
+
+
+def test_a_drop_by_version_3_survives_a_concurrent_promotion():
+    regions = with_replicas(B, C, versions=(3, 3, 3))
+    regions.run(A, hand_over(B))
+    for name in (A, C):
+        regions[name].ok(PromoteReplica(KEY))
+    regions[A].ok(DropReplica(KEY, B))
+    for name in REGIONS:
+        regions.upgrade(name)
+    regions.run(A, rotation := regions.rotation())
+    assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, True]
+
+
+@pytest.mark.parametrize("version", [3, 4])
+def test_a_replica_audits_both_a_drop_and_a_rotation_that_one_response_brings(version):
+    regions = with_replicas(B, C, versions=(version, 4, 4))
+    regions[A].ok(DropReplica(KEY, B))
+    regions[A].ok(regions.rotation())
+    regions[C].state.tables.pop(Table.CHANGES)
+    regions.exchange(C, A)
+    regions.settle()
+    changes = (decode_record(row, ChangeRecord) for row in regions[C].rows()[Table.CHANGES].values())
+    events = [msgspec.msgpack.decode(change.response, type=KeyEvent) for change in changes]
+    assert [(event.name, event.regions) for event in events[:2]] == [("DropReplica", (B,)), ("RotateKey", ())]
+
+
+def test_invented_members_do_not_keep_a_drop_from_spreading():
+    regions = with_replicas(B, C)
+    for name in (A, C):
+        invented = (Admission(f"{name}-{number}", 1, Stage.JOINED) for number in range(MEMBERS_MAX))
+        forged(regions, B, name, regions.key(B).multi_region.roster.merged(*invented))
+        assert len(regions.config(name).members) == MEMBERS_MAX
+    regions.run(A, DropReplica(KEY, B), without=B)
+    assert B not in regions.config(C).members
+
+
+def test_an_offer_whose_roster_lacks_the_regions_is_refused():
+    regions = with_replicas()
+    regions[A].ok(replicate(B))
+    assert (forged(regions, A, B, Roster(())).refusal.code, regions.key(B)) == ("ValidationException", None)
+
+
+@pytest.mark.parametrize("is_accepted", [True, False])
+def test_an_upgrade_keeps_a_replica_that_version_3_has_requested_again(is_accepted):
+    regions = with_replicas(B, C, versions=(3, 3, 4))
+    regions.run(B, ScheduleKeyDeletion(KEY, 7))
+    regions.delete(B)
+    regions.settle()
+    regions.run(A, replicate(B), without=C if is_accepted else B)
+    for name in REGIONS:
+        regions.upgrade(name)
+    regions.synchronise(without=B)
+    regions.run(A, rotation := regions.rotation())
+    assert regions.key(B).current.id == rotation.backing.id
+
+
+def test_a_deletion_starts_once_the_last_replica_has_confirmed_what_a_third_region_reported():
+    regions = with_replicas(B, C)
+    for name in REGIONS:
+        regions.run(name, ScheduleKeyDeletion(KEY, 7))
+    regions.delete(B)
+    regions.synchronise(without=A)
+    regions.synchronise(without=B)
+    regions.delete(C)
+    regions.synchronise(without=B)
+    assert regions.state(A) is KeyState.PENDING_REPLICA_DELETION
+    regions.synchronise()
+    assert regions.state(A) is KeyState.PENDING_DELETION
 
 
 def test_a_promotion_keeps_a_replica_that_the_promoted_region_never_heard_of():
@@ -332,7 +404,6 @@ def test_a_key_lives_its_whole_life_with_regions_of_version_3(versions):
         ([Admission(C, overrides=1)], "ValidationException"),
         ([Admission(C, 2**63)], "ValidationException"),
         ([Admission(f"r{number:03}") for number in range(ENTRIES_MAX + 1)], "ValidationException"),
-        ([Admission(f"r{number:03}", 1, Stage.JOINED) for number in range(64)], "LimitExceededException"),
     ],
 )
 def test_a_malformed_or_oversized_roster_changes_nothing(entries, code):

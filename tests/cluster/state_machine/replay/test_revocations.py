@@ -18,6 +18,7 @@ from keycluster.cluster.schema.iam.users import DeleteUser, UpdateUser
 from keycluster.cluster.schema.keys.aliases import CreateAlias, alias_row
 from keycluster.cluster.schema.keys.lifecycle import ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.cluster.schema.multi_region.replicas import DropReplica
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.schema.region.access_keys import CreateAccessKey
 from keycluster.cluster.schema.region.restore import ConfirmRestore
@@ -26,7 +27,7 @@ from keycluster.cluster.schema.replay.revocations import Revocation
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.admin import ReplayRevocationResponse
 from keycluster.node.operations.handlers.replay.revocations import with_narrowed_policy
-from tests.support.cluster.related_regions import KEY, A, B, C, RelatedRegions, replicate
+from tests.support.cluster.related_regions import KEY, A, B, C, RelatedRegions, replicate, with_replicas
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.iam_machine import IamMachine
 from tests.support.identity_machine import IdentityMachine
@@ -210,6 +211,22 @@ def test_a_drop_is_replayed_on_any_related_key_even_if_the_region_is_not_listed(
         assert regions[name].code(revocation(Revocation.DROP_REPLICA, KEY, name=name)) == "ValidationException"
     regions[A].ok(revocation(Revocation.DROP_REPLICA, KEY, name=B))
     assert regions.config(A).members == (A,)
+
+
+def test_a_replayed_drop_does_not_undo_a_readmission_that_the_restored_region_missed():
+    regions = with_replicas(B, C)
+    backup = regions[C].rows()
+    drop_id = regions.run(A, DropReplica(KEY, B))["DropId"]
+    regions.run(A, replicate(B), without=C)
+    regions.restore(C, backup)
+    restore(regions[C])
+    assert regions[C].code(revocation(Revocation.DROP_REPLICA, KEY, name=B, value="-1")) == "ValidationException"
+    regions[C].ok(revocation(Revocation.DROP_REPLICA, KEY, name=B, value=drop_id))
+    assert regions.config(C).members == (A, C)
+    regions[C].ok(ConfirmRestore())
+    regions.confirm_links(C)
+    regions.synchronise()
+    assert regions.config(A).members == regions.config(C).members == (A, B, C)
 
 
 def test_a_region_in_version_3_does_not_know_the_replay_of_a_drop():
