@@ -10,7 +10,7 @@ from typing import Annotated, Final
 from msgspec.structs import replace
 
 from keycluster.cluster.key_specs import ENCRYPT_DECRYPT, SYMMETRIC_DEFAULT
-from keycluster.cluster.schema.multi_region.roster import Rank, Roster
+from keycluster.cluster.schema.multi_region.roster import Roster
 from keycluster.cluster.schema.records import Record, StateReader, Table, load
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
 from keycluster.cluster.versions import Since
@@ -19,6 +19,9 @@ AWS_KMS: Final = "AWS_KMS"
 """The origin of keys whose material is generated in the region."""
 EXTERNAL: Final = "EXTERNAL"
 """The origin of keys whose material is imported."""
+
+Rank = tuple[int, int, str, int]
+"""A multi-Region configuration's forced promotions, handovers, primary and revision."""
 
 
 class KeyState(StrEnum):

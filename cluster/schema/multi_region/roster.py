@@ -17,9 +17,6 @@ ENTRIES_MAX: Final = 256
 UNLINKED_ENTRIES_MAX: Final = 128
 """Beyond this many entries, reports only add linked regions. So invented names can't fill a roster."""
 
-Rank = tuple[int, int, str, int]
-"""A configuration's forced promotions, handovers, primary and revision."""
-
 
 class Stage(IntEnum):
     """The progress of one admission. It only rises."""
@@ -34,7 +31,7 @@ class Admission(Record, frozen=True):
     """A roster's entry for one region name: its latest admission, and its latest drop."""
 
     region: str
-    generation: int = 0  # Rises with each admission, to at least its cluster time.
+    generation: int = 0  # Rises with each admission, to at least its cluster time. 0 if it is from version 3.
     stage: Stage = Stage.UNLISTED
     region_id: str = ""  # Empty in an entry from version 3, until the region has reported its key.
     sponsor: str = ""  # The region that admitted it.
@@ -64,8 +61,9 @@ class Admission(Record, frozen=True):
 
 class Roster(Record, frozen=True):
     entries: tuple[Admission, ...]  # Sorted by region.
-    baseline: Rank | None = None
-    """The latest configuration of version 3 that the roster has followed. Drops until then have left no entry."""
+    horizon: int = 0
+    """The highest revision of version 3 that the roster has followed. An admission until then that it doesn't list may
+    have been dropped, because version 3 left no entry."""
 
     @property
     def listed(self) -> tuple[str, ...]:

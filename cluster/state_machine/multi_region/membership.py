@@ -5,7 +5,7 @@ from collections.abc import Iterator
 from msgspec.structs import astuple, replace
 
 from keycluster.cluster.invariant import InvariantBroken
-from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, MultiRegion
+from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, MultiRegion, Rank
 from keycluster.cluster.schema.multi_region.links import load_link
 from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX
 from keycluster.cluster.schema.multi_region.reports import KeyReport
@@ -13,7 +13,6 @@ from keycluster.cluster.schema.multi_region.roster import (
     ENTRIES_MAX,
     UNLINKED_ENTRIES_MAX,
     Admission,
-    Rank,
     Roster,
     Stage,
 )
@@ -47,7 +46,7 @@ def with_entry(key: KeyRecord, region: str, **fields: object) -> KeyRecord:
 def admit(key: KeyRecord, region: str, *, region_id: str, stage: Stage, now: ClusterTime) -> KeyRecord:
     """Returns the key with a new admission of the region, which overrides the drops that are known here."""
     shared, known = shared_of(key), roster_of(key).entry(region)
-    generation = max(now, known.generation + 1, shared.related_in(region).generation + 1)
+    generation = max(now, 1 + max(known.generation, shared.related_in(region).generation, roster_of(key).horizon))
     fields = {"region_id": region_id, "sponsor": shared.region, "overrides": known.dropped}
     return with_entry(key, region, generation=generation, stage=stage, **fields)
 
@@ -82,7 +81,7 @@ def _is_missed(state: StateReader, key: KeyRecord, claim: Admission) -> bool:
     A restore also loses drops. They are repeated before a held link is confirmed, but not before a new link.
     """
     roster, link = roster_of(key), load_link(state, claim.region)
-    if roster.knows(claim.region) or roster.baseline is not None or not roster.entry(claim.sponsor).is_listed:
+    if roster.knows(claim.region) or roster.horizon or not roster.entry(claim.sponsor).is_listed:
         return False
     return claim.sponsor != shared_of(key).region or (link is not None and link.is_restoring)
 
@@ -105,16 +104,18 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
     """Merges a member's statements about all other regions."""
     shared, roster = shared_of(key), roster_of(key)
     if report.roster is not None:
-        entries, baseline = _reported_entries(key, report.config, report.roster), report.roster.baseline
+        ours, theirs = (roster, shared.config), (report.roster, report.config)
+        entries = {*report.roster.entries, *_corrections(*ours, *theirs), *_corrections(*theirs, *ours)}
+        horizon = report.roster.horizon
     elif precedence(report.config, roster) > precedence(shared.config, roster):
-        entries, baseline = _entries_for_members(roster, report.config.members), report.config.rank
+        entries, horizon = {*_entries_for_members(key, report.config, region)}, report.config.revision
     else:
         return key
     merged = roster
-    for entry in sorted({*entries} - {*roster.entries}, key=astuple):
+    for entry in sorted(entries - {*roster.entries}, key=astuple):
         if entry.region != region and _fits(state, merged, entry):
             merged = merged.merged(entry)
-    return with_roster(key, replace(merged, baseline=max(filter(None, (roster.baseline, baseline)), default=None)))
+    return with_roster(key, replace(merged, horizon=max(roster.horizon, horizon)))
 
 
 def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:
@@ -126,34 +127,36 @@ def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:
     return load_link(state, entry.region) is not None
 
 
-def _reported_entries(key: KeyRecord, config: KeyConfig, reported: Roster) -> Iterator[Admission]:
-    """If one side may have missed a drop of version 3, the regions that only that side lists count as dropped."""
-    shared, roster = shared_of(key), roster_of(key)
-    yield from reported.entries
-    ours, theirs = roster.baseline, reported.baseline
-    if ours == theirs:
-        return
-    if ours is not None and (theirs is None or theirs < ours or shared.is_primary) and not _descends(config, ours):
-        yield from _unlisted(reported, keeping=roster)
-    if theirs is not None and (ours is None or ours < theirs) and not _descends(shared.config, theirs):
-        yield from _unlisted(roster, keeping=reported)
+def _corrections(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
+    """Decides on the regions that `roster` lists and `other` doesn't, where version 3 has left the reason open.
+
+    They count as dropped, unless the other side is merely behind.
+    """
+    is_ahead = _descends(config, others_config)
+    for region in sorted({*roster.listed} - {*other.listed}):
+        listed, ended = roster.entry(region), other.entry(region)
+        if ended.is_dropped:
+            continue
+        if not is_ahead and other.horizon and listed.generation <= other.horizon:
+            yield replace(listed, stage=Stage.UNLISTED)
+        elif is_ahead and other.knows(region) and not config.promotions and roster.horizon > others_config.revision:
+            yield replace(listed, generation=max(listed.generation, ended.generation + 1))  # It was replicated again.
 
 
-def _descends(config: KeyConfig, earlier: Rank) -> bool:
+def _descends(config: KeyConfig, earlier: KeyConfig) -> bool:
     """Whether the configuration's writer knew the earlier one. Promotions can fork the history."""
-    return config.rank >= earlier and (config.promotions == 0 or config.rank[:-1] == earlier[:-1])
+    return config.rank > earlier.rank and (not config.promotions or config.rank[:-1] == earlier.rank[:-1])
 
 
-def _unlisted(roster: Roster, *, keeping: Roster) -> Iterator[Admission]:
-    for region in sorted({*roster.listed} - {*keeping.listed}):
-        yield replace(roster.entry(region), stage=Stage.UNLISTED)
-
-
-def _entries_for_members(roster: Roster, members: tuple[str, ...]) -> Iterator[Admission]:
-    """Yields the entries that make the roster follow a configuration of version 3, except for known drops."""
-    for region in sorted({*members} ^ {*roster.listed}):
+def _entries_for_members(key: KeyRecord, config: KeyConfig, sender: str) -> Iterator[Admission]:
+    """Yields the entries that make the roster follow a configuration of version 3, unless that could undo a drop."""
+    shared, roster = shared_of(key), roster_of(key)
+    previous, is_ahead = shared.related_in(sender).members, _descends(config, shared.config)
+    for region in sorted({*config.members} ^ {*roster.listed}):
         known = roster.entry(region)
-        if known.is_listed:
+        # A promoted primary may have missed a drop, and then goes on listing that region.
+        is_added = not config.promotions or region not in roster.expelled or (bool(previous) and region not in previous)
+        if known.is_listed or not ((is_ahead and is_added) or region == shared.region):
             yield replace(known, stage=Stage.UNLISTED)
         elif not known.is_dropped:
             yield replace(known, generation=known.generation + 1, stage=Stage.JOINED, region_id="")

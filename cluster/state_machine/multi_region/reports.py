@@ -105,7 +105,7 @@ def _is_valid_roster(roster: Roster, most: int) -> bool:
     regions = [entry.region for entry in roster.entries]
     if len(regions) > ENTRIES_MAX or regions != sorted(set(regions)):
         return False
-    if roster.baseline is not None and not STORED_REGION_NAME.fullmatch(roster.baseline[2]):
+    if not 0 <= roster.horizon <= most:
         return False
     return all(
         STORED_REGION_NAME.fullmatch(entry.region)

@@ -55,13 +55,13 @@ def upgraded(key: KeyRecord, region: RegionRecord) -> KeyRecord:
     shared = shared_of(key)
     if region.version < roster.SINCE or shared.roster is not None:
         return key
-    config = shared.config
-    generation = config.revision if shared.is_primary else 0  # A replica's list may be out of date.
     entries = tuple(
-        Admission(member, generation, Stage.JOINED if shared.related_in(member).offer is None else Stage.OFFERED)
-        for member in config.members
+        Admission(one.region, 0, Stage.JOINED)
+        if one.offer is None
+        else Admission(one.region, one.offered_at, Stage.OFFERED)
+        for one in map(shared.related_in, shared.config.members)
     )
-    return with_shared(key, roster=Roster(entries, config.rank), region_id=region.region_id)
+    return with_shared(key, roster=Roster(entries, shared.config.revision), region_id=region.region_id)
 
 
 def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool) -> KeyRecord:
@@ -78,7 +78,8 @@ def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool
     lost = tuple(one for one in config.lost if one in members and one != config.primary)
     if not (shared.is_primary and may_configure):
         return with_shared(key, config=replace(config, members=members, lost=lost))
-    pending = config.pending if {*config.members} <= {*members} else obtainable_pending(key)
+    is_kept = any(one.ready == config.pending and one.region in members for one in shared.related)
+    pending = config.pending if is_kept or {*config.members} <= {*members} else obtainable_pending(key)
     return with_config(key, now, members=members, lost=lost, pending=pending)
 
 

@@ -180,6 +180,12 @@ async def _preview_drop(client: "KeyClient", options: argparse.Namespace) -> Pre
             preview.effects[key.key_id] = f"any replica in {region} that the restore has forgotten will be dropped"
         elif not (is_listed(key) or key.is_dropped or key.may_be_outdated):
             preview.effects[key.key_id] = f"the unlisted key in {region} will count as dropped"
+    if skipped := [key.key_id for key in keys if key.may_be_outdated and key.key_id not in preview.effects]:
+        preview.warnings.append(
+            f"these keys are replicas in the backup, and are skipped. If {region} was dropped from one since, in any "
+            f"region, repeat that here with --key before you confirm the links: {', '.join(skipped)}"
+        )
+        return preview
     for primary in sorted({key.primary_region for key in listed} - {here}):
         remedy = "promote them first" if primary == region else "run this command there"
         preview.warnings.append(f"to drop {region} from keys whose primary is in {primary}, {remedy}")

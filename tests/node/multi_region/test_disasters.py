@@ -6,6 +6,7 @@ import pytest
 
 from tests.support.cluster import disaster_history as rules
 from tests.support.cluster.disaster_history import History
+from tests.support.cluster.related_regions import REGIONS, A, B, C, replicate
 from tests.support.full import FULL
 
 pytestmark = pytest.mark.slow
@@ -30,6 +31,23 @@ def test_regions_agree_after_upgrades_at_any_moment(versions):
         found = History(seed, versions=versions, upgrades=True).run()
         violations = {rule: steps for rule, steps in found.items() if not rule.startswith(("rule 1", "rule 2"))}
         assert not violations, explain(seed, violations)
+
+
+@pytest.mark.parametrize("first_seed", range(0, 2_000 if FULL else 200, BATCH))
+def test_a_drop_by_version_3_survives_the_upgrade_whatever_the_other_regions_believe(first_seed):
+    for seed in range(first_seed, first_seed + BATCH):
+        history = History(3 * seed + 1, versions=(3, 3, 3))  # These seeds have generated material.
+        for other in (B, C):
+            history.regions.run(A, replicate(other))
+        actions = [history.send, history.receive, history.synchronise, history.promote, history.hand_over]
+        history.take_steps(actions, 4)
+        history.take_steps([history.drop], 1)
+        for name in REGIONS:
+            history.step(history.upgrade, name, name)
+        history.take_steps([history.rotate], 2)
+        history.take_steps([*actions, history.rotate, history.relink], 8)
+        history.become_idle()
+        assert not history.violations, explain(seed, history.violations)
 
 
 @pytest.mark.timeout(300)

@@ -67,8 +67,7 @@ class History:
             self.step(self.replicate, A, other)
             self.regions.settle()
             self.step(self.import_known, other, A)
-        for _ in range(STEPS):
-            self.step(self.rng.choice(self.actions), *self.rng.sample(REGIONS, 2))
+        self.take_steps(self.actions, STEPS)
         for name in REGIONS if self.upgrades else ():
             self.step(self.upgrade, name, name)
         self.become_idle()
@@ -76,6 +75,10 @@ class History:
         if all(machine.region.version >= 4 for machine in self.regions.values()):
             self.follow_remedies()
         return self.violations
+
+    def take_steps(self, actions, count):
+        for _ in range(count):
+            self.step(self.rng.choice(actions), *self.rng.sample(REGIONS, 2))
 
     def step(self, action, name, other):
         for one, machine in self.regions.items():
