@@ -112,10 +112,10 @@ def _material_faults(key: KeyRecord, *, is_idle: bool) -> Iterator[Cause]:
     elif shared_of(key).is_primary and finishable_rotation(key):
         if is_idle:
             yield Cause.ROTATION_STALLED
-    elif shared_of(key).is_primary and key.backing_keys and not key.held:
+    elif shared_of(key).is_primary and key.backing_keys and not any(one.is_bound for one in key.held):
         # Dates alone would mislead after wrong clocks, and the order of arrival alone after a late transfer.
         later = key.backing_keys[key.backing_keys.index(key.current) :]
-        if any(one.created > key.current.created for one in later):
+        if any(one.is_bound and one.created > key.current.created for one in later):
             yield Cause.ROTATION_UNDONE
 
 
