@@ -72,7 +72,12 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
     queued = [one for one in linked if load_update(state, one, key.key_id)]
     found = [Problem(Cause.DELETION_HELD)] if shared.holds_deletion else []
     if not shared.is_member and shared.others:
-        return (*found, Problem(Cause.DROPPED, shared.others[0] if shared.is_primary else shared.config.primary))
+        # A primary of version 3 may still list this region, and can't readmit it.
+        region = min(
+            shared.others,
+            key=lambda one: (shared.region in shared.related_in(one).members, one != shared.config.primary),
+        )
+        return (*found, Problem(Cause.DROPPED, region))
     for region in shared.known_regions:
         cause = _disagreement(key, region, is_linked=region in linked) or _delay(key, region)
         if cause is not None and region not in queued:

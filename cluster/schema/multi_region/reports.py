@@ -68,7 +68,7 @@ class KeyEvent(Part, frozen=True):
     call: ForeignCall | None = None
     refusal: Refusal | None = None
     regions: Annotated[tuple[str, ...], Since(4)] = ()  # Those that were dropped or readmitted.
-    drop_ids: Annotated[tuple[int, ...], Since(4)] = ()  # For each dropped region, its `Admission.dropped` or 0.
+    drop_ids: Annotated[tuple[int, ...], Since(4)] = ()  # One for each dropped region (`Roster.expelled`).
 
 
 DECLARATIONS: Final = (

@@ -70,8 +70,9 @@ def with_senders_entry(
         return with_entry(key, region, stage=Stage.JOINED, region_id=region_id) if has_joined else key
     claim = report.roster.entry(region)
     if claim.is_for(region_id) and report.roster.knows(region) and (known.is_listed or _is_missed(state, key, claim)):
-        overrides = min(claim.overrides, known.overrides)
-        return with_roster(key, roster.merged(replace(claim, region_id=region_id, overrides=overrides)))
+        overrides, generation = min((claim.overrides, claim.generation), (known.overrides, known.generation))
+        capped = replace(claim, region_id=region_id, overrides=overrides, generation=generation)
+        return with_roster(key, roster.merged(capped))
     return with_entry(key, region, dropped=claim.dropped) if claim.dropped else key
 
 
@@ -105,7 +106,7 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
     shared, roster = shared_of(key), roster_of(key)
     if report.roster is not None:
         ours, theirs = (roster, shared.config), (report.roster, report.config)
-        entries = {*report.roster.entries, *_corrections(*ours, *theirs), *_corrections(*theirs, *ours)}
+        entries = {*report.roster.entries, *_possible_drops(*ours, *theirs), *_possible_drops(*theirs, *ours)}
         horizon = report.roster.horizon
     elif precedence(report.config, roster) > precedence(shared.config, roster):
         entries, horizon = {*_entries_for_members(key, report.config, region)}, report.config.revision
@@ -127,20 +128,12 @@ def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:
     return load_link(state, entry.region) is not None
 
 
-def _corrections(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
-    """Decides on the regions that `roster` lists and `other` doesn't, where version 3 has left the reason open.
-
-    They count as dropped, unless the other side is merely behind.
-    """
-    is_ahead = _descends(config, others_config)
-    for region in sorted({*roster.listed} - {*other.listed}):
-        listed, ended = roster.entry(region), other.entry(region)
-        if ended.is_dropped:
-            continue
-        if not is_ahead and other.horizon and listed.generation <= other.horizon:
-            yield replace(listed, stage=Stage.UNLISTED)
-        elif is_ahead and other.knows(region) and not config.promotions and roster.horizon > others_config.revision:
-            yield replace(listed, generation=max(listed.generation, ended.generation + 1))  # It was replicated again.
+def _possible_drops(roster: Roster, config: KeyConfig, other: Roster, others_config: KeyConfig) -> Iterator[Admission]:
+    """Unlists the regions in `roster` that version 3 may have dropped from `other`, unless `other` is merely behind."""
+    if other.horizon and not _descends(config, others_config):
+        for entry in map(roster.entry, sorted({*roster.listed} - {*other.listed})):
+            if entry.generation <= other.horizon and not other.entry(entry.region).is_dropped:
+                yield replace(entry, stage=Stage.UNLISTED)
 
 
 def _descends(config: KeyConfig, earlier: KeyConfig) -> bool:

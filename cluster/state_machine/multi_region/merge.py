@@ -123,6 +123,7 @@ def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> K
         return key
     is_member = shared.shares_with(region, body.region_id)
     members = report.config.members if roster is None else roster.listed
+    claimed = (roster or roster_of(key)).entry(region).generation
     latest = replace(
         known,
         clock=report.clock,
@@ -131,7 +132,7 @@ def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> K
         members=tuple(one for one in members if one != shared.region or report.shares_with(one, shared.region_id)),
         incarnation=body.incarnation,
         region_id=body.region_id,
-        generation=(roster or roster_of(key)).entry(region).generation,
+        generation=min(claimed, roster_of(key).entry(region).generation) if is_member else claimed,
         has_more=is_member and body.lacks_more,
         is_missing=False,
     )

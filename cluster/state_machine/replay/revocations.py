@@ -438,11 +438,11 @@ class _Replay:
         if STORED_REGION_NAME.fullmatch(region) is None or region == self.region.region:
             raise ValidationException("DropReplica needs another region's name as its Name")
         text = self.body.value or "0"
-        if re.fullmatch(r"[0-9]{1,19}", text) is None or (drop_id := int(text)) > TIME_MAX:
+        if re.fullmatch(r"-?[0-9]{1,19}", text) is None or abs(drop_id := int(text)) > TIME_MAX:
             raise ValidationException("DropReplica needs a drop id as its Value, or none")
-        if self.body.value == "0":  # A primary of version 3 stopped listing the region, perhaps after a deletion.
+        if self.body.value and drop_id <= 0:  # Version 3 stopped listing the region, perhaps after a deletion.
             listed = upgraded(key, self.region)
-            unlisted = with_entry(listed, region, stage=Stage.UNLISTED)
+            unlisted = with_entry(listed, region, generation=-drop_id, stage=Stage.UNLISTED)
             change = Change(self._arn(key), lambda transition: transition.put_key(unlisted, replacing=key))
             return None if unlisted == listed else change
         # Without an id, a drop in the backup isn't enough: other regions may know of a readmission after it.

@@ -65,12 +65,14 @@ def forged(regions, sender, receiver, roster, **config):
     return regions.deliver(dataclasses.replace(sent, message=message)).message
 
 
-def test_a_dropped_region_cannot_readmit_itself_even_through_a_replica_that_missed_the_drop():
-    regions = with_replicas(B, C)
+@pytest.mark.parametrize(("version", "dropped"), [(4, 2**61), (4, 0), (3, 0)])
+def test_a_dropped_region_cannot_readmit_itself_even_through_a_replica_that_missed_the_drop(version, dropped):
+    regions = with_replicas(B, C, versions=(version, 4, 4))
     regions[A].ok(DropReplica(KEY, C))
+    regions.upgrade(A)
     regions[A].ok(rotation := regions.rotation())
     roster = regions.key(C).multi_region.roster
-    claim = roster.merged(replace(roster.entry(C), generation=2**61, dropped=2**61, overrides=2**61))
+    claim = roster.merged(replace(roster.entry(C), generation=2**61, dropped=dropped, overrides=dropped))
     forged(regions, C, B, claim)
     regions.synchronise()
     assert forged(regions, C, A, claim).materials == forged(regions, C, B, claim).materials == ()
@@ -240,7 +242,7 @@ def test_an_offer_whose_roster_lacks_the_regions_is_refused():
 
 
 @pytest.mark.parametrize("is_accepted", [True, False])
-def test_an_upgrade_keeps_a_replica_that_version_3_has_requested_again(is_accepted):
+def test_an_upgrade_keeps_or_reports_a_replica_that_version_3_has_requested_again(is_accepted):
     regions = with_replicas(B, C, versions=(3, 3, 4))
     regions.run(B, ScheduleKeyDeletion(KEY, 7))
     regions.delete(B)
@@ -249,6 +251,10 @@ def test_an_upgrade_keeps_a_replica_that_version_3_has_requested_again(is_accept
     for name in REGIONS:
         regions.upgrade(name)
     regions.synchronise(without=B)
+    if is_accepted:  # The third region has only seen the removal, which may have been a drop.
+        regions.synchronise()
+        assert regions.causes(A) == {"UNLISTED"}
+        regions.run(A, ReadmitReplica(KEY, B))
     regions.run(A, rotation := regions.rotation())
     assert regions.key(B).current.id == rotation.backing.id
 

@@ -220,7 +220,7 @@ def test_a_replayed_drop_does_not_undo_a_readmission_that_the_restored_region_mi
     regions.run(A, replicate(B), without=C)
     regions.restore(C, backup)
     restore(regions[C])
-    assert regions[C].code(revocation(Revocation.DROP_REPLICA, KEY, name=B, value="-1")) == "ValidationException"
+    assert regions[C].code(revocation(Revocation.DROP_REPLICA, KEY, name=B, value="1e3")) == "ValidationException"
     regions[C].ok(revocation(Revocation.DROP_REPLICA, KEY, name=B, value=drop_id))
     assert regions.config(C).members == (A, C)
     regions[C].ok(ConfirmRestore())
@@ -232,7 +232,7 @@ def test_a_replayed_drop_does_not_undo_a_readmission_that_the_restored_region_mi
 def test_a_replayed_removal_by_version_3_lasts_only_until_that_primary_lists_the_region_again():
     regions = with_replicas(B, C, versions=(3, 4, 4))
     restore(regions[C])
-    removal = revocation(Revocation.DROP_REPLICA, KEY, name=B, value="0")
+    removal = revocation(Revocation.DROP_REPLICA, KEY, name=B, value="-1")
     assert [regions[C].ok(removal, ReplayRevocationResponse).changed for _ in range(2)] == [True, False]
     assert regions.config(C).members == (A, C)
     regions[C].ok(ConfirmRestore())
