@@ -22,6 +22,10 @@ class Cause(Enum):
         "{region} has a related key, but isn't listed here. Run `keycluster key readmit-replica {region} --key KEY` if "
         "it should get new material, or else `keycluster key drop-replica {region} --key KEY`"
     )
+    DISPUTED = (
+        "another member lists {region}, which may have been dropped, and so exchanges no material with this region. "
+        "Run `keycluster key drop-replica {region} --key KEY`, or `keycluster key readmit-replica {region} --key KEY`"
+    )
     NO_PRIMARY = (
         "the primary in {region} is gone or dropped. Run `keycluster key promote` in one region, or delete a replica "
         "that is still being created"
@@ -82,6 +86,9 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
         cause = _disagreement(key, region, is_linked=region in linked) or _delay(key, region)
         if cause is not None and region not in queued:
             found.append(Problem(cause, region))
+    heard = (shared.related_in(one) for one in linked if one not in queued)
+    listed = {region for one in heard if shared.shares_with(one.region, one.region_id) for region in one.members}
+    found += (Problem(Cause.DISPUTED, region) for region in shared.disputed if region in listed)
     return (*found, *map(Problem, _material_faults(key, is_idle=not queued)))
 
 

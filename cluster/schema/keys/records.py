@@ -255,6 +255,14 @@ class MultiRegion(Record, frozen=True):
         entry = self.roster.entry(region)
         return not entry.admits(related.region_id) and not entry.is_dropped
 
+    @property
+    def disputed(self) -> tuple[str, ...]:
+        """The regions that another member lists, and this key doesn't."""
+        if self.roster is None:
+            return ()
+        members = (one for one in self.related if self.shares_with(one.region, one.region_id))
+        return tuple(sorted({region for one in members for region in one.members} - {*self.roster.listed}))
+
     def has_key_in(self, region: str) -> bool:
         """Whether the region is listed, and isn't known to have lost its key."""
         if self.roster is None:

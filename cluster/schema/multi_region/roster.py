@@ -71,8 +71,8 @@ class Roster(Record, frozen=True):
 
     @property
     def expelled(self) -> dict[str, int]:
-        """Maps regions to drop ids: `Admission.dropped`, or the negated generation if one only counts as dropped."""
-        unlisted = {entry.region: -entry.generation for entry in self.entries if entry.stage is Stage.UNLISTED}
+        """Maps regions to drop ids: `Admission.dropped`, or 0 if one only counts as dropped."""
+        unlisted = {entry.region: 0 for entry in self.entries if entry.stage is Stage.UNLISTED}
         return unlisted | {entry.region: entry.dropped for entry in self.entries if entry.is_dropped}
 
     def knows(self, region: str) -> bool:

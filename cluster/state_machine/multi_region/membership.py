@@ -72,7 +72,7 @@ def with_senders_entry(
     if claim.is_for(region_id) and report.roster.knows(region) and (known.is_listed or _is_missed(state, key, claim)):
         overrides, generation = min((claim.overrides, claim.generation), (known.overrides, known.generation))
         capped = replace(claim, region_id=region_id, overrides=overrides, generation=generation)
-        return with_roster(key, roster.merged(capped))
+        return with_roster(key, roster.merged(vetted(capped, known, here=shared_of(key).region)))
     return with_entry(key, region, dropped=claim.dropped) if claim.dropped else key
 
 
@@ -106,7 +106,11 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
     shared, roster = shared_of(key), roster_of(key)
     if report.roster is not None:
         ours, theirs = (roster, shared.config), (report.roster, report.config)
-        entries = {*report.roster.entries, *_possible_drops(*ours, *theirs), *_possible_drops(*theirs, *ours)}
+        entries = {
+            *_believed(key, report.roster, sender=region),
+            *_possible_drops(*ours, *theirs),
+            *_possible_drops(*theirs, *ours),
+        }
         horizon = report.roster.horizon
     elif precedence(report.config, roster) > precedence(shared.config, roster):
         entries, horizon = {*_entries_for_members(key, report.config, region)}, report.config.revision
@@ -117,6 +121,37 @@ def with_other_entries(state: StateReader, key: KeyRecord, report: KeyReport, *,
         if entry.region != region and _fits(state, merged, entry):
             merged = merged.merged(entry)
     return with_roster(key, replace(merged, horizon=max(roster.horizon, horizon)))
+
+
+def _believed(key: KeyRecord, reported: Roster, *, sender: str) -> Iterator[Admission]:
+    """Yields the reported entries, except hearsay that would list a region which may have been dropped.
+
+    A new replica, or one that has missed the drop, may have that entry from the dropped region itself.
+    """
+    shared, roster = shared_of(key), roster_of(key)
+    for entry in reported.entries:
+        known = roster.entry(entry.region)
+        may_be_dropped = not known.is_listed and (roster.horizon or roster.knows(entry.region))
+        author = entry.sponsor if entry.generation > roster.horizon and entry.sponsor else shared.config.primary
+        if entry.stage > Stage.JOINED or not may_be_dropped or author == sender or entry.region == shared.region:
+            yield vetted(entry, known, here=shared.region)
+        elif entry.dropped:
+            yield replace(known, dropped=entry.dropped)
+
+
+def vetted(entry: Admission, known: Admission, *, here: str) -> Admission:
+    """Returns another region's entry, without this region as the sponsor of an admission that it doesn't remember."""
+    is_own = (known.sponsor, known.overrides, known.generation) == (here, entry.overrides, entry.generation)
+    return entry if is_own or entry.sponsor != here else replace(entry, sponsor=entry.region)
+
+
+def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
+    """Whether the sender lists only regions that are listed here, or whose drop it will accept from this region."""
+    if report.roster is None:
+        return True
+    roster, here = roster_of(key), shared_of(key).region
+    others = {*report.roster.listed} - {*roster.listed, here}
+    return all(roster.knows(one) and not roster.entry(one).merged(report.roster.entry(one)).is_listed for one in others)
 
 
 def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:

@@ -11,6 +11,7 @@ from keycluster.cluster.schema.multi_region.roster import Stage
 from keycluster.cluster.state_machine.keys.material import without_foreign
 from keycluster.cluster.state_machine.multi_region import materials
 from keycluster.cluster.state_machine.multi_region.membership import (
+    agrees_on_members,
     knows_own_admission,
     precedence,
     roster_of,
@@ -49,7 +50,8 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
         if body.materials and before.roster is not None and before.roster.expelled != roster_of(key).expelled:
             # A command has one audit event. The changed roster queues the key, so the material comes again.
             body = replace(body, materials=(), lacks_more=True)
-        key = _merge_members_state(transition, key, body, report)
+        if agrees_on_members(key, report):
+            key = _merge_members_state(transition, key, body, report)
     elif report.roster is not None and (own := report.roster.entry(before.region)).is_listed:
         # Two regions may have readmitted each other.
         key = with_roster(key, roster_of(key).merged(own))

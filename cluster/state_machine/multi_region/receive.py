@@ -38,6 +38,7 @@ from keycluster.cluster.schema.multi_region.reports import KeyEvent, KeyReport, 
 from keycluster.cluster.schema.records import EMPTY_ROW, Table, encode_record
 from keycluster.cluster.state_machine.keys.lifecycle import destroy_key
 from keycluster.cluster.state_machine.multi_region import consent, version_3
+from keycluster.cluster.state_machine.multi_region.membership import vetted
 from keycluster.cluster.state_machine.multi_region.merge import merge_absence, merge_report
 from keycluster.cluster.state_machine.multi_region.replicas import UPDATING_NS, unlinked_members
 from keycluster.cluster.state_machine.multi_region.reports import check_report, counter_max, is_related
@@ -228,7 +229,10 @@ def _create_replica(transition: Transition, body: ReceiveKeyReport, report: KeyR
         consent.check_lockout(transition, replica)
     check_room_for_key(transition.state, replica.account, in_blocks(encode_record(replica)))
     if report.roster is not None:
-        replica = with_shared(replica, roster=report.roster, region_id=transition.region.region_id)
+        entries = tuple(vetted(one, roster.Admission(one.region), here=here) for one in report.roster.entries)
+        replica = with_shared(
+            replica, roster=replace(report.roster, entries=entries), region_id=transition.region.region_id
+        )
     transition.put_key(_merge(transition, upgraded(replica, transition.region), body), replacing=None)
     transition.state.put(Table.ACCOUNT_KEYS, account_key_row(replica.account, replica.key_id), EMPTY_ROW)
     return KeyEvent("CreateKey", config.primary, offer.call)

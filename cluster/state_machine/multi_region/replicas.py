@@ -230,7 +230,8 @@ def promote_replica(transition: Transition, body: PromoteReplica) -> admin.Promo
 
 
 def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0) -> admin.DropReplicaResponse:
-    """Drops a region at the primary. Any key can drop a region that it doesn't list, but that has a related key.
+    """Drops a region at the primary. Any key can drop a region that it doesn't list, but that has a related key
+    or is listed by another member.
 
     A restored key can drop any region, because it may have forgotten that region, or its own promotion. A replay
     passes the original `drop_id`.
@@ -241,7 +242,7 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
     if may_lack_admissions(transition.state) and region != shared.region:
         if not STORED_REGION_NAME.fullmatch(region):
             raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")
-    elif not shared.is_stray(region):
+    elif not shared.is_stray(region) and region not in shared.disputed:
         check_primary(transition, key)
         if region not in shared.others:
             raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")

@@ -48,7 +48,6 @@ from keycluster.cluster.schema.keys.records import DELETION_STATES, BackingKey, 
 from keycluster.cluster.schema.limits import check_alias_name, check_tags, merge_tags
 from keycluster.cluster.schema.multi_region.links import link_row, load_link
 from keycluster.cluster.schema.multi_region.replicas import DropReplica
-from keycluster.cluster.schema.multi_region.roster import Stage
 from keycluster.cluster.schema.records import StateReader, Table, load, store
 from keycluster.cluster.schema.region.access_keys import DeactivateAccessKey
 from keycluster.cluster.schema.region.records import RegionRecord
@@ -64,9 +63,7 @@ from keycluster.cluster.state_machine.keys import grants, imports
 from keycluster.cluster.state_machine.keys.descriptions import days_from
 from keycluster.cluster.state_machine.keys.material import put_material
 from keycluster.cluster.state_machine.multi_region.links import put_link
-from keycluster.cluster.state_machine.multi_region.membership import with_entry
 from keycluster.cluster.state_machine.multi_region.replicas import drop_replica
-from keycluster.cluster.state_machine.multi_region.settle import upgraded
 from keycluster.cluster.state_machine.region.access_keys import deactivate_access_key
 from keycluster.cluster.state_machine.replay import issuers
 from keycluster.cluster.state_machine.replay.iam import IAM_FINDERS, Change, IamReplay, find_holder
@@ -438,13 +435,8 @@ class _Replay:
         if STORED_REGION_NAME.fullmatch(region) is None or region == self.region.region:
             raise ValidationException("DropReplica needs another region's name as its Name")
         text = self.body.value or "0"
-        if re.fullmatch(r"-?[0-9]{1,19}", text) is None or abs(drop_id := int(text)) > TIME_MAX:
+        if re.fullmatch(r"[0-9]{1,19}", text) is None or (drop_id := int(text)) > TIME_MAX:
             raise ValidationException("DropReplica needs a drop id as its Value, or none")
-        if self.body.value and drop_id <= 0:  # Version 3 stopped listing the region, perhaps after a deletion.
-            listed = upgraded(key, self.region)
-            unlisted = with_entry(listed, region, generation=-drop_id, stage=Stage.UNLISTED)
-            change = Change(self._arn(key), lambda transition: transition.put_key(unlisted, replacing=key))
-            return None if unlisted == listed else change
         # Without an id, a drop in the backup isn't enough: other regions may know of a readmission after it.
         roster = key.multi_region.roster
         if roster is not None and roster.entry(region).dropped >= (drop_id or self.region.held_before):

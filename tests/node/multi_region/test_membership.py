@@ -73,10 +73,13 @@ def test_a_dropped_region_cannot_readmit_itself_even_through_a_replica_that_miss
     regions[A].ok(rotation := regions.rotation())
     roster = regions.key(C).multi_region.roster
     claim = roster.merged(replace(roster.entry(C), generation=2**61, dropped=dropped, overrides=dropped))
-    forged(regions, C, B, claim)
+    forged(regions, C, B, claim, **({"revision": 2**61} if version == 3 else {}))
     regions.synchronise()
+    if version == 3:  # The replica now seems to be ahead of the primary.
+        assert "DISPUTED" in regions.causes(A)
+        regions.run(A, DropReplica(KEY, C))
     assert forged(regions, C, A, claim).materials == forged(regions, C, B, claim).materials == ()
-    assert rotation.backing.id == regions.key(B).current.id not in material_ids(regions.key(C))
+    assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, True, False]
 
 
 def test_a_replica_that_followed_a_dropped_region_returns_to_the_primary():
@@ -271,6 +274,20 @@ def test_a_deletion_starts_once_the_last_replica_has_confirmed_what_a_third_regi
     assert regions.state(A) is KeyState.PENDING_REPLICA_DELETION
     regions.synchronise()
     assert regions.state(A) is KeyState.PENDING_DELETION
+
+
+def test_a_dropped_region_does_not_return_through_a_replica_that_it_has_created():
+    regions = with_replicas(B)
+    regions.run(A, DropReplica(KEY, B))
+    regions.run(A, rotation := regions.rotation())
+    for body in (PromoteReplica(KEY), DropReplica(KEY, A), replicate(C)):
+        regions.run(B, body)
+    regions.run(C, ReadmitReplica(KEY, A))
+    regions.run(A, ReadmitReplica(KEY, C))
+    assert "DISPUTED" in regions.causes(A)
+    assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, False]
+    regions.run(A, DropReplica(KEY, B))
+    assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, True]
 
 
 def test_a_promotion_keeps_a_replica_that_the_promoted_region_never_heard_of():

@@ -170,11 +170,8 @@ class History:
 
     def replicate(self, name, other):
         name, other = self.at_primary(name, other)
-        key = self.regions.key(name)
         if self.succeeds(name, replicate(other, description=self.rng.choice(["", "", "other"]))):
             self.note_admission(other)
-            if not key.multi_region.is_member:
-                self.note_admission(name)
 
     def note_admission(self, name):
         self.secrets[name].clear()
@@ -345,7 +342,7 @@ class History:
             self.promote(name)
             for one in REGIONS:
                 self.succeeds(name, DropReplica(KEY, one))
-        elif cause is Cause.UNLISTED:
+        elif cause in (Cause.UNLISTED, Cause.DISPUTED):
             self.readmit(name, other)
         elif cause is Cause.MISSING:
             if self.succeeds(name, replicate(other)):

@@ -229,19 +229,6 @@ def test_a_replayed_drop_does_not_undo_a_readmission_that_the_restored_region_mi
     assert regions.config(A).members == regions.config(C).members == (A, B, C)
 
 
-def test_a_replayed_removal_by_version_3_lasts_only_until_that_primary_lists_the_region_again():
-    regions = with_replicas(B, C, versions=(3, 4, 4))
-    restore(regions[C])
-    removal = revocation(Revocation.DROP_REPLICA, KEY, name=B, value="-1")
-    assert [regions[C].ok(removal, ReplayRevocationResponse).changed for _ in range(2)] == [True, False]
-    assert regions.config(C).members == (A, C)
-    regions[C].ok(ConfirmRestore())
-    regions.confirm_links(C)
-    regions[A].ok(regions.rotation())
-    regions.synchronise(without=B)
-    assert regions.config(C).members == (A, B, C)
-
-
 def test_a_region_in_version_3_does_not_know_the_replay_of_a_drop():
     machine = IdentityMachine(version=3)
     restore(machine)
