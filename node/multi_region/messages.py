@@ -16,7 +16,7 @@ from keycluster.cluster.schema.multi_region.records import bound_ids, material_i
 from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport, SharedMaterial
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import load_region, region_version
-from keycluster.cluster.state_machine.multi_region.membership import agrees_on_members, knows_own_admission
+from keycluster.cluster.state_machine.multi_region.membership import may_supply
 from keycluster.cluster.state_machine.multi_region.reports import is_related, report_of
 from keycluster.cluster.state_machine.multi_region.settle import shared_of, upgraded
 from keycluster.cluster.types import AccountId, KeyId, LogIndex
@@ -130,10 +130,10 @@ def response_to(
     if key is None or request.report is None or not is_related(key, request.account, request.report):
         return KeyMessage(request.account, request.key_id)
     response = _describe(state, key, region, peer, material_ids(key))
-    if shared_of(key).roster is not None:
-        is_merged = knows_own_admission(key, request.report, region=region, region_id=peer.region_id)
-        if not is_merged or not agrees_on_members(key, request.report):
-            return response  # It could pass the material on to a dropped region.
+    if shared_of(key).roster is not None and not may_supply(
+        key, request.report, region=region, region_id=peer.region_id
+    ):
+        return response
     wanted = set(response.material_ids) - set(request.material_ids)
     materials = tuple(
         SharedMaterial(one.id, wrap(key, one) if key.imported is None else b"", one.created, one.rotation)

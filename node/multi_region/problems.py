@@ -23,7 +23,7 @@ class Cause(Enum):
         "it should get new material, or else `keycluster key drop-replica {region} --key KEY`"
     )
     DISPUTED = (
-        "another member lists {region}, which may have been dropped, and so exchanges no material with this region. "
+        "another member lists {region}, which may have been dropped, and may get no new material from here. "
         "Run `keycluster key drop-replica {region} --key KEY`, or `keycluster key readmit-replica {region} --key KEY`"
     )
     NO_PRIMARY = (
@@ -50,7 +50,7 @@ class Cause(Enum):
         "a rotation waits until {region} has stored the new material. If this lasts, see `keycluster status` there: "
         "its archive or its link may be failing"
     )
-    ROTATION_UNDONE = "after a promotion, the key encrypts with material that isn't its newest. Rotate it"
+    ROTATION_UNDONE = "after a change of primary, the key encrypts with material that isn't its newest. Rotate it"
     ROTATION_STALLED = "a restore has interrupted a rotation. Run `keycluster key promote` to finish it"
     DELETION_HELD = (
         "the deletion waits, because another region has demoted the key or dropped its replicas. Cancel the deletion, "

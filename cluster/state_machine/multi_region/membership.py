@@ -131,8 +131,9 @@ def _believed(key: KeyRecord, reported: Roster, *, sender: str) -> Iterator[Admi
     shared, roster = shared_of(key), roster_of(key)
     for entry in reported.entries:
         known = roster.entry(entry.region)
-        may_be_dropped = not known.is_listed and (roster.horizon or roster.knows(entry.region))
-        author = entry.sponsor if entry.generation > roster.horizon and entry.sponsor else shared.config.primary
+        may_be_dropped = not known.is_listed and (roster.horizon or known.dropped)
+        is_from_version_3 = not known.dropped and (not entry.sponsor or entry.generation <= roster.horizon)
+        author = shared.config.primary if is_from_version_3 else entry.sponsor
         if entry.stage > Stage.JOINED or not may_be_dropped or author == sender or entry.region == shared.region:
             yield vetted(entry, known, here=shared.region)
         elif entry.dropped:
@@ -152,6 +153,17 @@ def agrees_on_members(key: KeyRecord, report: KeyReport) -> bool:
     roster, here = roster_of(key), shared_of(key).region
     others = {*report.roster.listed} - {*roster.listed, here}
     return all(roster.knows(one) and not roster.entry(one).merged(report.roster.entry(one)).is_listed for one in others)
+
+
+def lists_more(key: KeyRecord, report: KeyReport) -> bool:
+    """Whether this key lists a region that the sender doesn't, and so could pass its material on to a dropped one."""
+    return report.roster is not None and not {*roster_of(key).listed} <= {*report.roster.listed}
+
+
+def may_supply(key: KeyRecord, report: KeyReport, *, region: str, region_id: str) -> bool:
+    """Whether the sender of a report that has been applied may get material."""
+    is_merged = knows_own_admission(key, report, region=region, region_id=region_id)
+    return shared_of(key).shares_with(region, region_id) and is_merged and agrees_on_members(key, report)
 
 
 def _fits(state: StateReader, roster: Roster, entry: Admission) -> bool:

@@ -13,6 +13,7 @@ from keycluster.cluster.state_machine.multi_region import materials
 from keycluster.cluster.state_machine.multi_region.membership import (
     agrees_on_members,
     knows_own_admission,
+    lists_more,
     precedence,
     roster_of,
     with_entry,
@@ -50,7 +51,9 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
         if body.materials and before.roster is not None and before.roster.expelled != roster_of(key).expelled:
             # A command has one audit event. The changed roster queues the key, so the material comes again.
             body = replace(body, materials=(), lacks_more=True)
-        if agrees_on_members(key, report):
+        if body.materials and lists_more(key, report):
+            body = replace(body, materials=(), lacks_more=True)
+        if agrees_on_members(key, report) or is_restoring(transition.state, key.account):
             key = _merge_members_state(transition, key, body, report)
     elif report.roster is not None and (own := report.roster.entry(before.region)).is_listed:
         # Two regions may have readmitted each other.

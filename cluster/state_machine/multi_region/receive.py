@@ -38,7 +38,7 @@ from keycluster.cluster.schema.multi_region.reports import KeyEvent, KeyReport, 
 from keycluster.cluster.schema.records import EMPTY_ROW, Table, encode_record
 from keycluster.cluster.state_machine.keys.lifecycle import destroy_key
 from keycluster.cluster.state_machine.multi_region import consent, version_3
-from keycluster.cluster.state_machine.multi_region.membership import vetted
+from keycluster.cluster.state_machine.multi_region.membership import may_supply, vetted
 from keycluster.cluster.state_machine.multi_region.merge import merge_absence, merge_report
 from keycluster.cluster.state_machine.multi_region.replicas import UPDATING_NS, unlinked_members
 from keycluster.cluster.state_machine.multi_region.reports import check_report, counter_max, is_related
@@ -124,7 +124,8 @@ def _must_ask(
         return pulls
     if _sighting(key, region) != _sighting(merged, region) and not is_current:
         return True  # The report may be late, and a response from before the key's creation may still be in flight.
-    return pulls and shared.shares_with(region, body.region_id)
+    # Two regions that both withhold material must not take turns at pulling it.
+    return pulls and may_supply(merged, body.report, region=region, region_id=body.region_id)
 
 
 def _sighting(key: KeyRecord, region: str) -> tuple[str, int, int]:

@@ -178,6 +178,8 @@ def _blocks_handover(shared: MultiRegion, successor: str) -> str:
     Every member must know the successor, or it would ignore its reports. And a predecessor that didn't know of this
     primary could take the role back, if this key were deleted after the next handover.
     """
+    if {*shared.disputed} & {*shared.related_in(successor).members}:
+        return successor
     for region in filter(shared.has_key_in, shared.others):
         if region in shared.config.lost:
             if region == successor:
@@ -261,10 +263,13 @@ def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.Readm
     """
     key = _multi_region_key(transition, body.key_id)
     check_not_restoring(transition.state, key)
-    link = check_link(transition.state, body.replica_region, key.account)
-    admitted = upgraded(key, transition.region)
-    if link.peer is not None and not membership.roster_of(admitted).entry(link.region).admits(link.peer.region_id):
-        admitted = _admit(transition, admitted, link, Stage.JOINED)
+    admitted, region = upgraded(key, transition.region), body.replica_region
+    if region in shared_of(key).disputed and load_link(transition.state, region) is None:  # Replicas need no link.
+        admitted = membership.admit(admitted, region, region_id="", stage=Stage.JOINED, now=transition.now)
+    else:
+        link = check_link(transition.state, region, key.account)
+        if link.peer is not None and not membership.roster_of(admitted).entry(region).admits(link.peer.region_id):
+            admitted = _admit(transition, admitted, link, Stage.JOINED)
     transition.put_key(admitted, replacing=key)
     return admin.ReadmitReplicaResponse(key_id=transition.arn(key))
 

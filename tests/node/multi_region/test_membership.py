@@ -19,8 +19,9 @@ from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, material
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
 from keycluster.cluster.schema.multi_region.reports import KeyEvent
 from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Admission, Roster, Stage
-from keycluster.cluster.schema.records import Table, decode_record
+from keycluster.cluster.schema.records import Table, decode_record, store
 from keycluster.cluster.schema.region.clock import Tick
+from keycluster.cluster.state_machine.multi_region.membership import with_entry
 from keycluster.cluster.state_machine.multi_region.reports import counter_max
 from keycluster.cluster.versions import version_of
 from keycluster.cluster.wire.admin import ListRelatedKeysRequest
@@ -280,14 +281,45 @@ def test_a_dropped_region_does_not_return_through_a_replica_that_it_has_created(
     regions = with_replicas(B)
     regions.run(A, DropReplica(KEY, B))
     regions.run(A, rotation := regions.rotation())
-    for body in (PromoteReplica(KEY), DropReplica(KEY, A), replicate(C)):
+    for body in (PromoteReplica(KEY), DropReplica(KEY, A), replicate(C), regions.rotation()):
         regions.run(B, body)
     regions.run(C, ReadmitReplica(KEY, A))
     regions.run(A, ReadmitReplica(KEY, C))
     assert "DISPUTED" in regions.causes(A)
     assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, False]
+    assert f"waiting for region {C}" in regions[A].refusal(hand_over(C))[1]
     regions.run(A, DropReplica(KEY, B))
     assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, True]
+
+
+def test_a_restored_primary_catches_up_although_it_disputes_a_member():
+    regions = with_replicas(C, versions=(3, 3, 3))
+    for name in REGIONS:
+        regions.upgrade(name)
+    regions.synchronise()
+    backup = regions[A].rows()
+    for body in (replicate(B), rotation := regions.rotation(), hand_over(C)):
+        regions.run(A, body)
+    regions.restore(A, backup)
+    regions[A].ok(RemoveRegionLink(B))
+    regions.confirm_links(A)
+    regions.synchronise()
+    assert (regions.primaries(), regions.key(A).current.id) == ([C], rotation.backing.id)
+    assert regions.causes(A) == {"DISPUTED"}
+    regions.run(A, ReadmitReplica(KEY, B))
+    assert not any(map(regions.causes, REGIONS))
+
+
+def test_a_replica_discards_material_if_it_lists_a_region_that_the_sender_does_not():
+    regions = with_replicas(B, C)
+    regions[A].ok(DropReplica(KEY, B))
+    regions[A].ok(rotation := regions.rotation())
+    response = regions.deliver(regions.request(C, A))
+    planted = with_entry(regions.key(C), B, dropped=2**61, overrides=2**61)  # As through a fourth region.
+    store(regions[C].state, Table.KEYS, KEY.encode(), planted)
+    regions.deliver(response)
+    assert [one.id for one in response.message.materials] == [rotation.backing.id]
+    assert rotation.backing.id not in material_ids(regions.key(C))
 
 
 def test_a_promotion_keeps_a_replica_that_the_promoted_region_never_heard_of():
