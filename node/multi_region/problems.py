@@ -23,8 +23,9 @@ class Cause(Enum):
         "it should get new material, or else `keycluster key drop-replica {region} --key KEY`"
     )
     DISPUTED = (
-        "another member lists {region}, which may have been dropped, and may get no new material from here. "
-        "Run `keycluster key drop-replica {region} --key KEY`, or `keycluster key readmit-replica {region} --key KEY`"
+        "another member lists {region}, which may have been dropped. This key may be out of date until you run "
+        "`keycluster key drop-replica {region} --key KEY` here, or `keycluster key readmit-replica {region} --key KEY` "
+        "in a region that is linked to it"
     )
     NO_PRIMARY = (
         "the primary in {region} is gone or dropped. Run `keycluster key promote` in one region, or delete a replica "
@@ -88,8 +89,9 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
             found.append(Problem(cause, region))
     heard = (shared.related_in(one) for one in linked if one not in queued)
     listed = {region for one in heard if shared.shares_with(one.region, one.region_id) for region in one.members}
-    found += (Problem(Cause.DISPUTED, region) for region in shared.disputed if region in listed)
-    return (*found, *map(Problem, _material_faults(key, is_idle=not queued)))
+    disputed = [Problem(Cause.DISPUTED, region) for region in shared.disputed if region in listed]
+    is_settled = not queued and not disputed  # A promotion is no remedy for material that a dispute withholds.
+    return (*found, *disputed, *map(Problem, _material_faults(key, is_settled=is_settled)))
 
 
 def _disagreement(key: KeyRecord, region: str, *, is_linked: bool) -> Cause | None:
@@ -115,14 +117,14 @@ def _delay(key: KeyRecord, region: str) -> Cause | None:
     return Cause.NOT_READY if is_awaited and lacks_rotated else None
 
 
-def _material_faults(key: KeyRecord, *, is_idle: bool) -> Iterator[Cause]:
+def _material_faults(key: KeyRecord, *, is_settled: bool) -> Iterator[Cause]:
     if any(one.is_foreign for one in key.backing_keys):
         yield Cause.NOT_IMPORTED
     elif _lacks_material(key):
-        if is_idle:
+        if is_settled:
             yield Cause.BEHIND
     elif shared_of(key).is_primary and finishable_rotation(key):
-        if is_idle:
+        if is_settled:
             yield Cause.ROTATION_STALLED
     elif shared_of(key).is_primary and key.backing_keys and not any(one.is_bound for one in key.held):
         # Dates alone would mislead after wrong clocks, and the order of arrival alone after a late transfer.

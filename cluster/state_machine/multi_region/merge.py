@@ -53,7 +53,7 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
             body = replace(body, materials=(), lacks_more=True)
         if body.materials and lists_more(key, report):
             body = replace(body, materials=(), lacks_more=True)
-        if agrees_on_members(key, report) or is_restoring(transition.state, key.account):
+        if agrees_on_members(key, report):
             key = _merge_members_state(transition, key, body, report)
     elif report.roster is not None and (own := report.roster.entry(before.region)).is_listed:
         # Two regions may have readmitted each other.

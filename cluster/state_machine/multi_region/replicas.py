@@ -263,13 +263,14 @@ def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.Readm
     """
     key = _multi_region_key(transition, body.key_id)
     check_not_restoring(transition.state, key)
-    admitted, region = upgraded(key, transition.region), body.replica_region
-    if region in shared_of(key).disputed and load_link(transition.state, region) is None:  # Replicas need no link.
-        admitted = membership.admit(admitted, region, region_id="", stage=Stage.JOINED, now=transition.now)
-    else:
-        link = check_link(transition.state, region, key.account)
-        if link.peer is not None and not membership.roster_of(admitted).entry(region).admits(link.peer.region_id):
-            admitted = _admit(transition, admitted, link, Stage.JOINED)
+    link = check_link(transition.state, body.replica_region, key.account)
+    admitted = upgraded(key, transition.region)
+    shared, entry = shared_of(admitted), membership.roster_of(admitted).entry(link.region)
+    members = (one for one in shared.related if shared.shares_with(one.region, one.region_id))
+    # A member that has missed the admission needs one at first hand, and may have no link to that region itself.
+    is_doubted = any(link.region not in one.members for one in members)
+    if link.peer is not None and (is_doubted or not entry.admits(link.peer.region_id)):
+        admitted = _admit(transition, admitted, link, Stage.JOINED)
     transition.put_key(admitted, replacing=key)
     return admin.ReadmitReplicaResponse(key_id=transition.arn(key))
 

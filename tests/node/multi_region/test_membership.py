@@ -292,7 +292,7 @@ def test_a_dropped_region_does_not_return_through_a_replica_that_it_has_created(
     assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, True]
 
 
-def test_a_restored_primary_catches_up_although_it_disputes_a_member():
+def test_a_restored_primary_catches_up_once_a_forgotten_member_is_readmitted():
     regions = with_replicas(C, versions=(3, 3, 3))
     for name in REGIONS:
         regions.upgrade(name)
@@ -304,9 +304,10 @@ def test_a_restored_primary_catches_up_although_it_disputes_a_member():
     regions[A].ok(RemoveRegionLink(B))
     regions.confirm_links(A)
     regions.synchronise()
+    assert "DISPUTED" in regions.causes(A)
+    assert may_be_behind(regions[A].state, regions.key(A), rotation.backing.id)
+    regions.run(C, ReadmitReplica(KEY, B))
     assert (regions.primaries(), regions.key(A).current.id) == ([C], rotation.backing.id)
-    assert regions.causes(A) == {"DISPUTED"}
-    regions.run(A, ReadmitReplica(KEY, B))
     assert not any(map(regions.causes, REGIONS))
 
 
