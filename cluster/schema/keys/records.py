@@ -182,6 +182,7 @@ class RelatedKey(Record, frozen=True):
     generation: Annotated[int, Since(4)] = 0  # The admission that the report, or the key's absence, belongs to.
     has_more: Annotated[bool, Since(4)] = False  # Whether it has materials that this key lacks.
     is_missing: Annotated[bool, Since(4)] = False  # Whether the region has no related key, although none was deleted.
+    is_ahead: Annotated[bool, Since(4)] = False  # Whether it has a later configuration that wasn't adopted.
 
 
 class MultiRegion(Record, frozen=True):
@@ -262,6 +263,11 @@ class MultiRegion(Record, frozen=True):
             return ()
         members = (one for one in self.related if self.shares_with(one.region, one.region_id))
         return tuple(sorted({region for one in members for region in one.members} - {*self.roster.listed}))
+
+    @property
+    def is_outranked(self) -> bool:
+        """Whether a member has a later configuration, which a new revision here would undo."""
+        return any(one.is_ahead and self.shares_with(one.region, one.region_id) for one in self.related)
 
     def has_key_in(self, region: str) -> bool:
         """Whether the region is listed, and isn't known to have lost its key."""

@@ -59,7 +59,7 @@ def rotates_itself(key: KeyRecord) -> bool:
     """Whether this region may start a rotation: the key is no replica, and no rotation is in progress."""
     if key.multi_region is None:
         return not any(one.is_bound for one in key.held)
-    return key.multi_region.is_primary and not key.multi_region.config.pending
+    return key.multi_region.is_primary and not key.multi_region.config.pending and not key.multi_region.is_outranked
 
 
 def replicas_have(key: KeyRecord, backing_key_id: bytes) -> bool:

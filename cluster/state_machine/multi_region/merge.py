@@ -140,6 +140,7 @@ def _note_report(key: KeyRecord, body: ReceiveKeyReport, report: KeyReport) -> K
         generation=min(claimed, roster_of(key).entry(region).generation) if is_member else claimed,
         has_more=is_member and body.lacks_more,
         is_missing=False,
+        is_ahead=precedence(report.config, roster_of(key)) > precedence(shared.config, roster_of(key)),
     )
     return with_related(key, latest)
 
@@ -203,4 +204,8 @@ def retaken_role(shared: MultiRegion) -> dict[str, object]:
 
 
 def _may_configure(transition: Transition, key: KeyRecord) -> bool:
-    return shared_of(key).is_primary and not is_restoring(transition.state, key.account)
+    return (
+        shared_of(key).is_primary
+        and not shared_of(key).is_outranked
+        and not is_restoring(transition.state, key.account)
+    )

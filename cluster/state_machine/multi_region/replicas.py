@@ -69,6 +69,11 @@ def check_primary(transition: Transition, key: KeyRecord) -> None:
     if not is_primary(key):
         raise UnsupportedOperationException(f"{transition.arn(key)} is not a multi-region primary key.")
     check_not_restoring(transition.state, key)
+    if shared_of(key).is_outranked:
+        raise KMSInvalidStateException(
+            f"{transition.arn(key)} is out of date, because its related keys disagree about a replica. An operator can "
+            "see the remedy with `keycluster status`."
+        )
 
 
 def replicate_key(transition: Transition, body: ReplicateKey) -> operations.ReplicateKeyResponse:
@@ -245,7 +250,8 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
         if not STORED_REGION_NAME.fullmatch(region):
             raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")
     elif not shared.is_stray(region) and region not in shared.disputed:
-        check_primary(transition, key)
+        if not (shared.is_primary and shared.is_outranked):  # Dropping the member that is ahead ends that.
+            check_primary(transition, key)
         if region not in shared.others:
             raise NotFoundException(f"{transition.arn(key)} has no replica in {region}.")
     if shared.roster is None:

@@ -76,7 +76,7 @@ def with_listed_members(key: KeyRecord, now: ClusterTime, *, may_configure: bool
     roles = (config.primary,) if config.handover is None else (config.primary, config.handover.region)
     members = tuple(sorted({*shared.roster.listed, *roles}))
     lost = tuple(one for one in config.lost if one in members and one != config.primary)
-    if not (shared.is_primary and may_configure):
+    if not (shared.is_primary and may_configure) or shared.is_outranked:
         return with_shared(key, config=replace(config, members=members, lost=lost))
     is_kept = any(one.ready == config.pending and one.region in members for one in shared.related)
     pending = config.pending if is_kept or {*config.members} <= {*members} else obtainable_pending(key)
@@ -116,7 +116,7 @@ def settle(
     """Returns the record to store in place of `before`, and queues it for the regions that need it."""
     may_configure = shared_of(key).is_primary and (before is None or not is_restoring(state, key.account))
     key = _forget_former_members(with_listed_members(key, now, may_configure=may_configure))
-    if may_configure:
+    if may_configure and not shared_of(key).is_outranked:
         key = with_config(key, now, rotation_period_days=key.rotation_period_days, rotation_next=key.rotation_next)
         if _has_configured_materials(key, before):
             rotated = finishable_rotation(key)

@@ -14,6 +14,7 @@ from keycluster.cluster.schema.keys.grants import CreateGrant, grants_of
 from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL
 from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyState
+from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.multi_region.links import RemoveRegionLink
 from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, material_ids
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
@@ -287,7 +288,7 @@ def test_a_dropped_region_does_not_return_through_a_replica_that_it_has_created(
     regions.run(A, ReadmitReplica(KEY, C))
     assert "DISPUTED" in regions.causes(A)
     assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, False]
-    assert f"waiting for region {C}" in regions[A].refusal(hand_over(C))[1]
+    assert regions[A].code(hand_over(C)) == "KMSInvalidStateException"
     regions.run(A, DropReplica(KEY, B))
     assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, True]
 
@@ -321,6 +322,26 @@ def test_a_replica_discards_material_if_it_lists_a_region_that_the_sender_does_n
     regions.deliver(response)
     assert [one.id for one in response.message.materials] == [rotation.backing.id]
     assert rotation.backing.id not in material_ids(regions.key(C))
+
+
+@pytest.mark.parametrize("remembered", [(), (C,)], ids=str)
+def test_readmitting_a_forgotten_replica_does_not_undo_the_configuration_that_a_restore_lost(remembered):
+    regions = with_replicas(*remembered, versions=(3, 3, 3))
+    for name in REGIONS:
+        regions.upgrade(name)
+    regions.synchronise()
+    backup = regions[A].rows()
+    for body in (replicate(B), rotation := regions.rotation(), EnableKeyRotation(KEY, 90)):
+        regions.run(A, body)
+    regions.restore(A, backup)
+    regions.confirm_links(A)
+    regions.synchronise()
+    assert not remembered or "is out of date" in regions[A].refusal(regions.rotation())[1]
+    regions.run(A, ReadmitReplica(KEY, B))
+    keys = map(regions.key, (A, B, *remembered))
+    assert {(key.current.id, key.rotation_period_days) for key in keys} == {(rotation.backing.id, 90)}
+    regions.run(A, rotation := regions.rotation())
+    assert regions.key(B).current.id == rotation.backing.id
 
 
 def test_a_promotion_keeps_a_replica_that_the_promoted_region_never_heard_of():
