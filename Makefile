@@ -28,18 +28,22 @@ test-slow: $(INSTALLED)
 test-all: $(INSTALLED)
 	$(PYTEST)
 
-# Builds the compiled wheel, and runs with it the tests that pass through the request path.
+# Builds the compiled wheel, and runs with it the tests of the compiled modules and a few with real processes.
+COMPILED_TESTS := tests/compiled tests/cluster/wire tests/client $(addprefix tests/node/,api operations system) \
+	$(patsubst %,tests/region/test_%.py,aws_tools current every_member fuzz request_servers)
+
 test-compiled: $(INSTALLED)
-	$(BIN)/python -m tests.compiled.run
+	$(BIN)/python -m tests.compiled.run $(COMPILED_TESTS)
 
 # Runs third-party programs against real regions, as the docs describe. See "Integrations" in tests/README.md.
 test-integrations: $(INSTALLED) programs
 	$(BIN)/python -m pytest tests/integrations
 
 # Runs all tests with the numbers that the docs promise, some also compiled, and searches for every planted bug. Takes
-# three hours on two slow cores.
+# over three hours on two slow cores.
 test-full: $(INSTALLED)
 	KEYCLUSTER_TESTS=full $(PYTEST)
+	$(BIN)/python -m tests.compiled.run
 	KEYCLUSTER_TESTS=full $(BIN)/python -m tests.compiled.run tests/compiled tests/cluster/wire tests/node/api
 	$(BIN)/python -m keycluster.simulations.planted --jobs 2
 
