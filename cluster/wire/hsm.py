@@ -16,8 +16,10 @@ from msgspec import Meta, Struct
 
 from keycluster.cluster.types import NodeId
 
-HSM_LINK_VERSION: Final = 2
-"""The link protocol's version. Release 0.2.0 has version 1; formats.md lists the changes in version 2."""
+HSM_LINK_VERSION: Final = 3
+"""The link protocol's version. formats.md lists the changes in each."""
+FIRST_RELEASES: Final = {1: "0.2.0", 2: "0.3.0", 3: "0.4.0"}
+"""The first release that has each version of the link protocol."""
 KEY_NAME_BYTES: Final = 16
 SEALED_OVERHEAD_BYTES: Final = 28
 """The bytes that encryption adds: a 12-byte nonce before the ciphertext, and a 16-byte tag after it."""

@@ -55,6 +55,14 @@ class FactKind(IntEnum):
     """The key to which backups are encrypted (`hsm_custody.py`). Only the officer may sign it."""
     QUORUM = 13
     """The officers who must approve commands (`hsm_custody.py`). Only a member may sign it."""
+    VERSION_3 = 14
+    """States that all members have link version 3. It is empty, and precedes every record that version 2 can't decode
+    or wouldn't enforce."""
+
+    @property
+    def link_version(self) -> int:
+        """The first link version that can decode this kind."""
+        return 1 if self < FactKind.REVOCATION else 2 if self < FactKind.VERSION_3 else 3
 
 
 class Fact(HsmMessage, frozen=True, gc=False):

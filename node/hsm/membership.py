@@ -7,7 +7,6 @@ from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, Content, Done, HsmCode
 from keycluster.cluster.wire.hsm_facts import (
     MEMBERS_EVER_MAX,
     MEMBERS_MAX,
-    REVOCATIONS_SINCE,
     Fact,
     FactKind,
     MemberFact,
@@ -166,7 +165,7 @@ class MembershipCommands:
         members = tuple(fact for fact, _ in self._sharing.members().values())
         if self.knows(public_key) and not self.is_living(public_key):
             return Facts(members, (), request.after)  # So that it learns of its removal.
-        if self.knows(public_key) and request.link_version < REVOCATIONS_SINCE and self._sharing.store.needs_version_2:
+        if self.knows(public_key) and request.link_version < self._sharing.store.link_version:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT)
         facts: list[Fact] = []
         last, size = request.after, 0

@@ -27,7 +27,7 @@ from keycluster.cli.hsm.application_keys import print_objects
 from keycluster.client.hsm.credentials import MemberAddress, encode_credentials
 from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, KEY_NAME_BYTES, HsmRequest, Spread
+from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_applications import (
     CRYPTO_USER,
     CRYPTO_USER_PATTERN,
@@ -44,6 +44,7 @@ from keycluster.cluster.wire.hsm_applications import (
     SetCryptoUser,
     certificate_name,
 )
+from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import RecordCertificate, RevokeCertificate
 from keycluster.node.hsm.officer import Officer, Responses, read_status
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, issue, recorded_certificate
@@ -241,7 +242,7 @@ async def _upgraded_link(officer: Officer) -> AsyncIterator[HsmLink]:
     await officer.learn_members()
     async with officer.any_link() as link:
         status = await read_status(link)
-        if status.link_version < HSM_LINK_VERSION:
+        if status.link_version < FactKind.CRYPTO_USER.link_version:
             raise _outdated([status.node])
         yield link
 
@@ -253,7 +254,9 @@ async def _update(officer: Officer, request: HsmRequest) -> Spread:
 
 async def _user_lists(officer: Officer) -> Responses[CryptoUserList]:
     statuses = (await officer.ask_living(read_status)).received
-    if outdated := [node for node, status in statuses.items() if status.link_version < HSM_LINK_VERSION]:
+    if outdated := [
+        node for node, status in statuses.items() if status.link_version < FactKind.CRYPTO_USER.link_version
+    ]:
         raise _outdated(outdated)
     return await officer.ask_living(lambda link: link.ask(ListCryptoUsers(), CryptoUserList))
 

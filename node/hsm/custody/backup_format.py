@@ -33,7 +33,8 @@ from keycluster.node.identity.pki import CertificateRefused, public_key_of
 from keycluster.node.identity.recovery_key import OpenRecoveryKey
 
 MAGIC: Final = b"KCHSMB\x00"
-VERSION: Final = 1
+VERSION: Final = 2
+"""Version 2 has the layout of version 1, and records that release 0.3.0 can't decode. Other backups keep version 1."""
 LABEL: Final = b"keycluster/hsm/backup/1"
 FILE_KEY_BYTES: Final = 32
 LENGTH_BYTES: Final = 4
@@ -123,7 +124,8 @@ def write_backup(
     cipher, aad, digest = AESGCM(file_key), hashlib.sha256(encoded).digest(), hashlib.sha256()
 
     def signed_parts() -> Iterator[bytes]:
-        yield MAGIC + bytes([VERSION]) + _frame(encoded)
+        version = VERSION if any(record.kind >= FactKind.VERSION_3 for record in records) else 1
+        yield MAGIC + bytes([version]) + _frame(encoded)
         yield _frame(cipher.encrypt(_nonce(0, is_last=not records), masking_keys, aad))
         start = size = number = 0
         for end, record in enumerate(records, start=1):
@@ -147,7 +149,7 @@ def read_backup(content: bytes) -> BackupFile:
     """Parses a backup, and verifies its signatures. Raises `BackupInvalid`."""
     if not content.startswith(MAGIC) or content == MAGIC:
         raise BackupInvalid("it is not a backup of an HSM cluster")
-    if content[len(MAGIC)] != VERSION:
+    if not 1 <= content[len(MAGIC)] <= VERSION:
         raise BackupInvalid(f"it has format version {content[len(MAGIC)]}: upgrade keycluster to read it")
     frames = _frames(memoryview(content)[len(MAGIC) + 1 :])
     if len(frames) < 4 or frames[-2]:

@@ -8,9 +8,9 @@ from typing import Final
 import trio
 
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import BackupBegun, BackupPart, BeginBackup, ReadBackup
-from keycluster.cluster.wire.hsm_facts import Fact
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.node.hsm.custody.recovery_key import NO_RECOVERY_KEY, stored_recovery_key
 from keycluster.node.hsm.officer.client import (
     PATIENCE_S,
@@ -44,8 +44,8 @@ async def read_custody(officer: Officer) -> tuple[MemberRecords, dict[NodeId, st
 @asynccontextmanager
 async def upgraded_link(officer: Officer) -> AsyncIterator[OfficerLink]:
     """Connects to a member. Raises `OfficerFailed` if a member's release has no backups and no quorum."""
-    statuses = (await officer.ask_living(read_status)).received
-    if outdated := [node for node, status in statuses.items() if status.link_version < HSM_LINK_VERSION]:
+    statuses, since = (await officer.ask_living(read_status)).received, FactKind.RECOVERY_KEY.link_version
+    if outdated := [node for node, status in statuses.items() if status.link_version < since]:
         raise OfficerFailed(f"{', '.join(outdated)} must first run release 0.3.0 or later, or be removed")
     async with officer.any_link() as link:
         yield link

@@ -28,6 +28,7 @@ _NOUNS: Final = {
     FactKind.OBJECT_DELETED: "application key deletions",
     FactKind.RECOVERY_KEY: "recovery keys",
     FactKind.QUORUM: "quorum settings",
+    FactKind.VERSION_3: "version records",
 }
 
 

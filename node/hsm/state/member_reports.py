@@ -10,7 +10,7 @@ import msgspec
 from msgspec import Struct
 
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm import FIRST_RELEASES, HSM_LINK_VERSION, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import TakeFacts, Taken
 from keycluster.node.hsm.facts import content_of
@@ -18,6 +18,7 @@ from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 PREFIX: Final = b"member/"
+VERSION_NAME: Final = b"cluster"
 
 
 class MemberReport(Struct, frozen=True, array_like=True):
@@ -42,18 +43,22 @@ async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerCon
     """
     responses = await others.ask(TakeFacts((await write_report(sharing),)), Taken)
     members = sharing.others()
-    advice = []
+    advice, release = [], FIRST_RELEASES[version]
     if outdated := [node for node in members if node in responses and responses[node].link_version < version]:
-        advice.append(f"{', '.join(outdated)} must first run release 0.3.0 or later, or be removed")
+        advice.append(f"{', '.join(outdated)} must first run release {release} or later, or be removed")
     if silent := [node for node in members if node not in responses and reported_version(sharing, node) < version]:
-        advice.append(f"{', '.join(silent)} must first be reachable and run release 0.3.0 or later, or be removed")
+        advice.append(f"{', '.join(silent)} must first be reachable and run release {release} or later, or be removed")
     return "; ".join(advice)
 
 
-async def require_version(sharing: ReplicatedState, others: PeerConnections, feature: str) -> None:
-    """Raises `HsmRefusal` unless every member has link version 2. Call it before storing a record of that version.
+async def require_version(sharing: ReplicatedState, others: PeerConnections, feature: str, *, version: int = 2) -> None:
+    """Raises `HsmRefusal` unless every member has this link version. Call it before storing a record that needs it.
 
     Once such a record exists, older members get no records, so there is nothing to check.
     """
-    if not sharing.store.needs_version_2 and (advice := await upgrade_advice(2, sharing, others)):
+    if sharing.store.link_version >= version:
+        return
+    if advice := await upgrade_advice(version, sharing, others):
         raise HsmRefusal(HsmCode.NOT_ENABLED, f"for {feature}, {advice}")
+    if version == FactKind.VERSION_3.link_version:
+        await others.tell([await sharing.say(FactKind.VERSION_3, VERSION_NAME, b"")])

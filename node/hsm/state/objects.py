@@ -74,7 +74,7 @@ class ApplicationObjects:
 
     async def begin(self) -> None:
         """Reconciles the token's keys with the records on disk. Raises `TokenError`."""
-        if not self._store.needs_version_2:
+        if self._store.link_version < FactKind.APPLICATION_OBJECT.link_version:
             return
         present = set(await self._token.application_keys())
         self._in_token |= present

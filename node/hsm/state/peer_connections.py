@@ -41,7 +41,7 @@ RESPONSE_S_MAX: Final = 5.0
 """Timeout for requests to a member. One that takes longer is disconnected, and skipped until it responds again."""
 DIAL_AGAIN_FIRST_S: Final = 0.05
 DIAL_AGAIN_LONGEST_S: Final = 2.0
-OUTDATED_TEXT: Final = "the cluster uses features that a member of release 0.2.0 doesn't support: upgrade it"
+OUTDATED_TEXT: Final = "the cluster uses features that the member's release doesn't support: upgrade it"
 
 M = TypeVar("M", bound=HsmMessage)
 
@@ -175,7 +175,7 @@ class PeerConnections:
             await link.ask(Introduce(own), Done)
         except HsmRefusal as refusal:  # If this member was removed, the first poll will show that.
             is_outdated = refusal.code is HsmCode.INVALID  # Link version 1 doesn't support the request.
-            if is_outdated and self._sharing.store.needs_version_2:
+            if is_outdated and self._sharing.store.link_version > 1:
                 raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT) from None
         try:
             while True:

@@ -98,8 +98,8 @@ class RecordStore:
         self.withheld: set[bytes] = set()
         self._load()
         self.has_revocations = any(self.of(FactKind.REVOCATION))
-        self.needs_version_2 = any(kind >= FactKind.REVOCATION for kind, _ in self._records)
-        """Whether there is a record that a member of link version 1 can't decode."""
+        self.link_version = max((kind.link_version for kind, _ in self._records), default=1)
+        """The link version that a member needs for these records."""
 
     @classmethod
     def open(cls, folder: Path, *, key: bytes, disk: Disk, entropy: Entropy) -> "RecordStore":
@@ -177,7 +177,7 @@ class RecordStore:
         self.withheld.difference_update(self._released(change))
         self.withheld.update(change.withheld)
         self.has_revocations |= any(record.kind is FactKind.REVOCATION for record in change.records)
-        self.needs_version_2 |= any(record.kind >= FactKind.REVOCATION for record in change.records)
+        self.link_version = max([self.link_version, *(record.kind.link_version for record in change.records)])
 
     def _released(self, change: StoreUpdate) -> list[bytes]:
         return [record.name for record in change.records if self.is_withheld(record)]

@@ -187,7 +187,7 @@ class Model:
             return
         request = GenerateKey(Creation(nonce), KeyType.AES_256, Usage.ENCRYPT | Usage.DECRYPT, Attributes(nonce.hex()))
         # The first application key needs every member's version, which an unreachable one may not have reported.
-        may_wait = not node.sharing.store.needs_version_2 and any(
+        may_wait = node.sharing.store.link_version < 2 and any(
             reported_version(node.sharing, other) < 2 for other in node.sharing.others()
         )
         try:
