@@ -270,6 +270,10 @@ class ReadMaskingState(HsmRequest, frozen=True, gc=False):
 class MaskingState(HsmMessage, frozen=True, gc=False):
     is_enabled: bool
     """Whether the responding member has the masking keys for application keys."""
+    keys: tuple[tuple[int, str], ...] = ()
+    """The generation and purpose of each of its masking keys. Link version 3."""
+    is_unrestricted: bool = False
+    """Whether its token has a masking key of release 0.2.0, which allows every mechanism."""
 
 
 class OfferMaskingKeys(HsmRequest, frozen=True, gc=False):
@@ -283,7 +287,7 @@ class TakeMaskingKeys(HsmRequest, frozen=True, gc=False):
 
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
 
-    wrapped: Annotated[bytes, Meta(max_length=65_536)]
+    wrapped: Annotated[bytes, Meta(max_length=262_144)]
 
 
 APPLICATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {

@@ -7,7 +7,7 @@ peer_connections.py  exchanges records with the other members
 member_reports.py    each member's version of the link protocol
 key_material.py      the copies of custom key stores' keys in the token
 objects.py           application keys and certificates, their index, and the keys' copies in the token
-masking_keys.py      gives every member the masking keys for application keys
+masking_keys.py      generates masking keys, and gives them to every member
 certificates.py      client certificates and their revocations
 log.py               the member's audit log; `log_files.py` is its format
 """

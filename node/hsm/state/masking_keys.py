@@ -1,10 +1,10 @@
-"""Gives every member the masking keys for application keys.
+"""Gives every member the masking keys that are generated after it has joined: for application keys, and by a rotation.
 
-The cluster's first masking key can only unwrap AES keys for custom key stores, so application keys need their own. One
-member generates them and pushes them to the others. A member can't request them: otherwise a stolen identity key,
-without the token, would be enough to get the masking keys.
+One member generates them and pushes them to the others, each under a new transport key of its token. A member can't
+request them: otherwise a stolen identity key, without the token, would be enough to get the masking keys.
 """
 
+from collections.abc import Collection, Mapping
 from typing import Final
 
 import trio
@@ -12,52 +12,78 @@ import trio
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import Content, Done, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_applications import MaskingState, OfferMaskingKeys, ReadMaskingState, TakeMaskingKeys
-from keycluster.node.hsm.state.member_reports import require_version
+from keycluster.node.hsm.state.member_reports import require_version, upgrade_advice
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import Token
+from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId, Purpose
 
 TRANSFER_S_MAX: Final = 120.0
 """Timeout for a member's token to generate a transport key or import the masking keys."""
-FEATURE: Final = "application keys"
+_FEATURES: Final = {Purpose.APPLICATIONS: ("application keys", 2), Purpose.HMAC: ("HMAC keys", 3)}
+"""The name and the first link version of each feature that needs its own masking keys."""
 
 
 class MaskingKeys:
-    """Handles `EnableApplications` and the requests that it causes. Methods may raise `HsmRefusal` or `TokenError`."""
+    """Generates and distributes masking keys. Methods may raise `HsmRefusal` or `TokenError`."""
 
     def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, token: Token) -> None:
         self._sharing = sharing
         self._others = others
         self._token = token
-        self._enabling = trio.Lock()
+        self._spreading = trio.Lock()
 
-    async def require(self) -> None:
-        """Raises `HsmRefusal` unless this member may store crypto users and application keys."""
-        await require_version(self._sharing, self._others, FEATURE)
-        if not await self._token.has_application_masking_keys():
-            text = "application keys aren't enabled: the officer must run `keycluster hsm enable-applications`"
+    async def require(self, purpose: Purpose = Purpose.APPLICATIONS) -> None:
+        """Raises `HsmRefusal` unless this member may store crypto users, and application keys of this kind."""
+        feature, version = _FEATURES[purpose]
+        await require_version(self._sharing, self._others, feature, version=version)
+        if not await self._token.has_masking_key(MaskingKeyId(self._token.masking_generation, purpose)):
+            text = f"{feature} aren't enabled: the officer must run `keycluster hsm enable-applications`"
             raise HsmRefusal(HsmCode.NOT_ENABLED, text)
 
     async def enable(self) -> Spread:
-        await require_version(self._sharing, self._others, FEATURE)
-        async with self._enabling:
-            states = await self._others.ask(ReadMaskingState(), MaskingState)
-            if not await self._token.has_application_masking_keys():
-                self._check_may_generate(states)
-                await self._token.make_application_masking_keys()
-            enabled = {node for node, state in states.items() if state.is_enabled or await self._push(node)}
-        return Spread(tuple(sorted(self._sharing.others().keys() - enabled)))
+        """Gives all members the masking keys for every kind of application key that their releases support."""
+        purposes = [Purpose.APPLICATIONS]
+        if self._sharing.store.link_version >= 3 or not await upgrade_advice(3, self._sharing, self._others):
+            purposes.append(Purpose.HMAC)
+        feature, version = _FEATURES[purposes[-1]]
+        await require_version(self._sharing, self._others, feature, version=version)
+        wanted = {MaskingKeyId(self._token.masking_generation, purpose) for purpose in purposes}
+        return await self.spread(wanted, generators=[self._sharing.me.node, *self._sharing.others()])
 
-    def _check_may_generate(self, states: dict[NodeId, MaskingState]) -> None:
-        """Prevents two members from generating different masking keys."""
-        others = self._sharing.others().keys()
-        if silent := sorted(others - states.keys()):
-            text = f"every member must be running, but {', '.join(silent)} can't be reached"
-            raise HsmRefusal(HsmCode.NOT_ENABLED, text)
-        holder = next((node for node, state in states.items() if state.is_enabled), None)
-        source = holder or min([self._sharing.me.node, *others])
-        if source != self._sharing.me.node:
-            raise HsmRefusal(HsmCode.NOT_ENABLED, f"the masking keys must come from {source}")
+    async def spread(self, wanted: set[MaskingKeyId], *, generators: Collection[NodeId]) -> Spread:
+        """Sends this member's masking keys to those that lack any, after generating the wanted ones if it is its turn.
+
+        Every member must name the same `generators`. The result lists the members that still lack a key.
+        """
+        async with self._spreading:
+            states = await self._others.ask(ReadMaskingState(), MaskingState, timeout_s=TRANSFER_S_MAX)
+            held = {node: ids_in(state) for node, state in states.items()}
+            own = held[self._sharing.me.node] = await self._token.masking_keys()
+            obstacle = self._obstacle(wanted - own, held, generators) if wanted - own else ""
+            if not obstacle:
+                for id_ in sorted(wanted - own):
+                    await self._token.make_masking_key(id_)
+                own = own | wanted
+            complete = {
+                node
+                for node, state in states.items()
+                if (held[node] >= own and not state.is_unrestricted) or await self._push(node)
+            }
+        if obstacle:
+            raise HsmRefusal(HsmCode.NOT_ENABLED, obstacle)
+        return Spread(tuple(sorted(self._sharing.others().keys() - complete)))
+
+    def _obstacle(
+        self, missing: set[MaskingKeyId], held: Mapping[NodeId, set[MaskingKeyId]], generators: Collection[NodeId]
+    ) -> str:
+        """Returns the reason why this member may not generate these keys, or "". No two members may both do so."""
+        source = next((node for node, ids in held.items() if ids & missing), None)
+        if source is None:
+            if silent := sorted(set(generators) - held.keys()):
+                return f"every member must be running, but {', '.join(silent)} can't be reached"
+            source = min(generators, key=lambda node: (-len(held[node]), node))
+        return "" if source == self._sharing.me.node else f"the masking keys must come from {source}"
 
     async def _push(self, node: NodeId) -> bool:
         offered = await self._others.ask(OfferMaskingKeys(), Content, only=[node], timeout_s=TRANSFER_S_MAX)
@@ -69,7 +95,9 @@ class MaskingKeys:
     # Requests from other members.
 
     async def state(self) -> MaskingState:
-        return MaskingState(await self._token.has_application_masking_keys())
+        ids = await self._token.masking_keys()
+        is_enabled = MaskingKeyId(self._token.masking_generation, Purpose.APPLICATIONS) in ids
+        return MaskingState(is_enabled, tuple(sorted(ids)), await self._token.has_unrestricted_masking_key())
 
     async def make_transport_key(self) -> Content:
         return Content(await self._token.make_transport_key())
@@ -77,3 +105,9 @@ class MaskingKeys:
     async def take(self, request: TakeMaskingKeys) -> Done:
         await self._token.take_masking_key(request.wrapped)
         return Done()
+
+
+def ids_in(state: MaskingState) -> set[MaskingKeyId]:
+    """Returns the ids of a member's masking keys. Link version 2 doesn't list them."""
+    ids = {MaskingKeyId(generation, Purpose(name)) for generation, name in state.keys if name in list(Purpose)}
+    return ids or {FIRST_MASKING_KEY, *([MaskingKeyId(0, Purpose.APPLICATIONS)] if state.is_enabled else [])}

@@ -6,12 +6,13 @@ and for machines without a module. All tokens of a cluster are of the same kind.
 A token holds these kinds of key:
 
 - The *masking key* wraps tenant keys for other members. It exists only in the cluster's tokens and never encrypts data.
-  It leaves a token only wrapped under a new member's transport key.
+  It leaves a token only wrapped under a member's transport key or the recovery key. Each rotation adds a generation of
+  it (`masking.py`).
 - A *transport key* pair receives the masking key, once. It is then destroyed, whether or not the import succeeded.
 - *Tenant keys* are AES-256 keys. Each is generated as a temporary object, wrapped and destroyed. Every member,
   including the one that generated it, then imports it as a key that can't be wrapped or read.
-- *Application keys* are the RSA, EC and AES keys of crypto users. They are replicated like tenant keys, but under
-  additional masking keys.
+- *Application keys* are the keys of crypto users. They are replicated like tenant keys, but under additional
+  masking keys.
 - An *import key* pair receives existing keys, which their owners have wrapped.
 
 Key names are 16 bytes long. The token only protects the keys; the caller checks the user's permissions.
@@ -25,6 +26,7 @@ from typing import TYPE_CHECKING, Final, Protocol
 from msgspec import Struct
 
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation
+from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId
 
 if TYPE_CHECKING:  # PKCS #11 worker processes import this module, and start faster without trio.
     import trio
@@ -39,7 +41,6 @@ TRANSPORT_INFO: Final = b"keycluster/hsm/masking-key/1"
 IMPORT_REFUSED: Final = "the key wasn't wrapped for this token's import key, or doesn't match its type or public key"
 """One message for every failure of an import, so that it can't serve as a padding oracle."""
 NO_IMPORT_KEY: Final = "the token has no import key, perhaps after a restart: request one and wrap the key again"
-NO_APPLICATION_MASKING_KEYS: Final = "the token has no masking keys for application keys yet"
 
 
 class TokenKind(StrEnum):
@@ -139,6 +140,9 @@ class Token(Protocol):
     Any number of tasks may call concurrently. Every call has its own deadline and may raise `TokenFailed`.
     """
 
+    masking_generation: int
+    """The generation of masking keys that wraps new keys. The caller sets it."""
+
     async def run(self, task_status: "trio.TaskStatus[None]" = ...) -> None:
         """Opens the token, signals `task_status`, and keeps the token working until cancelled.
 
@@ -154,12 +158,20 @@ class Token(Protocol):
         """Returns 1 to `RANDOM_BYTES_MAX` bytes from the token's random number generator."""
         ...
 
-    # The masking key.
+    # The masking keys.
 
-    async def has_masking_key(self) -> bool: ...
+    async def has_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> bool: ...
 
-    async def make_masking_key(self) -> None:
-        """Generates the cluster's masking key, on its first member only. Does nothing if the token already has one."""
+    async def masking_keys(self) -> set[MaskingKeyId]:
+        """Lists the masking keys. Slower than `has_masking_key`."""
+        ...
+
+    async def make_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> None:
+        """Generates a masking key, on one member only. Does nothing if the token already has it."""
+        ...
+
+    async def has_unrestricted_masking_key(self) -> bool:
+        """Whether a masking key allows every mechanism, as in release 0.2.0. `take_masking_key` replaces such a key."""
         ...
 
     async def make_transport_key(self) -> bytes:
@@ -170,16 +182,16 @@ class Token(Protocol):
         ...
 
     async def wrap_masking_key(self, transport_key: bytes) -> bytes:
-        """Wraps the masking key for the token that holds the private key of `transport_key`.
+        """Wraps all masking keys for the token that holds the private key of `transport_key`.
 
-        The caller must have verified that `transport_key` belongs to a new member. Raises `KeyNotAccepted`.
+        The caller must have verified that `transport_key` belongs to a member. Raises `KeyNotAccepted`.
         """
         ...
 
     async def take_masking_key(self, wrapped: bytes) -> None:
-        """Imports the wrapped masking key. Destroys the transport key pair, even on failure.
+        """Imports the wrapped masking keys that the token lacks. Destroys the transport key pair, even on failure.
 
-        Raises `KeyNotAccepted` if the key can't be unwrapped or the token has a different masking key.
+        Raises `KeyNotAccepted` if they can't be unwrapped, or the token has a different key with the same id.
         """
         ...
 
@@ -220,16 +232,6 @@ class Token(Protocol):
         ...
 
     # Application keys. Their names are 16 bytes long, and separate from those of tenant keys.
-
-    async def has_application_masking_keys(self) -> bool: ...
-
-    async def make_application_masking_keys(self) -> None:
-        """Generates the masking keys for application keys, on one member only. Does nothing if the token has them.
-
-        From then on `wrap_masking_key` includes them, and `take_masking_key` imports them, even into a token that
-        already has the cluster's first masking key.
-        """
-        ...
 
     async def make_application_key(self, key_type: KeyType) -> MaskedKey:
         """Generates a key and returns it wrapped under a masking key. The token doesn't store it."""

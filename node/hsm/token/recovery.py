@@ -1,11 +1,10 @@
 """Masking keys under an RSA key, for backups. Both kinds of token use the same format.
 
-It is the format in which PKCS #11 tokens send masking keys to each other: one RSA-OAEP block for each key, the
-cluster's first masking key first. The hash is SHA-1, the only one that SoftHSM supports; OAEP doesn't rely on collision
-resistance.
+It is the format in which PKCS #11 tokens send masking keys to each other: one RSA-OAEP block for each key, packed by
+`masking.py`. The hash is SHA-1, the only one that SoftHSM supports; OAEP doesn't rely on collision resistance.
 """
 
-from collections.abc import Iterable
+from collections.abc import Mapping
 from typing import Final
 
 from cryptography.hazmat.primitives import hashes
@@ -14,6 +13,7 @@ from cryptography.hazmat.primitives.asymmetric import padding, rsa
 from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.node.hsm.token.interface import TRANSPORT_INFO, KeyNotAccepted, TokenKind
+from keycluster.node.hsm.token.masking import PKCS11_NAMES, SOFTWARE_NAMES, Slot, pack, unpack
 from keycluster.node.hsm.token.public_keys import load_public_key
 
 RECOVERY_KEY_TYPE: Final = KeyType.RSA_3072
@@ -31,8 +31,17 @@ def load_recovery_key(der: bytes) -> rsa.RSAPublicKey:
     return key
 
 
-def wrap_each(masking_keys: Iterable[bytes], to: rsa.RSAPublicKey) -> bytes:
-    return b"".join(to.encrypt(key, _OAEP) for key in masking_keys)
+def wrap_each(masking_keys: Mapping[Slot, bytes], to: rsa.RSAPublicKey, names: tuple[str, ...]) -> bytes:
+    return pack({slot: to.encrypt(key, _OAEP) for slot, key in masking_keys.items()}, names)
+
+
+def unwrap_each(wrapped: bytes, recovery_key: rsa.RSAPrivateKey, *, kind: TokenKind) -> dict[Slot, bytes]:
+    """Decrypts the result of `Token.back_up_masking_keys`. Raises `KeyNotAccepted`."""
+    try:
+        blocks = unpack(wrapped, SOFTWARE_NAMES if kind is TokenKind.SOFTWARE else PKCS11_NAMES, size=_BLOCK_BYTES)
+        return {slot: recovery_key.decrypt(block, _OAEP) for slot, block in blocks.items()}
+    except ValueError:
+        raise KeyNotAccepted("the masking keys weren't wrapped for this recovery key") from None
 
 
 def rewrap_masking_keys(
@@ -43,15 +52,11 @@ def rewrap_masking_keys(
     The masking keys pass through this process's memory. That reveals nothing new: the caller has the backup and the
     recovery key. Raises `KeyNotAccepted`.
     """
-    blocks = [wrapped[start : start + _BLOCK_BYTES] for start in range(0, len(wrapped), _BLOCK_BYTES)]
-    try:
-        masking_keys = [recovery_key.decrypt(block, _OAEP) for block in blocks or [b""]]
-    except ValueError:
-        raise KeyNotAccepted("the masking keys weren't wrapped for this recovery key") from None
+    masking_keys = unwrap_each(wrapped, recovery_key, kind=kind)
     try:
         if kind is TokenKind.SOFTWARE:
-            return entropy.wrap(b"".join(masking_keys), to=transport_key, info=TRANSPORT_INFO)
+            return entropy.wrap(pack(masking_keys, SOFTWARE_NAMES), to=transport_key, info=TRANSPORT_INFO)
         numbers = rsa.RSAPublicNumbers(RECOVERY_KEY_EXPONENT, int.from_bytes(transport_key))
-        return wrap_each(masking_keys, numbers.public_key())
+        return wrap_each(masking_keys, numbers.public_key(), PKCS11_NAMES)
     except (WrapError, ValueError):
         raise KeyNotAccepted(f"this is not a {kind} token's transport key") from None

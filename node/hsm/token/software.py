@@ -3,12 +3,12 @@
 It is meant for simulations and for machines without a PKCS #11 module. The guarantees of `interface.py` hold only while
 the process is trusted: root on the machine can read the keys.
 
-    token.sealed              the masking key, and a second one for application keys
+    token.sealed              the masking keys
     keys/<name>               a tenant key
     application-keys/<name>   an application key
 
 A key file contains its own name, so one file can't be substituted for another. Tenant keys are wrapped with AES key
-wrap (RFC 3394). The masking keys are concatenated and wrapped with HPKE.
+wrap (RFC 3394). The masking keys are packed and then wrapped with HPKE.
 """
 
 import hmac
@@ -22,13 +22,12 @@ import msgspec
 import trio
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_wrap
+from cryptography.hazmat.primitives.keywrap import aes_key_unwrap, aes_key_wrap
 from msgspec import Struct
 
 from keycluster.cluster.environment import Disk, Entropy, WrapError, WrapKeyPair
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType
 from keycluster.node.hsm.token.interface import (
-    NO_APPLICATION_MASKING_KEYS,
     NONCE_BYTES,
     TRANSPORT_INFO,
     CiphertextRefused,
@@ -44,9 +43,19 @@ from keycluster.node.hsm.token.interface import (
     Use,
     check_random_count,
 )
+from keycluster.node.hsm.token.masking import (
+    FIRST_MASKING_KEY,
+    NOT_ENABLED,
+    SOFTWARE_NAMES,
+    MaskingKeyId,
+    Purpose,
+    Slot,
+    pack,
+    unpack,
+)
 from keycluster.node.hsm.token.recovery import load_recovery_key, wrap_each
 from keycluster.node.hsm.token.sealed_files import SealedFiles
-from keycluster.node.hsm.token.software_applications import SoftwareApplicationKeys
+from keycluster.node.hsm.token.software_applications import SoftwareApplicationKeys, unwrap_with_any
 
 SECRET_BYTES: Final = 32
 """Length of the token's secret, which takes the place of a PIN."""
@@ -64,6 +73,18 @@ class _Content(Struct, frozen=True, array_like=True, omit_defaults=True):
 
     masking_key: bytes = b""
     application_masking_key: bytes = b""
+    others: tuple[tuple[int, str, bytes], ...] = ()
+    """The generation, purpose and value of each further masking key."""
+
+    @classmethod
+    def of(cls, keys: Mapping[Slot, bytes]) -> "_Content":
+        others = dict(keys)
+        first, second = (others.pop((0, name), b"") for name in SOFTWARE_NAMES)
+        return cls(first, second, tuple((*slot, key) for slot, key in sorted(others.items())))
+
+    def by_slot(self) -> dict[Slot, bytes]:
+        first = zip((0, 0), SOFTWARE_NAMES, (self.masking_key, self.application_masking_key), strict=True)
+        return {(generation, name): key for generation, name, key in (*first, *self.others) if key}
 
 
 class _Named(Struct, frozen=True, array_like=True):
@@ -102,7 +123,8 @@ class SoftwareToken:
         self._keys_max = keys_max
         self._changing = trio.Lock()
         """Also held while unwrapping, or a key unwrapped before `zeroise` could be stored after it."""
-        self._content = _Content()
+        self.masking_generation = 0
+        self._masking_keys: dict[Slot, bytes] = {}
         self._transport_pair: WrapKeyPair | None = None
         self._names: set[bytes] = set()
         self._cached: OrderedDict[bytes, AESGCM] = OrderedDict()
@@ -123,22 +145,30 @@ class SoftwareToken:
         check_random_count(count)
         return self._entropy.random_bytes(count)
 
-    async def has_masking_key(self) -> bool:
-        return bool(self._content.masking_key)
+    async def has_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> bool:
+        return id_ in self._masking_keys
 
-    async def make_masking_key(self) -> None:
+    async def masking_keys(self) -> set[MaskingKeyId]:
+        return {MaskingKeyId(generation, Purpose(name)) for generation, name in self._masking_keys}
+
+    async def make_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> None:
         async with self._changing:
-            if not self._content.masking_key:
-                await self._keep(_Content(self._entropy.random_bytes(KEY_BYTES)))
+            if id_ != FIRST_MASKING_KEY:
+                self._unwrapping_keys(Purpose.KEY_STORES)  # A zeroised token must stay empty.
+            if id_ not in self._masking_keys:
+                await self._keep({**self._masking_keys, id_: self._entropy.random_bytes(KEY_BYTES)})
+
+    async def has_unrestricted_masking_key(self) -> bool:
+        return False
 
     async def make_transport_key(self) -> bytes:
         self._transport_pair = self._entropy.new_wrap_key_pair()
         return self._transport_pair.public
 
     async def wrap_masking_key(self, transport_key: bytes) -> bytes:
+        self._unwrapping_keys(Purpose.KEY_STORES)
         try:
-            keys = self._masking_key() + self._content.application_masking_key
-            return self._entropy.wrap(keys, to=transport_key, info=TRANSPORT_INFO)
+            return self._entropy.wrap(pack(self._masking_keys, SOFTWARE_NAMES), to=transport_key, info=TRANSPORT_INFO)
         except WrapError as error:
             raise KeyNotAccepted(str(error)) from None
 
@@ -148,29 +178,25 @@ class SoftwareToken:
             if pair is None:
                 raise KeyNotAccepted("the token has no transport key: generate one first")
             try:
-                keys = self._entropy.unwrap(wrapped, key_pair=pair, info=TRANSPORT_INFO)
-            except WrapError:
+                packed = self._entropy.unwrap(wrapped, key_pair=pair, info=TRANSPORT_INFO)
+                keys = unpack(packed, SOFTWARE_NAMES, size=KEY_BYTES)
+            except (WrapError, ValueError):
                 raise KeyNotAccepted("the masking key wasn't wrapped for this token") from None
-            own = self._content.masking_key + self._content.application_masking_key
-            shared = min(len(keys), len(own))
-            if len(keys) not in (KEY_BYTES, 2 * KEY_BYTES) or not hmac.compare_digest(keys[:shared], own[:shared]):
-                raise KeyNotAccepted("this is not a masking key, or the token has a different one")
-            if len(keys) > len(own):
-                await self._keep(_Content(keys[:KEY_BYTES], keys[KEY_BYTES:]))
+            if not all(hmac.compare_digest(key, self._masking_keys.get(slot, key)) for slot, key in keys.items()):
+                raise KeyNotAccepted("the token has a different masking key")
+            if keys.keys() - self._masking_keys.keys():
+                await self._keep(self._masking_keys | keys)
 
     async def back_up_masking_keys(self, recovery_key: bytes) -> bytes:
-        keys = (self._masking_key(), self._content.application_masking_key)
-        return wrap_each(filter(None, keys), load_recovery_key(recovery_key))
+        self._unwrapping_keys(Purpose.KEY_STORES)
+        return wrap_each(self._masking_keys, load_recovery_key(recovery_key), SOFTWARE_NAMES)
 
     async def make_key(self) -> bytes:
-        return aes_key_wrap(self._masking_key(), self._entropy.random_bytes(KEY_BYTES))
+        return aes_key_wrap(self._masking_key(Purpose.KEY_STORES), self._entropy.random_bytes(KEY_BYTES))
 
     async def take_key(self, name: bytes, wrapped: bytes) -> None:
         async with self._changing:
-            try:
-                key = aes_key_unwrap(self._masking_key(), wrapped)
-            except (InvalidUnwrap, ValueError):
-                raise KeyNotAccepted("the key wasn't wrapped under this cluster's masking key") from None
+            key = unwrap_with_any(aes_key_unwrap, self._unwrapping_keys(Purpose.KEY_STORES), wrapped)
             if len(key) != KEY_BYTES:
                 raise KeyNotAccepted("this is not an AES-256 key")
             if name in self._names:
@@ -200,27 +226,19 @@ class SoftwareToken:
             self._cached.popitem(last=False)
         return answers
 
-    async def has_application_masking_keys(self) -> bool:
-        return bool(self._content.application_masking_key)
-
-    async def make_application_masking_keys(self) -> None:
-        async with self._changing:
-            if not self._content.application_masking_key:
-                await self._keep(_Content(self._masking_key(), self._entropy.random_bytes(KEY_BYTES)))
-
     async def make_application_key(self, key_type: KeyType) -> MaskedKey:
-        return await self._applications.make(key_type, self._application_masking_key())
+        return await self._applications.make(key_type, self._masking_key(Purpose.of(key_type)))
 
     async def import_key(self) -> ImportKey:
         return await self._applications.import_key()
 
     async def mask_imported_key(self, key_type: KeyType, wrapped: bytes, public_key: bytes) -> MaskedKey:
         return await self._applications.mask_imported(
-            key_type, wrapped=wrapped, public_key=public_key, masking_key=self._application_masking_key()
+            key_type, wrapped=wrapped, public_key=public_key, masking_key=self._masking_key(Purpose.of(key_type))
         )
 
     async def take_application_key(self, name: bytes, key: MaskedKey) -> None:
-        await self._applications.take(name, key, self._application_masking_key())
+        await self._applications.take(name, key, partial(self._unwrapping_keys, Purpose.of(key.key_type)))
 
     async def delete_application_key(self, name: bytes) -> None:
         await self._applications.delete(name)
@@ -236,7 +254,7 @@ class SoftwareToken:
             self._names.clear()
             self._cached.clear()
             self._transport_pair = None
-            await self._keep(_Content())
+            await self._keep({})
             await self._files.run(partial(self._files.remove_all, self._folder / _KEYS))
             await self._applications.zeroise()
 
@@ -270,15 +288,19 @@ class SoftwareToken:
             ciphers[name] = AESGCM(named.key)
         return ciphers
 
-    def _masking_key(self) -> bytes:
-        if not self._content.masking_key:
-            raise TokenFailed("the token has no masking key yet")
-        return self._content.masking_key
+    def _masking_key(self, purpose: Purpose) -> bytes:
+        """Returns the masking key that wraps new keys."""
+        key = self._masking_keys.get((self.masking_generation, purpose))
+        if key is None:
+            raise TokenFailed(NOT_ENABLED[purpose])
+        return key
 
-    def _application_masking_key(self) -> bytes:
-        if not self._content.application_masking_key:
-            raise TokenFailed(NO_APPLICATION_MASKING_KEYS)
-        return self._content.application_masking_key
+    def _unwrapping_keys(self, purpose: Purpose) -> list[bytes]:
+        """Returns the masking keys of all generations, newest first. Raises `TokenFailed` if there is none."""
+        keys = [key for (_, name), key in sorted(self._masking_keys.items(), reverse=True) if name == purpose]
+        if not keys:
+            raise TokenFailed(NOT_ENABLED[purpose])
+        return keys
 
     # Files.
 
@@ -286,13 +308,13 @@ class SoftwareToken:
         self._disk.make_folder(self._folder / _KEYS)
         content = self._files.read(self._folder / _TOKEN)
         if content is not None:
-            self._content = _content.decode(content)
+            self._masking_keys = _content.decode(content).by_slot()
         self._names = self._files.key_names(self._folder / _KEYS)
         self._applications.open()
 
-    async def _keep(self, content: _Content) -> None:
-        await self._files.run(partial(self._files.write, self._folder / _TOKEN, content))
-        self._content = content
+    async def _keep(self, masking_keys: dict[Slot, bytes]) -> None:
+        await self._files.run(partial(self._files.write, self._folder / _TOKEN, _Content.of(masking_keys)))
+        self._masking_keys = masking_keys
 
     def _path(self, name: bytes) -> Path:
         return self._folder / _KEYS / name.hex()

@@ -5,6 +5,7 @@ A masked key is its type and material, under the application masking key with AE
 
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Sequence
+from contextlib import suppress
 from functools import partial
 from pathlib import Path
 from typing import Final, TypeVar
@@ -101,11 +102,12 @@ class SoftwareApplicationKeys:
 
         return await _in_thread(rewrap, self._operations)
 
-    async def take(self, name: bytes, key: MaskedKey, masking_key: bytes) -> None:
+    async def take(self, name: bytes, key: MaskedKey, masking_keys: Callable[[], Sequence[bytes]]) -> None:
+        """`masking_keys` is called under the lock, so that nothing is stored after `zeroise`."""
         async with self._writing:
             if name in self.names:
                 return
-            material = _unmask(key, masking_key)
+            material = _unmask(key, masking_keys())
             if len(self.names) >= self._keys_max:
                 raise TokenFull(f"the token has reached its limit of {self._keys_max:,} application keys")
             await self._files.run(partial(self._write, _KeyFile(name, key.key_type, material)))
@@ -202,11 +204,16 @@ def _mask(key_type: KeyType, material: bytes, masking_key: bytes) -> MaskedKey:
     return MaskedKey(key_type, aes_key_wrap_with_padding(masking_key, _header(key_type) + material), public_key)
 
 
-def _unmask(key: MaskedKey, masking_key: bytes) -> bytes:
-    try:
-        content = aes_key_unwrap_with_padding(masking_key, key.wrapped)
-    except (InvalidUnwrap, ValueError):
-        raise KeyNotAccepted("the key wasn't wrapped under this cluster's masking key") from None
+def unwrap_with_any(unwrap: Callable[[bytes, bytes], bytes], masking_keys: Sequence[bytes], wrapped: bytes) -> bytes:
+    """Tries each masking key, which is safe because key wrap is authenticated. Raises `KeyNotAccepted`."""
+    for masking_key in masking_keys:
+        with suppress(InvalidUnwrap, ValueError):
+            return unwrap(masking_key, wrapped)
+    raise KeyNotAccepted("the key wasn't wrapped under this cluster's masking key")
+
+
+def _unmask(key: MaskedKey, masking_keys: Sequence[bytes]) -> bytes:
+    content = unwrap_with_any(aes_key_unwrap_with_padding, masking_keys, key.wrapped)
     material = content.removeprefix(_header(key.key_type))
     if (
         len(material) == len(content)

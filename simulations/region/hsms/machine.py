@@ -21,6 +21,7 @@ from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 from keycluster.node.hsm.state.secrets import LOCK_NAME, RECORDS_FOLDER, open_hsm_secrets
+from keycluster.node.hsm.token.masking import Purpose
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.seals.source import open_seal
 from keycluster.simulations.disk import CrashDisk
@@ -200,4 +201,5 @@ class SimHsm:
                 key = fact.name[:KEY_NAME_BYTES]
                 self.kept.setdefault(key, self._wire.now_ns)
                 wrapped = content_of(fact, KeyFact).wrapped
-                self._checks.secrecy.add(f"HSM key {fact.name.hex()}", aes_key_unwrap(token._masking_key(), wrapped))
+                masking_key = token._masking_key(Purpose.KEY_STORES)
+                self._checks.secrecy.add(f"HSM key {fact.name.hex()}", aes_key_unwrap(masking_key, wrapped))

@@ -16,9 +16,11 @@ from keycluster.node.hsm.token.interface import (
     KeyNotAccepted,
     MaskedKey,
     MechanismRefused,
+    TokenError,
     TokenFailed,
     TokenFull,
 )
+from keycluster.node.hsm.token.masking import NOT_ENABLED
 from keycluster.node.hsm.token.operation_checks import size_of
 from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys
 from keycluster.node.hsm.token.pkcs11.application_objects import is_proved, is_whole, proof_of, read_public_key
@@ -71,7 +73,7 @@ class ApplicationKeyAdmin:
         return _CALLS[type(call)](self, call)
 
     def make_key(self, call: MakeApplicationKey) -> Answer:
-        under = self._masking.require(Family.of(call.key_type))
+        under = self._masking.require(Family.of(call.key_type), call.generation)
         try:
             key = self.generate(call.key_type, under=under)
         except Pkcs11Error as error:
@@ -120,7 +122,7 @@ class ApplicationKeyAdmin:
         return [self._import_pair[0]]
 
     def mask_imported_key(self, call: MaskImportedKey) -> Answer:
-        key = self.rewrap(call, under=self._masking.require(Family.of(call.key_type)))
+        key = self.rewrap(call, under=self._masking.require(Family.of(call.key_type), call.generation))
         return [key.wrapped, key.public_key]
 
     def rewrap(self, call: MaskImportedKey, *, under: int) -> MaskedKey:
@@ -154,8 +156,7 @@ class ApplicationKeyAdmin:
         """Verifies a temporary copy first, which tells a bad key from a full token. Doesn't check for duplicates."""
         key_type, token = call.key.key_type, self._token
         family, label = Family.of(key_type), application_label(key_type, call.name)
-        under = self._masking.require(family)
-        token.destroy(self.unmask(call.key, under=under))
+        under = self._masking_key_of(call.key)
         wrapped, proof = _wrapped_and_proof(call.key)
         template = lasting(STORED_KEYS[family], label, proof + token.mark(label.encode(), proof))
         try:
@@ -168,6 +169,19 @@ class ApplicationKeyAdmin:
             token.destroy(key)
             raise KeyNotAccepted("the imported key failed verification, or the module ignores its attributes")
         return []
+
+    def _masking_key_of(self, masked: MaskedKey) -> int:
+        """Returns the masking key that unwraps a key. Raises `KeyNotAccepted`, or `TokenFailed` if there is none."""
+        family = Family.of(masked.key_type)
+        error: TokenError = TokenFailed(NOT_ENABLED[family.purpose])
+        for under in self._masking.newest_first(family):
+            try:
+                self._token.destroy(self.unmask(masked, under=under))
+            except KeyNotAccepted as mismatch:
+                error = mismatch
+            else:
+                return under
+        raise error
 
     def unmask(self, masked: MaskedKey, *, under: int) -> int:
         """Unwraps a key as a session object, verifies it and returns its handle. Raises `KeyNotAccepted`."""

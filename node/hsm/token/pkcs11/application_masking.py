@@ -1,19 +1,20 @@
-"""The masking keys of application keys, one for each `Family`.
+"""The masking keys of application keys, one for each `Family` and generation.
 
-Such a key can't unwrap an AES test key, as the first masking key does to identify itself. Its *witness* is therefore a
-constant key wrapped under it. Its CKA_ID is the witness and the node's mark (`objects.py`).
+Such a key can't unwrap an AES test key, as a key store's masking key does to identify itself. Its *witness* is
+therefore a constant key wrapped under it. Its CKA_ID is the witness and the node's mark (`objects.py`).
 """
 
 import hmac
-from collections.abc import Callable, Mapping
+from collections.abc import Callable, Iterator, Mapping
 from typing import TypeAlias
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKK
-from keycluster.node.hsm.token.interface import NO_APPLICATION_MASKING_KEYS, KeyNotAccepted, TokenFailed
+from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenFailed
+from keycluster.node.hsm.token.masking import NOT_ENABLED, MaskingKeyId
 from keycluster.node.hsm.token.pkcs11 import application_templates
 from keycluster.node.hsm.token.pkcs11.application_templates import READABLE_SECRET, TEST_KEY, Family
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, OpenToken
+from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, OpenToken, generation_label
 from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template
 from keycluster.node.hsm.token.pkcs11.templates import changed, lasting, temporary
 
@@ -21,12 +22,12 @@ Unwrap: TypeAlias = Callable[[Template], int]
 """Unwraps one particular key with the given attributes, and returns its handle."""
 
 
-def masking_key_label(family: Family) -> str:
-    return f"masking key for {family}"
+def masking_key_label(family: Family, generation: int = 0) -> str:
+    return generation_label(f"masking key for {family}", generation)
 
 
 class ApplicationMaskingKeys:
-    """Finds, verifies and stores the masking keys. They are used and replicated only as a complete set."""
+    """Finds, verifies and stores the masking keys. Those with one id are used and replicated only as a complete set."""
 
     def __init__(self, token: OpenToken) -> None:
         self._token = token
@@ -34,30 +35,43 @@ class ApplicationMaskingKeys:
 
     def wrapping(self, family: Family) -> Mechanism:
         """Returns the mechanism with which the family's masking key wraps."""
-        return Mechanisms.AES_KEY_WRAP if family is Family.AES else self._token.padded_key_wrap
+        return self._token.padded_key_wrap if family in (Family.RSA, Family.EC) else Mechanisms.AES_KEY_WRAP
 
     def template(self, family: Family) -> Template:
         return application_templates.masking_key(family, self.wrapping(family))
 
-    def complete_set(self) -> Mapping[Family, int]:
-        """Returns the handles of all masking keys, or nothing if one is missing."""
+    def complete_set(self, id_: MaskingKeyId) -> Mapping[Family, int]:
+        """Returns the handles of all masking keys with this id, or nothing if one is missing."""
         keys = {}
-        for family in Family:
-            key = self.find(family)
+        for family in Family.having(id_.purpose):
+            key = self.find(family, id_.generation)
             if key is None:
                 return {}
             keys[family] = key
         return keys
 
-    def require(self, family: Family) -> int:
-        keys = self.complete_set()
+    def complete_sets(self) -> dict[MaskingKeyId, Mapping[Family, int]]:
+        self._token.look()
+        ids = {MaskingKeyId(number, family.purpose) for family in Family for number in self._generations(family)}
+        return {id_: keys for id_ in sorted(ids) if (keys := self.complete_set(id_))}
+
+    def require(self, family: Family, generation: int) -> int:
+        keys = self.complete_set(MaskingKeyId(generation, family.purpose))
         if not keys:
-            raise TokenFailed(NO_APPLICATION_MASKING_KEYS)
+            raise TokenFailed(NOT_ENABLED[family.purpose])
         return keys[family]
 
-    def find(self, family: Family) -> int | None:
-        label = masking_key_label(family)
-        for key in self._token.marked(label):
+    def newest_first(self, family: Family) -> Iterator[int]:
+        """Yields the family's masking key of each generation. Only the process that stores them sees all."""
+        for generation in self._generations(family):
+            if keys := self.complete_set(MaskingKeyId(generation, family.purpose)):
+                yield keys[family]
+
+    def _generations(self, family: Family) -> list[int]:
+        return self._token.generations(masking_key_label(family))
+
+    def find(self, family: Family, generation: int) -> int | None:
+        for key in self._token.marked(masking_key_label(family, generation)):
             try:
                 if hmac.compare_digest(self._witness(family, key.handle), key.id_[:-MARK_BYTES]):
                     return key.handle
@@ -65,26 +79,27 @@ class ApplicationMaskingKeys:
                 self._token.try_out()
         return None
 
-    def take_all(self, unwraps: Mapping[Family, Unwrap]) -> None:
+    def take_all(self, id_: MaskingKeyId, unwraps: Mapping[Family, Unwrap]) -> None:
         """Imports another member's masking keys. They replace an incomplete set, which a crash may have left."""
-        is_complete = bool(self.complete_set())
+        is_complete = bool(self.complete_set(id_))
         for family, unwrap in unwraps.items():
-            witness, own = self._witness_of_wrapped(family, unwrap), self.find(family)
+            witness, own = self._witness_of_wrapped(family, unwrap), self.find(family, id_.generation)
             if own is not None and hmac.compare_digest(witness, self._witness(family, own)):
                 continue
             if is_complete:
                 raise KeyNotAccepted("the token has a different masking key for application keys")
-            self.store(family, unwrap)
+            self.store(family, id_.generation, unwrap)
 
-    def store(self, family: Family, unwrap: Unwrap) -> None:
-        """Stores a masking key in place of any earlier one. Raises `KeyNotAccepted`."""
-        label, witness = masking_key_label(family), self._witness_of_wrapped(family, unwrap)
+    def store(self, family: Family, generation: int, unwrap: Unwrap) -> None:
+        """Stores a masking key in place of any earlier one of this generation. Raises `KeyNotAccepted`."""
+        label, witness = masking_key_label(family, generation), self._witness_of_wrapped(family, unwrap)
         self._token.destroy(*(key.handle for key in self._token.marked(label)))
         self._token.forget(label)
         key = unwrap(lasting(self.template(family), label, witness + self._token.mark(label.encode(), witness)))
         if not self.is_protected(family, key):
             self._token.destroy(key)
             raise KeyNotAccepted("the module doesn't protect masking keys: it ignores attributes that they must have")
+        self._token.look()
 
     def is_protected(self, family: Family, key: int) -> bool:
         """Whether the key has its attributes, unwraps nothing as a readable secret, and can't wrap itself."""

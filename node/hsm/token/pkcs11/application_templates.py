@@ -1,8 +1,8 @@
 """The PKCS #11 attributes that keep application keys secret. The rules of `templates.py` apply.
 
 A masking key has only one unwrap template, and the template must fix the key's class and type: otherwise a private key
-could be unwrapped as a secret key, whose value other mechanisms expose. So RSA, EC and AES keys each have their own
-masking key.
+could be unwrapped as a secret key, whose value other mechanisms expose. So RSA, EC, AES and HMAC keys each have their
+own masking key.
 """
 
 from collections.abc import Mapping
@@ -11,6 +11,7 @@ from typing import Final
 
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO
+from keycluster.node.hsm.token.masking import Purpose
 from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template
 from keycluster.node.hsm.token.pkcs11.templates import (
     FIXED,
@@ -26,11 +27,20 @@ from keycluster.node.hsm.token.pkcs11.templates import (
 
 
 class Family(StrEnum):
-    """The key types that share a masking key. Members exchange the masking keys in this order."""
+    """The key types that share a masking key."""
 
     RSA = "rsa"
     EC = "ec"
     AES = "aes"
+    HMAC = "hmac"
+
+    @property
+    def purpose(self) -> Purpose:
+        return Purpose.HMAC if self is Family.HMAC else Purpose.APPLICATIONS
+
+    @classmethod
+    def having(cls, purpose: Purpose) -> list["Family"]:
+        return [family for family in cls if family.purpose is purpose]
 
     @classmethod
     def of(cls, key_type: KeyType) -> "Family":
@@ -57,6 +67,10 @@ STORED_KEYS: Final[Mapping[Family, Template]] = {
     Family.RSA: (*_PRIVATE_KEY, (CKA.KEY_TYPE, CKK.RSA), (CKA.DECRYPT, True), (CKA.DERIVE, False), *FIXED),
     Family.EC: (*_PRIVATE_KEY, (CKA.KEY_TYPE, CKK.EC), (CKA.DECRYPT, False), (CKA.DERIVE, True), *FIXED),
     Family.AES: TENANT_KEY,
+    Family.HMAC: changed(
+        TENANT_KEY,
+        {CKA.KEY_TYPE: CKK.GENERIC_SECRET, CKA.ENCRYPT: False, CKA.DECRYPT: False, CKA.SIGN: True, CKA.VERIFY: True},
+    ),
 }
 """Attributes of stored application keys. The node, not the token, enforces the usage that a key's owner chose."""
 

@@ -4,24 +4,35 @@ Each token has one worker process for this. Short-lived secrets (new keys and tr
 so no other process can see them and they disappear when this process exits.
 """
 
-import hmac
 from collections.abc import Iterator
 from contextlib import contextmanager
 from functools import partial
-from typing import Final
+from typing import Final, NamedTuple
+
+import msgspec
 
 from keycluster.cluster.wire.pkcs11 import CKA, CKR, DEVICE_FAULTS
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenFailed, TokenFull
+from keycluster.node.hsm.token.masking import (
+    FIRST_MASKING_KEY,
+    NOT_ENABLED,
+    PKCS11_NAMES,
+    MaskingKeyId,
+    Purpose,
+    Slot,
+    pack,
+    unpack,
+)
 from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys, Unwrap
 from keycluster.node.hsm.token.pkcs11.application_templates import Family
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
     DeleteKey,
     DeleteOwnKeys,
-    HasApplicationMaskingKeys,
     HasMaskingKey,
+    HasUnrestrictedMaskingKey,
     ListKeys,
-    MakeApplicationMaskingKeys,
+    ListMaskingKeys,
     MakeKey,
     MakeMaskingKey,
     MakeTransportKey,
@@ -31,7 +42,7 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     WrapMaskingKey,
 )
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.objects import PROOF_BYTES, OpenToken
+from keycluster.node.hsm.token.pkcs11.objects import PROOF_BYTES, OpenToken, generation_label
 from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Mechanisms, Template
 from keycluster.node.hsm.token.pkcs11.templates import (
     CARRIER_KEY,
@@ -55,6 +66,14 @@ WRAPPED_KEY_BYTES: Final = KEY_BYTES + 8 + PROOF_BYTES
 """Size of a wrapped tenant key: AES key wrap (RFC 3394) adds 8 bytes, and the proof (`objects.py`) is appended."""
 
 
+class _MaskingKey(NamedTuple):
+    """A masking key for tenant keys."""
+
+    handle: int
+    witness: bytes
+    """A wrapped test key that only this masking key unwraps."""
+
+
 class KeyAdmin:
     """Handles the key administration calls of `messages.py`, one method for each.
 
@@ -66,29 +85,41 @@ class KeyAdmin:
         self._module = token.module
         self._transport_pair: tuple[int, int] | None = None
         """Handles of the transport pair's public and private key."""
-        self._masking_key, self._witness = self._find_masking_key()
+        self._masking_keys = self._find_masking_keys()
+        """The masking keys for tenant keys, by generation."""
         self._application_masking = ApplicationMaskingKeys(token)
 
     # The masking keys.
 
-    def has_masking_key(self, _call: HasMaskingKey) -> Answer:
-        return [b""] if self._masking_key else []
+    def has_masking_key(self, call: HasMaskingKey) -> Answer:
+        if call.id_.purpose is Purpose.KEY_STORES:
+            return [b""] if call.id_.generation in self._masking_keys else []
+        return [b""] if self._application_masking.complete_set(call.id_) else []
 
-    def make_masking_key(self, _call: MakeMaskingKey) -> Answer:
-        if not self._masking_key:
+    def list_masking_keys(self, _call: ListMaskingKeys) -> Answer:
+        ids = (*map(MaskingKeyId, self._masking_keys), *self._application_masking.complete_sets())
+        return [msgspec.msgpack.encode(id_) for id_ in ids]
+
+    def has_unrestricted_masking_key(self, _call: HasUnrestrictedMaskingKey) -> Answer:
+        return [b""] if self._unrestricted() else []
+
+    def _unrestricted(self) -> list[int]:
+        """Returns the first masking key's copies that allow every mechanism, although the module can limit them."""
+        template = self._masking_template()
+        keys = (key.handle for key in self._token.marked(MASKING_KEY_LABEL))
+        return [key for key in keys if not self._token.has_attributes(key, template)]
+
+    def make_masking_key(self, call: MakeMaskingKey) -> Answer:
+        generation, purpose = call.id_
+        if call.id_ != FIRST_MASKING_KEY:
+            self._require_masking_key(0)
+        if purpose is Purpose.KEY_STORES and generation not in self._masking_keys:
             with self._new_masking_key() as unwrap:
-                self._take_masking_key(unwrap)
-        return []
-
-    def has_application_masking_keys(self, _call: HasApplicationMaskingKeys) -> Answer:
-        return [b""] if self._application_masking.complete_set() else []
-
-    def make_application_masking_keys(self, _call: MakeApplicationMaskingKeys) -> Answer:
-        self._require_masking_key()
-        for family in Family:
-            if self._application_masking.find(family) is None:
+                self._take_masking_key(generation, unwrap)
+        for family in Family.having(purpose):
+            if self._application_masking.find(family, generation) is None:
                 with self._new_masking_key() as unwrap:
-                    self._application_masking.store(family, unwrap)
+                    self._application_masking.store(family, generation, unwrap)
         return []
 
     @contextmanager
@@ -106,7 +137,7 @@ class KeyAdmin:
         return [modulus or b""]
 
     def wrap_masking_key(self, call: WrapMaskingKey) -> Answer:
-        self._require_masking_key()
+        self._require_masking_key(0)
         numbers = (
             (CKA.MODULUS, call.modulus),
             (CKA.PUBLIC_EXPONENT, TRANSPORT_KEY_EXPONENT.to_bytes(3, "big")),
@@ -115,13 +146,15 @@ class KeyAdmin:
         with self._token.officer():
             trusted = self._module.create_object(self._token.session, (*TRUSTED_PUBLIC_KEY, *numbers))
         try:
-            # Logging out invalidated the old handle.
-            self._masking_key, self._witness = self._find_masking_key()
-            keys = (self._require_masking_key(), *self._application_masking.complete_set().values())
-            return [
-                self._module.wrap_key(self._token.session, key, under=trusted, mechanism=Mechanisms.RSA_OAEP)
-                for key in keys
-            ]
+            self._masking_keys = self._find_masking_keys()  # Logging out invalidated the old handles.
+            self._require_masking_key(0)
+            keys: dict[Slot, int] = {
+                (number, Purpose.KEY_STORES): key.handle for number, key in self._masking_keys.items()
+            }
+            for id_, handles in self._application_masking.complete_sets().items():
+                keys |= {(id_.generation, family): handle for family, handle in handles.items()}
+            wrap = partial(self._module.wrap_key, self._token.session, under=trusted, mechanism=Mechanisms.RSA_OAEP)
+            return [pack({slot: wrap(key) for slot, key in keys.items()}, PKCS11_NAMES)]
         finally:
             self._token.destroy(trusted)
 
@@ -129,19 +162,24 @@ class KeyAdmin:
         pair, self._transport_pair = self._transport_pair, None
         if pair is None:
             raise KeyNotAccepted("the token has no transport key: generate one first")
-        starts = range(0, len(call.wrapped), TRANSPORT_KEY_BYTES)
-        blocks = (call.wrapped[start : start + TRANSPORT_KEY_BYTES] for start in starts)
-        unwraps = [partial(self._unwrap, block, under=pair[1], mechanism=Mechanisms.RSA_OAEP) for block in blocks]
         with self._token.destroying(*pair):
-            if len(unwraps) not in (1, 1 + len(Family)):
-                raise KeyNotAccepted("these are not the masking keys of a PKCS #11 token")
-            self._take_masking_key(unwraps[0])
-            if len(unwraps) > 1:
-                self._application_masking.take_all(dict(zip(Family, unwraps[1:], strict=True)))
+            try:
+                blocks = unpack(call.wrapped, PKCS11_NAMES, size=TRANSPORT_KEY_BYTES)
+            except ValueError as error:
+                raise KeyNotAccepted(str(error)) from None
+            sets: dict[MaskingKeyId, dict[Family, Unwrap]] = {}
+            for (generation, name), block in sorted(blocks.items()):
+                unwrap = partial(self._unwrap, block, under=pair[1], mechanism=Mechanisms.RSA_OAEP)
+                if name == Purpose.KEY_STORES:
+                    self._take_masking_key(generation, unwrap)
+                else:
+                    sets.setdefault(MaskingKeyId(generation, Family(name).purpose), {})[Family(name)] = unwrap
+            for id_, unwraps in sets.items():
+                self._application_masking.take_all(id_, unwraps)
         return []
 
-    def _take_masking_key(self, unwrap: Unwrap) -> None:
-        """Imports the masking key by unwrapping it twice.
+    def _take_masking_key(self, generation: int, unwrap: Unwrap) -> None:
+        """Imports a masking key by unwrapping it twice.
 
         The first copy is a session object. It generates the witness (a wrapped test key), which is stored in the ID of
         the second, persistent copy.
@@ -151,16 +189,19 @@ class KeyAdmin:
         except Pkcs11Error as error:
             self._token.try_out()
             raise KeyNotAccepted(f"the masking key wasn't wrapped for this token ({error})") from None
-        try:
-            if self._masking_key:
-                if self._opens(self._witness, under=copy):
-                    return
+        with self._token.destroying(copy):
+            own, label = self._masking_keys.get(generation), generation_label(MASKING_KEY_LABEL, generation)
+            if own is not None and not self._opens(own.witness, under=copy):
                 raise KeyNotAccepted("the token has a different masking key")
+            replaced = [] if generation else self._unrestricted()
+            if own is not None and not replaced:
+                return
             witness = self._make_key(under=copy)
-            id_ = witness + self._token.mark(MASKING_KEY_LABEL.encode(), witness)
-            self._accept_masking_key(unwrap(lasting(self._masking_template(), MASKING_KEY_LABEL, id_)), witness)
-        finally:
-            self._token.destroy(copy)
+            key = unwrap(lasting(self._masking_template(), label, witness + self._token.mark(label.encode(), witness)))
+            self._check_protection(key, witness)
+            self._masking_keys[generation] = _MaskingKey(key, witness)
+            self._token.destroy(*replaced)
+            self._token.forget(label)
 
     def _masking_template(self) -> Template:
         """Limits the masking key to AES key wrap, if the module knows CKA_ALLOWED_MECHANISMS."""
@@ -176,11 +217,10 @@ class KeyAdmin:
     def _unwrap(self, wrapped: bytes, template: Template, *, under: int, mechanism: Mechanism) -> int:
         return self._module.unwrap_key(self._token.session, wrapped, template, under=under, mechanism=mechanism)
 
-    def _accept_masking_key(self, key: int, witness: bytes) -> None:
+    def _check_protection(self, key: int, witness: bytes) -> None:
         if not self._token.has_attributes(key, MASKING_KEY) or self._betrays(key, witness):
             self._token.destroy(key)
             raise KeyNotAccepted("the module doesn't protect masking keys: it ignores attributes that they must have")
-        self._masking_key, self._witness = key, witness
 
     def _betrays(self, key: int, witness: bytes) -> bool:
         """Whether the token ignores the masking key's attributes.
@@ -196,21 +236,22 @@ class KeyAdmin:
             return False
         return True
 
-    def _find_masking_key(self) -> tuple[int | None, bytes]:
-        """Returns the node's own masking key and its witness: a wrapped test key that only this masking key unwraps."""
-        for key in self._token.found(MASKING_KEY_LABEL, anew=True):
-            witness, mark = key.id_[:WRAPPED_KEY_BYTES], key.id_[WRAPPED_KEY_BYTES:]
-            expected = self._token.mark(MASKING_KEY_LABEL.encode(), witness)
-            if hmac.compare_digest(mark, expected):
+    def _find_masking_keys(self) -> dict[int, _MaskingKey]:
+        self._token.look()
+        found = {}
+        for generation in self._token.generations(MASKING_KEY_LABEL):
+            for key in self._token.marked(generation_label(MASKING_KEY_LABEL, generation)):
+                witness = key.id_[:WRAPPED_KEY_BYTES]
                 if self._opens(witness, under=key.handle):
-                    return key.handle, witness
+                    found[generation] = _MaskingKey(key.handle, witness)
+                    break
                 self._token.try_out()
-        return None, b""
+        return found
 
-    def _require_masking_key(self) -> int:
-        if not self._masking_key:
-            raise TokenFailed("the token has no masking key yet")
-        return self._masking_key
+    def _require_masking_key(self, generation: int) -> _MaskingKey:
+        if generation not in self._masking_keys:
+            raise TokenFailed(NOT_ENABLED[Purpose.KEY_STORES])
+        return self._masking_keys[generation]
 
     def _new_transport_pair(self) -> tuple[int, int]:
         self._drop_transport_pair()
@@ -226,8 +267,8 @@ class KeyAdmin:
 
     # Tenant keys.
 
-    def make_key(self, _call: MakeKey) -> Answer:
-        return [self._make_key(under=self._require_masking_key())]
+    def make_key(self, call: MakeKey) -> Answer:
+        return [self._make_key(under=self._require_masking_key(call.generation).handle)]
 
     def _make_key(self, *, under: int) -> bytes:
         key = self._module.generate_key(self._token.session, NEW_TENANT_KEY)
@@ -243,29 +284,30 @@ class KeyAdmin:
         If an earlier process was killed during the import, the new object may coexist with a complete or partial copy
         of the same key.
         """
-        masking_key = self._require_masking_key()
+        masking_key = self._require_masking_key(0)
         if len(call.wrapped) != WRAPPED_KEY_BYTES:
             raise KeyNotAccepted("this is not a wrapped AES-256 key")
+        later = (key for generation, key in sorted(self._masking_keys.items(), reverse=True) if generation)
+        masking_key = next((key for key in later if self._opens(call.wrapped, under=key.handle)), masking_key)
         wrapped, proof = call.wrapped[:-PROOF_BYTES], call.wrapped[-PROOF_BYTES:]
         template = lasting(TENANT_KEY, call.name.hex(), proof + self._token.mark(call.name, proof))
         try:
-            key = self._unwrap(wrapped, template, under=masking_key, mechanism=Mechanisms.AES_KEY_WRAP)
+            key = self._unwrap(wrapped, template, under=masking_key.handle, mechanism=Mechanisms.AES_KEY_WRAP)
         except Pkcs11Error as error:
-            raise self._why_not_taken(error, call.wrapped) from None
+            raise self._why_not_taken(error, call.wrapped, masking_key) from None
         if not self._token.is_proved(key, proof) or not self._token.has_attributes(key, TENANT_KEY):
             self._token.destroy(key)
             raise KeyNotAccepted("the imported key failed verification, or the module ignores its attributes")
         return []
 
-    def _why_not_taken(self, error: Pkcs11Error, wrapped: bytes) -> Exception:
+    def _why_not_taken(self, error: Pkcs11Error, wrapped: bytes, masking_key: _MaskingKey) -> Exception:
         """Diagnoses a failed import by testing which operations still work.
 
         SoftHSM returns the same error for a wrong key, a full disk and a broken token.
         """
-        masking_key = self._require_masking_key()
-        if error.code == CKR.DEVICE_MEMORY or self._opens(wrapped, under=masking_key):
+        if error.code == CKR.DEVICE_MEMORY or self._opens(wrapped, under=masking_key.handle):
             return TokenFull(f"the token can't store another key ({error})")
-        if self._opens(self._witness, under=masking_key):
+        if self._opens(masking_key.witness, under=masking_key.handle):
             return KeyNotAccepted("the key wasn't wrapped under this cluster's masking key")
         return error
 
@@ -280,13 +322,13 @@ class KeyAdmin:
 
     def wipe(self, _call: Wipe) -> Answer:
         self._token.wipe()
-        self._masking_key, self._witness, self._transport_pair = None, b"", None
+        self._masking_keys, self._transport_pair = {}, None
         return []
 
     def delete_own_keys(self, _call: DeleteOwnKeys) -> Answer:
         self._drop_transport_pair()
         self._token.destroy(*self._token.own_keys())
-        self._masking_key, self._witness = None, b""
+        self._masking_keys = {}
         return []
 
     def _opens(self, wrapped: bytes, *, under: int) -> bool:

@@ -23,6 +23,7 @@ from keycluster.node.hsm.token.interface import (
     TokenFull,
     Use,
 )
+from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId
 
 FRAME_BYTES_MAX: Final = 16 << 20
 """Maximum frame size. The names of 100,000 keys take 2 MB, and a batch of encryptions takes 1 MB."""
@@ -186,11 +187,25 @@ class RandomBytes(Call, frozen=True):
 
 
 class HasMaskingKey(Call, frozen=True):
-    """Checks for the masking key. The response is empty if there is none."""
+    """Checks for a masking key. The response is empty if there is none."""
+
+    id_: MaskingKeyId = FIRST_MASKING_KEY
+
+
+class ListMaskingKeys(Call, frozen=True):
+    """Lists the masking keys, each as a `MaskingKeyId` in msgpack."""
+
+    seconds: ClassVar[float] = 120.0
+
+
+class HasUnrestrictedMaskingKey(Call, frozen=True):
+    """Checks for a masking key that allows every mechanism. The response is empty if there is none."""
 
 
 class MakeMaskingKey(Call, frozen=True):
     seconds: ClassVar[float] = 120.0
+
+    id_: MaskingKeyId = FIRST_MASKING_KEY
 
 
 class MakeTransportKey(Call, frozen=True):
@@ -200,7 +215,7 @@ class MakeTransportKey(Call, frozen=True):
 
 
 class WrapMaskingKey(Call, frozen=True):
-    """Wraps the masking keys for a new member or a backup. The response has one RSA block for each.
+    """Wraps the masking keys for a member or a backup. The response packs one RSA block for each.
 
     Slow, because it logs in as the officer and then as the user again, which rereads the label of every key.
     """
@@ -211,11 +226,14 @@ class WrapMaskingKey(Call, frozen=True):
 
 
 class TakeMaskingKey(Call, frozen=True):
+    seconds: ClassVar[float] = 120.0
+
     wrapped: bytes
 
 
 class MakeKey(Call, frozen=True):
-    pass
+    generation: int = 0
+    """The generation of the masking key that wraps the new key."""
 
 
 class TakeKey(Call, frozen=True):
@@ -233,14 +251,6 @@ class ListKeys(Call, frozen=True):
     seconds: ClassVar[float] = 300.0
 
 
-class HasApplicationMaskingKeys(Call, frozen=True):
-    """Checks for the masking keys of application keys. The response is empty if one is missing."""
-
-
-class MakeApplicationMaskingKeys(Call, frozen=True):
-    seconds: ClassVar[float] = 120.0
-
-
 class ApplicationKeyCall(Call, frozen=True):
     """Base class of the calls that `ApplicationKeyAdmin` handles."""
 
@@ -251,6 +261,7 @@ class MakeApplicationKey(ApplicationKeyCall, frozen=True):
     seconds: ClassVar[float] = 300.0
 
     key_type: KeyType
+    generation: int = 0
 
 
 class GetImportKey(ApplicationKeyCall, frozen=True):
@@ -267,6 +278,7 @@ class MaskImportedKey(ApplicationKeyCall, frozen=True):
     key_type: KeyType
     wrapped: bytes
     public_key: bytes
+    generation: int = 0
 
 
 class TakeApplicationKey(ApplicationKeyCall, frozen=True):
@@ -305,6 +317,7 @@ AnyCall: TypeAlias = (
     | UseKeys
     | RandomBytes
     | HasMaskingKey
+    | ListMaskingKeys
     | MakeMaskingKey
     | MakeTransportKey
     | WrapMaskingKey
@@ -318,8 +331,7 @@ AnyCall: TypeAlias = (
     | Probe
     | EndProbe
     | Operate
-    | HasApplicationMaskingKeys
-    | MakeApplicationMaskingKeys
+    | HasUnrestrictedMaskingKey
     | MakeApplicationKey
     | GetImportKey
     | MaskImportedKey

@@ -147,6 +147,15 @@ class OpenToken:
             self.look()
         return self._found.get(label, [])
 
+    def generations(self, label: str) -> list[int]:
+        """Returns the generations, newest first, of the cached objects that `generation_label` gives this label."""
+        found = []
+        for each in self._found:
+            number = each.removeprefix(f"{label}/") if each.startswith(label) else ""
+            if each == label or (number.isascii() and number.isdecimal() and len(number) < 10):
+                found.append(0 if each == label else int(number))
+        return sorted(found, reverse=True)
+
     def marked(self, label: str) -> Iterator[FoundKey]:
         """Yields the objects with this label whose ID ends in the node's mark. The caller must verify their proofs.
 
@@ -263,6 +272,10 @@ class OpenToken:
                 if not self.has_attributes(key, required):
                     return how
         return ""
+
+
+def generation_label(label: str, generation: int) -> str:
+    return f"{label}/{generation}" if generation else label
 
 
 def application_label(key_type: KeyType, name: bytes) -> str:

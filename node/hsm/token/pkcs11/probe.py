@@ -72,7 +72,7 @@ FEATURES: Final = (
     Feature("extractable_unwrap", "an unwrapped masking key can be passed on", Need.CLUSTER, _WRAP),
     _OFFICERS,
     Feature("allowed_mechanisms", "CKA_ALLOWED_MECHANISMS is enforced", Need.APPLICATIONS, _WRAP),
-    Feature("application_masking_keys", "masking keys for RSA, EC and AES", Need.APPLICATIONS, f"{_WRAP} {_PADDED}"),
+    Feature("application_masking_keys", "masking keys for each key type", Need.APPLICATIONS, f"{_WRAP} {_PADDED}"),
     Feature("rsa_keys", "RSA 2048, 3072 and 4096 with PKCS #1 v1.5", Need.APPLICATIONS, _RSA),
     Feature("rsa_pss", "RSA-PSS", Need.APPLICATIONS, f"{_RSA} CKM_RSA_PKCS_PSS"),
     Feature("rsa_oaep", "RSA-OAEP with all hashes and labels", Need.APPLICATIONS, f"{_RSA} CKM_RSA_X_509"),

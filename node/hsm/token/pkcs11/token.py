@@ -15,6 +15,7 @@ from collections.abc import Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from typing import Final
 
+import msgspec
 import trio
 
 from keycluster.cluster.wire.hsm_mechanisms import Hash, ImportKey, KeyType
@@ -31,6 +32,7 @@ from keycluster.node.hsm.token.interface import (
     Use,
     check_random_count,
 )
+from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
     AnyCall,
@@ -40,12 +42,12 @@ from keycluster.node.hsm.token.pkcs11.messages import (
     DeleteOwnKeys,
     FindToken,
     GetImportKey,
-    HasApplicationMaskingKeys,
     HasMaskingKey,
+    HasUnrestrictedMaskingKey,
     ListApplicationKeys,
     ListKeys,
+    ListMaskingKeys,
     MakeApplicationKey,
-    MakeApplicationMaskingKeys,
     MakeKey,
     MakeMaskingKey,
     MakeToken,
@@ -158,6 +160,7 @@ class Pkcs11Token:
         `is_borrowed` means that the tenant initialised the token and may keep other objects in it, which `zeroise`
         preserves.
         """
+        self.masking_generation = 0
         self._is_borrowed = is_borrowed
         self._label = module.label
         self._keys_max = keys_max
@@ -204,13 +207,19 @@ class Pkcs11Token:
         [random] = await self.key_users.ask(RandomBytes(count))
         return random
 
-    # The masking key.
+    # The masking keys.
 
-    async def has_masking_key(self) -> bool:
-        return bool(await self.keeper.ask(HasMaskingKey()))
+    async def has_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> bool:
+        return bool(await self.keeper.ask(HasMaskingKey(id_)))
 
-    async def make_masking_key(self) -> None:
-        await self.keeper.ask(MakeMaskingKey())
+    async def masking_keys(self) -> set[MaskingKeyId]:
+        return {msgspec.msgpack.decode(id_, type=MaskingKeyId) for id_ in await self.keeper.ask(ListMaskingKeys())}
+
+    async def make_masking_key(self, id_: MaskingKeyId = FIRST_MASKING_KEY) -> None:
+        await self.keeper.ask(MakeMaskingKey(id_))
+
+    async def has_unrestricted_masking_key(self) -> bool:
+        return bool(await self.keeper.ask(HasUnrestrictedMaskingKey()))
 
     async def make_transport_key(self) -> bytes:
         [modulus] = await self.keeper.ask(MakeTransportKey())
@@ -220,7 +229,8 @@ class Pkcs11Token:
         """`transport_key` is the modulus of an RSA key. Its exponent is always 65,537."""
         if int.from_bytes(transport_key, "big").bit_length() != TRANSPORT_KEY_BITS or not transport_key[-1] & 1:
             raise KeyNotAccepted("this is not a PKCS #11 token's transport key")
-        return b"".join(await self.keeper.ask(WrapMaskingKey(transport_key)))
+        [wrapped] = await self.keeper.ask(WrapMaskingKey(transport_key))
+        return wrapped
 
     async def back_up_masking_keys(self, recovery_key: bytes) -> bytes:
         modulus = load_recovery_key(recovery_key).public_numbers().n
@@ -232,7 +242,7 @@ class Pkcs11Token:
     # Tenant keys.
 
     async def make_key(self) -> bytes:
-        [wrapped] = await self.keeper.ask(MakeKey())
+        [wrapped] = await self.keeper.ask(MakeKey(self.masking_generation))
         return wrapped
 
     async def take_key(self, name: bytes, wrapped: bytes) -> None:
@@ -268,22 +278,17 @@ class Pkcs11Token:
 
     # Application keys.
 
-    async def has_application_masking_keys(self) -> bool:
-        return bool(await self.keeper.ask(HasApplicationMaskingKeys()))
-
-    async def make_application_masking_keys(self) -> None:
-        await self.keeper.ask(MakeApplicationMaskingKeys())
-
     async def make_application_key(self, key_type: KeyType) -> MaskedKey:
         pool = self.generator if key_type.is_rsa else self.keeper
-        return MaskedKey(key_type, *await pool.ask(MakeApplicationKey(key_type)))
+        return MaskedKey(key_type, *await pool.ask(MakeApplicationKey(key_type, self.masking_generation)))
 
     async def import_key(self) -> ImportKey:
         [public_key] = await self.generator.ask(GetImportKey())
         return ImportKey(public_key, Hash.SHA1)
 
     async def mask_imported_key(self, key_type: KeyType, wrapped: bytes, public_key: bytes) -> MaskedKey:
-        return MaskedKey(key_type, *await self.generator.ask(MaskImportedKey(key_type, wrapped, public_key)))
+        call = MaskImportedKey(key_type, wrapped, public_key, self.masking_generation)
+        return MaskedKey(key_type, *await self.generator.ask(call))
 
     async def take_application_key(self, name: bytes, key: MaskedKey) -> None:
         if name in self._application_names:

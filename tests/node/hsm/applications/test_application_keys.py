@@ -48,6 +48,7 @@ from keycluster.node.hsm.state.log_files import read_frames
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
+from tests.support.node.hsm.token.tokens import FOR_APPLICATIONS
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 
@@ -315,7 +316,7 @@ async def test_only_one_member_generates_the_masking_keys(tmp_path: Path) -> Non
         assert await code_of(cluster.as_officer(EnableApplications(), 0)) is HsmCode.NOT_ENABLED
         await hsm.start(2)
         await hsm.until_all_serve()
-        await hsm.running[1].token.make_application_masking_keys()  # As if an earlier run had been interrupted.
+        await hsm.running[1].token.make_masking_key(FOR_APPLICATIONS)  # As if an earlier run had been interrupted.
         assert await code_of(cluster.as_officer(EnableApplications(), 0)) is HsmCode.NOT_ENABLED
         assert await cluster.as_officer(EnableApplications(), 1) == Spread()
         key = await hsm.running[0].application_keys.generate(ALICE, generate)

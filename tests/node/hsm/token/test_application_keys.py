@@ -40,7 +40,7 @@ from keycluster.node.hsm.token.interface import (
 from keycluster.node.hsm.token.public_keys import CURVES, pairwise_test, passes_pairwise_test, public_der
 from keycluster.node.hsm.token.recovery import rewrap_masking_keys
 from keycluster.node.system.environment import RealEntropy
-from tests.support.node.hsm.token.tokens import new_token, opened
+from tests.support.node.hsm.token.tokens import FOR_APPLICATIONS, new_token, opened
 
 pytestmark = pytest.mark.slow
 
@@ -88,7 +88,7 @@ async def token(kind: TokenKind, members: list[Path], nursery):
     """An open token with all masking keys."""
     token = await new_token(kind, members[0], keys_max=len(KeyType))
     await nursery.start(token.run)
-    await token.make_application_masking_keys()
+    await token.make_masking_key(FOR_APPLICATIONS)
     return token
 
 
@@ -96,12 +96,12 @@ async def test_an_existing_member_gets_the_masking_keys_and_every_type_of_key(ki
     first, second = [await new_token(kind, folder) for folder in members]
     async with opened(first, second):
         tenant_key = await first.make_key()
-        assert not await first.has_application_masking_keys()
+        assert not await first.has_masking_key(FOR_APPLICATIONS)
         with pytest.raises(TokenFailed, match="no masking keys for application keys"):
             await first.make_application_key(KeyType.P256)
-        await first.make_application_masking_keys()
+        await first.make_masking_key(FOR_APPLICATIONS)
         keys = [await first.make_application_key(key_type) for key_type in KeyType]
-        await first.make_application_masking_keys()  # A repeated call changes nothing.
+        await first.make_masking_key(FOR_APPLICATIONS)  # A repeated call changes nothing.
         assert await first.application_keys() == []
         await second.take_masking_key(await first.wrap_masking_key(await second.make_transport_key()))
         for key in keys * 2:
@@ -109,7 +109,7 @@ async def test_an_existing_member_gets_the_masking_keys_and_every_type_of_key(ki
         await second.take_key(NAME, tenant_key)
     again = await new_token(kind, members[1])
     async with opened(again):
-        assert await again.has_application_masking_keys()
+        assert await again.has_masking_key(FOR_APPLICATIONS)
         assert await again.keys() == [NAME]
         assert await again.application_keys() == sorted(map(name_of, KeyType))
         for key in keys:
@@ -141,7 +141,7 @@ async def test_different_application_masking_keys_are_not_accepted(kind, token, 
     """Two members that each generated their own keep them, and reject each other's keys."""
     other = await new_token(kind, members[1])
     async with opened(other):
-        await other.make_application_masking_keys()
+        await other.make_masking_key(FOR_APPLICATIONS)
         with pytest.raises(KeyNotAccepted, match="a different"):
             await token.take_masking_key(await other.wrap_masking_key(await token.make_transport_key()))
         for key_type in FAMILIES:
@@ -299,11 +299,11 @@ async def test_names_limits_deletion_and_zeroising(kind, token, members) -> None
     for _ in range(10):  # More than there are processes that could remember the old one.
         assert await works(token, new)
     await token.zeroise()
-    assert not await token.has_application_masking_keys()
+    assert not await token.has_masking_key(FOR_APPLICATIONS)
     assert not await works(token, new)
     again = await new_token(kind, members[0])
     async with opened(again):
-        assert not await again.has_application_masking_keys()
+        assert not await again.has_masking_key(FOR_APPLICATIONS)
         assert await again.application_keys() == []
 
 

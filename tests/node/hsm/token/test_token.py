@@ -21,7 +21,7 @@ from keycluster.node.hsm.token.interface import (
     TokenKind,
     Use,
 )
-from tests.support.node.hsm.token.tokens import new_token, opened
+from tests.support.node.hsm.token.tokens import FOR_APPLICATIONS, new_token, opened
 
 NAME, OTHER = bytes(16), bytes(15) + b"1"
 
@@ -176,7 +176,7 @@ async def test_an_import_during_zeroising_leaves_no_key(kind: TokenKind, members
         if imported == "tenant key":
             take = partial(token.take_key, NAME, await token.make_key())
         elif imported == "application key":
-            await token.make_application_masking_keys()
+            await token.make_masking_key(FOR_APPLICATIONS)
             take = partial(token.take_application_key, NAME, await token.make_application_key(KeyType.AES_256))
         else:
             take = partial(token.take_masking_key, await other.wrap_masking_key(await token.make_transport_key()))

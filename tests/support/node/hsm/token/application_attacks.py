@@ -9,6 +9,7 @@ from cryptography.hazmat.primitives.keywrap import aes_key_unwrap, aes_key_unwra
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.token.interface import KeyOperation, MaskedKey
+from keycluster.node.hsm.token.masking import MaskingKeyId, Purpose
 from keycluster.node.hsm.token.pkcs11 import application_templates
 from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
 from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys, masking_key_label
@@ -23,7 +24,7 @@ from keycluster.node.hsm.token.pkcs11.application_templates import (
 from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser
 from keycluster.node.hsm.token.pkcs11.messages import (
     MakeApplicationKey,
-    MakeApplicationMaskingKeys,
+    MakeMaskingKey,
     Operate,
     TakeApplicationKey,
 )
@@ -66,7 +67,7 @@ def stored_key_is_extractable() -> None:
 
 
 def make_key(key_type: KeyType) -> MaskedKey:
-    crypto_user._keeper.make_application_masking_keys(MakeApplicationMaskingKeys())
+    crypto_user._keeper.make_masking_key(MakeMaskingKey(MaskingKeyId(0, Purpose.of(key_type))))
     admin = ApplicationKeyAdmin(crypto_user._keeper._token)
     key = MaskedKey(key_type, *admin.make_key(MakeApplicationKey(key_type)))
     admin.take_key(TakeApplicationKey(NAME, key))

@@ -56,11 +56,11 @@ def weaken(**changes: Mapping[int, Any]) -> None:
         setattr(keeper_module, name, weakened(getattr(keeper_module, name), change))
 
     KeyAdmin._masking_template = lambda _: keeper_module.MASKING_KEY  # type: ignore[method-assign]
+    KeyAdmin._check_protection = lambda *_: None  # type: ignore[method-assign]
 
-    def accept(keeper: KeyAdmin, key: int, witness: bytes) -> None:
-        keeper._masking_key, keeper._witness = key, witness
 
-    KeyAdmin._accept_masking_key = accept  # type: ignore[method-assign]
+def masking_key_allows_every_mechanism() -> None:
+    weaken()
 
 
 def masking_key_decrypts() -> None:
@@ -85,6 +85,7 @@ def transport_key_lasts() -> None:
 
 def nobody_marks_keys() -> None:
     OpenToken.mark = lambda *_: b""  # type: ignore[method-assign, assignment]
+    OpenToken._is_marked = lambda *_: True  # type: ignore[method-assign]
 
 
 def open_keeper(settings: ModuleSettings, secrets: TokenSecrets, weakness: Callable[[], None] | None) -> None:

@@ -11,6 +11,7 @@ import pytest
 import trio
 
 from keycluster.node.hsm.token.interface import Token, TokenKind
+from keycluster.node.hsm.token.masking import MaskingKeyId, Purpose
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, Pkcs11Token, TokenSecrets, make_token
 from keycluster.node.hsm.token.software import SoftwareToken
@@ -18,6 +19,7 @@ from keycluster.node.system.environment import RealDisk, RealEntropy
 from tests.support.full import FULL
 
 SECRET = bytes(range(32))
+FOR_APPLICATIONS = MaskingKeyId(0, Purpose.APPLICATIONS)
 MEMBERS = ("first", "second")
 
 

@@ -1,0 +1,74 @@
+"""Names the masking keys, and packs them for another token or a backup (docs/internals/formats.md, "Masking keys").
+
+Each rotation adds a *generation* of masking keys. A token wraps new keys under one generation, and keeps the earlier
+ones to unwrap earlier keys: a stored key can't be extracted, so it can't be wrapped again.
+"""
+
+from collections.abc import Mapping, Sequence
+from enum import StrEnum
+from typing import Final, NamedTuple, TypeAlias
+
+import msgspec
+
+from keycluster.cluster.wire.hsm_mechanisms import KeyType
+
+MAGIC: Final = b"KCHSMK\x00\x02"
+
+
+class Purpose(StrEnum):
+    """The keys that a masking key wraps. A PKCS #11 token has several masking keys for `APPLICATIONS`."""
+
+    KEY_STORES = "stores"
+    APPLICATIONS = "applications"
+    HMAC = "hmac"
+    """The HMAC keys of applications. Link version 3."""
+
+    @classmethod
+    def of(cls, _key_type: KeyType) -> "Purpose":
+        return cls.APPLICATIONS
+
+
+class MaskingKeyId(NamedTuple):
+    generation: int = 0
+    purpose: Purpose = Purpose.KEY_STORES
+
+
+FIRST_MASKING_KEY: Final = MaskingKeyId()
+NOT_ENABLED: Final = {
+    Purpose.KEY_STORES: "the token has no masking key yet",
+    Purpose.APPLICATIONS: "the token has no masking keys for application keys yet",
+    Purpose.HMAC: "the token has no masking key for HMAC keys yet",
+}
+
+Slot: TypeAlias = tuple[int, str]
+"""One masking key's generation, and its name in that kind of token."""
+SOFTWARE_NAMES: Final = ("stores", "applications")
+PKCS11_NAMES: Final = ("stores", "rsa", "ec", "aes")
+"""The keys of release 0.3.0, in the order in which it concatenates them."""
+
+
+def pack(keys: Mapping[Slot, bytes], names: Sequence[str]) -> bytes:
+    """Packs masking keys, which may be wrapped. Uses the format of release 0.3.0 if that release knows all of them."""
+    for slots in _plain_layouts(names):
+        if keys.keys() == set(slots):
+            return b"".join(keys[slot] for slot in slots)
+    return MAGIC + msgspec.msgpack.encode([(*slot, key) for slot, key in sorted(keys.items())])
+
+
+def unpack(content: bytes, names: Sequence[str], *, size: int) -> dict[Slot, bytes]:
+    """Reverses `pack`, for keys of `size` bytes each. Raises `ValueError`."""
+    for slots in _plain_layouts(names):
+        if len(content) == size * len(slots) and not content.startswith(MAGIC):
+            return {slot: content[size * number : size * (number + 1)] for number, slot in enumerate(slots)}
+    try:
+        entries = msgspec.msgpack.decode(content.removeprefix(MAGIC), type=list[tuple[int, str, bytes]])
+    except (msgspec.MsgspecError, UnicodeDecodeError, RecursionError):
+        entries = []
+    known = {*names, Purpose.HMAC}
+    if not entries or any(generation < 0 or name not in known or len(key) != size for generation, name, key in entries):
+        raise ValueError("these are not masking keys for this kind of token")
+    return {(generation, name): key for generation, name, key in entries}
+
+
+def _plain_layouts(names: Sequence[str]) -> list[list[Slot]]:
+    return [[(0, name) for name in listed] for listed in (names[:1], names)]
