@@ -58,7 +58,7 @@ class Attributes(HsmMessage, frozen=True, gc=False):
     id: Annotated[bytes, Meta(max_length=ID_BYTES_MAX)] = b""
     """PKCS #11's CKA_ID. A certificate belongs to the key that has the same owner and id."""
     extra: Annotated[bytes, Meta(max_length=EXTRA_BYTES_MAX)] = b""
-    """Further attributes, which only the client interprets. They must contain no secrets."""
+    """Further attributes (`hsm_attributes.py`). They must contain no secrets."""
 
 
 class ObjectInfo(HsmMessage, frozen=True, gc=False):
@@ -113,7 +113,7 @@ class LogInCryptoUser(HsmRequest, frozen=True, gc=False):
 
 
 class ListObjects(HsmRequest, frozen=True, gc=False):
-    """Lists the objects that the user owns or that are shared with it, ordered by name. The officer sees all."""
+    """Lists the user's objects by name, then those shared with it, oldest share first. The officer sees all."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.APPLICATION, HsmRole.CRYPTO_USER, HsmRole.OFFICER)
 
@@ -180,7 +180,10 @@ class SetAttributes(HsmRequest, frozen=True, gc=False):
 
 
 class ShareKey(HsmRequest, frozen=True, gc=False):
-    """Lets another user use a key and read its certificates, or revokes that. The response is a `Spread`."""
+    """Lets another user use a key and read its certificates, or revokes that. The response is a `Spread`.
+
+    A recipient may revoke its own share.
+    """
 
     roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
 
@@ -195,6 +198,8 @@ class DeleteObject(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.CRYPTO_USER, HsmRole.OFFICER)
 
     name: KeyName
+    force: bool = False
+    """Lets the officer delete an object that has CKA_DESTROYABLE false."""
 
 
 class UseKey(HsmRequest, frozen=True, gc=False):
@@ -239,6 +244,8 @@ class DeleteCryptoUser(HsmRequest, frozen=True, gc=False):
 
     user: CryptoUserName
     with_objects: bool = False
+    force: bool = False
+    """Also deletes objects that have CKA_DESTROYABLE false."""
 
 
 class ListCryptoUsers(HsmRequest, frozen=True, gc=False):

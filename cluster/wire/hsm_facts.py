@@ -135,10 +135,22 @@ class ObjectFact(Struct, frozen=True, array_like=True):
         return f"ObjectFact(owner={self.owner!r}, key_type={self.key_type})"
 
 
-class ShareFact(Struct, frozen=True, array_like=True):
+class SharedNames(Struct, frozen=True, array_like=True):
+    """The labels and the id under which one user sees a shared key. Link version 3."""
+
+    since: int
+    """When the key got them, in milliseconds since the Unix epoch. Of two claims to a name, the earlier wins."""
+    label: str
+    id: bytes
+    other_labels: tuple[bytes, ...]
+    """Further labels that the key's public key and certificates may show."""
+
+
+class ShareFact(Struct, frozen=True, array_like=True, omit_defaults=True):
     generation: int
     """The generation of the user that the key is shared with."""
     is_shared: bool
+    names: SharedNames | None = None
 
 
 class RevocationFact(Struct, frozen=True, array_like=True):

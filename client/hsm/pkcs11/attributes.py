@@ -8,20 +8,17 @@ from contextlib import suppress
 from dataclasses import dataclass, field
 from typing import Final
 
-import msgspec
 from cryptography.exceptions import UnsupportedAlgorithm
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
-from msgspec import Struct, msgpack
 
 from keycluster.client.hsm.pkcs11.types import Template
 from keycluster.cluster.wire.hsm_applications import ObjectInfo
+from keycluster.cluster.wire.hsm_attributes import Chosen, read_extra
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO, UNAVAILABLE
 
 PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
-Chosen = dict[int, bool | int | bytes]
-"""Attributes from `SETTABLE`."""
 
 CURVES: Final[dict[KeyType, tuple[bytes, ec.EllipticCurve]]] = {
     KeyType.P256: (bytes.fromhex("06082a8648ce3d030107"), ec.SECP256R1()),
@@ -66,16 +63,6 @@ _FIXED: Final[dict[int, Template]] = {
 }
 
 
-class Extra(Struct, frozen=True, omit_defaults=True):
-    """The content of `Attributes.extra`, in MessagePack."""
-
-    attributes: Chosen = {}
-    public_key: Chosen | None = {}
-    """The attributes of a pair's public key. None if the application has destroyed that object."""
-    is_session_key: bool = False
-    """If true, only the process that created the key shows it, and deletes it with its session."""
-
-
 @dataclass(slots=True)
 class Pkcs11Object:
     attributes: Template = field(repr=False)
@@ -111,17 +98,9 @@ def defaults(object_class: CKO) -> Template:
     return {**common, **_FIXED[object_class], **SETTABLE[object_class]}
 
 
-def read_extra(info: ObjectInfo) -> Extra:
-    """Returns the defaults if `extra` is empty, or another program wrote it."""
-    try:
-        return msgpack.decode(info.attributes.extra, type=Extra)
-    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
-        return Extra()
-
-
 def present(info: ObjectInfo) -> tuple[Pkcs11Object, Pkcs11Object | None]:
     """Returns the object for a certificate, an AES key or a private key, and the object for its public key."""
-    extra = read_extra(info)
+    extra = read_extra(info.attributes)
     common: Template = {CKA.TOKEN: True, CKA.LABEL: info.attributes.label.encode(), CKA.ID: info.attributes.id}
 
     def build(object_class: CKO, own: Template, chosen: Chosen) -> Template:

@@ -18,10 +18,11 @@ from msgspec import structs
 
 from keycluster.client.hsm.client import HsmClient
 from keycluster.client.hsm.pkcs11 import templates
-from keycluster.client.hsm.pkcs11.attributes import Chosen, Pkcs11Object, present, read_extra
+from keycluster.client.hsm.pkcs11.attributes import Pkcs11Object, present
 from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template
 from keycluster.client.hsm.wrapping import wrap_key
 from keycluster.cluster.wire.hsm_applications import ObjectInfo
+from keycluster.cluster.wire.hsm_attributes import Chosen, read_extra
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR
 
 CACHE_S: Final = 1.0
@@ -55,7 +56,7 @@ class ObjectTable:
         with self._lock:
             listed_at, objects = time.monotonic(), {}
             for info in self._client.objects():
-                if not read_extra(info).is_session_key:
+                if not read_extra(info.attributes).is_session_key:
                     objects.update(self._present(info))
             self._token, self._listed_at = objects, listed_at
 
@@ -63,7 +64,10 @@ class ObjectTable:
         def search() -> list[int]:
             objects = {**self._local, **self._token}
             visible = (item for item in objects.items() if with_private or not item[1].attributes[CKA.PRIVATE])
-            return [handle for handle, each in visible if each.matches(template)]
+            found = [item for item in visible if item[1].matches(template)]
+            # Programs take the first result, which must not be a shared object if the user has one of its own.
+            found.sort(key=lambda item: item[1].stored is not None and not self._is_own(item[1].stored))
+            return [handle for handle, _ in found]
 
         if time.monotonic() - self._listed_at < CACHE_S and (found := search()):
             return found
@@ -123,9 +127,9 @@ class ObjectTable:
         if source.stored is None or source.object_class in (CKO.CERTIFICATE, CKO.PUBLIC_KEY):
             is_token = copied.attributes[CKA.TOKEN]
             return self._persist(session, copied, own) if is_token else self._add_local(session, copied)
-        if not read_extra(source.stored).is_session_key or not changes.get(CKA.TOKEN):
+        if not read_extra(source.stored.attributes).is_session_key or not changes.get(CKA.TOKEN):
             raise Pkcs11Error(CKR.ACTION_PROHIBITED, "a key can only be copied once, from a session to the token")
-        source.stored = self._write(source.stored, own, read_extra(source.stored).public_key)
+        source.stored = self._write(source.stored, own, read_extra(source.stored.attributes).public_key)
         return _handle(source.stored)
 
     def _persist(self, session: int, created: Pkcs11Object, own: Chosen) -> int:
@@ -138,15 +142,18 @@ class ObjectTable:
             wanted: Template = {CKA.CLASS: CKO.PRIVATE_KEY, CKA.TOKEN: True}
             wanted[CKA.PUBLIC_KEY_INFO] = created.attributes[CKA.PUBLIC_KEY_INFO]
             for handle in self.find(wanted, with_private=True):
-                if (private := self.get(handle)) and private.stored:
+                if (private := self.get(handle)) and private.stored and self._is_own(private.stored):
                     self._write(private.stored, _own(private.stored), own)
                     return handle + 1
         raise Pkcs11Error(
             CKR.TEMPLATE_INCONSISTENT, "the token stores only key pairs, AES keys and certificates: unset CKA_TOKEN"
         )
 
+    def _is_own(self, info: ObjectInfo) -> bool:
+        return info.owner == self._client.credentials.user
+
     def _add(self, session: int, info: ObjectInfo) -> int:
-        if read_extra(info).is_session_key:
+        if read_extra(info.attributes).is_session_key:
             return self._add_local(session, present(info)[0])
         self._cache(info)
         return _handle(info)
@@ -168,7 +175,7 @@ class ObjectTable:
         if target.stored is None or target.session is not None:
             target.attributes = target.attributes | changes
         elif changes:
-            own, public_key = _own(target.stored), read_extra(target.stored).public_key
+            own, public_key = _own(target.stored), read_extra(target.stored.attributes).public_key
             if target.object_class is CKO.PUBLIC_KEY:
                 public_key = (public_key or {}) | templates.chosen(changes, CKO.PUBLIC_KEY)
             else:
@@ -198,7 +205,7 @@ class ObjectTable:
 
     def _destroy_local(self, handle: int) -> None:
         target = self._local.get(handle)
-        if target and target.stored and read_extra(target.stored).is_session_key:
+        if target and target.stored and read_extra(target.stored.attributes).is_session_key:
             self._client.delete(target.stored.name)
         self._local.pop(handle, None)
 
@@ -232,4 +239,4 @@ def _handle(info: ObjectInfo) -> int:
 
 def _own(info: ObjectInfo) -> Chosen:
     names: Chosen = {CKA.LABEL: info.attributes.label.encode(), CKA.ID: info.attributes.id}
-    return read_extra(info).attributes | names
+    return read_extra(info.attributes).attributes | names

@@ -12,8 +12,6 @@ from keycluster.client.hsm.pkcs11.attributes import (
     RSA_SECRETS,
     SETTABLE,
     USAGE_ATTRIBUTES,
-    Chosen,
-    Extra,
     Pkcs11Object,
     PublicKey,
     certificate_attributes,
@@ -29,6 +27,7 @@ from keycluster.cluster.wire.hsm_applications import (
     LABEL_CHARS_MAX,
     Attributes,
 )
+from keycluster.cluster.wire.hsm_attributes import Chosen, Extra
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage, possible_usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR
 

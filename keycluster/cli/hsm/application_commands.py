@@ -79,13 +79,13 @@ def _add_users(
     command("revoke", "revoke one credentials file permanently", "revoke", takes_user=False).add_argument(
         "serial", metavar="SERIAL", help="its serial number, as `hsm user list` shows it"
     )
-    command("delete", "delete a crypto user", "delete").add_argument(
-        "--with-keys", action="store_true", help="also delete its keys and certificates permanently"
-    )
+    delete = command("delete", "delete a crypto user", "delete")
+    delete.add_argument("--with-keys", action="store_true", help="also delete its keys and certificates permanently")
     command("keys", "list the keys and certificates of all users", "list_keys", takes_user=False)
-    command("delete-key", "delete any user's key or certificate", "delete_key", takes_user=False).add_argument(
-        "name", metavar="OBJECT", help="the name that `hsm user keys` shows: 32 hexadecimal digits"
-    )
+    delete_key = command("delete-key", "delete any user's key or certificate", "delete_key", takes_user=False)
+    delete_key.add_argument("name", metavar="OBJECT", help="the name that `hsm user keys` shows: 32 hexadecimal digits")
+    for parser in (delete, delete_key):
+        parser.add_argument("--force", action="store_true", help="also delete objects with CKA_DESTROYABLE false")
     change = _user_command(group, "change-password", "change your own password, as a crypto user", later)
     change.add_argument(
         "--new-password-file", type=Path, metavar="FILE", help="read the new password from this file (default: prompt)"
@@ -111,10 +111,12 @@ def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentPars
             help="an operation that the key allows; repeat for more (default: sign; for AES, encrypt and decrypt)",
         )
     _user_command(group, "list", "list the keys and certificates that you can use", later, logs_in=False)
-    for name, help_text in (("share", "let another user use a key"), ("unshare", "stop sharing a key")):
-        share = _user_command(group, name, help_text, later)
-        _add_key(share)
-        share.add_argument("user", metavar="USER", help="the other crypto user, or kmip/GROUP for KMIP clients")
+    share = _user_command(group, "share", "let another user use a key", later)
+    _add_key(share)
+    share.add_argument("user", metavar="USER", help="the other crypto user, or kmip/GROUP for KMIP clients")
+    unshare = _user_command(group, "unshare", "stop sharing a key, or remove one that is shared with you", later)
+    _add_key(unshare)
+    unshare.add_argument("user", metavar="USER", nargs="?", help="the crypto user or kmip/GROUP (default: yourself)")
     _add_key(_user_command(group, "delete", "permanently delete a key and its certificates", later))
 
 

@@ -35,6 +35,7 @@ from keycluster.cluster.wire.hsm_applications import (
     Attributes,
     ObjectInfo,
 )
+from keycluster.cluster.wire.hsm_attributes import is_destroyable
 from keycluster.cluster.wire.hsm_mechanisms import Hash, KeyType, Usage
 from keycluster.node.hsm.applications.checks import key_type_of
 
@@ -144,10 +145,14 @@ def _usage(options: argparse.Namespace, key_type: KeyType) -> Usage:
 def _check_unique(client: HsmClient, attributes: Attributes) -> None:
     """PKCS #11 allows duplicates, but programs that look a key up by label or id would then pick either."""
     for each in client.objects():
+        is_own = each.owner == client.credentials.user
+        hint = (
+            LIST_HINT if is_own else f"{each.owner} shares it: `keycluster hsm key unshare {each.name.hex()}` ends that"
+        )
         if each.key_type is not None and each.attributes.label == attributes.label:
-            raise CommandFailed(f"a key labelled {attributes.label!r} exists already", hint=LIST_HINT)
+            raise CommandFailed(f"a key labelled {attributes.label!r} exists already", hint=hint)
         if each.key_type is not None and each.attributes.id == attributes.id:
-            raise CommandFailed(f"a key with the id {attributes.id.hex()} exists already", hint=LIST_HINT)
+            raise CommandFailed(f"a key with the id {attributes.id.hex()} exists already", hint=hint)
 
 
 def _print_created(key: ObjectInfo, output: Output) -> None:
@@ -225,6 +230,10 @@ def _certificates_of(key: ObjectInfo, objects: Sequence[ObjectInfo]) -> list[Obj
     return sorted(certificates, key=lambda each: -each.created_at)
 
 
+def _destroyable(objects: Sequence[ObjectInfo]) -> list[ObjectInfo]:
+    return [each for each in objects if is_destroyable(each.attributes)]
+
+
 def run_share(options: argparse.Namespace, output: Output) -> int:
     return _share(options, output, is_shared=True)
 
@@ -234,13 +243,13 @@ def run_unshare(options: argparse.Namespace, output: Output) -> int:
 
 
 def _share(options: argparse.Namespace, output: Output, *, is_shared: bool) -> int:
-    if not re.match(SHARED_WITH_PATTERN, options.user):
+    if options.user is not None and not re.match(SHARED_WITH_PATTERN, options.user):
         raise CommandFailed(f"{options.user!r} is neither a crypto user's name nor kmip/GROUP")
     with _client(options) as client:
-        key = _find(client.objects(), options.key)
-        spread = client.share(key.name, options.user, is_shared=is_shared)
-    line = f"{options.user} {'can' if is_shared else 'cannot'} use {options.key}"
-    value = {"Name": key.name.hex(), "User": options.user, "Shared": is_shared}
+        key, user = _find(client.objects(), options.key), options.user or client.credentials.user
+        spread = client.share(key.name, user, is_shared=is_shared)
+    line = f"{user} {'can' if is_shared else 'cannot'} use {options.key}"
+    value = {"Name": key.name.hex(), "User": user, "Shared": is_shared}
     return report_change(output, value, [line], spread.missing)
 
 
@@ -248,7 +257,7 @@ def run_delete(options: argparse.Namespace, output: Output) -> int:
     with _client(options) as client:
         objects = client.objects()
         key = _find(objects, options.key, or_certificate=True)
-        deleted = [key, *_certificates_of(key, objects)]
+        deleted = [key, *_destroyable(_certificates_of(key, objects))]
         missing = {node for each in deleted for node in client.delete(each.name).missing}
     value = {"Deleted": [each.name.hex() for each in deleted]}
     return report_change(output, value, [f"{options.key} is deleted"], sorted(missing))
@@ -338,7 +347,8 @@ def _store_certificate(options: argparse.Namespace, output: Output) -> int:
             raise CommandFailed(f"{options.key!r} has no id, so a certificate can't refer to it")
         attributes = Attributes(key.attributes.label, key.attributes.id)
         stored = client.store_certificate(chain[0].public_bytes(Encoding.DER), attributes)
-        missing = {node for old in _certificates_of(key, objects) for node in client.delete(old.name).missing}
+        replaced = _destroyable(_certificates_of(key, objects))
+        missing = {node for old in replaced for node in client.delete(old.name).missing}
     if len(chain) > 1:
         warn(f"only the first certificate in {options.source} was stored")
     return report_change(output, _as_json(stored), [f"{options.key} has a new certificate"], sorted(missing))

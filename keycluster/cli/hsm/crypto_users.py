@@ -124,7 +124,7 @@ def delete(options: argparse.Namespace, output: Output) -> int:
         if (count := max(user.objects for user in await _statuses_of(officer, name))) and not options.with_keys:
             hint = "--with-keys deletes them too, permanently"
             raise CommandFailed(f"{name} still owns keys or certificates ({count:,})", hint=hint)
-        return await _update(officer, DeleteCryptoUser(name, options.with_keys))
+        return await _update(officer, DeleteCryptoUser(name, options.with_keys, options.force))
 
     return report_change(output, {"User": name}, [f"{name} is deleted"], with_officer(options, act).missing)
 
@@ -220,7 +220,7 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
         raise CommandFailed(f"{options.name!r} is not an object's name", hint="`keycluster hsm user keys` shows them")
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
-        return await _update(officer, DeleteObject(bytes.fromhex(options.name)))
+        return await _update(officer, DeleteObject(bytes.fromhex(options.name), options.force))
 
     missing = with_officer(options, act).missing
     return report_change(output, {"Name": options.name}, [f"{options.name} is deleted"], missing)

@@ -89,7 +89,9 @@ class ApplicationCommands:
             ShareKey: lambda client, request, _: keys.share(
                 own(client), request.name, self._recipient(request.user), is_shared=request.is_shared
             ),
-            DeleteObject: lambda client, request, _: keys.delete(self._account_or_officer(client), request.name),
+            DeleteObject: lambda client, request, _: keys.delete(
+                self._account_or_officer(client), request.name, force=request.force
+            ),
             EnableApplications: lambda _client, _request, _: masking.enable(),
             SetCryptoUser: self._set_user,
             DeleteCryptoUser: self._delete_user,
@@ -140,6 +142,8 @@ class ApplicationCommands:
         account = self.users.account(request.user)
         if (count := self._keys.count(account)) and not request.with_objects:
             raise HsmRefusal(HsmCode.INVALID, f"{request.user} still owns keys or certificates ({count:,})")
+        if not request.force:
+            self._keys.check_destroyable(account)
         missing = {*(await self.users.delete(request.user)).missing}  # First, so that it can't create any more.
         if request.with_objects:
             missing.update((await self._keys.delete_owned(account)).missing)

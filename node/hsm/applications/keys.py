@@ -4,7 +4,6 @@ An object that an account may not see doesn't exist for it. The caller authentic
 """
 
 import hashlib
-import heapq
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
@@ -29,6 +28,7 @@ from keycluster.cluster.wire.hsm_applications import (
     StoreCertificate,
     UseKey,
 )
+from keycluster.cluster.wire.hsm_attributes import is_destroyable
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, ShareFact
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX
@@ -38,15 +38,20 @@ from keycluster.node.hsm.applications.checks import (
     check_operation,
     check_usage,
 )
+from keycluster.node.hsm.applications.restrictions import check_deletion, check_update
+from keycluster.node.hsm.applications.shares import SharedViews, names_for_share
 from keycluster.node.hsm.keys import refusal_of
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
-from keycluster.node.hsm.state.objects import Account, StoredObject, owner_of
+from keycluster.node.hsm.state.member_reports import require_version
+from keycluster.node.hsm.state.objects import Account, owner_of
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.token.interface import KeyNotAccepted, KeyOperation, MaskedKey, Token, TokenError
 
 NAME_LABEL: Final = b"keycluster/hsm/application-object/1"
+PROTECTED_NAME_LABEL: Final = b"keycluster/hsm/protected-object/1"
+"""Names undestroyable objects, so that no abandoned attempt can delete one that this member lacks."""
 TOKEN_CALLS_MAX: Final = 4
 """Concurrent token calls per account. Its other operations wait here, so other accounts don't queue behind them."""
 TOKEN_CALL_COST_MAX: Final = 64
@@ -62,6 +67,7 @@ class _Queues:
     """One account's work on this member."""
 
     creations: trio.Lock = field(default_factory=trio.Lock)
+    updates: trio.Lock = field(default_factory=trio.Lock)
     token_calls: trio.Semaphore = field(default_factory=lambda: trio.Semaphore(TOKEN_CALLS_MAX))
     queued: int = 0
 
@@ -74,6 +80,7 @@ class ApplicationKeys:
     ) -> None:
         self._sharing = sharing
         self._objects = sharing.objects
+        self._shared = SharedViews(sharing.objects)
         self._others = others
         self._masking = masking
         self._token = token
@@ -84,37 +91,33 @@ class ApplicationKeys:
 
     def visible(self, account: Account, name: bytes) -> ObjectInfo:
         """Describes an object that the account owns, or a key that is shared with it."""
-        self._find(account, name)
+        if owner_of(self._find(account, name)) != account and name not in self._shared.of(account):
+            raise _not_found(name)
         return self._describe(account, name)
 
     def objects(self, account: Account | None, *, after: bytes = b"", limit: int = OBJECTS_MAX) -> list[ObjectInfo]:
-        """Lists the objects that the account may see, ordered by name. None stands for the officer, who sees all."""
+        """Lists the account's objects by name, and then those shared with it. None is the officer, who sees all."""
         stored = self._objects.by_name
-        names: Iterable[bytes] = stored if account is None else self._names(account)
-        names = (name for name in names if name > after and stored[name].content and stored[name].attributes)
-        return [self._describe(account, name) for name in heapq.nsmallest(limit, names)]
+        own: Iterable[bytes] = stored if account is None else self._objects.owned[account]
+        shared = [] if account is None else list(self._shared.of(account))
+        if after in shared:
+            names = shared[shared.index(after) + 1 :]
+        else:  # If `after` has just been unshared, this repeats some objects, but omits none.
+            names = sorted(name for name in own if name > after and stored[name].content and stored[name].attributes)
+            names += shared
+        return [self._describe(account, name) for name in names[:limit]]
 
     def count(self, account: Account) -> int:
         return sum(self._objects.by_name[name].attributes is not None for name in self._objects.owned[account])
-
-    def _names(self, account: Account) -> set[bytes]:
-        stored, names = self._objects.by_name, set(self._objects.owned[account])
-        shared_ids: defaultdict[Account, set[bytes]] = defaultdict(set)
-        for name in self._objects.shared[account.name]:
-            key = stored[name]
-            if key.content and key.attributes and key.is_shared_with(account):
-                names.add(name)
-                shared_ids[owner_of(key.content)].add(key.attributes.id)
-        for owner, ids in shared_ids.items():
-            names.update(name for name in self._objects.owned[owner] if _is_certificate_of(stored[name], ids))
-        return names
 
     def _describe(self, account: Account | None, name: bytes) -> ObjectInfo:
         stored = self._objects.by_name[name]
         content, attributes = stored.content, stored.attributes
         assert content is not None
         assert attributes is not None
-        shares = stored.shares if account in (None, owner_of(content)) else {}
+        shares = stored.shares
+        if account is not None and account != owner_of(content):
+            attributes, shares = self._shared.of(account)[name].attributes, {}
         shared_with = sorted(user for user, share in shares.items() if self._is_in_force(user, share))
         return ObjectInfo(
             name, content.owner, attributes, content.key_type, content.usage, content.public, content.is_imported,
@@ -182,9 +185,11 @@ class ApplicationKeys:
     ) -> ObjectInfo:
         """Stores an object in two AZs and then makes it visible. If either step fails, the object is deleted."""
         await self._masking.require()
-        name = _object_name(account, creation.nonce, self._sharing.me.node)
+        label = NAME_LABEL if is_destroyable(attributes) else PROTECTED_NAME_LABEL
+        name = _object_name(label, account, creation.nonce, self._sharing.me.node)
         async with self._queues[account].creations:
-            await self._delete_all([_object_name(account, each.nonce, each.member) for each in creation.abandoned])
+            if earlier := await self._end_attempts(account, creation, attributes):
+                return await self._resume(account, earlier, attributes)
             if name in self._objects.by_name or self._sharing.store.get(FactKind.OBJECT_DELETED, name):
                 raise HsmRefusal(HsmCode.INVALID, "this nonce has been used before")
             self._check_limits(account)
@@ -200,6 +205,30 @@ class ApplicationKeys:
                 with trio.move_on_after(ROLLBACK_S_MAX, shield=True), suppress(HsmRefusal):
                     await self._delete_all([name])
                 raise
+
+    async def _end_attempts(self, account: Account, creation: Creation, attributes: Attributes) -> bytes | None:
+        """Deletes the objects of abandoned attempts. An undestroyable one stays, and is returned if it is this one."""
+        stored, kept, deleted = self._objects.by_name, list[bytes](), list[bytes]()
+        for attempt in creation.abandoned:
+            plain = _object_name(NAME_LABEL, account, attempt.nonce, attempt.member)
+            known = stored[plain].attributes if plain in stored else None
+            (deleted if known is None or is_destroyable(known) else kept).append(plain)
+            kept.append(_object_name(PROTECTED_NAME_LABEL, account, attempt.nonce, attempt.member))
+        await self._delete_all(deleted)
+        if is_destroyable(attributes):
+            return None
+        present = (name for name in kept if name in stored and stored[name].content)
+        return next((name for name in present if stored[name].attributes in (None, attributes)), None)
+
+    async def _resume(self, account: Account, name: bytes, attributes: Attributes) -> ObjectInfo:
+        """Completes an abandoned creation. There is no rollback, because its object may already be visible."""
+        record = self._sharing.store.get(FactKind.APPLICATION_OBJECT, name)
+        if record is None:
+            raise _not_found(name)
+        self._require_other_az(await self._others.tell([record]))
+        confirmation = await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes)
+        self._require_other_az(await self._others.tell([record, confirmation]))
+        return self.visible(account, name)
 
     def _check_limits(self, account: Account) -> None:
         owned = self._objects.owned
@@ -219,37 +248,81 @@ class ApplicationKeys:
     async def _store(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
         """Signs and stores a record. Its version is the time, so the later update wins even if this member lags."""
         known = self._sharing.store.get(kind, name)
-        version = max(self._clock.wall() * 1_000 // SECOND, 1 if known is None else known.version + 1)
+        version = max(self._now_ms(), 1 if known is None else known.version + 2)  # See `_record_names` for the gap.
         fact = self._sharing.sign(kind, name, content, version=version)
         errors = await self._objects.merge([fact])
         if errors and self._sharing.store.get(kind, name) is None:
             raise errors[0]
         return fact
 
+    def _now_ms(self) -> int:
+        return self._clock.wall() * 1_000 // SECOND
+
     # Updates.
 
     async def set_attributes(self, account: Account, name: bytes, attributes: Attributes) -> Spread:
-        self._find(account, name, must_own=True)
-        return await self._others.spread(await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes))
+        async with self._queues[account].updates:
+            self._find(account, name, must_own=True)
+            await self._record_names(name)
+            check_update(self.visible(account, name).attributes, attributes)
+            record = await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes)
+        return await self._others.spread(record)
+
+    async def _record_names(self, name: bytes) -> None:
+        """Adds the current names to a key's shares that have none, before the owner changes them."""
+
+        def bare() -> dict[str, ShareFact]:
+            shares = self._objects.by_name[name].shares if name in self._objects.by_name else {}
+            return {user: share for user, share in shares.items() if share.is_shared and share.names is None}
+
+        if not bare() or not await self._may_record_names():
+            return
+        records = []
+        for user, share in bare().items():
+            names = names_for_share(self._objects, Account(user, share.generation), name, now=self._now_ms())
+            version = self._objects.share_version(name, user) + 1  # Lower than that of any concurrent revocation.
+            content = ShareFact(share.generation, True, names)
+            records.append(self._sharing.sign(FactKind.KEY_SHARE, name + user.encode(), content, version=version))
+        await self._objects.merge(records)
+        await self._others.tell(records)
+
+    async def _may_record_names(self) -> bool:
+        try:
+            await require_version(self._sharing, self._others, "the names of a share", version=3)
+        except HsmRefusal:
+            return False
+        return True
 
     async def share(self, account: Account, name: bytes, other: Account, *, is_shared: bool) -> Spread:
-        if self._find(account, name, must_own=True).key_type is None:
-            raise HsmRefusal(HsmCode.INVALID, "a certificate is shared together with the key that has its id")
-        if other == account:
-            raise HsmRefusal(HsmCode.INVALID, f"{account.name} owns the key")
+        """Shares a key or revokes that, as its owner. A recipient may revoke its own share."""
+        has_names = is_shared and await self._may_record_names()
+        is_leaving = other == account and not is_shared and name in self._objects.shared[account.name]
+        if not is_leaving:
+            if self._find(account, name, must_own=True).key_type is None:
+                raise HsmRefusal(HsmCode.INVALID, "only keys are shared: a certificate comes with the key of its id")
+            if other == account:
+                raise HsmRefusal(HsmCode.INVALID, f"{account.name} owns the key")
         if is_shared and len({other.name, *self._describe(account, name).shared_with}) > SHARES_MAX:
             raise HsmRefusal(HsmCode.LIMIT_EXCEEDED, f"a key can be shared with at most {SHARES_MAX} users")
-        share = ShareFact(other.generation, is_shared)
+        names = names_for_share(self._objects, other, name, now=self._now_ms()) if has_names else None
+        share = ShareFact(other.generation, is_shared, names)
         return await self._others.spread(await self._store(FactKind.KEY_SHARE, name + other.name.encode(), share))
 
-    async def delete(self, account: Account | None, name: bytes) -> Spread:
-        """Deletes an object as its owner, or as the officer if `account` is None."""
+    async def delete(self, account: Account | None, name: bytes, *, force: bool = False) -> Spread:
+        """Deletes an object as its owner, or as the officer if `account` is None. Only the officer can force it."""
         if self._sharing.store.get(FactKind.OBJECT_DELETED, name) is None:
             if account is not None:
                 self._find(account, name, must_own=True)
             elif name not in self._objects.by_name:
                 raise _not_found(name)
+            if account is not None or not force:
+                check_deletion(name, self._objects.by_name[name].attributes)
         return await self._delete_all([name])
+
+    def check_destroyable(self, account: Account) -> None:
+        """Raises `HsmRefusal` if the account owns an object that only a forced deletion removes."""
+        for name in sorted(self._objects.owned[account]):
+            check_deletion(name, self._objects.by_name[name].attributes)
 
     async def delete_owned(self, account: Account) -> Spread:
         return await self._delete_all(sorted(self._objects.owned[account]))
@@ -315,15 +388,9 @@ class ApplicationKeys:
             results[index] = Content(output) if isinstance(output, bytes) else refusal_of(output)
 
 
-def _object_name(account: Account, nonce: bytes, member: NodeId) -> bytes:
+def _object_name(label: bytes, account: Account, nonce: bytes, member: NodeId) -> bytes:
     """Derives a name that no other account or member can produce, so that no object can replace or delete another."""
-    return hashlib.sha256(msgspec.msgpack.encode((NAME_LABEL, *account, nonce, member))).digest()[:KEY_NAME_BYTES]
-
-
-def _is_certificate_of(stored: StoredObject, ids: set[bytes]) -> bool:
-    if stored.content is None or stored.attributes is None or stored.content.key_type is not None:
-        return False
-    return bool(stored.attributes.id) and stored.attributes.id in ids
+    return hashlib.sha256(msgspec.msgpack.encode((label, *account, nonce, member))).digest()[:KEY_NAME_BYTES]
 
 
 def _not_found(name: bytes) -> HsmRefusal:

@@ -29,12 +29,14 @@ def describe(request: HsmRequest, state: ReplicatedState) -> str:
             text = f"delete the user or KMIP client {user!r}"
         case SetCryptoUser(user, _, is_new):
             text = f"create the crypto user {user!r}" if is_new else f"reset the password of the crypto user {user!r}"
-        case DeleteCryptoUser(user, with_objects):
+        case DeleteCryptoUser(user, with_objects, force):
             text = f"delete the crypto user {user!r}" + (" and DESTROY all its keys" if with_objects else "")
+            text += ", even those marked as undestroyable" if force else ""
         case DeleteKey(key):
             text = f"DESTROY the key {key.hex()}"
-        case DeleteObject(name):
+        case DeleteObject(name, force):
             text = f"DESTROY the application key or certificate {_object(name, state)}"
+            text += ", even if it is marked as undestroyable" if force else ""
         case RecordCertificate(certificate):
             text = _certificate(certificate)
         case SetRecoveryKey(fact):

@@ -54,7 +54,7 @@ async def locate(call: Call, fields: Fields) -> Payload:
     found.sort()
     if StorageStatus.ONLINE in storage and any(map(_selects_shared, wanted)):
         shared = call.keeper.token_keys.shared(call.client.owner)
-        found += sorted((-kept.initial_at, kept.uid) for kept in shared if _fits(call, kept, wanted))
+        found += [(0, kept.uid) for kept in shared if _fits(call, kept, wanted)]  # A new share never comes first.
     newest_first = found[offset or 0 :][: min(count_max or LOCATED_MAX, LOCATED_MAX)]
     uids = [uid for _, uid in newest_first]
     call.placeholder = uids[0] if len(uids) == 1 else ""
@@ -168,6 +168,10 @@ async def delete_attribute(call: Call, fields: Fields) -> Payload:
     uid, name = call.about(fields), needed(fields.text(Tag.ATTRIBUTE_NAME), Tag.ATTRIBUTE_NAME)
     index = fields.integer(Tag.ATTRIBUTE_INDEX) or 0
     fields.end()
+    if name == Name.OBJECT_GROUP and (shared := call.keeper.token_keys.find_shared(call.client.owner, uid)):
+        group = needed(find(shared.attributes, name, index), Tag.ATTRIBUTE)
+        await call.keeper.token_keys.remove_share(call.client.owner, shared.token_key)
+        return call.identifier(), write_attribute(group)
     async with call.keeper.changes(call.client.owner):
         kept = call.keeper.load(call.client.owner, uid)
         attributes = deleted(kept.attributes, name, index)

@@ -50,6 +50,7 @@ NEVER_EXPORTED: Final = (
 )
 _PERMANENT: Final = {
     HsmCode.KEY_NOT_FOUND: ResultReason.ITEM_NOT_FOUND,
+    HsmCode.NOT_ALLOWED: ResultReason.PERMISSION_DENIED,
     HsmCode.USAGE_NOT_ALLOWED: ResultReason.PERMISSION_DENIED,
     HsmCode.MECHANISM_INVALID: ResultReason.FEATURE_NOT_SUPPORTED,
     HsmCode.NOT_ENABLED: ResultReason.FEATURE_NOT_SUPPORTED,
@@ -89,6 +90,10 @@ class TokenKeys:
     async def delete(self, owner: str, name: bytes) -> None:
         with self._translated():
             await self._keys.delete(_account(owner), name)
+
+    async def remove_share(self, owner: str, name: bytes) -> None:
+        with self._translated():
+            await self._keys.share(_account(owner), name, _account(owner), is_shared=False)
 
     def shared(self, owner: str) -> list[ManagedObject]:
         return [each for info in self._keys.objects(_account(owner)) for each in _as_objects(owner, info)]

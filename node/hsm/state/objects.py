@@ -44,7 +44,8 @@ class StoredObject:
     shares: dict[str, ShareFact] = field(default_factory=dict)
 
     def is_shared_with(self, account: Account) -> bool:
-        return self.shares.get(account.name) == ShareFact(account.generation, True)
+        share = self.shares.get(account.name)
+        return share is not None and share.is_shared and share.generation == account.generation
 
 
 def owner_of(content: ObjectFact) -> Account:
@@ -60,6 +61,8 @@ class ApplicationObjects:
         """The names of each account's objects, including those that aren't visible yet."""
         self.shared: defaultdict[str, set[bytes]] = defaultdict(set)
         """The names of the keys that have a share record for each user, even a revoked one."""
+        self.revision = 0
+        """Counts the changes to the index, for caches of it."""
         self._store = store
         self._token = token
         self._write = write
@@ -71,6 +74,16 @@ class ApplicationObjects:
         for kind in OBJECT_KINDS:
             for record in store.of(kind):
                 self._index(record)
+
+    def attributes_version(self, name: bytes) -> int:
+        """Returns the time of the last change to an object's attributes, in milliseconds."""
+        record = self._store.get(FactKind.OBJECT_ATTRIBUTES, name)
+        return 0 if record is None else record.version
+
+    def share_version(self, name: bytes, user: str) -> int:
+        """Returns the time of the last change to a share, in milliseconds."""
+        record = self._store.get(FactKind.KEY_SHARE, name + user.encode())
+        return 0 if record is None else record.version
 
     async def begin(self) -> None:
         """Reconciles the token's keys with the records on disk. Raises `TokenError`."""
@@ -131,6 +144,7 @@ class ApplicationObjects:
 
     def _index(self, record: Fact) -> None:
         name = record.name[:KEY_NAME_BYTES]
+        self.revision += 1
         if record.kind is FactKind.OBJECT_DELETED:
             self._forget(name)
             return

@@ -16,9 +16,9 @@ from msgspec import msgpack
 
 from keycluster.client.hsm.client import HsmClient
 from keycluster.client.hsm.credentials import read_credentials
-from keycluster.client.hsm.pkcs11.attributes import Extra
 from keycluster.client.hsm.pkcs11.rpc import Length
 from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO, CKR
 from tests.support.client.pkcs11_application import NUMBERS, P256, application, encode_request

@@ -111,6 +111,11 @@ async def test_a_key_is_generated_certified_shared_and_deleted(tmp_path: Path, c
         await shell.user("web", "key unshare tls ci")
         assert (await shell.user("ci", "key list"))["Objects"] == []
 
+        await shell.user("web", "key share tls ci")
+        assert "exists already" in await shell.user("ci", "key generate tls --type p-256", 1)
+        assert (await shell.user("ci", "key unshare tls"))["User"] == "ci"
+        assert (await shell.user("ci", "key list"))["Objects"] == []
+
         assert "still owns" in await shell.officer("user delete web", 1)
         assert len((await shell.officer("user keys"))["Objects"]) == 2
         assert len((await shell.user("web", "key delete tls"))["Deleted"]) == 2

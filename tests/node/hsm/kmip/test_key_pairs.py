@@ -18,7 +18,7 @@ from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import key_item, key_material
 from keycluster.node.hsm.kmip.public_keys import load_private_key
 from keycluster.node.hsm.kmip.spec import KeyFormat, KeyPairAlgorithm, Operation, ResultReason, SignatureAlgorithm, Tag
-from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, integer, octets, structure
+from keycluster.node.hsm.kmip.ttlv import boolean, enumeration, integer, octets, structure, text
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.token.interface import TokenFailed, TokenKind
 from tests.support.node.hsm.applications import code_of
@@ -184,6 +184,23 @@ async def test_only_a_shared_key_is_usable_and_only_while_it_is_shared(tmp_path)
         assert await in_thread(get, cluster.certify("kmip/db"), port, f"{uid}.pub") == "ITEM_NOT_FOUND"
         await alice.share(key.name, "kmip/web", is_shared=False)
         assert await in_thread(get, files, port, f"{uid}.pub") == "ITEM_NOT_FOUND"
+
+
+async def test_a_new_share_never_comes_first_and_a_client_can_remove_it(tmp_path):
+    async with signing_cluster(tmp_path) as (cluster, applications):
+        alice, node = await applications.user("alice"), cluster.hsm.running[0]
+        keys = [await alice.generate_key(KeyType.AES_256, Usage.ENCRYPT, Attributes("data")) for _ in range(2)]
+        uids, group = [key.name.hex() for key in keys], attribute("Object Group", text(0, "crypto-user"))
+
+        async def located(wanted):
+            return [each.value for each in (await call(node, Operation.LOCATE, [wanted])).payload]
+
+        for key in keys:
+            await alice.share(key.name, "kmip/db")
+        assert (await located(name("crypto-user/alice/data")), await located(group)) == (uids[:1], uids)
+        removal = [named(uids[0]), text(Tag.ATTRIBUTE_NAME, "Object Group")]
+        assert (await call(node, Operation.DELETE_ATTRIBUTE, removal)).refusal is None
+        assert await located(group) == uids[1:]
 
 
 async def test_a_shared_aes_key_works_only_with_gcm(tmp_path):

@@ -8,13 +8,15 @@ async with application_cluster(tmp_path) as cluster:
 import hashlib
 from collections.abc import AsyncIterator, Sequence
 from contextlib import ExitStack, asynccontextmanager
+from datetime import UTC, datetime
 from functools import partial
 from pathlib import Path
 
 import trio
+from cryptography import x509
 from cryptography.hazmat.primitives.asymmetric import ec, padding
 from cryptography.hazmat.primitives.hashes import SHA256
-from cryptography.hazmat.primitives.serialization import load_der_public_key
+from cryptography.hazmat.primitives.serialization import Encoding, load_der_public_key
 
 from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY, client_files
 from keycluster.client.hsm.client import HsmClient
@@ -104,6 +106,12 @@ async def code_of(call):
     except HsmRefusal as refusal:
         return refusal.code
     return None
+
+
+def certificate_of(key: ObjectInfo) -> bytes:
+    name, day = x509.Name.from_rfc4514_string("CN=example"), datetime(2030, 1, 1, tzinfo=UTC)
+    builder = x509.CertificateBuilder(name, name, load_der_public_key(key.public), 1, day, day)
+    return builder.sign(ec.generate_private_key(ec.SECP256R1()), SHA256()).public_bytes(Encoding.DER)
 
 
 def check_signs(client: HsmClient, key: ObjectInfo) -> None:

@@ -1,0 +1,60 @@
+"""The PKCS #11 attributes in `Attributes.extra` (formats.md, "Credentials of an HSM application").
+
+The library writes them. Members read them too, to enforce those that restrict an object.
+"""
+
+from typing import Final
+
+import msgspec
+from msgspec import Struct, msgpack
+
+from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.pkcs11 import CKA
+
+Chosen = dict[int, bool | int | bytes]
+"""The values that an application chose, by attribute number."""
+
+RESTRICTIONS: Final[dict[int, bool]] = {
+    CKA.DESTROYABLE: False,
+    CKA.MODIFIABLE: False,
+    CKA.COPYABLE: False,
+    CKA.PRIVATE: True,
+}
+"""The restrictive value of each flag. No update or copy may give it up."""
+
+
+class Extra(Struct, frozen=True, omit_defaults=True):
+    """The content of `Attributes.extra`, in MessagePack.
+
+    Add no field: a value that only an older library can decode would get past the members' checks.
+    """
+
+    attributes: Chosen = {}
+    public_key: Chosen | None = {}
+    """The attributes of a pair's public key. None if the application has destroyed that object."""
+    is_session_key: bool = False
+    """If true, only the process that created the key shows it, and deletes it with its session."""
+
+
+_decoder: Final = msgpack.Decoder(Extra)
+
+
+def read_extra(attributes: Attributes) -> Extra:
+    """Returns the defaults if `extra` is empty, or another program wrote it."""
+    try:
+        return _decoder.decode(attributes.extra)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+        return Extra()
+
+
+def restrictions(chosen: Chosen | None) -> set[int]:
+    """Returns the flags that have their restrictive value."""
+    return {flag for flag, value in RESTRICTIONS.items() if chosen and chosen.get(flag) is value}
+
+
+def is_destroyable(attributes: Attributes) -> bool:
+    """A pair is deleted as a whole, so either key protects it. A session key must end with its session."""
+    extra = read_extra(attributes)
+    return extra.is_session_key or CKA.DESTROYABLE not in restrictions(extra.attributes) | restrictions(
+        extra.public_key
+    )

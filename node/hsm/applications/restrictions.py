@@ -1,0 +1,46 @@
+"""Enforces the PKCS #11 flags that restrict what an owner may do with its object. Each check raises `HsmRefusal`."""
+
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.hsm_attributes import RESTRICTIONS, Chosen, is_destroyable, read_extra, restrictions
+from keycluster.cluster.wire.pkcs11 import CKA
+
+
+def check_deletion(name: bytes, attributes: Attributes | None) -> None:
+    if attributes is not None and not is_destroyable(attributes):
+        raise _prohibited(f"{name.hex()} has CKA_DESTROYABLE false: only the officer can delete it, with --force")
+
+
+def check_update(old: Attributes, new: Attributes) -> None:
+    before, after = read_extra(old), read_extra(new)
+    own, public = restrictions(before.attributes), restrictions(before.public_key)
+    _check_not_loosened(before.attributes, after.attributes)
+    if after.is_session_key and not before.is_session_key:
+        raise _prohibited("a token object can't become a session object")
+    if after.public_key is not None:
+        _check_not_loosened(before.public_key, after.public_key)
+    elif CKA.DESTROYABLE in public:
+        raise _prohibited("the public key has CKA_DESTROYABLE false")
+    if before.is_session_key and not after.is_session_key:  # The library copies a key to the token in this way.
+        if CKA.COPYABLE in own:
+            raise _prohibited("the key has CKA_COPYABLE false")
+        return
+    if CKA.MODIFIABLE in own and (old.label, old.id, before.attributes) != (new.label, new.id, after.attributes):
+        raise _prohibited("the object has CKA_MODIFIABLE false")
+    is_public_fixed = CKA.MODIFIABLE in public and after.public_key is not None
+    if is_public_fixed and _with_names(old, before.public_key) != _with_names(new, after.public_key):
+        raise _prohibited("the public key has CKA_MODIFIABLE false")
+
+
+def _check_not_loosened(before: Chosen | None, after: Chosen) -> None:
+    if lost := sorted(restrictions(before) - restrictions(after)):
+        raise _prohibited(f"CKA_{CKA(lost[0]).name} must stay {str(RESTRICTIONS[lost[0]]).lower()}")
+
+
+def _with_names(attributes: Attributes, public_key: Chosen | None) -> Chosen:
+    """A public key inherits the label and the id, unless it has its own."""
+    return {CKA.LABEL: attributes.label.encode(), CKA.ID: attributes.id, **(public_key or {})}
+
+
+def _prohibited(text: str) -> HsmRefusal:
+    return HsmRefusal(HsmCode.NOT_ALLOWED, text)

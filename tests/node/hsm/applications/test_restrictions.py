@@ -1,0 +1,125 @@
+"""Members enforce CKA_DESTROYABLE, CKA_MODIFIABLE, CKA_COPYABLE and CKA_PRIVATE against a client that ignores them."""
+
+import os
+from pathlib import Path
+
+import pytest
+from msgspec import msgpack
+
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_applications import (
+    Attempt,
+    Attributes,
+    Creation,
+    DeleteCryptoUser,
+    DeleteObject,
+    GenerateKey,
+)
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
+from keycluster.cluster.wire.pkcs11 import CKA
+from keycluster.node.hsm.applications.restrictions import check_update
+from keycluster.node.hsm.state.objects import Account
+from tests.support.node.hsm.applications import application_cluster, code_of, sign_and_verify
+
+ALICE = Account("alice", 1)
+
+
+def attributes(label="ca", *, public=(), session=False, **own):
+    """Encodes PKCS #11 attributes as the library of release 0.3.0 does."""
+
+    def numbered(values):
+        return None if values is None else {int(CKA[name]): value for name, value in dict(values).items()}
+
+    extra = {"attributes": numbered(own), "public_key": numbered(public), "is_session_key": session}
+    return Attributes(label, b"\1", msgpack.encode(extra))
+
+
+PROTECTED = attributes(DESTROYABLE=False)
+FIXED_PUBLIC = {"MODIFIABLE": False}
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "error"),
+    [
+        (PROTECTED, attributes("renamed", DESTROYABLE=False), ""),
+        (attributes(), PROTECTED, ""),
+        (PROTECTED, attributes(DESTROYABLE=True), "DESTROYABLE must stay false"),
+        (PROTECTED, attributes(DESTROYABLE=0), "DESTROYABLE must stay false"),
+        (PROTECTED, Attributes("ca", b"\1", b"\xc1"), "DESTROYABLE must stay false"),
+        (PROTECTED, attributes(DESTROYABLE=False, session=True), "can't become a session object"),
+        (attributes(PRIVATE=True), attributes(), "PRIVATE must stay true"),
+        (attributes(COPYABLE=False), attributes(), "COPYABLE must stay false"),
+        (attributes(MODIFIABLE=False), attributes(), "MODIFIABLE must stay false"),
+        (attributes(MODIFIABLE=False), attributes("renamed", MODIFIABLE=False), "has CKA_MODIFIABLE false"),
+        (attributes(MODIFIABLE=False), attributes(MODIFIABLE=False, SUBJECT=b"x"), "has CKA_MODIFIABLE false"),
+        (attributes(MODIFIABLE=False), attributes(MODIFIABLE=False, public=None), ""),
+        (attributes(MODIFIABLE=False, session=True), attributes("kept", MODIFIABLE=False), ""),
+        (attributes(COPYABLE=False, session=True), attributes(COPYABLE=False), "has CKA_COPYABLE false"),
+        (attributes(public={"DESTROYABLE": False}), attributes(public=None), "public key has CKA_DESTROYABLE"),
+        (attributes(public={"DESTROYABLE": False}), attributes(), "DESTROYABLE must stay false"),
+        (attributes(public=FIXED_PUBLIC), attributes("renamed", public=FIXED_PUBLIC), "public key has CKA_MODIFIABLE"),
+        (attributes(public=FIXED_PUBLIC), attributes(public=FIXED_PUBLIC, SUBJECT=b"x"), ""),
+    ],
+)
+def test_an_update_gives_up_no_restriction(old: Attributes, new: Attributes, error: str) -> None:
+    if error:
+        with pytest.raises(HsmRefusal, match=error):
+            check_update(old, new)
+    else:
+        check_update(old, new)
+
+
+@pytest.mark.slow
+async def test_only_the_officer_deletes_an_undestroyable_key_and_only_by_force(tmp_path: Path) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        alice = await cluster.user("alice")
+        key, by_public_key, of_session = [
+            await alice.generate_key(KeyType.P256, Usage.SIGN, each)
+            for each in (
+                PROTECTED,
+                attributes(public={"DESTROYABLE": False}),
+                attributes(DESTROYABLE=False, session=True),
+            )
+        ]
+        await alice.delete(of_session.name)
+        for call in (
+            alice.delete(key.name),
+            alice.delete(by_public_key.name),
+            alice.set_attributes(key.name, Attributes("ca")),
+            cluster.hsm.running[0].application_keys.delete(ALICE, key.name, force=True),
+            cluster.as_officer(DeleteObject(key.name)),
+            cluster.as_officer(DeleteCryptoUser("alice", with_objects=True)),
+        ):
+            assert await code_of(call) is HsmCode.NOT_ALLOWED
+        await sign_and_verify(alice, key)
+        await cluster.as_officer(DeleteObject(key.name, force=True))
+        await cluster.as_officer(DeleteCryptoUser("alice", with_objects=True, force=True))
+        assert cluster.hsm.running[0].application_keys.objects(None) == []
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_polls")
+async def test_an_abandoned_attempt_deletes_no_undestroyable_key(tmp_path: Path) -> None:
+    """A retry of the same creation gets the earlier key. The third member has never heard of it."""
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        hsm = cluster.hsm
+        first, second, third = (node.application_keys for node in hsm.running.values())
+
+        def request(wanted, *nonces):
+            abandoned = tuple(Attempt(nonce, "hsm-a") for nonce in nonces)
+            return GenerateKey(Creation(os.urandom(16), abandoned), KeyType.P256, Usage.SIGN, wanted)
+
+        plain, protected = request(attributes()), request(PROTECTED)
+        tightened = await first.generate(ALICE, plain)
+        await first.set_attributes(ALICE, tightened.name, attributes("other", DESTROYABLE=False))
+        await hsm.cut(0, 2)
+        await hsm.cut(1, 2)
+        key = await first.generate(ALICE, protected)
+        nonces = plain.creation.nonce, protected.creation.nonce
+        assert await code_of(third.generate(ALICE, request(attributes(), *nonces))) is HsmCode.TOO_FEW_COPIES
+        assert await second.generate(ALICE, request(PROTECTED, *nonces)) == key
+        new = await second.generate(ALICE, request(attributes(), *nonces))
+        hsm.cuts.clear()
+        await hsm.until_all_serve()
+        for keys in (first, second, third):
+            assert {each.name for each in keys.objects(ALICE)} == {tightened.name, key.name, new.name}

@@ -1,0 +1,119 @@
+"""A share never changes which object a label, an id or the first search result selects for its recipient."""
+
+from pathlib import Path
+
+import pytest
+import trio
+from msgspec import msgpack
+
+from keycluster.client.hsm.pkcs11.attributes import present
+from keycluster.cluster.wire.hsm import HsmCode
+from keycluster.cluster.wire.hsm_applications import OBJECTS_PER_PAGE, Attributes
+from keycluster.cluster.wire.hsm_attributes import Extra
+from keycluster.cluster.wire.hsm_facts import FactKind, ShareFact
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Operation, Usage
+from keycluster.cluster.wire.pkcs11 import CKA
+from tests.support.node.hsm.applications import application_cluster, certificate_of, code_of, sign_and_verify
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
+
+CA = Attributes("ca", b"\1")
+NAMES = {int(CKA.LABEL): b"ca", int(CKA.ID): b"\1"}
+
+
+async def generate(user, attributes=CA):
+    return await user.generate_key(KeyType.P256, Usage.SIGN, attributes)
+
+
+async def selected(user, label=b"ca", id_=b"\1"):
+    """Returns the names of all objects in which a PKCS #11 program would find this label or this id."""
+    shown = (each for info in await user.objects() for each in present(info) if each)
+    return {each.stored.name for each in shown if each.matches({CKA.LABEL: label}) or each.matches({CKA.ID: id_})}
+
+
+async def share_as_0_3_0(cluster, key, user):
+    await trio.sleep(0.005)  # Versions are times in milliseconds.
+    for node in cluster.hsm.running.values():
+        await node.application_keys._store(FactKind.KEY_SHARE, key.name + user.encode(), ShareFact(1, True))
+
+
+@pytest.mark.parametrize("release", ["0.3.0", "current"])
+@pytest.mark.parametrize("holder", ["web", "alice"])
+async def test_no_route_gives_another_user_a_label_or_id(tmp_path: Path, holder: str, release: str) -> None:
+    """The key is the recipient's own, or alice has shared it. Mallory's share is older than alice's."""
+    async with application_cluster(tmp_path) as cluster:
+        users = {name: await cluster.user(name) for name in ("web", "alice", "mallory")}
+        web, mallory = users["web"], users["mallory"]
+
+        async def share(owner, key):
+            await (share_as_0_3_0(cluster, key, "web") if release == "0.3.0" else owner.share(key.name, "web"))
+
+        early = await generate(mallory, Attributes("early", b"\2"))
+        await share(mallory, early)
+        key = await generate(users[holder])
+        certificate = await users[holder].store_certificate(certificate_of(key), CA)
+        if holder == "alice":
+            await share(users[holder], key)
+        expected = {key.name, certificate.name}
+        assert await selected(web) == expected
+
+        hidden = msgpack.encode(Extra(NAMES, NAMES))
+        for attributes in (CA, Attributes("ca", b"\3"), Attributes("x", b"\1"), Attributes("y", b"\4", hidden)):
+            await share(mallory, await generate(mallory, attributes))
+            assert await selected(web) == expected
+        for attributes in (Attributes("ca", b"\2"), Attributes("z", b"\2", hidden), CA):
+            await mallory.store_certificate(certificate_of(early), attributes)
+            assert await selected(web) == expected
+        await mallory.set_attributes(early.name, CA)
+        assert await selected(web) == expected
+        assert await selected(web, b"early", b"\2") >= {early.name}
+        await mallory.share(early.name, "web")
+        assert await selected(web) == expected
+
+        subject = msgpack.encode(Extra({int(CKA.SUBJECT): b"subject"}))
+        await users[holder].set_attributes(key.name, Attributes("ca", b"\1", subject))
+        await users[holder].share(key.name, "web" if holder == "alice" else "alice")
+        assert await selected(web) == expected
+
+
+async def test_a_key_without_its_label_works_by_its_name_and_yields_to_a_later_own_key(tmp_path: Path) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        web, alice = await cluster.user("web"), await cluster.user("alice")
+        first, second = await generate(alice), await generate(alice)
+        for key in (first, second):
+            await alice.share(key.name, "web")
+        own_certificate = await web.store_certificate(certificate_of(first), CA)
+        assert await selected(web) == {first.name, own_certificate.name}
+        assert await selected(web, second.name.hex().encode(), second.name) == {second.name}
+        await sign_and_verify(web, second)
+
+        own = await generate(web)
+        assert await selected(web) == {own.name, own_certificate.name}
+        assert await selected(alice) == {first.name, second.name}
+
+
+async def test_shared_keys_are_listed_last_and_oldest_first(tmp_path: Path) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        web, alice = await cluster.user("web"), await cluster.user("alice")
+        own, shared = await generate(web), []
+        for number in range(OBJECTS_PER_PAGE + 2):
+            shared.append((await generate(alice, Attributes(str(number)))).name)
+            await alice.share(shared[-1], "web")
+        assert [each.name for each in await web.objects()] == [own.name, *shared]
+
+
+async def test_the_recipient_removes_its_own_share_and_no_other(tmp_path: Path) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        web, ci, alice = [await cluster.user(name) for name in ("web", "ci", "alice")]
+        key = await generate(alice)
+        assert await code_of(web.share(key.name, "web", is_shared=False)) is HsmCode.KEY_NOT_FOUND
+        for user in ("web", "ci"):
+            await alice.share(key.name, user)
+        assert await code_of(web.share(key.name, "ci", is_shared=False)) is HsmCode.NOT_ALLOWED
+        for _ in range(2):
+            await web.share(key.name, "web", is_shared=False)
+        assert await web.objects() == []
+        assert await code_of(web.use(key.name, Operation(Mechanism.ECDSA, bytes(32)))) is not None
+        assert await code_of(web.share(key.name, "web")) is not None
+        assert [each.shared_with for each in await alice.objects()] == [("ci",)]
+        await sign_and_verify(ci, key)
