@@ -59,7 +59,7 @@ def new_recovery_key(folder: Path) -> dict[str, bytes]:
 
     from keycluster.cli.common.recovery_shares import new_recovery_key as create
 
-    created = create(Namespace(shares=(2, 3), shares_to=folder), EAST, real_environment().entropy)
+    created = create(Namespace(shares=(2, 3), shares_to=folder, custodians=[]), EAST, real_environment().entropy)
     created.hand_out()
     return {"public_key": created.key.public_key, "authentication_key": created.key.authentication_key}
 

@@ -34,7 +34,7 @@ class Key:
 
 
 def new_key(directory: Path) -> Key:
-    made = new_recovery_key(Namespace(shares=(2, 3), shares_to=directory), "on-prem-1", RealEntropy())
+    made = new_recovery_key(Namespace(shares=(2, 3), shares_to=directory, custodians=[]), "on-prem-1", RealEntropy())
     made.hand_out()
     return Key(recovery_key_id(made.key.public_key), [path.read_text() for path in sorted(directory.iterdir())])
 

@@ -28,7 +28,7 @@ CLEARED: Final = "\x1b[H\x1b[2J\x1b[3J"
 
 
 def add_share_options(parser: argparse.ArgumentParser) -> None:
-    """Adds --shares and --shares-to."""
+    """Adds --shares, --shares-to and --custodian."""
     threshold, count = DEFAULT_SHARES
     parser.add_argument(
         "--shares",
@@ -42,6 +42,15 @@ def add_share_options(parser: argparse.ArgumentParser) -> None:
         type=Path,
         metavar="DIR",
         help="write each share to its own file (mode 0600) in this new directory instead of printing it",
+    )
+    parser.add_argument(
+        "--custodian",
+        dest="custodians",
+        type=Path,
+        action="append",
+        default=[],
+        metavar="FILE",
+        help="encrypt a share to the age, SSH or OpenPGP public key in this file (once for each share, in order)",
     )
 
 
@@ -72,22 +81,25 @@ def new_recovery_key(
         raise CommandFailed(f"--shares: {error}", status=2) from None
     key = derive_recovery_key(secret).for_nodes
     name = f"recovery key {recovery_key_id(key.public_key)} of {kind} {region}"
+    texts = [
+        f"share {number} of {count} of {name}; any {threshold} open its backups\n\n{_in_lines(share)}\n"
+        for number, share in enumerate(shares, start=1)
+    ]
+    files = _share_files(texts, options.custodians)  # Now, so that an unusable key fails before anything changes.
 
     def hand_out() -> None:
-        texts = [
-            f"share {number} of {count} of {name}; any {threshold} open its backups\n\n{_in_lines(share)}\n"
-            for number, share in enumerate(shares, start=1)
-        ]
         if options.shares_to is None:
             _print_shares(texts)
         else:
-            _write_shares(texts, options.shares_to)
+            _write_shares(files, options.shares_to)
 
     return NewRecoveryKey(key, hand_out)
 
 
 def can_hand_out(options: argparse.Namespace, *, json: bool) -> bool:
-    """Whether there is a terminal or a directory to receive the shares."""
+    """Whether there is a terminal or a directory to receive the shares. Raises CommandFailed."""
+    if options.custodians and options.shares_to is None:
+        raise CommandFailed("--custodian needs --shares-to DIR", status=2)
     return options.shares_to is not None or (not json and sys.stdout is not None and sys.stdout.isatty())
 
 
@@ -126,6 +138,7 @@ def ask_for_recovery_key(files: "list[Path]", wanted: str) -> "OpenRecoveryKey":
 
 def _from_files(files: "list[Path]", problems: list[str]) -> Iterator[tuple[str, str]]:
     """Reads recovery shares from files, each with its file's name. Adds files without a share to `problems`."""
+    from keycluster.cli.common.custodians import is_encrypted
     from keycluster.cli.common.share_input import ShareSplitter
 
     for path in files:
@@ -136,7 +149,8 @@ def _from_files(files: "list[Path]", problems: list[str]) -> Iterator[tuple[str,
             continue
         texts = list(ShareSplitter().split(ascii_content(content).splitlines()))
         if not texts:
-            problems.append(f"{path}: there is no share in it")
+            is_closed = is_encrypted(ascii_content(content))
+            problems.append(f"{path}: {'its custodian must decrypt it' if is_closed else 'there is no share in it'}")
         yield from ((str(path), text) for text in texts)
 
 
@@ -168,12 +182,25 @@ def _print_shares(texts: list[str]) -> None:
     sys.stdout.flush()
 
 
-def _write_shares(texts: list[str], folder: Path) -> None:
+def _write_shares(files: dict[str, bytes], folder: Path) -> None:
     from keycluster.cli.common.files import write_new_files
 
     if os.path.lexists(folder):
         raise CommandFailed(f"{folder} exists", hint="shares are only written to a new directory")
-    write_new_files(folder, {f"share-{number}.txt": text.encode() for number, text in enumerate(texts, start=1)})
+    write_new_files(folder, files)
+
+
+def _share_files(texts: list[str], public_keys: list[Path]) -> dict[str, bytes]:
+    """Returns each share's file by name, encrypted if the custodians' public keys are given."""
+    from keycluster.cli.common.custodians import read_custodians
+
+    if not public_keys:
+        return {f"share-{number}.txt": text.encode() for number, text in enumerate(texts, start=1)}
+    if len(public_keys) != len(texts):
+        message = f"{len(texts)} shares need {len(texts)} --custodian options, not {len(public_keys)}"
+        raise CommandFailed(message, hint="--shares M/N sets their number", status=2)
+    pairs = enumerate(zip(read_custodians(public_keys), texts, strict=True), start=1)
+    return {f"share-{number}.{custodian.suffix}": custodian.encrypt(text) for number, (custodian, text) in pairs}
 
 
 def _in_lines(share: str) -> str:
