@@ -27,7 +27,7 @@ from keycluster.cluster.wire.frames import (
     decode_replies,
     encode_requests,
 )
-from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest, LogIn, Session
+from keycluster.cluster.wire.hsm import HsmMessage, HsmRefusal, HsmRequest, LogIn, Session, decode_refusal
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 
 READ_BYTES: Final = 256 * 1024
@@ -177,11 +177,7 @@ class HsmLink:
 def _answer(reply: Reply[Raw], asked: type[HsmRequest]) -> HsmMessage | HsmRefusal:
     if not reply.failed:
         return msgspec.msgpack.decode(reply.body, type=ALL_ANSWERS[asked])
-    failure = decode_failure(reply.body)
-    try:
-        return HsmRefusal(HsmCode(failure.code), failure.message)
-    except ValueError:  # An error code from a newer release.
-        return HsmRefusal(HsmCode.TOKEN_FAILED, failure.message)
+    return decode_refusal(reply.body)
 
 
 @asynccontextmanager

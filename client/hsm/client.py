@@ -1,7 +1,8 @@
 """`HsmClient`: a crypto user's operations, with failover between the cluster's members.
 
 A client stays with one member, chosen at random, until that member fails, hangs or refuses for a reason of its own. It
-then repeats the call at the next one. Every operation is safe to repeat.
+then repeats the call at the next one. Every operation is safe to repeat. If a member knows that the user, key or share
+was deleted or revoked, the call fails there: another member could only serve it by lagging.
 """
 
 import os
@@ -134,9 +135,18 @@ class HsmClient:
         self.close()
 
     def change_password(self, password: str) -> Spread:
-        """Changes the user's password. Other processes keep their connections, but can't open new ones."""
-        spread: Spread = self._write(ChangePassword(password))
-        self._login = self._login[0], LogInCryptoUser(self.credentials.user, password)
+        """Changes the user's password. Other processes keep their connections, but can't open new ones.
+
+        After `TOO_FEW_COPIES` the new password is in effect at every member that responded, but isn't durable.
+        """
+        login = LogInCryptoUser(self.credentials.user, password)
+        try:
+            spread = self._write(ChangePassword(password))
+        except HsmRefusal as refusal:
+            if refusal.code is HsmCode.TOO_FEW_COPIES:
+                self._login = self._login[0], login
+            raise
+        self._login = self._login[0], login
         return spread
 
     def _set_login(self, request: LogInCryptoUser | None) -> None:
@@ -223,7 +233,7 @@ class HsmClient:
                     results[index] = response.content
                 elif isinstance(response, HsmRefusal):
                     results[index] = response
-                    if response.retryable or response.code in (*_TRY_ANOTHER, HsmCode.SESSION_REVOKED):
+                    if _may_succeed_elsewhere(response) or response.code is HsmCode.SESSION_REVOKED:
                         again[index] = response
             pending = list(again)
             if again:
@@ -232,7 +242,8 @@ class HsmClient:
         try:
             self._run(send)
         except HsmRefusal as refusal:
-            return [results.get(index, refusal) for index in range(len(requests))]
+            if refusal not in results.values():  # Such as a failed login, which supersedes the earlier errors.
+                results.update(dict.fromkeys(pending, refusal))
         return [results[index] for index in range(len(requests))]
 
     def random_bytes(self, count: int) -> bytes:
@@ -283,7 +294,7 @@ class HsmClient:
                     while stale := self._take_idle(member):
                         stale.close()
                 except HsmRefusal as refusal:
-                    if not refusal.retryable and refusal.code not in _TRY_ANOTHER:
+                    if not _may_succeed_elsewhere(refusal):
                         raise
                     errors[member.node] = refusal
                 else:
@@ -291,6 +302,7 @@ class HsmClient:
                         self._prefer(member)
                     return result
             refusals = [error for error in errors.values() if isinstance(error, HsmRefusal)]
+            refusals.sort(key=lambda refusal: refusal.code is not HsmCode.TOO_FEW_COPIES)  # That one had an effect.
             final = next((refusal for refusal in refusals if not refusal.retryable), None)
             is_late = time.monotonic() + backoff.pause_s >= deadline
             if final is not None and (is_late or not any(each.code is HsmCode.THROTTLED for each in refusals)):
@@ -373,3 +385,7 @@ class HsmClient:
             return
         with self._lock:
             self._idle.append(connection)
+
+
+def _may_succeed_elsewhere(refusal: HsmRefusal) -> bool:
+    return refusal.retryable or (refusal.code in _TRY_ANOTHER and not refusal.is_revoked)

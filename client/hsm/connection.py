@@ -23,7 +23,7 @@ from keycluster.cluster.wire.frames import (
     decode_replies,
     encode_requests,
 )
-from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest
+from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest, decode_refusal
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 
 READ_BYTES: Final = 65_536
@@ -108,11 +108,7 @@ def _result(reply: Reply[Raw], requests: Sequence[HsmRequest]) -> Result:
         raise FrameMalformed(decode_failure(reply.body).message)
     if not reply.failed:
         return msgspec.msgpack.decode(reply.body, type=ALL_ANSWERS[type(requests[reply.id - 1])])
-    failure = decode_failure(reply.body)
-    try:
-        return HsmRefusal(HsmCode(failure.code), failure.message)
-    except ValueError:  # An error code from a newer release.
-        return HsmRefusal(HsmCode.TOKEN_FAILED, failure.message)
+    return decode_refusal(reply.body)
 
 
 def _reason(error: Exception) -> str:

@@ -12,9 +12,11 @@ operation's name is its request's class name. All messages are arrays, and new f
 from enum import StrEnum
 from typing import Annotated, ClassVar, Final
 
-from msgspec import Meta, Struct
+import msgspec
+from msgspec import Meta, Raw, Struct
 
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.frames import Failure, FrameMalformed
 
 HSM_LINK_VERSION: Final = 3
 """The link protocol's version. formats.md lists the changes in each."""
@@ -68,12 +70,12 @@ class HsmCode(StrEnum):
     """The key has reached AES-GCM's limit on encryptions with random nonces. It can still decrypt."""
     CIPHERTEXT_INVALID = "CiphertextInvalid"
     TOO_FEW_COPIES = "TooFewCopies"
-    """The write isn't stored in two AZs, so it doesn't count as done."""
+    """The write isn't stored in two AZs, so it doesn't count as done. A revocation is in effect at this member."""
     TOKEN_FULL = "TokenFull"  # noqa: S105
     TOKEN_FAILED = "TokenFailed"  # noqa: S105
     THROTTLED = "Throttled"
     NOT_READY = "NotReady"
-    """The member hasn't caught up with the others, or can't write its log."""
+    """The member hasn't caught up with the others, has been cut off from them for too long, or can't write its log."""
     NOT_ENABLED = "NotEnabled"
     """A member's release doesn't support the feature, or the officer hasn't enabled it."""
     LIMIT_EXCEEDED = "LimitExceeded"
@@ -90,15 +92,36 @@ class HsmCode(StrEnum):
 class HsmRefusal(Exception):
     """An error response from an HSM node, with a `code` (`HsmCode`) and a `message`. Both sides raise it."""
 
-    def __init__(self, code: HsmCode, message: str = "") -> None:
+    def __init__(self, code: HsmCode, message: str = "", *, is_revoked: bool = False) -> None:
         super().__init__(message or code)
         self.code = code
         self.message = message
+        self.is_revoked = is_revoked
+        """Whether the member knows that the user, key or share was deleted or revoked. A client must then not try
+        another member, which could only succeed by lagging. Without this, "not found" may mean that this one lags."""
 
     @property
     def retryable(self) -> bool:
         """Whether the request might succeed at another member."""
         return self.code in (HsmCode.TOKEN_FAILED, HsmCode.TOKEN_FULL, HsmCode.NOT_READY, HsmCode.THROTTLED)
+
+
+class HsmFailure(Failure, frozen=True, array_like=True):
+    """An `HsmRefusal` on the wire."""
+
+    is_revoked: bool = False
+
+
+def decode_refusal(body: Raw) -> HsmRefusal:
+    """Decodes the body of a reply with `failed` set. Raises `FrameMalformed`."""
+    try:
+        failure = msgspec.msgpack.decode(body, type=HsmFailure)
+    except (msgspec.MsgspecError, RecursionError, UnicodeDecodeError):
+        raise FrameMalformed("not a failure") from None
+    try:
+        return HsmRefusal(HsmCode(failure.code), failure.message, is_revoked=failure.is_revoked)
+    except ValueError:  # An error code from a newer release.
+        return HsmRefusal(HsmCode.TOKEN_FAILED, failure.message)
 
 
 class HsmMessage(Struct, frozen=True, array_like=True, gc=False):
@@ -149,7 +172,11 @@ class ChangePassword(HsmRequest, frozen=True, gc=False):
 
 
 class Spread(HsmMessage, frozen=True, gc=False):
-    """The response to an update that every member must receive. It lists those that haven't acknowledged it."""
+    """The response to an update that every member must receive. It lists those that haven't acknowledged it.
+
+    A user's revocation or deletion gets `TOO_FEW_COPIES` instead, until it is durable. The officer always gets this
+    response, because it can carry the update to the missing members itself.
+    """
 
     missing: tuple[NodeId, ...] = ()
     """The members that don't have the update yet. They get it once they reach another member, and before they serve

@@ -1,8 +1,9 @@
 """The requests that the officer and other members send to an HSM node (docs/internals/formats.md, "HSM link")."""
 
+from enum import StrEnum
 from typing import Annotated, ClassVar, Final
 
-from msgspec import Meta
+from msgspec import Meta, field
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import (
@@ -34,6 +35,21 @@ _OFFICER: Final = (HsmRole.OFFICER,)
 _MEMBER: Final = (HsmRole.MEMBER,)
 
 
+class Counted(StrEnum):
+    """The kinds of object that a member counts. Counts are keyed by strings, so that later releases can add kinds."""
+
+    KEY_STORE_KEYS = "key_store_keys"
+    APPLICATION_KEYS = "application_keys"
+    """Including the key pairs of KMIP clients."""
+    CERTIFICATES = "certificates"
+    KMIP_OBJECTS = "kmip_objects"
+    SHARES = "shares"
+    CRYPTO_USERS = "crypto_users"
+    SERVICE_USERS = "service_users"
+    CREDENTIALS = "credentials"
+    """The recorded client certificates of crypto users and KMIP clients, including revoked ones."""
+
+
 # Requests from the officer
 
 
@@ -53,6 +69,8 @@ class MemberStatus(HsmMessage, frozen=True, gc=False):
     is_removed: bool
     is_reached: bool
     """Whether the responding member has a connection to this one. True for the responding member itself."""
+    unsynced_s: float = 0.0
+    """The time since the responding member last fetched this one's records, or since it started. Link version 3."""
 
 
 class UserStatus(HsmMessage, frozen=True, gc=False):
@@ -86,6 +104,8 @@ class HsmStatus(HsmMessage, frozen=True, gc=False):
     link_version: int
     unbudgeted: int = 0
     """The number of keys for which this member hasn't yet received a share of the encryption budget."""
+    counts: dict[str, int] = field(default_factory=dict)
+    """The number of objects of each kind (`Counted`). Link version 3."""
 
 
 class SetPassword(HsmRequest, frozen=True, gc=False):
@@ -142,6 +162,26 @@ class WrapMaskingKey(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
     node: NodeId
+
+
+class ReadAccessRecords(HsmRequest, frozen=True, gc=False):
+    """Reads a page of the records that `RelayAccessRecords` accepts. The response is a `Facts`. Link version 3."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+    after: Annotated[int, Meta(ge=0, le=2**63 - 1)] = 0
+
+
+class RelayAccessRecords(HsmRequest, frozen=True, gc=False):
+    """Delivers records of users, credentials, shares, revocations and deletions from a member that is cut off.
+
+    Each must be signed by a current member, which has checked any approval. So the request needs none, and gives the
+    officer no new power. The response is a `Taken`. Link version 3.
+    """
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+    facts: Annotated[tuple[Fact, ...], Meta(max_length=FACTS_MAX)]
 
 
 class DescribeKeys(HsmRequest, frozen=True, gc=False):
@@ -278,6 +318,20 @@ class Members(HsmMessage, frozen=True, gc=False):
     records: Annotated[tuple[Fact, ...], Meta(max_length=MEMBER_RECORDS_MAX)]
 
 
+class ReadHealth(HsmRequest, frozen=True, gc=False):
+    """Reads the part of a member's status that its monitoring port also shows. Link version 3."""
+
+
+class Health(HsmMessage, frozen=True, gc=False):
+    trouble: Annotated[str, Meta(max_length=512)]
+    """The reason why the member doesn't serve. Empty if it serves."""
+    unreached: Annotated[tuple[Annotated[str, Meta(max_length=64)], ...], Meta(max_length=MEMBER_RECORDS_MAX)]
+    """The current members that it has no connection to."""
+    counts: Annotated[
+        dict[Annotated[str, Meta(max_length=64)], Annotated[int, Meta(ge=0, le=2**31 - 1)]], Meta(max_length=64)
+    ]
+
+
 ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     **ANSWERS,
     **APPLICATION_ANSWERS,
@@ -289,6 +343,8 @@ ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     RevokeCertificate: Spread,
     ChangeMember: Spread,
     WrapMaskingKey: Content,
+    ReadAccessRecords: Facts,
+    RelayAccessRecords: Taken,
     DescribeKeys: KeysDescribed,
     ReadLog: LogPart,
     Introduce: Done,
@@ -297,5 +353,6 @@ ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     ShareEncryptions: EncryptionsShared,
     WhoIsLoggedIn: LoggedIn,
     ReadMembers: Members,
+    ReadHealth: Health,
 }
 """Maps every operation of the link to its response type."""

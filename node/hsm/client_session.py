@@ -21,6 +21,8 @@ class ClientSession:
     """The version of the user's password at login. The session is revoked when the user's `epoch` changes."""
     serial: str = ""
     """The serial number of an application's certificate, in hexadecimal. Empty for other clients."""
+    certificate: bytes = b""
+    """An application's certificate, in DER."""
 
     @property
     def is_application(self) -> bool:

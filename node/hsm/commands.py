@@ -29,10 +29,19 @@ from keycluster.cluster.wire.hsm import (
     LogIn,
     MakeKey,
     Session,
+    Spread,
 )
-from keycluster.cluster.wire.hsm_applications import CRYPTO_USER, ReadMaskingState, UseKey
+from keycluster.cluster.wire.hsm_applications import (
+    CRYPTO_USER,
+    DeleteCryptoUser,
+    DeleteObject,
+    ReadMaskingState,
+    SetCryptoUser,
+    ShareKey,
+    UseKey,
+)
 from keycluster.cluster.wire.hsm_custody import ReadBackup, ReadCustody, RequestChallenge, SubmitApprovals
-from keycluster.cluster.wire.hsm_facts import OFFICER
+from keycluster.cluster.wire.hsm_facts import MEMBERS_MAX, OFFICER
 from keycluster.cluster.wire.hsm_officer import (
     ALL_ANSWERS,
     ChangeMember,
@@ -40,11 +49,14 @@ from keycluster.cluster.wire.hsm_officer import (
     DescribeKeys,
     Introduce,
     LoggedIn,
+    ReadAccessRecords,
     ReadFacts,
+    ReadHealth,
     ReadLog,
     ReadMembers,
     ReadStatus,
     RecordCertificate,
+    RelayAccessRecords,
     RevokeCertificate,
     SetPassword,
     ShareEncryptions,
@@ -71,16 +83,19 @@ from keycluster.node.hsm.users import Users
 BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
     RevokeCertificate, Introduce, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions, ReadCustody, RequestChallenge,
-    SubmitApprovals,
+    SubmitApprovals, ReadAccessRecords, RelayAccessRecords, ReadHealth,
 )  # fmt: skip
 """Requests that a member serves after startup, before it has fetched the records that it missed from its peers.
 
 These are the peers' replication requests and the officer's commands. Users must wait: a password may have changed, and
-checking the new password against the old hash could lock the user out.
+checking the new password against the old hash could lock the user out. A member that has been cut off for too long
+serves the same requests.
 """
+OFFICER_BEFORE_READY: Final = (*BEFORE_READY, SetCryptoUser, DeleteCryptoUser, DeleteKey, DeleteObject)
+"""The officer's revocations take effect wherever they arrive."""
 UNLOGGED: Final = (
     Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers, ReadMaskingState,
-    ReadCustody, RequestChallenge, ReadBackup,
+    ReadCustody, RequestChallenge, ReadBackup, ReadAccessRecords, ReadHealth,
 )  # fmt: skip
 """Requests that aren't logged. They also work while the log can't be written, so that the officer can see why."""
 CANCELLED: Final = "Cancelled"
@@ -122,7 +137,7 @@ class CommandHandler:
             LogIn: self._log_in,
             ChangePassword: self._change_password,
             MakeKey: lambda _client, request, request_id: keys.make(request, request_id),
-            DeleteKey: lambda _client, request, _: keys.delete(request),
+            DeleteKey: lambda client, request, _: keys.delete(request, is_officer=client.role is HsmRole.OFFICER),
             ListKeys: self._list_keys,
             GenerateRandom: self._generate_random,
             ReadStatus: lambda _client, _request, _: members.status(users.status()),
@@ -140,6 +155,9 @@ class CommandHandler:
             ShareEncryptions: lambda _client, request, _: encryptions.share(request),
             WhoIsLoggedIn: self._who_is_logged_in,
             ReadMembers: lambda _client, request, _: members.read_members(request),
+            ReadHealth: lambda _client, _request, _: members.health(),
+            ReadAccessRecords: lambda _client, request, _: members.read_access_records(request),
+            RelayAccessRecords: lambda _client, request, _: members.take_relayed(request),
         }
         require({*self._handlers, Encrypt, Decrypt, UseKey} == set(ALL_ANSWERS), "every operation has a handler")
 
@@ -151,6 +169,7 @@ class CommandHandler:
             return None
         client = ClientSession(certified_name(stream.peer_certificate), stream.peer_public_key, stream.peer_address)
         if client.name.startswith(CRYPTO_USER):
+            client.certificate = stream.peer_certificate
             client.serial = ClientCertificate.read(stream.peer_certificate).serial
             with suppress(HsmRefusal):  # `check` tries again, and the first request gets the error.
                 self._applications.users.admit(client)
@@ -171,10 +190,11 @@ class CommandHandler:
 
     def check(self, client: ClientSession, kind: type[HsmRequest]) -> None:
         """Raises `HsmRefusal` unless the client may send this kind of request now."""
+        trouble = self._members.trouble()
         if client.is_application:
             if client.role is None:
                 self._applications.users.admit(client)
-            if not self._members.trouble():  # Otherwise this member may not know the user yet.
+            if not trouble:  # Otherwise this member may not know the user yet.
                 self._applications.check(client, kind)
         elif client.role is HsmRole.USER:
             self._users.check(client)
@@ -184,9 +204,10 @@ class CommandHandler:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{kind.__name__} requires a login, or a different role")
         if client.role is HsmRole.MEMBER and kind is not ReadFacts and not self._members.is_living(client.public_key):
             raise HsmRefusal(HsmCode.NOT_ALLOWED, "the member was removed")
-        trouble = self._members.trouble()
-        if trouble and kind not in (FOR_REMOVED if self._members.is_removed else BEFORE_READY):
-            raise HsmRefusal(HsmCode.NOT_READY, trouble)
+        if trouble:
+            served = OFFICER_BEFORE_READY if client.role is HsmRole.OFFICER else BEFORE_READY
+            if kind not in (FOR_REMOVED if self._members.is_removed else served):
+                raise HsmRefusal(HsmCode.NOT_READY, trouble)
 
     # Requests.
 
@@ -199,6 +220,8 @@ class CommandHandler:
             self.check(client, type(request))
             self._custody.gate.admit(client, request)
             response = await self._handlers[type(request)](client, request, request_id)
+            if isinstance(response, Spread) and _must_be_durable(client, request):
+                self._members.require_durable(response)
         except HsmRefusal as refusal:
             response = refusal
         except TokenError as error:
@@ -298,18 +321,35 @@ class CommandHandler:
         return LoggedIn(self._users.logged_in(request.user))
 
 
+def _must_be_durable(client: ClientSession, request: HsmRequest) -> bool:
+    """Whether an update fails until it is durable. Every update does, unless it is excepted here."""
+    if client.role is HsmRole.OFFICER:  # It relays the update to more members, and applies the rule then.
+        return False
+    if isinstance(request, ShareKey):  # A share that is in effect must not look as if it had failed.
+        return not request.is_shared
+    # A region changes kmsuser's password whenever it connects, which must work with one surviving member.
+    return client.is_application or not isinstance(request, ChangePassword)
+
+
 def _subject(request: HsmRequest) -> str:
     """Returns the key, user, certificate or member that the request refers to, for the log."""
-    if isinstance(request, Encrypt | Decrypt | MakeKey | DeleteKey):
-        return request.key.hex()
-    if isinstance(request, LogIn | SetPassword | DeleteUser):
-        return request.user
-    if isinstance(request, RevokeCertificate):
-        return request.serial
-    if isinstance(request, RecordCertificate):
-        with suppress(ValueError):
-            certificate = ClientCertificate.read(request.certificate)
-            return f"{certificate.name} {certificate.serial}"
-    if isinstance(request, ChangeMember):
-        return request.fact.name.decode(errors="replace")
-    return request.node if isinstance(request, WrapMaskingKey) else ""
+    subject = ""
+    match request:
+        case Encrypt() | Decrypt() | MakeKey() | DeleteKey():
+            subject = request.key.hex()
+        case LogIn() | SetPassword() | DeleteUser():
+            subject = request.user
+        case RevokeCertificate():
+            subject = request.serial
+        case RecordCertificate():
+            with suppress(ValueError):
+                certificate = ClientCertificate.read(request.certificate)
+                subject = f"{certificate.name} {certificate.serial}"
+        case RelayAccessRecords():
+            origins = sorted({fact.origin for fact in request.facts})[:MEMBERS_MAX]
+            subject = f"{len(request.facts)} records from {', '.join(origins)}"
+        case ChangeMember():
+            subject = request.fact.name.decode(errors="replace")
+        case WrapMaskingKey():
+            subject = request.node
+    return subject

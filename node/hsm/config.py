@@ -66,6 +66,7 @@ USES_PER_SECOND_MAX: Final = 10_000_000
 LOG_BYTES_DEFAULT: Final = 4 << 30
 LOG_BYTES_MIN: Final = 1 << 20
 LOG_BYTES_LIMIT: Final = 1 << 50
+CUT_OFF_SECONDS_MIN, CUT_OFF_SECONDS_MAX = 10, 30 * 86_400
 VARIABLE: Final = re.compile(r"[A-Za-z_][A-Za-z0-9_]{0,99}", re.ASCII)
 LABEL_BYTES_MAX: Final = 32
 """Maximum length of a PKCS #11 token's label."""
@@ -101,6 +102,8 @@ class HsmConfig:
     """Maximum total size of the node's log files."""
     metrics: MetricsConfig | None = None
     """The monitoring port, or None if it is disabled."""
+    cut_off_seconds: int = 0
+    """Maximum time that this node serves while it is cut off from the other members. 0 means no limit."""
 
 
 class _Token(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -143,6 +146,9 @@ class _Limits(Struct, forbid_unknown_fields=True, kw_only=True):
     """Rate limit for encryptions and decryptions on this node. Each crypto user has its own, of the same size."""
     log_bytes: int = LOG_BYTES_DEFAULT
     """Maximum size of the node's own log, at least 1048576. The oldest files are deleted first."""
+    cut_off_seconds: int = 0
+    """Maximum time that this node serves while it is [cut off](../hsm/cluster.md#partitions) from the other members,
+    and so may miss revocations: 10 to 2592000, or 0 for no limit."""
 
 
 class _File(Struct, forbid_unknown_fields=True, kw_only=True):
@@ -213,6 +219,8 @@ def write_hsm_config(config: HsmConfig) -> str:
         lines += ["\n[metrics]\n", toml_line("listen", config.metrics.listen), toml_line("tls", config.metrics.tls)]
         lines.append(toml_line("connections_max", config.metrics.connections_max))
     lines += ["\n[limits]\n", toml_line("uses_per_second", config.uses_per_second)]
+    if config.cut_off_seconds:
+        lines.append(toml_line("cut_off_seconds", config.cut_off_seconds))
     return "".join([*lines, toml_line("log_bytes", config.log_bytes)])
 
 
@@ -226,6 +234,9 @@ def _checked(file: _File, folder: Path) -> HsmConfig:
         raise ConfigError(f"limits.uses_per_second: must be 1 to {USES_PER_SECOND_MAX}, not {limits.uses_per_second}")
     if not LOG_BYTES_MIN <= limits.log_bytes <= LOG_BYTES_LIMIT:
         raise ConfigError(f"limits.log_bytes: must be {LOG_BYTES_MIN} to {LOG_BYTES_LIMIT}, not {limits.log_bytes}")
+    if limits.cut_off_seconds and not CUT_OFF_SECONDS_MIN <= limits.cut_off_seconds <= CUT_OFF_SECONDS_MAX:
+        allowed = f"0, or {CUT_OFF_SECONDS_MIN} to {CUT_OFF_SECONDS_MAX}"
+        raise ConfigError(f"limits.cut_off_seconds: must be {allowed}, not {limits.cut_off_seconds}")
     kmip, active_keys_of = None, tuple[str, ...]()
     if not isinstance(file.kmip, UnsetType):
         active_keys_of = file.kmip.active_keys_of
@@ -244,6 +255,7 @@ def _checked(file: _File, folder: Path) -> HsmConfig:
         uses_per_second=limits.uses_per_second,
         log_bytes=limits.log_bytes,
         metrics=_metrics(file.metrics),
+        cut_off_seconds=limits.cut_off_seconds,
     )
 
 

@@ -36,6 +36,10 @@ SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
 MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
 KMIP_OBJECT: Final = b"kmip/"
 """The prefix of a KMIP object's record name, before its identifier."""
+KMIP_DESTRUCTION_STEP: Final = 1 << 44
+"""The amount by which destroying a KMIP object raises its record's version. No other updates add up to this."""
+KMIP_KEY: Final = b"keycluster/kmip\x01"
+"""Name of the key that encrypts KMIP objects. Requests over the HSM link can't refer to it."""
 
 RecordId = tuple[FactKind, bytes]
 S = TypeVar("S", bound=Struct)

@@ -22,7 +22,8 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
-from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.facts import KMIP_KEY, content_of
+from keycluster.node.hsm.state.durability import AZS_MIN
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.token.interface import (
@@ -35,10 +36,6 @@ from keycluster.node.hsm.token.interface import (
     Use,
 )
 
-KMIP_KEY: Final = b"keycluster/kmip\x01"
-"""Name of the key that encrypts KMIP objects. Requests over the HSM link can't refer to it."""
-AZS_MIN: Final = 2
-"""Number of AZs that must have a key before it may encrypt."""
 _CODES: Final = {
     KeyMissing: HsmCode.KEY_NOT_FOUND,
     CiphertextRefused: HsmCode.CIPHERTEXT_INVALID,
@@ -92,7 +89,12 @@ class TenantKeys:
             found = max(found, await self._sharing.note_azs(material, azs), key=len)
         return found
 
-    async def delete(self, request: DeleteKey) -> Spread:
+    async def delete(self, request: DeleteKey, *, is_officer: bool = False) -> Spread:
+        if is_officer and request.key in self._sharing.objects.by_name:
+            text = (
+                f"{request.key.hex()} is an application key or certificate: `keycluster hsm user delete-key` deletes it"
+            )
+            raise HsmRefusal(HsmCode.INVALID, text)
         known = self._sharing.store.get(FactKind.KEY_DELETED, request.key)
         if known is None:
             known = await self._sharing.say(FactKind.KEY_DELETED, request.key, b"")
@@ -145,7 +147,7 @@ class TenantKeys:
             is_deleted = self._sharing.store.get(FactKind.KEY_DELETED, request.key) is not None
             if self._others.lacking and not is_deleted:  # Another member may have it.
                 raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
-            raise HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key {request.key.hex()} here")
+            raise HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key {request.key.hex()} here", is_revoked=is_deleted)
         if isinstance(request, Encrypt):
             material = await self._encrypting(request.key, facts)
             return Use(material, True, request.content, request.aad)

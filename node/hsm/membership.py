@@ -1,5 +1,6 @@
 """Handlers for requests about the cluster itself: status, membership and replication."""
 
+from collections.abc import Callable
 from typing import Final
 
 from keycluster.cluster.types import NodeId
@@ -16,18 +17,24 @@ from keycluster.cluster.wire.hsm_officer import (
     FACTS_MAX,
     MEMBER_RECORDS_MAX,
     Facts,
+    Health,
     HsmStatus,
     LogPart,
     Members,
     MemberStatus,
+    ReadAccessRecords,
     ReadFacts,
     ReadLog,
     ReadMembers,
+    RelayAccessRecords,
     TakeFacts,
     Taken,
     UserStatus,
 )
 from keycluster.node.hsm.facts import content_of, is_kmip_object
+from keycluster.node.hsm.state.certificates import RECORD_PREFIX
+from keycluster.node.hsm.state.counts import count_objects
+from keycluster.node.hsm.state.durability import require_durable
 from keycluster.node.hsm.state.log import HsmLog
 from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
 from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
@@ -35,6 +42,11 @@ from keycluster.node.hsm.token.interface import Token
 
 FACT_OVERHEAD_BYTES: Final = 512
 """Size charged for each record in a page, in addition to its content."""
+ACCESS_KINDS: Final = (
+    FactKind.USER, FactKind.CRYPTO_USER, FactKind.REVOCATION, FactKind.KEY_SHARE, FactKind.KEY_DELETED,
+    FactKind.OBJECT_DELETED, FactKind.QUORUM, FactKind.VERSION_3,
+)  # fmt: skip
+"""The kinds of record that the officer may relay between members, besides client certificates. None holds a key."""
 
 
 class MembershipCommands:
@@ -57,7 +69,23 @@ class MembershipCommands:
             return "the officer has removed this member, and its keys are destroyed"
         if not self._others.has_caught_up:
             return "no other member has responded since startup: start one, or remove those that are lost"
+        if self._others.is_cut_off:
+            return (
+                f"cut off from other members for more than {self._others.cut_off_s:,.0f} s (cut_off_seconds): "
+                "reconnect them, or remove those that are lost"
+            )
         return ""
+
+    async def public_trouble(self) -> str:
+        """Adds failures of the token and the log to `trouble`, as fixed texts, because theirs may name paths."""
+        if trouble := self.trouble():
+            return trouble
+        if (await self._token.status()).trouble:
+            return "the token is failing"
+        return "the log can't be written" if self._log.trouble else ""
+
+    def require_durable(self, spread: Spread) -> None:
+        require_durable(self._sharing.azs(), missing=spread.missing)
 
     def knows(self, public_key: bytes) -> bool:
         """Whether this is the identity key of a current or removed member."""
@@ -98,6 +126,7 @@ class MembershipCommands:
                     fact.version,
                     m.is_removed,
                     not m.is_removed and node in reached,
+                    0.0 if m.is_removed else self._others.unpolled_s(node),
                 )
                 for node, (fact, m) in self._sharing.members().items()
             ),
@@ -106,6 +135,7 @@ class MembershipCommands:
             log_head=self._log.head,
             link_version=HSM_LINK_VERSION,
             unbudgeted=len(self._sharing.without_encryptions()),
+            counts=count_objects(self._sharing),
         )
 
     async def change(self, fact: Fact) -> Spread:
@@ -146,6 +176,17 @@ class MembershipCommands:
     async def read_log(self, request: ReadLog) -> LogPart:
         return LogPart(*await self._log.read(request.file, request.offset))
 
+    async def read_access_records(self, request: ReadAccessRecords) -> Facts:
+        return Facts((), *self._page(request.after, _is_access_record))
+
+    async def take_relayed(self, request: RelayAccessRecords) -> Taken:
+        """A removed member's signature doesn't count here: whoever has its disk could forge any record with it."""
+        members = self._sharing.azs()
+        allowed = [fact for fact in request.facts if _is_access_record(fact) and fact.origin in members]
+        learnt = await self._sharing.learn(allowed)
+        others = ["only a current member's access records can be relayed"] * (len(request.facts) - len(allowed))
+        return Taken((*others, *learnt.refused, *learnt.postponed), HSM_LINK_VERSION)
+
     # Requests from other members.
 
     async def introduce(self, public_key: bytes, record: Fact) -> Done:
@@ -167,19 +208,27 @@ class MembershipCommands:
             return Facts(members, (), request.after)  # So that it learns of its removal.
         if self.knows(public_key) and request.link_version < self._sharing.store.link_version:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT)
-        facts: list[Fact] = []
-        last, size = request.after, 0
         store, my_az = self._sharing.store, self.me.az
         in_other_az = any(m.identity_key == public_key and m.az != my_az for m in self._sharing.others().values())
-        for place, fact in store.after(request.after):
+
+        def is_wanted(fact: Fact) -> bool:
             is_left_out = request.without_objects and is_kmip_object(fact)
-            if not is_left_out and (in_other_az or not store.is_withheld(fact)):
+            return not is_left_out and (in_other_az or not store.is_withheld(fact))
+
+        return Facts(members, *self._page(request.after, is_wanted))
+
+    def _page(self, after: int, is_wanted: Callable[[Fact], bool]) -> tuple[tuple[Fact, ...], int]:
+        """Returns as many wanted records as fit into one response, and the position at which to continue."""
+        facts: list[Fact] = []
+        last, size = after, 0
+        for place, fact in self._sharing.store.after(after):
+            if is_wanted(fact):
                 size += len(fact.content) + FACT_OVERHEAD_BYTES
                 if size > FACTS_BYTES_MAX or len(facts) >= FACTS_MAX:
                     break
                 facts.append(fact)
             last = place
-        return Facts(members, tuple(facts), last)
+        return tuple(facts), last
 
     async def take_facts(self, request: TakeFacts) -> Taken:
         learnt = await self._sharing.learn(request.facts)
@@ -189,7 +238,15 @@ class MembershipCommands:
 
     # Requests from a region.
 
+    async def health(self) -> Health:
+        unreached = self._sharing.others().keys() - self._others.reached
+        return Health(await self.public_trouble(), tuple(sorted(unreached)), count_objects(self._sharing))
+
     async def read_members(self, request: ReadMembers) -> Members:
         members = self._sharing.members().items()
         records = [fact for node, (fact, member) in members if not member.is_removed or node in request.known]
         return Members(tuple(records[:MEMBER_RECORDS_MAX]))
+
+
+def _is_access_record(fact: Fact) -> bool:
+    return fact.kind in ACCESS_KINDS or (fact.kind is FactKind.OBJECT and fact.name.startswith(RECORD_PREFIX))

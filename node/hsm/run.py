@@ -4,6 +4,7 @@ Its components start in dependency order: the token, the keys in it, the log, th
 finally the listeners. They stop in reverse order.
 """
 
+import math
 from collections.abc import Callable
 from contextlib import suppress
 from functools import partial
@@ -85,6 +86,7 @@ class HsmNode:
             identity=secrets.identity,
             tenant_ca=secrets.tenant_ca,
             entropy=entropy,
+            cut_off_s=config.cut_off_seconds or math.inf,
         )
         encryptions = EncryptionBudget(self.sharing, self.others, block=min(BLOCK, max(1, encryptions_max // 64)))
         self.users = Users(self.sharing, self.others, entropy=entropy, helpers=environment.helpers, clock=clock)

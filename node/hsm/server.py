@@ -30,6 +30,7 @@ from keycluster.cluster.wire.hsm import (
     DeleteKey,
     Encrypt,
     HsmCode,
+    HsmFailure,
     HsmMessage,
     HsmRefusal,
     HsmRequest,
@@ -39,7 +40,7 @@ from keycluster.cluster.wire.hsm_applications import UseKey
 from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.commands import CommandHandler
-from keycluster.node.hsm.keys import KMIP_KEY
+from keycluster.node.hsm.facts import KMIP_KEY
 
 LOG_IN_S_MAX: Final = 10.0
 SEND_S_MAX: Final = 5.0
@@ -189,5 +190,5 @@ def _encode(replies: Sequence[Reply[HsmMessage | Failure]]) -> bytes:
 
 def _reply(number: int, answer: HsmMessage | HsmRefusal) -> Reply[HsmMessage | Failure]:
     if isinstance(answer, HsmRefusal):
-        return Reply(number, True, Failure(answer.code, answer.message, answer.retryable))
+        return Reply(number, True, HsmFailure(answer.code, answer.message, answer.retryable, answer.is_revoked))
     return Reply(number, False, answer)

@@ -49,6 +49,9 @@ class PasswordLogins(ABC, Generic[U]):
 
     kind: FactKind
     record_type: type[U]
+    other_kind: FactKind
+    other_kind_text: str
+    """The end of the error for a command that names a user of `other_kind`."""
 
     def __init__(
         self, sharing: ReplicatedState, others: PeerConnections, *, entropy: Entropy, helpers: Helpers, clock: Clock
@@ -80,10 +83,17 @@ class PasswordLogins(ABC, Generic[U]):
         return None if user is None or user.is_deleted else user
 
     def _existing(self, name: str) -> U:
-        user = self.find(name)
+        user = self._record(name)
         if user is None:
             raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"there is no user {name!r}")
+        if user.is_deleted:
+            raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"the user {name!r} was deleted", is_revoked=True)
         return user
+
+    def _refuse_other_kind(self, name: str) -> None:
+        other = self._sharing.store.get(self.other_kind, name.encode())
+        if other is not None and not content_of(other, UserFact).is_deleted:
+            raise HsmRefusal(HsmCode.INVALID, f"nothing was changed: {name!r} is {self.other_kind_text}")
 
     # Logins.
 
@@ -136,8 +146,21 @@ class PasswordLogins(ABC, Generic[U]):
         async with self._login_turn(client.user):  # So that one user can't fill the queue of password hashes.
             new = await self._passwords.hash(password)
             self.check(client)
-            user = self._existing(client.user)
-            return await self._change(client.user, msgspec.structs.replace(user, password=new))
+            user = msgspec.structs.replace(self._existing(client.user), password=new)
+            # The later of two concurrent changes wins, because the version counts the seconds since the officer's.
+            officer_s = self._version(client.user) // OFFICER_LEAP
+            by_time = officer_s * OFFICER_LEAP + self._version_time_s(user) - officer_s
+            return await self._change(client.user, user, leap=max(1, by_time - self._version(client.user)))
+
+    async def delete(self, name: str) -> Spread:
+        """Deletes a user. Repeating that sends the deletion again, in case it wasn't durable. Raises `HsmRefusal`."""
+        if self.find(name) is None:
+            self._refuse_other_kind(name)
+            if (deletion := self._sharing.store.get(self.kind, name.encode())) is not None:
+                return await self._others.spread(deletion)
+        self._existing(name)
+        async with self._turns[name]:
+            return await self._change_as_officer(name, msgspec.structs.replace(self._existing(name), is_deleted=True))
 
     def names(self) -> list[str]:
         known = (fact.name.decode() for fact in self._sharing.store.of(self.kind))
@@ -147,9 +170,16 @@ class PasswordLogins(ABC, Generic[U]):
         user = self._record(name)
         return 0 if user is None else user.epoch
 
-    async def _change_as_officer(self, name: str, user: UserFact) -> Spread:
+    def _version(self, name: str) -> int:
         known = self._sharing.store.get(self.kind, name.encode())
-        by_time = self._clock.wall() // SECOND * OFFICER_LEAP - (0 if known is None else known.version)
+        return 0 if known is None else known.version
+
+    def _version_time_s(self, _user: U) -> int:
+        """Returns the time by which an update that results in this user is ordered against concurrent ones."""
+        return self._clock.wall() // SECOND
+
+    async def _change_as_officer(self, name: str, user: U) -> Spread:
+        by_time = self._version_time_s(user) * OFFICER_LEAP - self._version(name)
         return await self._change(name, user, leap=max(OFFICER_LEAP, by_time))
 
     async def _change(self, name: str, user: UserFact, *, leap: int = 1) -> Spread:
@@ -163,6 +193,8 @@ class Users(PasswordLogins[UserFact]):
 
     kind = FactKind.USER
     record_type = UserFact
+    other_kind = FactKind.CRYPTO_USER
+    other_kind_text = "a crypto user, which `keycluster hsm user` manages"
 
     def __init__(
         self, sharing: ReplicatedState, others: PeerConnections, *, entropy: Entropy, helpers: Helpers, clock: Clock
@@ -224,6 +256,7 @@ class Users(PasswordLogins[UserFact]):
         """Sets a password as the officer, creating the user if necessary. Raises `HsmRefusal`."""
         if name == OFFICER or not name.isprintable():
             raise HsmRefusal(HsmCode.INVALID, "a user can't have this name")
+        self._refuse_other_kind(name)
         new = await self._passwords.hash(password)
         if self.find(name) is None and len(self.names()) >= USERS_MAX:
             raise HsmRefusal(HsmCode.INVALID, f"the cluster has reached its limit of {USERS_MAX} users")
@@ -237,6 +270,4 @@ class Users(PasswordLogins[UserFact]):
             return await self._change_as_officer(
                 name, UserFact(PasswordHash(b"", b""), self._epoch(name), is_deleted=True)
             )
-        self._existing(name)
-        async with self._turns[name]:
-            return await self._change_as_officer(name, msgspec.structs.replace(self._existing(name), is_deleted=True))
+        return await super().delete(name)

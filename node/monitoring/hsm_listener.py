@@ -14,8 +14,8 @@ from keycluster.cluster.types import SECOND
 from keycluster.node.actors import ActorSpec, OnFailure
 from keycluster.node.config import MetricsConfig
 from keycluster.node.hsm.custody.recovery_key import last_backup_s, stored_recovery_key
-from keycluster.node.hsm.keys import AZS_MIN
 from keycluster.node.hsm.run import HsmNode
+from keycluster.node.hsm.state.durability import AZS_MIN
 from keycluster.node.hsm.state.secrets import HsmSecrets
 from keycluster.node.monitoring.families import NO_CHILDREN, family
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS, HsmSnapshot
@@ -62,13 +62,8 @@ class HsmListener(MetricsListener):
         self._started_s = self._clock.wall() / SECOND
 
     async def _not_ready(self) -> str:
-        """Returns a fixed text for token and log errors, because theirs may name paths and labels."""
-        if trouble := self._members.trouble():
+        if trouble := await self._members.public_trouble():
             return trouble
-        if (await self._token.status()).trouble:
-            return "the token is failing"
-        if self._log.trouble:
-            return "the log can't be written"
         if min(self._expiries_s.values()) < self._clock.wall() / SECOND:
             return "the node's certificate or the cluster's CA has expired"
         return ""

@@ -109,6 +109,9 @@ class Library:
         if isinstance(error, HsmUnavailable):
             return Pkcs11Error(CKR.DEVICE_ERROR, str(error))
         if error.code in _LOGIN_ERRORS:
+            if error.code is not HsmCode.WRONG_PASSWORD and not error.is_revoked and self._password is not None:
+                # The login stays, because the officer may unlock the user, and few applications log in twice.
+                return Pkcs11Error(CKR.DEVICE_ERROR, str(error))
             self._forget_login()  # Repeating an outdated password would lock the user.
         code = _CODES.get(error.code, CKR.DEVICE_ERROR)
         return Pkcs11Error(code, "" if code is CKR.ENCRYPTED_DATA_INVALID else str(error))
@@ -229,6 +232,8 @@ class Library:
             except HsmRefusal as refusal:
                 if refusal.code is HsmCode.INVALID:
                     raise Pkcs11Error(CKR.PIN_LEN_RANGE, str(refusal)) from None
+                if refusal.code is HsmCode.TOO_FEW_COPIES:  # It isn't durable, but it is in effect.
+                    self._password = new
                 raise
             finally:
                 if current is None:

@@ -23,7 +23,7 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal, HsmRequest
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
-from keycluster.node.hsm.officer import Officer, OfficerFailed
+from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
 from keycluster.node.hsm.officer.journal import JournalEntry, append_entry, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks
 from keycluster.node.hsm.tenant import KnownCluster, Tenant, TenantMissing, open_tenant, read_known, write_known
@@ -45,6 +45,10 @@ EXPECTED: Final = (
 PASSPHRASE_QUESTION: Final = "Passphrase of the tenant's directory"  # noqa: S105
 NOT_REACHED: Final = 1
 """The exit status if an HSM node hasn't acknowledged an update, or isn't serving."""
+NOT_DURABLE_TEXT: Final = (
+    "NOT DURABLE: this is undone if the members that have it are lost. Run it again when the others can be reached, or "
+    "after removing those that are lost"
+)
 REGIONS_TEXT: Final = (
     "regions with a connected store learn of this within seconds. If a store is disconnected or FAILED, or a region or "
     "member runs release 0.2.0, run `keycluster hsm register` again"
@@ -119,6 +123,13 @@ def report_change(output: Output, value: Mapping[str, Any], lines: Sequence[str]
         lines = [*lines, f"not yet at {', '.join(missing)}: they catch up once they reach another member"]
     output.result({**value, "Missing": list(missing)}, lines=[printable(line) for line in lines])
     return NOT_REACHED if missing else 0
+
+
+def report_outcome(output: Output, value: Mapping[str, Any], lines: Sequence[str], outcome: Outcome) -> int:
+    """Prints the result of `Officer.update`. Returns the exit status."""
+    if not outcome.is_durable:
+        lines = [*lines, NOT_DURABLE_TEXT]
+    return report_change(output, {**value, "Durable": outcome.is_durable}, lines, outcome.missing)
 
 
 def note_in_journal(tenant: Path, entry: JournalEntry, environment: Environment) -> None:

@@ -3,7 +3,7 @@
 import argparse
 import re
 import sys
-from collections.abc import AsyncIterator, Sequence
+from collections.abc import AsyncIterator, Mapping, Sequence
 from contextlib import asynccontextmanager
 from typing import Final
 
@@ -16,7 +16,7 @@ from keycluster.cli.common.hsm_tenant import (
     NOT_REACHED,
     OfficerSession,
     read_secret,
-    report_change,
+    report_outcome,
     unless_at,
     warn_of_missing,
     with_officer,
@@ -27,7 +27,7 @@ from keycluster.cli.hsm.application_keys import print_objects
 from keycluster.client.hsm.credentials import MemberAddress, encode_credentials
 from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmRequest, Spread
+from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_applications import (
     CRYPTO_USER,
     CRYPTO_USER_PATTERN,
@@ -46,15 +46,13 @@ from keycluster.cluster.wire.hsm_applications import (
 )
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import RecordCertificate, RevokeCertificate
-from keycluster.node.hsm.officer import Officer, Responses, read_status
+from keycluster.node.hsm.officer import Officer, Outcome, Responses, read_status
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, issue, recorded_certificate
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
 from keycluster.node.hsm.tenant import KnownCluster
 from keycluster.node.hsm_link import HsmLink
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 
-UPDATE_S_MAX: Final = 120.0
-"""Timeout for an update, which may delete thousands of keys from a token."""
 LIST_HINT: Final = "`keycluster hsm user list` shows the crypto users and their credentials"
 
 
@@ -95,8 +93,8 @@ def _set_password(options: argparse.Namespace, output: Output, *, is_new: bool) 
         check_stdout()
     session = OfficerSession(options)
 
-    def set_password(*, is_new: bool) -> tuple[str, Spread]:
-        async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Spread]:
+    def set_password(*, is_new: bool) -> tuple[str, Outcome]:
+        async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Outcome]:
             password = given or new_password(environment.entropy)
             return password, await _update(officer, SetCryptoUser(name, password, is_new))
 
@@ -104,9 +102,9 @@ def _set_password(options: argparse.Namespace, output: Output, *, is_new: bool) 
 
     value, line = {"User": name}, f"{name} is created" if is_new else f"{name} is reset"
     if given is not None:
-        return report_change(output, value, [line], set_password(is_new=is_new)[1].missing)
+        return report_outcome(output, value, [line], set_password(is_new=is_new)[1])
     with uninterrupted():
-        password, spread = set_password(is_new=is_new)
+        password, outcome = set_password(is_new=is_new)
         # Setting another password that nobody sees revokes this one.
         with revoked_unless_delivered(
             f"the password of {name}",
@@ -114,19 +112,28 @@ def _set_password(options: argparse.Namespace, output: Output, *, is_new: bool) 
             by_hand=f"run `keycluster hsm user reset {name}`",
         ):
             lines = [f"{line}, with the password {password} (it is shown nowhere else)"]
-            return report_change(output, {**value, "Password": password}, lines, spread.missing)
+            return report_outcome(output, {**value, "Password": password}, lines, outcome)
 
 
 def delete(options: argparse.Namespace, output: Output) -> int:
     name = _checked_name(options.user)
 
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
-        if (count := max(user.objects for user in await _statuses_of(officer, name))) and not options.with_keys:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Outcome:
+        # Members that aren't serving can't list their users, but they accept the deletion.
+        await officer.learn_members()
+        lists = (await officer.ask_each(lambda link: link.ask(ListCryptoUsers(), CryptoUserList))).received.values()
+        count = max((user.objects for listed in lists for user in listed.users if user.name == name), default=0)
+        if count and not options.with_keys:
             hint = "--with-keys deletes them too, permanently"
             raise CommandFailed(f"{name} still owns keys or certificates ({count:,})", hint=hint)
-        return await _update(officer, DeleteCryptoUser(name, options.with_keys, options.force))
+        try:
+            return await _update(officer, DeleteCryptoUser(name, options.with_keys, options.force))
+        except HsmRefusal as refusal:
+            if refusal.code is not HsmCode.USER_NOT_FOUND:
+                raise
+        raise _no_user(name, (await officer.ask_each(read_status)).missing)
 
-    return report_change(output, {"User": name}, [f"{name} is deleted"], with_officer(options, act).missing)
+    return report_outcome(output, {"User": name}, [f"{name} is deleted"], with_officer(options, act))
 
 
 def list_users(options: argparse.Namespace, output: Output) -> None:
@@ -165,7 +172,7 @@ def credentials(options: argparse.Namespace, output: Output) -> None:
         certificate = issue(officer.tenant, subject, public_key, issued_s=now_s, entropy=environment.entropy)
         pem = client_files(TlsIdentity(certificate.der, private_key), officer.tenant.ca)
         with written(options.out, replaces=FileKind.EMPTY) as file:
-            await _update(officer, RecordCertificate(certificate.der))  # So that it can be listed and revoked.
+            await _update(officer, RecordCertificate(certificate.der))  # Members accept no others.
             file.write(
                 encode_credentials(
                     cluster_id=officer.tenant.cluster_id,
@@ -191,15 +198,15 @@ def credentials(options: argparse.Namespace, output: Output) -> None:
 def revoke(options: argparse.Namespace, output: Output) -> int:
     serial = options.serial.lower()
 
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Outcome:
         records, missing = await officer.records()
         certificates = filter(None, map(recorded_certificate, records.facts.values()))
         if not any(each.serial == serial and each.name.startswith(CRYPTO_USER) for each in certificates):
             raise CommandFailed(f"no credentials have the serial number {serial}{unless_at(missing)}", hint=LIST_HINT)
         return await _update(officer, RevokeCertificate(serial))
 
-    missing = with_officer(options, act).missing
-    return report_change(output, {"Serial": serial}, [f"the credentials {serial} are revoked"], missing)
+    lines = [f"the credentials {serial} are revoked"]
+    return report_outcome(output, {"Serial": serial}, lines, with_officer(options, act))
 
 
 def list_keys(options: argparse.Namespace, output: Output) -> None:
@@ -219,11 +226,10 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
     if not re.fullmatch(f"[0-9a-fA-F]{{{2 * KEY_NAME_BYTES}}}", options.name):
         raise CommandFailed(f"{options.name!r} is not an object's name", hint="`keycluster hsm user keys` shows them")
 
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Outcome:
         return await _update(officer, DeleteObject(bytes.fromhex(options.name), options.force))
 
-    missing = with_officer(options, act).missing
-    return report_change(output, {"Name": options.name}, [f"{options.name} is deleted"], missing)
+    return report_outcome(output, {"Name": options.name}, [f"{options.name} is deleted"], with_officer(options, act))
 
 
 def _checked_name(name: str) -> str:
@@ -247,9 +253,11 @@ async def _upgraded_link(officer: Officer) -> AsyncIterator[HsmLink]:
         yield link
 
 
-async def _update(officer: Officer, request: HsmRequest) -> Spread:
-    async with _upgraded_link(officer) as link:
-        return await link.ask(request, Spread, deadline=trio.current_time() + UPDATE_S_MAX)
+async def _update(officer: Officer, request: HsmRequest) -> Outcome:
+    statuses = (await officer.ask_living(read_status)).received
+    if all(status.link_version < FactKind.CRYPTO_USER.link_version for status in statuses.values()):
+        raise _outdated(list(statuses))
+    return await officer.update(request)
 
 
 async def _user_lists(officer: Officer) -> Responses[CryptoUserList]:
@@ -266,8 +274,12 @@ async def _statuses_of(officer: Officer, name: str) -> list[CryptoUserStatus]:
     lists = await _user_lists(officer)
     found = [user for listed in lists.received.values() for user in listed.users if user.name == name]
     if not found:
-        raise CommandFailed(f"there is no crypto user {name}{unless_at(lists.missing)}", hint=LIST_HINT)
+        raise _no_user(name, lists.missing)
     return found
+
+
+def _no_user(name: str, missing: Mapping[NodeId, str]) -> CommandFailed:
+    return CommandFailed(f"there is no crypto user {name}{unless_at(missing)}", hint=LIST_HINT)
 
 
 async def _valid_certificates(officer: Officer) -> list[ClientCertificate]:

@@ -9,19 +9,19 @@ from typing import Final
 from keycluster.cli.common.file_kinds import FileKind
 from keycluster.cli.common.files import write_file, write_new_files
 from keycluster.cli.common.hsm_setup import CA, CERTIFICATE, KEY, client_files
-from keycluster.cli.common.hsm_tenant import report_change, unless_at, warn, warn_of_missing, with_officer
+from keycluster.cli.common.hsm_tenant import report_outcome, unless_at, warn, warn_of_missing, with_officer
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.text_files import read_bytes, read_text_file
 from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.cluster.wire.hsm import HsmRefusal, Spread
+from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RecordCertificate, RevokeCertificate
 from keycluster.node.hsm.custody.approvals import stored_quorum
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.kmip.clients import OPERATION_NAMES, NoKmipClient, owner_of
-from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status
+from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome, read_status
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.state.certificates import (
     LIMITED,
@@ -66,13 +66,11 @@ def certify_client(options: argparse.Namespace, output: Output) -> None:
             officer.tenant, name, public_key, issued_s=issued_s, entropy=environment.entropy, operations=operations
         )
         if has_quorum := stored_quorum(records.get).threshold > 0:  # Members then accept only recorded certificates.
-            async with officer.any_link() as link:
-                await link.ask(RecordCertificate(certificate.der), Spread)
+            await officer.update(RecordCertificate(certificate.der))
         _deliver(certificate, private_key, officer.tenant.ca, tenant=options.tenant, out=options.out)
         if records.facts and not has_quorum:
             with suppress(OfficerFailed, LinkLost, HsmRefusal):  # Members also record it at its first use.
-                async with officer.any_link() as link:
-                    await link.ask(RecordCertificate(certificate.der), Spread)
+                await officer.update(RecordCertificate(certificate.der))
         if _is_shut_out(name, records):
             warn(f"{name} is shut out: `keycluster hsm service-user set {name}` lets it in with this certificate")
         return certificate
@@ -132,7 +130,7 @@ def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
     if not re.fullmatch("[0-9a-f]{1,40}", serial):
         raise CommandFailed(f"{options.serial!r} is not a serial number in hexadecimal", hint=LIST_HINT)
 
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Outcome:
         records, missing = await officer.records()
         if not options.force and serial not in {each.serial for each in _certificates(records, options.tenant)}:
             raise CommandFailed(f"there is no certificate {serial}{unless_at(missing)}", hint=UNLISTED_HINT)
@@ -140,17 +138,16 @@ def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
             if (await read_status(link)).link_version < REVOCATIONS_SINCE:
                 hint = "`keycluster hsm service-user delete kmip/NAME` shuts a client out at members of every release"
                 raise CommandFailed(f"nothing was revoked: {UPGRADE_TEXT}", hint=hint)
-            return await link.ask(RevokeCertificate(serial), Spread)
+        return await officer.update(RevokeCertificate(serial))
 
-    missing = with_officer(options, act).missing
-    return report_change(output, {"Serial": serial}, [f"certificate {serial} is revoked"], missing)
+    return report_outcome(output, {"Serial": serial}, [f"certificate {serial} is revoked"], with_officer(options, act))
 
 
 def shut_out(options: argparse.Namespace, output: Output) -> int:
     """Implements `users delete kmip/NAME`. Returns 1 if a member hasn't acknowledged the deletion."""
     name = options.user
 
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> tuple[Spread, bool]:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> tuple[Outcome, bool]:
         records, missing = await officer.records()
         clients = {each.name for each in _certificates(records, options.tenant)}
         is_known = name in clients or records.get(FactKind.USER, name.encode()) is not None
@@ -158,17 +155,15 @@ def shut_out(options: argparse.Namespace, output: Output) -> int:
             group = ", ".join(sorted(client for client in clients if client.startswith(f"{name}/")))
             hint = f"this is a group: delete each of its clients: {group}" if group else UNLISTED_HINT
             raise CommandFailed(f"there is no KMIP client {name}{unless_at(missing)}", hint=hint)
-        async with officer.any_link() as link:
-            spread = await link.ask(DeleteUser(name), Spread)
-            after = MemberRecords()
-            await after.read(link, without_objects=True)
+        outcome = await officer.update(DeleteUser(name))
+        after, _ = await officer.records()
         user = after.get(FactKind.USER, name.encode())
-        return spread, user is not None and revocation_of(name, after.get).user_version >= user.version
+        return outcome, user is not None and revocation_of(name, after.get).user_version >= user.version
 
-    spread, is_revoked_too = with_officer(options, act)
+    outcome, is_revoked_too = with_officer(options, act)
     note = f"it can't be let in again until its certificates can be revoked: {UPGRADE_TEXT}"
     lines = [f"{name} is deleted", "all its certificates are revoked" if is_revoked_too else note]
-    return report_change(output, {"User": name, "CertificatesRevoked": is_revoked_too}, lines, spread.missing)
+    return report_outcome(output, {"User": name, "CertificatesRevoked": is_revoked_too}, lines, outcome)
 
 
 async def check_may_restore(name: str, link: HsmLink) -> None:

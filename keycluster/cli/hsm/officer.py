@@ -12,6 +12,7 @@ from keycluster.cli.common.hsm_tenant import (
     OfficerSession,
     read_secret,
     report_change,
+    report_outcome,
     unless_at,
     warn_of_missing,
     with_officer,
@@ -22,8 +23,9 @@ from keycluster.cli.hsm.kmip import check_may_restore, shut_out
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, DeleteKey, Spread
+from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, KeyDescribed, SetPassword, UserStatus
-from keycluster.node.hsm.officer import Officer, OfficerFailed, Responses, read_status
+from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome, Responses, read_status
 from keycluster.node.hsm.tenant import KMIP_CLIENT, KnownCluster
 
 
@@ -140,25 +142,25 @@ def set_user(options: argparse.Namespace, output: Output) -> int:
         check_stdout()
     session = OfficerSession(options)
 
-    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Spread]:
+    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Outcome]:
         password = given or new_password(environment.entropy)
-        await officer.learn_members()
-        async with officer.any_link() as link:
-            if options.user.startswith(KMIP_CLIENT):
+        if options.user.startswith(KMIP_CLIENT):
+            await officer.learn_members()
+            async with officer.any_link() as link:
                 await check_may_restore(options.user, link)
-            return password, await link.ask(SetPassword(options.user, password), Spread)
+        return password, await officer.update(SetPassword(options.user, password))
 
     value, line = {"User": options.user}, f"{options.user} has a new password"
     notes = ["its revoked certificates stay revoked"] if options.user.startswith(KMIP_CLIENT) else []
     if given is not None:
-        return report_change(output, value, [line, *notes], session.run(act)[1].missing)
+        return report_outcome(output, value, [line, *notes], session.run(act)[1])
     with uninterrupted():
-        password, spread = session.run(act)
+        password, outcome = session.run(act)
         again = f"run `keycluster hsm service-user set {options.user}` again"
         # Setting another password that nobody sees revokes this one.
         with revoked_unless_delivered(f"the new password of {options.user}", lambda: session.run(act), by_hand=again):
             lines = [f"{line}: {password} (it is shown nowhere else)", *notes]
-            return report_change(output, {**value, "Password": password}, lines, spread.missing)
+            return report_outcome(output, {**value, "Password": password}, lines, outcome)
 
 
 def delete_user(options: argparse.Namespace, output: Output) -> int:
@@ -166,13 +168,10 @@ def delete_user(options: argparse.Namespace, output: Output) -> int:
     if options.user.startswith(KMIP_CLIENT):
         return shut_out(options, output)
 
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
-        await officer.learn_members()
-        async with officer.any_link() as link:
-            return await link.ask(DeleteUser(options.user), Spread)
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Outcome:
+        return await officer.update(DeleteUser(options.user))
 
-    missing = with_officer(options, act).missing
-    return report_change(output, {"User": options.user}, [f"{options.user} is deleted"], missing)
+    return report_outcome(output, {"User": options.user}, [f"{options.user} is deleted"], with_officer(options, act))
 
 
 # Keys.
@@ -214,14 +213,17 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
     if len(name) != KEY_NAME_BYTES:
         raise CommandFailed(f"{options.key!r} is not a key name", hint="`keycluster hsm cluster-key list` shows them")
 
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Outcome:
         # Check here that the key exists. Members accept any name, because a region may retry a deletion.
         responses = await officer.ask_living(officer.keys)
         if not any(key.key == name for keys in responses.received.values() for key in keys):
-            message = f"there is no key {options.key}{unless_at(responses.missing)}"
-            raise CommandFailed(message, hint="`keycluster hsm cluster-key list` shows the keys")
-        async with officer.any_link() as link:
-            return await link.ask(DeleteKey(name), Spread)
+            records, _ = await officer.records()
+            if records.get(FactKind.OBJECT_ATTRIBUTES, name) is not None:
+                message = f"{options.key} is an application key or certificate"
+                raise CommandFailed(message, hint="`keycluster hsm user delete-key` deletes it")
+            if records.get(FactKind.KEY_DELETED, name) is None:  # A deletion that wasn't durable can be repeated.
+                message = f"there is no key {options.key}{unless_at(responses.missing)}"
+                raise CommandFailed(message, hint="`keycluster hsm cluster-key list` shows the keys")
+        return await officer.update(DeleteKey(name))
 
-    missing = with_officer(options, act).missing
-    return report_change(output, {"Key": options.key}, [f"{options.key} is deleted"], missing)
+    return report_outcome(output, {"Key": options.key}, [f"{options.key} is deleted"], with_officer(options, act))

@@ -139,13 +139,13 @@ class ApplicationCommands:
         return await self.users.set(request)
 
     async def _delete_user(self, _client: ClientSession, request: DeleteCryptoUser, _request_id: bytes) -> Spread:
-        account = self.users.account(request.user)
-        if (count := self._keys.count(account)) and not request.with_objects:
+        account = self.users.last_account(request.user)
+        if account and (count := self._keys.count(account)) and not request.with_objects:
             raise HsmRefusal(HsmCode.INVALID, f"{request.user} still owns keys or certificates ({count:,})")
-        if not request.force:
+        if account and not request.force:
             self._keys.check_destroyable(account)
         missing = {*(await self.users.delete(request.user)).missing}  # First, so that it can't create any more.
-        if request.with_objects:
+        if account and request.with_objects:
             missing.update((await self._keys.delete_owned(account)).missing)
         return Spread(tuple(sorted(missing)))
 

@@ -2,12 +2,13 @@
 
 Passwords and lockouts work as for `kmsuser` (`users.py`), but any number of clients may be logged in as one crypto
 user. A client's certificate names the user, so one application can't guess another user's password or lock it out.
+
+A certificate works only if the cluster has recorded it. The tenant's CA signs offline, so its signature alone would
+bypass the quorum, and the officer could neither list nor revoke the certificate.
 """
 
 from collections import Counter
 from typing import Final
-
-from msgspec.structs import replace
 
 from keycluster.cluster.environment import Clock, Entropy, Helpers
 from keycluster.cluster.wire.hsm import KMS_USER, HsmCode, HsmRefusal, HsmRole, LogIn, Spread
@@ -20,13 +21,20 @@ from keycluster.cluster.wire.hsm_applications import (
 )
 from keycluster.cluster.wire.hsm_facts import OFFICER, CryptoUserFact, FactKind
 from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.state.certificates import SERIAL_PREFIX
+from keycluster.node.hsm.state.certificates import RECORD_PREFIX, SERIAL_PREFIX
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.users import PasswordLogins
 
 RESERVED_NAMES: Final = (OFFICER, KMS_USER)
+ERA_S: Final = 1 << 25
+"""About a year. Deleting a user, and creating it again, each move its record's version this far into the future.
+
+So a reset at a member that missed the deletion can't bring the user back, although it is the later update.
+"""
+ERAS_MAX: Final = 1 << 13
+"""Keeps versions below 2^63. After half as many users of one name, only the time orders its updates."""
 
 
 class CryptoUsers(PasswordLogins[CryptoUserFact]):
@@ -34,6 +42,8 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
 
     kind = FactKind.CRYPTO_USER
     record_type = CryptoUserFact
+    other_kind = FactKind.USER
+    other_kind_text = "a service user, which `keycluster hsm service-user` manages"
 
     def __init__(
         self,
@@ -55,6 +65,14 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
     def account(self, name: str) -> Account:
         return Account(name, self._existing(name).generation)
 
+    def last_account(self, name: str) -> Account | None:
+        """Returns the account that has this name, or that had it last."""
+        user = self._record(name)
+        return None if user is None else Account(name, user.generation)
+
+    def _version_time_s(self, user: CryptoUserFact) -> int:
+        return super()._version_time_s(user) + ERA_S * min(2 * (user.generation - 1) + user.is_deleted, ERAS_MAX)
+
     # Connections.
 
     def admit(self, client: ClientSession) -> None:
@@ -73,11 +91,16 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
 
     def check(self, client: ClientSession) -> None:
         """Raises `HsmRefusal` if the client's certificate or login has been revoked."""
-        user = self._existing(client.user)
-        if client.name != certificate_name(client.user, user.generation):
-            raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"these credentials are for a deleted user {client.user!r}")
-        if self._sharing.store.get(FactKind.REVOCATION, SERIAL_PREFIX + client.serial.encode()) is not None:
-            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has revoked these credentials")
+        store, serial = self._sharing.store, client.serial.encode()
+        if store.get(FactKind.REVOCATION, SERIAL_PREFIX + serial) is not None:
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the officer has revoked these credentials", is_revoked=True)
+        recorded = store.get(FactKind.OBJECT, RECORD_PREFIX + serial)
+        if recorded is None or recorded.content != client.certificate:  # Not final: this member may lag.
+            text = "the cluster has no record of these credentials: `keycluster hsm user credentials` issues new ones"
+            raise HsmRefusal(HsmCode.USER_NOT_FOUND, text)
+        user = self._record(client.user)
+        if user is None or user.is_deleted or client.name != certificate_name(client.user, user.generation):
+            raise _no_user(client, user)
         if client.role is HsmRole.CRYPTO_USER and user.epoch != client.epoch:
             client.role = HsmRole.APPLICATION
             raise HsmRefusal(HsmCode.SESSION_REVOKED, "the officer has reset this user: log in again")
@@ -98,6 +121,8 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
             raise HsmRefusal(HsmCode.INVALID, f"a crypto user can't be named {name}")
         password = await self._passwords.hash(request.password)
         async with self._turns[name]:
+            if self.find(name) is None:
+                self._refuse_other_kind(name)
             if not request.is_new:
                 self._existing(name)
             elif self.find(name) is not None:
@@ -111,7 +136,11 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
             user = CryptoUserFact(password, self._epoch(name) + 1, generation=generation)
             return await self._change_as_officer(name, user)
 
-    async def delete(self, name: str) -> Spread:
-        self._existing(name)
-        async with self._turns[name]:
-            return await self._change_as_officer(name, replace(self._existing(name), is_deleted=True))
+
+def _no_user(client: ClientSession, known: CryptoUserFact | None) -> HsmRefusal:
+    """Tells a user that was deleted from one that this member hasn't heard of yet."""
+    generations = range(0 if known is None else known.generation, 0, -1)
+    if any(client.name == certificate_name(client.user, generation) for generation in generations):
+        text = f"these credentials are for a deleted user {client.user!r}"
+        return HsmRefusal(HsmCode.USER_NOT_FOUND, text, is_revoked=True)
+    return HsmRefusal(HsmCode.USER_NOT_FOUND, f"there is no user {client.user!r}")

@@ -138,7 +138,9 @@ class ApplicationKeys:
                 if must_own:
                     raise HsmRefusal(HsmCode.NOT_ALLOWED, f"only the key's owner, {stored.content.owner}, may do this")
                 return stored.content
-        raise _not_found(name)
+        share = None if stored is None else stored.shares.get(account.name)
+        is_unshared = share is not None and share.generation == account.generation and not share.is_shared
+        raise _not_found(name, is_revoked=is_unshared or bool(self._sharing.store.get(FactKind.OBJECT_DELETED, name)))
 
     # Creation.
 
@@ -313,6 +315,9 @@ class ApplicationKeys:
         if self._sharing.store.get(FactKind.OBJECT_DELETED, name) is None:
             if account is not None:
                 self._find(account, name, must_own=True)
+            elif name in self._sharing.keys:
+                text = f"{name.hex()} is a custom key store's key: `keycluster hsm cluster-key delete` deletes it"
+                raise HsmRefusal(HsmCode.INVALID, text)
             elif name not in self._objects.by_name:
                 raise _not_found(name)
             if account is not None or not force:
@@ -393,5 +398,5 @@ def _object_name(label: bytes, account: Account, nonce: bytes, member: NodeId) -
     return hashlib.sha256(msgspec.msgpack.encode((label, *account, nonce, member))).digest()[:KEY_NAME_BYTES]
 
 
-def _not_found(name: bytes) -> HsmRefusal:
-    return HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key or certificate {name.hex()}")
+def _not_found(name: bytes, *, is_revoked: bool = False) -> HsmRefusal:
+    return HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key or certificate {name.hex()}", is_revoked=is_revoked)

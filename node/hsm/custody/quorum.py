@@ -38,9 +38,11 @@ from keycluster.cluster.wire.hsm_officer import (
     ChangeMember,
     DescribeKeys,
     Introduce,
+    ReadAccessRecords,
     ReadFacts,
     ReadLog,
     ReadStatus,
+    RelayAccessRecords,
     WrapMaskingKey,
 )
 from keycluster.node.hsm.client_session import ClientSession
@@ -52,10 +54,10 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 EXEMPT: Final = (
     ReadStatus, ReadLog, ReadFacts, DescribeKeys, ListKeys, ListObjects, ListCryptoUsers, ReadCustody, RequestChallenge,
-    SubmitApprovals, Introduce, ReadBackup, WrapMaskingKey,
+    SubmitApprovals, Introduce, ReadBackup, WrapMaskingKey, ReadAccessRecords, RelayAccessRecords,
 )  # fmt: skip
 """The requests that need no approval. `ReadBackup` continues an approved backup, and `WrapMaskingKey` wraps only to the
-transport key in an approved member record."""
+transport key in an approved member record. `RelayAccessRecords` carries only what a member has approved and signed."""
 PENDING_MAX: Final = 64
 """The number of challenges that a member remembers. A further one replaces the oldest."""
 DESCRIPTION_CHARS_MAX: Final = 8_192

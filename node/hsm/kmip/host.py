@@ -5,7 +5,8 @@ from typing import TypeVar
 
 from keycluster.cluster.environment import Clock, Helpers
 from keycluster.cluster.wire.hsm import Content, Decrypt, Encrypt, HsmCode, HsmRefusal, MakeKey
-from keycluster.node.hsm.keys import KMIP_KEY, TenantKeys, refusal_of
+from keycluster.node.hsm.facts import KMIP_KEY
+from keycluster.node.hsm.keys import TenantKeys, refusal_of
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.kmip.clients import KmipClient
 from keycluster.node.hsm.membership import MembershipCommands

@@ -180,6 +180,8 @@ async def revoke(call: Call, fields: Fields) -> Payload:
             changes.append((Name.COMPROMISE_OCCURRENCE_DATE, date(Tag.ATTRIBUTE_VALUE, occurred_s)))
         elif kept.state(call.now_s) is State.ACTIVE:
             changes.append((Name.DEACTIVATION_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s)))
+        elif kept.state(call.now_s) is not State.PRE_ACTIVE and await call.keeper.confirm(kept, VersionStep.REVOCATION):
+            return (call.identifier(),)
         else:
             state = _words(kept.state(call.now_s))
             raise KmipRefusal(
@@ -196,10 +198,11 @@ async def destroy(call: Call, fields: Fields) -> Payload:
     async with call.keeper.changes(call.client.owner):
         kept = call.keeper.load(call.client.owner, uid)
         state = kept.state(call.now_s)
+        if not kept.sealed and await call.keeper.confirm(kept, VersionStep.DESTRUCTION):
+            return (call.identifier(),)
         if state is State.ACTIVE or not kept.sealed:
             raise KmipRefusal(ResultReason.PERMISSION_DENIED, f"the object is {_words(state)}")
         if kept.token_key:  # First, so that a crash can't leave a key in the tokens whose object says "destroyed".
-            await call.keeper.require_second_az()
             await call.keeper.token_keys.delete(kept.owner, kept.token_key)
         destroyed = Name.DESTROY_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s)
         await _change(call, replace(kept, sealed=b""), destroyed, weight=VersionStep.DESTRUCTION)

@@ -67,8 +67,9 @@ class ManagedObjectStore:
         """Stores new objects, or completes their failed creation. Returns once they are on disk in two AZs."""
         await self._shared.create(objects)
 
-    async def require_second_az(self) -> None:
-        await self._shared.probe()
+    async def confirm(self, kept: ManagedObject, weight: VersionStep) -> bool:
+        """Makes an earlier revocation or destruction durable. Returns whether its request had failed here."""
+        return await self._shared.confirm(kept.uid, weight)
 
     async def store(self, kept: ManagedObject, weight: VersionStep = VersionStep.CHANGE) -> None:
         """Updates the object, and returns once it is on disk in two AZs."""

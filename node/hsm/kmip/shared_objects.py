@@ -6,11 +6,14 @@ more than other updates do, so they win over concurrent updates on other members
 A write takes two round trips. The first stores an unrelated record in another AZ, so that a member that is down, hung
 or out of space fails the request before anything has changed. If the second fails, a new object stays withheld (hidden
 from clients), and appears only if another AZ receives it later.
+
+Revocation and destruction skip the first round trip: they take effect here in any case, and succeed once they are
+durable (`state/durability.py`).
 """
 
 from collections.abc import Iterable, Sequence
 from enum import IntEnum
-from typing import Final
+from typing import Final, NamedTuple
 
 import msgspec
 import trio
@@ -18,11 +21,12 @@ import trio
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import FACT_BYTES_MAX, Fact, FactKind
-from keycluster.node.hsm.facts import KMIP_OBJECT, is_kmip_object
-from keycluster.node.hsm.keys import KMIP_KEY, refusal_of
+from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, KMIP_OBJECT, is_kmip_object
+from keycluster.node.hsm.keys import refusal_of
 from keycluster.node.hsm.kmip.fields import KmipRefusal
 from keycluster.node.hsm.kmip.objects import ManagedObject, marks
 from keycluster.node.hsm.kmip.spec import ResultReason
+from keycluster.node.hsm.state.durability import require_durable
 from keycluster.node.hsm.state.member_reports import write_report
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -38,7 +42,13 @@ class VersionStep(IntEnum):
 
     CHANGE = 1
     REVOCATION = 1 << 24
-    DESTRUCTION = 1 << 44
+    DESTRUCTION = KMIP_DESTRUCTION_STEP
+
+
+class _PendingRevocation(NamedTuple):
+    weight: VersionStep
+    tombstones: tuple[Fact, ...]
+    """The deletion of the object's key in the tokens, which must be as durable as the object's own record."""
 
 
 class SharedObjects:
@@ -54,6 +64,8 @@ class SharedObjects:
         self._marks: dict[str, list[str]] = {}
         self._unacknowledged: set[str] = set()
         """Objects that this process has stored although their Create or Register failed."""
+        self._not_durable: dict[str, _PendingRevocation] = {}
+        """Objects that this process has revoked or destroyed, although the request failed."""
 
     def get(self, uid: str, *, even_withheld: bool = False) -> ManagedObject | None:
         """Returns the object's current state, or None if it doesn't exist or is known to be in only one AZ."""
@@ -79,6 +91,22 @@ class SharedObjects:
         second AZ is available. If that AZ was lost during the write, the write may still take effect.
         """
         await self._say(kept.uid, kept.version, _encode(kept), weight)
+
+    async def confirm(self, uid: str, weight: VersionStep) -> bool:
+        """Sends a revoked or destroyed object to all members. Raises `HsmRefusal` unless that makes it durable.
+
+        Call it before telling a client that nothing is left to do. Returns whether this completes a request of that
+        kind that failed on this member.
+        """
+        fact = self._sharing.store.get(FactKind.OBJECT, _name(uid))
+        assert fact is not None
+        pending = self._not_durable.get(uid)
+        told = await self._tell([*(() if pending is None else pending.tombstones), fact])
+        require_durable(self._sharing.azs(), missing=self._sharing.others().keys() - told)
+        if pending is None or pending.weight is not weight:
+            return False
+        self._not_durable.pop(uid, None)
+        return True
 
     async def create(self, objects: Sequence[ManagedObject]) -> None:
         """Stores the objects that are new, copies all to another AZ in one message, and then makes them visible.
@@ -106,16 +134,22 @@ class SharedObjects:
 
     async def _say(self, uid: str, version: int, content: bytes, weight: VersionStep) -> None:
         name, sharing = _name(uid), self._sharing
-        if weight is not VersionStep.REVOCATION:  # Revoking a compromised key on one member is better than on none.
+        if weight is VersionStep.CHANGE:
             await self.probe()
         known = sharing.store.get(FactKind.OBJECT, name)
         if (0 if known is None else known.version) != version:
             raise KmipRefusal(ResultReason.GENERAL_FAILURE, OVERTAKEN_TEXT)
+        before = None if known is None else _read(known)
+        token_key = b"" if before is None else before.token_key
         try:
             fact = await sharing.say(FactKind.OBJECT, name, content, leap=weight)
         except TokenError as error:
             raise refusal_of(error) from None
-        if not await self._tell([fact]) & self._in_other_azs():
+        if weight is not VersionStep.CHANGE:
+            tombstone = sharing.store.get(FactKind.OBJECT_DELETED, token_key)
+            self._not_durable[uid] = _PendingRevocation(weight, () if tombstone is None else (tombstone,))
+            await self.confirm(uid, weight)
+        elif not await self._tell([fact]) & self._in_other_azs():
             raise _too_few_copies()
         if sharing.store.get(FactKind.OBJECT, name) != fact:
             raise KmipRefusal(ResultReason.GENERAL_FAILURE, OVERTAKEN_TEXT)

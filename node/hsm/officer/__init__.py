@@ -3,12 +3,13 @@
 client.py          `Officer`: operations on a running cluster
 link.py            a connection that collects approvals, and sends them to the members
 member_records.py  copies of the members' signed records, and comparisons between them
+relay.py           carries revocations between members that are cut off from each other
 ceremony.py        creates and renews members
 restore.py         the ceremony that creates a member from a backup
 backup_client.py   sets the recovery key, and fetches a backup
 journal.py         the tenant directory's list of deletions and revocations
 """
 
-from keycluster.node.hsm.officer.client import Officer, OfficerFailed, Responses, living_members, read_status
+from keycluster.node.hsm.officer.client import Officer, OfficerFailed, Outcome, Responses, living_members, read_status
 
-__all__ = ["Officer", "OfficerFailed", "Responses", "living_members", "read_status"]
+__all__ = ["Officer", "OfficerFailed", "Outcome", "Responses", "living_members", "read_status"]

@@ -28,6 +28,8 @@ from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, supersedes
 from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink, request_challenge
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
+from keycluster.node.hsm.officer.relay import read_access_records, relay
+from keycluster.node.hsm.state.durability import is_durable
 from keycluster.node.hsm.tenant import Tenant, new_client
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 from keycluster.node.identity.pki import public_key_of
@@ -37,6 +39,8 @@ PATIENCE_S: Final = 20.0
 """Time without replication progress after which removing a member fails. Members poll each other every 5 s, with a
 timeout of 10 s."""
 POLL_S: Final = 0.25
+UPDATE_S_MAX: Final = 120.0
+"""Timeout for an update, which may delete thousands of keys from a token."""
 REMOVAL_LEAP: Final = 1 << 20
 """Amount by which a removal raises the version of a member's record. It is large so that the removal also supersedes
 address changes that the officer hasn't seen."""
@@ -55,6 +59,14 @@ class Responses(Generic[T]):
     received: dict[NodeId, T]
     missing: dict[NodeId, str]
     """The members that didn't respond, each with the reason."""
+
+
+@dataclass(frozen=True, slots=True)
+class Outcome:
+    """The result of an update. It is in effect at all members but the `missing` ones, even if it isn't durable."""
+
+    missing: tuple[NodeId, ...] = ()
+    is_durable: bool = True
 
 
 class Officer:
@@ -87,7 +99,7 @@ class Officer:
 
     @asynccontextmanager
     async def any_link(self, *, besides: str = "") -> AsyncIterator[OfficerLink]:
-        """Connects to a responding member, preferring one that is serving and has the newest release.
+        """Connects to a responding member, preferring one that serves, has the newest release and reaches its peers.
 
         Raises `OfficerFailed`.
         """
@@ -95,14 +107,36 @@ class Officer:
         reached = [member for member in self.members if member.node in statuses.received]
         if not reached:
             raise _no_member_responds(statuses.missing)
-
-        def rank(member: HsmMember) -> tuple[bool, bool, int]:
-            status = statuses.received[member.node]
-            is_removed = any(each.node == member.node and each.is_removed for each in status.members)
-            return is_removed, bool(status.trouble), -status.link_version
-
-        async with self.link(min(reached, key=rank)) as link:
+        async with self.link(min(reached, key=lambda member: _rank(statuses.received[member.node]))) as link:
             yield link
+
+    async def update(self, request: HsmRequest) -> Outcome:
+        """Runs a request that changes users, credentials or keys, and brings its result to every responding member.
+
+        Raises `HsmRefusal`, `OfficerFailed`, `ApprovalFailed` or `LinkLost`.
+        """
+        statuses = await self.ask_living(read_status)
+        reached = [member for member in self.members if member.node in statuses.received]
+        if any(not unreached_by(status).isdisjoint(statuses.received) for status in statuses.received.values()):
+            await self._relay(reached, reached)  # Otherwise the request could run against an outdated user.
+        first = min(reached, key=lambda member: _rank(statuses.received[member.node]))
+        async with self.link(first) as link:
+            spread = await link.ask(request, Spread, deadline=trio.current_time() + UPDATE_S_MAX)
+        # A member that missed a join doesn't list the new member as missing.
+        told = {each.node for each in statuses.received[first.node].members if not each.is_removed} - {*spread.missing}
+        told |= await self._relay([first], [member for member in reached if member.node not in told])
+        azs = {member.node: member.az for member in self.members}
+        missing = tuple(sorted(azs.keys() - told))
+        return Outcome(missing, is_durable(azs, missing=missing))
+
+    async def _relay(self, sources: Sequence[HsmMember], targets: Sequence[HsmMember]) -> set[NodeId]:
+        """Copies access records between members. Returns the targets that have all those of the responding sources."""
+        read = (await self.ask_each(read_access_records, sources if targets else ())).received
+        if not read:
+            return set()
+        records = list(MemberRecords(record for each in read.values() for record in each).facts.values())
+        results = await self.ask_each(lambda link: relay(link, records), targets)
+        return {node for node, has_all in results.received.items() if has_all}
 
     async def ask_each(
         self, ask: Callable[[HsmLink], Awaitable[T]], members: Sequence[HsmMember] | None = None
@@ -341,6 +375,17 @@ class Officer:
 
 async def read_status(link: HsmLink) -> HsmStatus:
     return await link.ask(ReadStatus(), HsmStatus, deadline=trio.current_time() + STATUS_S_MAX)
+
+
+def unreached_by(status: HsmStatus) -> set[NodeId]:
+    """Returns the current members that this member has no connection to."""
+    return {member.node for member in status.members if not member.is_removed and not member.is_reached}
+
+
+def _rank(status: HsmStatus) -> tuple[bool, bool, int, int]:
+    """Orders members by how well they can run a command, best first."""
+    is_removed = any(each.node == status.node and each.is_removed for each in status.members)
+    return is_removed, bool(status.trouble), -status.link_version, -sum(each.is_reached for each in status.members)
 
 
 async def custody_records(link: HsmLink) -> tuple[Fact, ...]:

@@ -4,6 +4,8 @@ secrets.py           the sealed secrets, and the layout of the data directory
 record_store.py        the database of signed records
 replicated_state.py  verifies and merges records
 peer_connections.py  exchanges records with the other members
+durability.py        when a revocation counts as done, and when a member may have missed one
+counts.py            the number of objects of each kind
 member_reports.py    each member's version of the link protocol
 key_material.py      the copies of custom key stores' keys in the token
 objects.py           application keys and certificates, their index, and the keys' copies in the token

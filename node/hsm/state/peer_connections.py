@@ -6,8 +6,11 @@ missed (anti-entropy), so every update reaches all running members even if messa
 After a start, a member serves only once it has caught up from at least one other member and has tried all of them. If
 none responds it waits, because it might otherwise accept a locked user or use a deleted key. If the others are
 permanently lost, the officer removes them and it serves alone.
+
+A running member that loses its peers keeps serving, unless the tenant has limited that with `cut_off_seconds`.
 """
 
+import math
 from collections.abc import Collection, Sequence
 from typing import Final, TypeVar
 
@@ -30,6 +33,7 @@ from keycluster.cluster.wire.hsm_officer import (
     TakeFacts,
     Taken,
 )
+from keycluster.node.hsm.state.durability import is_cut_off
 from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
@@ -37,6 +41,8 @@ from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost, connected
 ASK_AGAIN_S: Final = 5.0
 LACKING_AGAIN_S: Final = 60.0
 """Polling interval while the token can't import some keys. Each attempt may take as long as generating one."""
+POLLS_PER_CUT_OFF: Final = 3
+"""Minimum number of polls within `cut_off_seconds`, so that one slow poll doesn't stop the member."""
 RESPONSE_S_MAX: Final = 5.0
 """Timeout for requests to a member. One that takes longer is disconnected, and skipped until it responds again."""
 DIAL_AGAIN_FIRST_S: Final = 0.05
@@ -52,8 +58,16 @@ class PeerConnections:
     """The connections to the other members. `run` maintains them."""
 
     def __init__(
-        self, sharing: ReplicatedState, *, network: Network, identity: TlsIdentity, tenant_ca: bytes, entropy: Entropy
+        self,
+        sharing: ReplicatedState,
+        *,
+        network: Network,
+        identity: TlsIdentity,
+        tenant_ca: bytes,
+        entropy: Entropy,
+        cut_off_s: float = math.inf,
     ) -> None:
+        self.cut_off_s = cut_off_s
         self._sharing = sharing
         self._network = network
         self._identity = identity
@@ -65,6 +79,8 @@ class PeerConnections:
         self._heard: set[NodeId] = set()
         self._lacking: dict[NodeId, str] = {}
         """The reason why the token couldn't import a member's keys, by member."""
+        self._polled_at: dict[NodeId, float] = {}
+        """The event loop's time at which the last complete poll of each member began, or else of the first dial."""
         self.has_caught_up = False
         self.synced_at: dict[NodeId, float] = {}
         """The event loop's time at which this node last had all of each member's records."""
@@ -72,6 +88,19 @@ class PeerConnections:
     @property
     def reached(self) -> set[NodeId]:
         return set(self._links)
+
+    def unpolled_s(self, node: NodeId) -> float:
+        """Returns the time for which this node may have missed a member's revocations."""
+        now = trio.current_time()
+        return now - self._polled_at.get(node, now)
+
+    @property
+    def is_cut_off(self) -> bool:
+        """Whether this node may lack a revocation that was acknowledged more than `cut_off_s` ago."""
+        if self.cut_off_s == math.inf:
+            return False
+        azs = self._sharing.azs()
+        return is_cut_off(azs, unheard=[node for node in azs if self.unpolled_s(node) > self.cut_off_s])
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Maintains a connection to every other member until cancelled."""
@@ -85,6 +114,7 @@ class PeerConnections:
                     kept.pop(member).cancel()
                 for member in [member for member in wanted if member not in kept]:
                     kept[member] = trio.CancelScope()
+                    self._polled_at.setdefault(member.node, trio.current_time())
                     nursery.start_soon(self._keep, member, kept[member])
                 self._judge()
                 await changed.wait()
@@ -179,14 +209,17 @@ class PeerConnections:
                 raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT) from None
         try:
             while True:
+                began = trio.current_time()
                 await self._catch_up(node, link)
+                self._polled_at[node] = began
                 # On every poll: an older key may arrive late, through a third member.
                 await self._get_encryptions(link)
                 self._links[node] = link
                 self._heard.add(node)
                 self._tried.add(node)
                 self._judge()
-                with trio.move_on_after(LACKING_AGAIN_S if node in self._lacking else ASK_AGAIN_S):
+                pause_s = LACKING_AGAIN_S if node in self._lacking else ASK_AGAIN_S
+                with trio.move_on_after(min(pause_s, self.cut_off_s / POLLS_PER_CUT_OFF)):
                     await link.lost.wait()
         finally:
             if self._links.get(node) is link:

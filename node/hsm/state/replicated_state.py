@@ -133,6 +133,10 @@ class ReplicatedState:
             if node != self.me.node and not member.is_removed
         }
 
+    def azs(self) -> dict[NodeId, str]:
+        """Returns the AZ of each current member, including this one."""
+        return {node: member.az for node, (_, member) in self.members().items() if not member.is_removed}
+
     @property
     def is_removed(self) -> bool:
         known = self.members().get(self.me.node)

@@ -91,7 +91,7 @@ async def test_a_deleted_key_is_gone_everywhere_for_ever(tmp_path: Path) -> None
             for name in (NAME, OTHER):
                 await link.ask(MakeKey(name), KeyMade)
             await cluster.stop(1)
-            assert (await link.ask(DeleteKey(NAME), Spread)).missing == (cluster.members[1].node,)
+            assert await code_of(link, DeleteKey(NAME)) is HsmCode.TOO_FEW_COPIES
             assert await code_of(link, Encrypt(NAME, b"", b"")) is HsmCode.KEY_NOT_FOUND
         await cluster.start(1)
         await cluster.until_all_serve()

@@ -6,8 +6,7 @@ import pytest
 
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.wire.hsm import HsmCode
-from keycluster.node.hsm.facts import is_kmip_object
-from keycluster.node.hsm.keys import KMIP_KEY
+from keycluster.node.hsm.facts import KMIP_KEY, is_kmip_object
 from keycluster.node.hsm.kmip.spec import Operation, ResultReason
 from keycluster.node.hsm.run import HsmNode
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
@@ -42,7 +41,7 @@ async def test_without_a_second_az_nothing_changes(tmp_path: Path) -> None:
         old = (await call(a, *create())).payload[-1]
 
         async def check_refused() -> None:
-            for operation in (create(name("master")), (Operation.DESTROY, [old])):
+            for operation in (create(name("master")), (Operation.ACTIVATE, [old])):
                 assert (await call(a, *operation)).refusal.outcome == HsmCode.TOO_FEW_COPIES
 
         with pytest.MonkeyPatch.context() as patch:

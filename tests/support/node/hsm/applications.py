@@ -26,7 +26,7 @@ from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.wire.hsm import HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_applications import EnableApplications, ObjectInfo, SetCryptoUser, certificate_name
 from keycluster.cluster.wire.hsm_mechanisms import Hash
-from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS
+from keycluster.cluster.wire.hsm_officer import ALL_ANSWERS, RecordCertificate
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
 
@@ -48,13 +48,25 @@ class ApplicationCluster:
     def __init__(self, hsm: HsmCluster, folder: Path, stack: ExitStack) -> None:
         self.hsm, self._folder, self._stack = hsm, folder, stack
         self._files = 0
+        self._identities: dict[tuple[str, int], TlsIdentity] = {}
 
     async def as_officer(self, request, place: int = 0):
+        """Sends a request to one member. A new crypto user also gets recorded credentials, which `identity` returns."""
         async with self.hsm.officer.link(self.hsm.members[place]) as link:
-            return await link.ask(request, ALL_ANSWERS[type(request)], deadline=trio.current_time() + 120)
+            response = await link.ask(request, ALL_ANSWERS[type(request)], deadline=trio.current_time() + 120)
+        if isinstance(request, SetCryptoUser) and request.is_new:
+            await self.issue(request.user, 1 + sum(user == request.user for user, _ in self._identities), place)
+        return response
+
+    async def issue(self, user: str, generation: int = 1, place: int = 0) -> TlsIdentity:
+        """Issues and records credentials, which `identity` returns from now on."""
+        identity = self._identities[user, generation] = self.hsm.new_client(certificate_name(user, generation))
+        await self.as_officer(RecordCertificate(identity.certificate), place)
+        return identity
 
     def identity(self, user: str, generation: int = 1) -> TlsIdentity:
-        return self.hsm.new_client(certificate_name(user, generation))
+        """Returns the user's latest recorded credentials, or unrecorded ones if it has none."""
+        return self._identities.get((user, generation)) or self.hsm.new_client(certificate_name(user, generation))
 
     def credentials(self, user: str, *, generation: int = 1, places: Sequence[int] | None = None) -> Path:
         """Writes a credentials file that lists these members, by default all."""

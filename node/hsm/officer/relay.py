@@ -1,0 +1,51 @@
+"""Carries users, revocations and deletions between members that the officer reaches, but that can't reach each other.
+
+A command runs at one member, and the others get the records that this member signed. So all have the same outcome, and
+a quorum approves the command once. Members accept only records that a current member signed (`RelayAccessRecords`).
+"""
+
+from collections.abc import Sequence
+
+import trio
+
+from keycluster.cluster.wire.hsm_facts import Fact
+from keycluster.cluster.wire.hsm_officer import (
+    FACTS_BYTES_MAX,
+    FACTS_MAX,
+    Facts,
+    ReadAccessRecords,
+    RelayAccessRecords,
+    Taken,
+)
+from keycluster.node.hsm.officer.member_records import PAGE_S_MAX, MemberRecords
+from keycluster.node.hsm_link import HsmLink
+
+
+async def read_access_records(link: HsmLink) -> list[Fact]:
+    """Raises `LinkLost`, or `HsmRefusal` if the member has a link version before 3."""
+    records: list[Fact] = []
+    place = 0
+    while True:
+        page = await link.ask(ReadAccessRecords(place), Facts, deadline=trio.current_time() + PAGE_S_MAX)
+        if page.last == place:
+            return records
+        records += page.facts
+        place = page.last
+
+
+async def relay(link: HsmLink, records: Sequence[Fact]) -> bool:
+    """Sends a member those of the records that it lacks. Returns whether it now has all of them on disk."""
+    known = MemberRecords(await read_access_records(link))
+    pages: list[list[Fact]] = []
+    size = 0
+    for record in filter(known.lacks, records):
+        size += len(record.content)
+        if not pages or len(pages[-1]) == FACTS_MAX or size > FACTS_BYTES_MAX:
+            pages.append([])
+            size = len(record.content)
+        pages[-1].append(record)
+    refused: list[str] = []
+    for page in pages:
+        taken = await link.ask(RelayAccessRecords(tuple(page)), Taken, deadline=trio.current_time() + PAGE_S_MAX)
+        refused += taken.refused
+    return not refused

@@ -1,0 +1,31 @@
+"""Counts a member's objects of each kind, for `hsm status`, the metrics and the console."""
+
+from collections import Counter
+
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, UserFact
+from keycluster.cluster.wire.hsm_officer import Counted
+from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, content_of, is_kmip_object
+from keycluster.node.hsm.state.certificates import RECORD_PREFIX
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.tenant import KMIP_CLIENT
+
+
+def count_objects(state: ReplicatedState) -> dict[str, int]:
+    """Returns a count for each value of `Counted`. Deleted objects and unfinished creations are left out."""
+    store = state.store
+    counts = Counter({Counted.KEY_STORE_KEYS: len(state.keys) - (KMIP_KEY in state.keys)})
+    for stored in state.objects.by_name.values():
+        if stored.content is not None and stored.attributes is not None:
+            counts[Counted.CERTIFICATES if stored.content.key_type is None else Counted.APPLICATION_KEYS] += 1
+            counts[Counted.SHARES] += sum(share.is_shared for share in stored.shares.values())
+    for record in store.of(FactKind.OBJECT):
+        if is_kmip_object(record):
+            counts[Counted.KMIP_OBJECTS] += record.version < KMIP_DESTRUCTION_STEP and not store.is_withheld(record)
+        counts[Counted.CREDENTIALS] += record.name.startswith(RECORD_PREFIX)
+    counts[Counted.CRYPTO_USERS] = sum(map(_is_user, store.of(FactKind.CRYPTO_USER)))
+    counts[Counted.SERVICE_USERS] = sum(map(_is_user, store.of(FactKind.USER)))
+    return {kind.value: counts[kind] for kind in Counted}
+
+
+def _is_user(record: Fact) -> bool:
+    return not record.name.startswith(KMIP_CLIENT.encode()) and not content_of(record, UserFact).is_deleted

@@ -1,0 +1,47 @@
+"""When a revocation or deletion may be reported as done, and when a member may have missed one.
+
+A revocation takes effect at every member that it reaches, and is never rolled back. But if all of those members are
+lost, the revoked user or key works again at the others. So every interface reports success only once `is_durable`.
+"""
+
+from collections.abc import Collection, Mapping
+from typing import Final
+
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
+
+AZS_MIN: Final = 2
+"""Number of AZs that must have a key before it may be used, and a revocation before it is acknowledged."""
+
+
+def is_durable(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) -> bool:
+    """Whether two AZs have an update, or all members of a cluster in one AZ.
+
+    `azs` has the AZ of each current member, and `missing` the members that aren't known to have the update on disk.
+    """
+    holders = [az for node, az in azs.items() if node not in missing]
+    return len(set(holders)) >= AZS_MIN or 0 < len(holders) == len(azs)
+
+
+def require_durable(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) -> None:
+    """Raises `HsmRefusal` unless `is_durable`."""
+    if not is_durable(azs, missing=missing):
+        raise HsmRefusal(HsmCode.TOO_FEW_COPIES, not_durable_text(azs, missing=missing))
+
+
+def not_durable_text(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) -> str:
+    holders = ", ".join(sorted(node for node in azs if node not in missing))
+    return (
+        f"this is in effect only at {holders}, and isn't durable yet: repeat it when "
+        f"{', '.join(sorted(missing))} can be reached, or after the officer has removed any member that is lost"
+    )
+
+
+def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> bool:
+    """Whether the members that one member hasn't heard from could have acknowledged a revocation that it lacks.
+
+    They could if they make an update durable on their own. If it hears from nobody, the officer may also have removed
+    it, after which the others no longer need it.
+    """
+    heard = [node for node in azs if node not in unheard]
+    return bool(unheard) and (len(heard) <= 1 or is_durable(azs, missing=heard))

@@ -1,0 +1,284 @@
+"""Revocations and deletions across partitions: when they succeed, where they take effect, and that they stay."""
+
+from dataclasses import replace
+
+import msgspec
+import pytest
+
+from keycluster.client.hsm.client import HsmUnavailable
+from keycluster.cluster.wire.hsm import ChangePassword, DeleteKey, HsmCode, KeyMade, MakeKey, Spread
+from keycluster.cluster.wire.hsm_applications import Attributes, DeleteCryptoUser, DeleteObject, SetCryptoUser
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Quorum
+from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
+from keycluster.cluster.wire.hsm_officer import DeleteUser, RelayAccessRecords, RevokeCertificate, SetPassword
+from keycluster.node.hsm.custody.approvals import stored_quorum
+from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason, Tag
+from keycluster.node.hsm.kmip.ttlv import enumeration, structure
+from keycluster.node.hsm.officer import Outcome
+from keycluster.node.hsm.state.certificates import ClientCertificate
+from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.custody import officer_with, require_two_of_three, send
+from tests.support.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster, named
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
+
+THREE = ("a", "b", "c")
+KEY = bytes(range(16))
+CESSATION = structure(
+    Tag.REVOCATION_REASON, enumeration(Tag.REVOCATION_REASON_CODE, RevocationReason.CESSATION_OF_OPERATION)
+)
+
+
+async def isolate(hsm, place):
+    for other in hsm.running.keys() - {place}:
+        await hsm.cut(place, other)
+
+
+async def heal(hsm):
+    hsm.cuts.clear()
+    await hsm.until_all_serve()
+
+
+async def logged_in(cluster, user, place, **how):
+    client = cluster.client(user, places=[place], **how)
+    await client.log_in(user, PASSWORD)
+    return client
+
+
+async def new_key(client):
+    return await client.generate_key(KeyType.P256, Usage.SIGN, Attributes())
+
+
+async def test_a_crypto_users_revocations_take_effect_but_fail_until_two_azs_have_them(tmp_path):
+    async with application_cluster(tmp_path) as cluster:
+        alice, bob = await cluster.user("alice"), await cluster.user("bob")
+        shared, deleted = await new_key(alice), await new_key(alice)
+        await cluster.hsm.stop(1)
+        assert await alice.share(shared.name, "bob") == Spread(("hsm-b",))
+        revocations = (
+            lambda: alice.share(shared.name, "bob", is_shared=False),
+            lambda: alice.delete(deleted.name),
+            lambda: alice.change_password("a new password"),
+        )
+        for revoke in revocations:
+            assert await code_of(revoke()) is HsmCode.TOO_FEW_COPIES
+        assert await code_of(sign_and_verify(bob, shared)) is HsmCode.KEY_NOT_FOUND
+        assert await code_of(sign_and_verify(alice, deleted)) is HsmCode.KEY_NOT_FOUND
+
+        await cluster.hsm.start(1)
+        await cluster.hsm.until_all_serve()
+        await cluster.hsm.stop(0)  # The client needs its new password here.
+        await sign_and_verify(alice, shared)
+        await cluster.hsm.officer.remove("hsm-a")
+        for revoke in revocations:
+            assert await revoke() == Spread()
+
+
+async def test_a_revocation_fails_over_from_a_member_that_is_cut_off(tmp_path):
+    async with application_cluster(tmp_path, azs=THREE) as cluster:
+        alice = await cluster.user("alice", places=[0])
+        key = await new_key(alice)
+        await isolate(cluster.hsm, 0)
+        assert await alice.delete(key.name) == Spread(("hsm-a",))
+        assert not any(node.sharing.objects.by_name for node in cluster.hsm.running.values())
+
+
+async def test_a_regions_deletion_needs_two_azs_but_its_password_change_does_not(tmp_path):
+    async with hsm_cluster(tmp_path) as hsm, hsm.link(0) as region:
+        await region.ask(MakeKey(KEY), KeyMade)
+        await hsm.cut(0, 1)
+        assert await code_of(region.ask(DeleteKey(KEY), Spread)) is HsmCode.TOO_FEW_COPIES
+        assert KEY not in hsm.running[0].sharing.keys
+        assert await region.ask(ChangePassword("a new password"), Spread) == Spread(("hsm-b",))
+        await heal(hsm)
+        assert await region.ask(DeleteKey(KEY), Spread) == Spread()
+
+
+async def test_kmip_says_revoked_or_destroyed_only_once_that_is_durable(tmp_path):
+    async with kmip_cluster(tmp_path, azs=("a", "a2", "b")) as cluster:
+        hsm, node = cluster.hsm, cluster.hsm.running[0]
+        revoked, destroyed = [named((await call(node, *create())).payload[-1].value) for _ in range(2)]
+        await call(node, Operation.ACTIVATE, [revoked])
+        requests = (Operation.REVOKE, [revoked, CESSATION]), (Operation.DESTROY, [destroyed])
+
+        async def reasons(at):
+            refusals = [(await call(at, *request)).refusal for request in requests]
+            return [refusal and refusal.reason for refusal in refusals]
+
+        await hsm.stop(2)
+        for at in (node, node, hsm.running[1]):
+            assert await reasons(at) == [ResultReason.GENERAL_FAILURE] * 2
+        assert (await call(node, Operation.GET, [destroyed])).refusal.reason is ResultReason.ITEM_NOT_FOUND
+        await hsm.officer.remove("hsm-b")
+        assert await reasons(node) == [None, None]
+        assert await reasons(node) == [ResultReason.ILLEGAL_OPERATION, ResultReason.PERMISSION_DENIED]
+
+
+@pytest.mark.parametrize("revocation", ["user", "credentials", "key", "share"])
+async def test_a_client_does_not_pass_over_a_member_that_knows_of_a_revocation(tmp_path, revocation):
+    async with application_cluster(tmp_path, azs=THREE) as cluster:
+        alice, bob = await cluster.user("alice", places=[0]), await cluster.user("bob", places=[0])
+        key = await new_key(alice)
+        await alice.share(key.name, "bob")
+        await isolate(cluster.hsm, 2)
+        serial = ClientCertificate.read(cluster.identity("bob").certificate).serial
+        await {
+            "user": lambda: cluster.as_officer(DeleteCryptoUser("bob")),
+            "credentials": lambda: cluster.as_officer(RevokeCertificate(serial)),
+            "key": lambda: alice.delete(key.name),
+            "share": lambda: alice.share(key.name, "bob", is_shared=False),
+        }[revocation]()
+        await sign_and_verify(await logged_in(cluster, "bob", 2), key)
+        assert await code_of(sign_and_verify(bob, key)) is not None
+
+
+async def test_a_client_passes_over_a_member_that_has_not_heard_of_its_user_or_key(tmp_path):
+    async with application_cluster(tmp_path, azs=THREE) as cluster:
+        alice = await cluster.user("alice", places=[0])
+        await cluster.user("bob")
+        await cluster.as_officer(DeleteCryptoUser("bob"))
+        await isolate(cluster.hsm, 2)
+        key = await new_key(alice)
+        await sign_and_verify(await logged_in(cluster, "alice", 2), key)
+        await cluster.user("bob", generation=2)
+        bob = cluster.client("bob", generation=2)
+        bob.blocking._members.sort(key=lambda member: member.node != "hsm-c")
+        await bob.log_in("bob", PASSWORD)
+
+
+@pytest.mark.parametrize("has_quorum", [False, True])
+async def test_the_officer_gives_members_that_are_cut_off_from_each_other_the_same_records(tmp_path, has_quorum):
+    async with application_cluster(tmp_path, azs=THREE) as cluster:
+        hsm, asked = cluster.hsm, []
+        await new_key(await cluster.user("web"))
+        if has_quorum:
+            await require_two_of_three(hsm)
+        for place in (0, 1):
+            await isolate(hsm, place)
+        officer = officer_with(hsm, "alice", "bob", asked=asked)
+        requests = [DeleteCryptoUser("web", True), SetCryptoUser("db", PASSWORD, True), DeleteUser("kmip/db")]
+        for request in requests:
+            assert await officer.update(request) == Outcome()
+        assert len(asked) == has_quorum * len(requests)
+        for kind in (FactKind.CRYPTO_USER, FactKind.OBJECT_DELETED, FactKind.USER, FactKind.REVOCATION):
+            [records] = {frozenset(node.sharing.store.of(kind)) for node in hsm.running.values()}
+            assert records
+        for node in hsm.running.values():
+            assert not await node.token.application_keys()
+
+
+async def test_the_officer_can_revoke_what_only_another_partition_knows(tmp_path):
+    async with application_cluster(tmp_path) as cluster:
+        await cluster.hsm.cut(0, 1)
+        await cluster.as_officer(SetCryptoUser("web", PASSWORD, is_new=True), 1)
+        assert await cluster.hsm.officer.update(DeleteCryptoUser("web")) == Outcome()
+        assert not any(node.crypto_users.names() for node in cluster.hsm.running.values())
+
+
+async def test_the_officers_deletion_at_a_waiting_survivor_is_durable_once_the_lost_member_is_removed(tmp_path):
+    async with application_cluster(tmp_path) as cluster:
+        hsm = cluster.hsm
+        await cluster.user("web")
+        for place in (1, 0):
+            await hsm.stop(place)
+        await hsm.start(0)
+        officer = hsm.officer
+        for _ in range(2):
+            assert await officer.update(DeleteCryptoUser("web")) == Outcome(("hsm-b",), is_durable=False)
+        await officer.remove("hsm-b")
+        assert await officer.update(DeleteCryptoUser("web")) == Outcome()
+
+
+async def test_the_officer_can_relay_only_what_a_current_member_has_signed(tmp_path):
+    async with hsm_cluster(tmp_path, azs=THREE) as hsm:
+        removed, current = hsm.running[2].sharing, hsm.running[1].sharing
+        await hsm.officer.remove("hsm-c")
+        await hsm.stop(2)
+        del hsm.members[2]
+        await require_two_of_three(hsm)
+        off = FactKind.QUORUM, RECORD_NAME, Quorum()
+        records = (
+            removed.sign(*off, version=2**62),
+            msgspec.structs.replace(removed.sign(*off, version=2**62), origin="hsm-b"),
+            hsm.tenant.signer.say(FactKind.KEY_DELETED, KEY),
+            current.sign(FactKind.OBJECT, b"kmip/object"),
+        )
+        assert len((await send(hsm.officer, RelayAccessRecords(records))).refused) == len(records)
+        assert all(stored_quorum(node.sharing.store.get).threshold == 2 for node in hsm.running.values())
+
+
+async def test_a_later_reset_at_a_member_that_missed_the_deletion_does_not_bring_the_user_back(tmp_path):
+    async with application_cluster(tmp_path, azs=THREE) as cluster:
+        await cluster.user("web")
+        await isolate(cluster.hsm, 2)
+        await cluster.as_officer(DeleteCryptoUser("web"))
+        for _ in range(3):
+            await cluster.as_officer(SetCryptoUser("web", PASSWORD, is_new=False), 2)
+        await heal(cluster.hsm)
+        assert not any(node.crypto_users.names() for node in cluster.hsm.running.values())
+        await cluster.user("web", generation=2)
+
+
+async def test_a_member_stops_serving_while_it_is_cut_off_for_longer_than_its_limit(tmp_path):
+    async with application_cluster(tmp_path, azs=THREE) as cluster:
+        hsm = cluster.hsm
+        key = await new_key(await cluster.user("web"))
+        await hsm.stop(2)
+        hsm.configs[2] = replace(hsm.configs[2], cut_off_seconds=1)
+        await hsm.start(2)
+        await hsm.until_all_serve()
+        limited, pinned = hsm.running[2], cluster.client("web", places=[2], timeout_s=0)
+        pinned.blocking._discover = lambda *_: None
+        await hsm.cut(2, 0)
+        await hsm.until(lambda: limited.others.unpolled_s("hsm-a") > 1 and not limited.members.trouble())
+        await pinned.log_in("web", PASSWORD)
+
+        await hsm.cut(2, 1)
+        await hsm.stop(1)
+        await hsm.until(lambda: "cut off" in limited.members.trouble())
+        with pytest.raises(HsmUnavailable, match="cut off"):
+            await sign_and_verify(pinned, key)
+        assert "cut off" in (await limited.members.health()).trouble
+        await sign_and_verify(await logged_in(cluster, "web", 0), key)  # By default the last member serves.
+        assert await cluster.as_officer(SetCryptoUser("web", PASSWORD, is_new=False), 2)
+
+        await heal(hsm)
+        await hsm.until(lambda: not limited.members.trouble())
+        await sign_and_verify(pinned, key)
+
+
+async def test_members_accept_only_the_recorded_certificate(tmp_path):
+    async with application_cluster(tmp_path) as cluster:
+        hsm = cluster.hsm
+        await cluster.user("web")
+        recorded = ClientCertificate.read(cluster.identity("web").certificate)
+        unrecorded = hsm.new_client(recorded.name)
+        cluster._identities["web", 1] = unrecorded
+        assert await code_of(logged_in(cluster, "web", 0)) is HsmCode.USER_NOT_FOUND
+        # Another certificate's record under this serial number doesn't count.
+        name = ClientCertificate.read(unrecorded.certificate).record_name
+        await hsm.running[0].sharing.say(FactKind.OBJECT, name, recorded.der)
+        assert await code_of(logged_in(cluster, "web", 0)) is HsmCode.USER_NOT_FOUND
+
+
+async def test_a_command_that_names_a_user_or_key_of_the_other_kind_changes_nothing(tmp_path):
+    async with application_cluster(tmp_path) as cluster:
+        key = await new_key(await cluster.user("web"))
+        await cluster.as_officer(SetPassword("region", PASSWORD))
+        async with cluster.hsm.link(0) as region:
+            await region.ask(MakeKey(KEY), KeyMade)
+        store = cluster.hsm.running[0].sharing.store
+        before = store.last_place
+        for request in (
+            SetPassword("web", PASSWORD),
+            DeleteUser("web"),
+            SetCryptoUser("region", PASSWORD, is_new=True),
+            SetCryptoUser("region", PASSWORD, is_new=False),
+            DeleteCryptoUser("region"),
+            DeleteKey(key.name),
+            DeleteObject(KEY),
+        ):
+            assert await code_of(cluster.as_officer(request)) is HsmCode.INVALID, request
+        assert store.last_place == before
