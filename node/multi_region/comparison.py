@@ -9,9 +9,10 @@ from typing import Final, NamedTuple
 
 import msgspec
 
-from keycluster.cluster.schema.keys.records import KeyRecord, load_key
+from keycluster.cluster.schema.keys.records import KeyRecord, MultiRegion, load_key
 from keycluster.cluster.schema.multi_region.links import LinkPeer, LinkRecord
 from keycluster.cluster.schema.multi_region.records import material_ids, related_keys
+from keycluster.cluster.schema.multi_region.roster import Stage
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.state_machine.multi_region.settle import shared_of
 from keycluster.cluster.types import AccountId, KeyId
@@ -43,13 +44,20 @@ def page_after(state: StateReader, link: LinkRecord, peer: LinkPeer, after: str)
             continue
         accounts[key.key_id] = key.account
         related = shared_of(key).related_in(link.region)
-        if related.is_missing:
+        if related.is_missing or _awaits_offer(shared_of(key), link.region):
             digests.append((key.key_id, NO_KEY))
         elif related.has_more or (related.region_id, related.incarnation) != (peer.region_id, peer.incarnation):
             outdated.append(key.key_id)
         else:
             digests.append((key.key_id, _digest(key, related.clock, link, peer)))
     return Page(Compare(tuple(digests)), accounts, outdated, key_ids[-1] if len(key_ids) == COMPARED_MAX else "")
+
+
+def _awaits_offer(shared: MultiRegion, region: str) -> bool:
+    """Whether another region's offer, which may be lost, is all that a replica knows of a replica in `region`."""
+    if shared.roster is None or shared.config.primary in (shared.region, region):
+        return False
+    return shared.roster.entry(region).stage is Stage.OFFERED and not shared.related_in(region).region_id
 
 
 def differences(state: StateReader, link: LinkRecord, peer: LinkPeer, request: Compare) -> Differences:

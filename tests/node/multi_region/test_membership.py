@@ -451,6 +451,17 @@ def test_keys_that_agree_need_no_exchange_and_are_not_behind():
     assert (regions.differs(A, B), regions.differs(B, A), regions.differs(B, C)) == (True, True, False)
 
 
+def test_a_lost_offer_is_reported_by_the_primary_and_needs_no_further_exchange():
+    regions = with_replicas(B)
+    regions[A].ok(replicate(C))
+    regions.run(B, PromoteReplica(KEY), without=C)
+    regions.synchronise()
+    assert (regions.key(C), regions.causes(B)) == (None, {"MISSING"})
+    assert not any(regions.differs(name, C) for name in (A, B))
+    regions.run(B, replicate(C))
+    assert not any(map(regions.causes, REGIONS))
+
+
 @pytest.mark.parametrize("versions", [(3, 4, 4), (4, 3, 4), (4, 4, 3), (3, 4, 3), (4, 3, 3)], ids=str)
 def test_a_key_lives_its_whole_life_with_regions_of_version_3(versions):
     regions = with_replicas(B, C, versions=versions)
