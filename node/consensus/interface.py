@@ -6,7 +6,7 @@ they read is applied on every node that may serve. `node/consensus/proposals.py`
 processes.
 """
 
-from collections.abc import Iterable, Mapping
+from collections.abc import Callable, Iterable, Mapping
 from dataclasses import dataclass
 from pathlib import Path
 from typing import Protocol
@@ -136,6 +136,10 @@ class Consensus(ServerConsensus, Protocol):
     @property
     def leader(self) -> NodeId | None:
         """The current leader, or None if this node doesn't know of one."""
+        ...
+
+    def watch_leader(self, callback: Callable[[], None]) -> None:
+        """Registers `callback` to be called after every later change of the leader or the term."""
         ...
 
     async def copy_state(self, path: Path) -> SnapshotMeta:

@@ -157,6 +157,7 @@ class Proposals:
         """Time of this process's last lease check (`may_serve`), which tells whether the node is idle."""
         self._leadership: tuple[NodeId | None, Term] = (replica.core.leader, replica.core.term)
         self._leadership_moved = trio.Event()
+        self._leader_watchers: list[Callable[[], None]] = []
         self._serves_until = replica.serve_until
         self._lapses = 0
         self._reads = PendingReads(trio.Event)
@@ -181,6 +182,9 @@ class Proposals:
     @property
     def leader(self) -> NodeId | None:
         return self._replica.core.leader
+
+    def watch_leader(self, callback: Callable[[], None]) -> None:
+        self._leader_watchers.append(callback)
 
     def may_serve(self) -> bool:
         # Always read the clock: servers rely on this to detect a machine suspend (`suspension.py`).
@@ -474,6 +478,8 @@ class Proposals:
             for forwarded in self._forwarded.values():
                 forwarded.ask.answer(ProposalFailure.MOVED)
             self._lines.hurry()
+            for callback in self._leader_watchers:
+                callback()
             self._leadership_moved.set()
             self._leadership_moved = trio.Event()
         if self._in_log.by_index:

@@ -20,7 +20,6 @@ from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import SECOND, ClusterTime, NodeId
 from keycluster.cluster.wire import admin
 from keycluster.cluster.wire.errors import KmsError
-from keycluster.node.actors import next_look
 from keycluster.node.consensus.interface import Consensus
 from keycluster.node.consensus.proposing import carry_out
 from keycluster.node.consensus.table_watcher import TableWatcher
@@ -29,9 +28,8 @@ from keycluster.node.links.interface import Replicator
 from keycluster.node.links.offers import fingerprint
 
 PING_EVERY_S: Final = 5.0
-CHECK_EVERY_S: Final = 0.5
-"""The interval at which a node of a linked region checks whether it has become, or ceased to be, the leader."""
-UNLINKED_CHECK_EVERY_S: Final = 3_600.0
+CHECK_EVERY_S: Final = 3_600.0
+ACTIVATE_RETRY_S: Final = 0.5
 RETRY_FIRST_S: Final = 0.1
 RETRY_LONGEST_S: Final = 4.0
 
@@ -70,6 +68,7 @@ class RegionLinks:
         self._health: dict[str, _Health] = {}
         self._watcher = TableWatcher(Table.LINKS)
         consensus.subscribe(self._watcher)
+        consensus.watch_leader(self._watcher.ring)
 
     async def run(self, task_status: trio.TaskStatus[None] = trio.TASK_STATUS_IGNORED) -> None:
         """Restarts a link's task whenever its row changes."""
@@ -86,8 +85,7 @@ class RegionLinks:
                     if link not in running:
                         running[link] = trio.CancelScope()
                         nursery.start_soon(self._drive, link, self._health[link.region], running[link])
-                every_s = CHECK_EVERY_S if links else UNLINKED_CHECK_EVERY_S
-                await self._watcher.wait(max(0.0, next_look(every_s) - trio.current_time()))
+                await self._watcher.wait(CHECK_EVERY_S)
 
     async def _drive(self, link: LinkRecord, health: _Health, scope: trio.CancelScope) -> None:
         channel = self.open_channel(link.region)
@@ -129,7 +127,7 @@ class RegionLinks:
             await self.replicator.catch_up(channel)
         activate = ActivateRegionLink(link.region, link.incarnation)
         while not await carry_out(self._consensus, self._node, activate):  # noqa: ASYNC110  # A retry, not a poll.
-            await trio.sleep(CHECK_EVERY_S)
+            await trio.sleep(ACTIVATE_RETRY_S)
 
     def describe(self) -> tuple[admin.RegionLink, ...]:
         """Describes all links by this node's applied state. Only the leader knows whether they are connected."""
