@@ -3,6 +3,7 @@
 - A call leaves a region only if that region is unavailable. These calls write nothing, so repeating them is safe.
 - Once a region has refused a call, the regions after it don't get such a call until it accepts one again. Otherwise an
   outage would undo a revocation that this client has already seen.
+- A restored region that may have lost the key or alias counts as unavailable for that call.
 - Aliases are regional. Another region's response counts only if its alias names a multi-Region key, and the same one as
   in the client's own region, if the client has seen that.
 - Only a failed health check marks a region as down. A failed call merely starts one, because its cause may be a short
@@ -24,7 +25,7 @@ from keycluster.client.calls import Operation, R, reading
 from keycluster.client.envelope.format import PUBLIC_KEY_NAME
 from keycluster.client.region import PAUSE_SECONDS_MAX, Region
 from keycluster.client.related_keys import in_region, is_alias, multi_region_id, multi_region_id_in, region_of
-from keycluster.cluster.wire.errors import AWAITS_CONFIRMATION
+from keycluster.cluster.wire.errors import AWAITS_CONFIRMATION, MAY_BE_LOST
 from keycluster.cluster.wire.operations import Shape
 from keycluster.cluster.wire.sts import GetCallerIdentityRequest, GetCallerIdentityResponse
 
@@ -66,6 +67,7 @@ KEY_FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
 _HEALTH_CHECK: Final = reading("sts:GetCallerIdentity", GetCallerIdentityResponse)  # Needs a lease, but no permission.
 _CONTEXT_FIELDS: Final = ("encryption_context", "source_encryption_context", "destination_encryption_context")
 _KEY_ID: Final = re.compile(r"mrk-[0-9a-f]{32}")
+_LOST: Final = re.compile(re.escape(MAY_BE_LOST).replace(re.escape("{account}"), "([0-9]{12})") + r"\Z")
 _LOGIN: Final = "login"
 
 log = logging.getLogger(__name__)
@@ -81,6 +83,14 @@ def is_unavailability(error: errors.KeyclusterError) -> bool:
     return isinstance(error, errors.DeadlineExceeded | errors.NodesUnreachable | errors.NodeNotTrusted)
 
 
+def _account_with_loss(error: errors.KeyclusterError) -> str | None:
+    """Returns the caller's account, if the error says that a restore may have lost the key or alias from it."""
+    if not isinstance(error, errors.NotFoundException | errors.AccessDeniedException):
+        return None
+    found = _LOST.search(error.message)
+    return None if found is None else found[1]
+
+
 @dataclass(slots=True, eq=False)
 class _RegionState:
     name: str
@@ -89,6 +99,8 @@ class _RegionState:
     is_being_checked: bool = False
     refusals: dict[Hashable, str] = field(default_factory=dict)
     """Error codes by the refusal's scope: `_LOGIN`, a key, or the result of `Failover._permission`."""
+    losses: dict[int, str] = field(default_factory=dict)
+    """The caller's account, by `Failover._permission`, for denials that may be a loss from that account."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -100,7 +112,7 @@ class _Call:
 
 
 class _WrongKey(errors.KeyClientError):
-    """An alias names an unrelated or refused key in another region. Callers see it only as a note."""
+    """Another region has used an unrelated or refused key. Callers see it only as a note."""
 
 
 class Failover:
@@ -168,6 +180,7 @@ class Failover:
                 await anyio.sleep(PAUSE_SECONDS)
             except errors.KeyclusterError as error:
                 lacks_key = state is not self._home and isinstance(error, errors.NotFoundException | _WrongKey)
+                lacks_key |= _account_with_loss(error) is not None
                 if is_unavailability(error):
                     self._start_check(state)
                 elif not lacks_key:
@@ -191,12 +204,19 @@ class Failover:
         try:
             response = await state.region.call(operation, request, timeout=seconds, patience=PATIENCE_SECONDS)
         except errors.KmsError as error:
-            for scope in self._refused_scopes(call, error):
-                _remember(state.refusals, scope, error.code)
+            if (account := _account_with_loss(error)) is None:
+                for scope in self._refused_scopes(call, error):
+                    _remember(state.refusals, scope, error.code)
+            elif isinstance(error, errors.AccessDeniedException):
+                _remember(state.losses, self._permission(call), account)
             raise
         for name, key in call.keys.items():
             if is_alias(key):
                 self._check_alias(state, key, arn=getattr(response, KEY_FIELDS[call.operation][name]))
+            elif name not in named:
+                self._check_owner(state, call, arn=getattr(response, KEY_FIELDS[call.operation][name]))
+        if state.losses:
+            state.losses.pop(self._permission(call), None)
         if state.refusals:
             for scope in self._scopes(call):
                 state.refusals.pop(scope, None)
@@ -211,6 +231,13 @@ class Failover:
         for earlier in self._regions[: self._regions.index(state)]:
             if key_id in earlier.refusals:
                 raise _WrongKey(f"{alias} names a key that {earlier.name} refused with {earlier.refusals[key_id]}")
+
+    def _check_owner(self, state: _RegionState, call: _Call, *, arn: str) -> None:
+        """A ciphertext names no account, and a denial by another account looks like a key that was lost."""
+        for earlier in self._regions[: self._regions.index(state)]:
+            account = earlier.losses.get(self._permission(call)) if earlier.losses else None
+            if account is not None and f":{account}:key/" not in arn:
+                raise _WrongKey(f"{arn} belongs to another account, which may have denied the call in {earlier.name}")
 
     # Refusals.
 

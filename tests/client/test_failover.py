@@ -10,6 +10,7 @@ from keycluster.client import failover
 from keycluster.client.related_keys import multi_region_id_in
 from keycluster.cluster.crypto.blob import BlobKey
 from keycluster.cluster.wire import operations as wire
+from keycluster.cluster.wire.errors import MAY_BE_LOST
 from tests.support.client.fake_region import echo, hold
 
 KEY, OTHER, SINGLE = "mrk-" + "a" * 32, "mrk-" + "b" * 32, "1234abcd-12ab-34cd-56ef-1234567890ab"
@@ -119,6 +120,31 @@ def test_a_region_without_the_related_key_is_skipped_but_a_denial_ends_the_call(
             responds(b, errors.AccessDeniedException())
             with pytest.raises(errors.AccessDeniedException):
                 await encrypt(client, KEY)
+
+    run(body)
+
+
+def test_a_restored_region_gives_up_only_the_callers_own_keys_and_no_earlier_refusal(run, regions):
+    def lost(error, account):
+        return error(f"No such key. {MAY_BE_LOST.format(account=account)}")
+
+    async def body():
+        async with regions() as (client, a, b, c):
+            responds(a, errors.DisabledException(f"{arn(a)} is disabled."), lost(errors.NotFoundException, "1" * 12))
+            responds(b, KEY)
+            for error in (errors.DisabledException, errors.NotFoundException):
+                with pytest.raises(error):
+                    await encrypt(client, KEY)
+            assert not b.requests
+
+            # A ciphertext doesn't name its key's account, and another account's denial looks like a missing key.
+            blob = BlobKey(OTHER, bytes(16), bytes(32)).encrypt(b"x", b"", bytes(28))
+            plain = wire.DecryptResponse(key_id=arn(b, OTHER), plaintext=b"x", encryption_algorithm="")
+            b.handler = c.handler = lambda request: plain if request.operation == "Decrypt" else echo(request)
+            for error in (lost(errors.AccessDeniedException, "1" * 12), UNAVAILABLE):
+                a.handler = lambda request, error=error: error if request.operation == "Decrypt" else echo(request)
+                with pytest.raises(errors.KeyclusterError, match="belongs to another account"):
+                    await client.decrypt(ciphertext_blob=blob, timeout=0.2)
 
     run(body)
 

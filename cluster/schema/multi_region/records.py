@@ -10,10 +10,11 @@ from typing import Final
 from msgspec.structs import replace
 
 from keycluster.cluster.schema.keys.records import KeyRecord
+from keycluster.cluster.schema.limits import DAY, DELETION_WINDOW_DAYS_MIN
 from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import load_links
-from keycluster.cluster.schema.records import EMPTY_ROW, Record, StateReader, StateWriter, Table, load, store
-from keycluster.cluster.schema.region.records import load_region
+from keycluster.cluster.schema.records import EMPTY_ROW, ONLY_ROW, Record, StateReader, StateWriter, Table, load, store
+from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, ClusterTime, KeyId, LogIndex
 from keycluster.cluster.wire.errors import KMSInvalidStateException
 
@@ -27,6 +28,8 @@ ROW_PREFIX: Final = b"mrk-"
 """Selects the multi-Region keys in the table of keys."""
 PRIMARY: Final = "PRIMARY"
 REPLICA: Final = "REPLICA"
+LOSS_SUSPECTED_NS: Final = DELETION_WINDOW_DAYS_MIN * DAY
+"""The time after a restore in which a missing key may be a lost one. No deletion scheduled since is that quick."""
 
 _ACCOUNT_BYTES: Final = 12
 _TIME_BYTES: Final = 8
@@ -98,6 +101,18 @@ def may_lack_admissions(state: StateReader) -> bool:
     if region is None or region.version < roster.SINCE:
         return False
     return bool(region.held_before) or any(link.is_restoring for link in load_links(state))
+
+
+def note_resumed(state: StateWriter, now: ClusterTime) -> None:
+    """Records that the region serves again after a restore or recovery."""
+    region = load_region(state)
+    if region is not None and region.version >= roster.SINCE:
+        store(state, Table.REGION, ONLY_ROW, replace(region, resumed_at=now))
+
+
+def may_have_lost_keys(state: StateReader, region: RegionRecord, now: ClusterTime) -> bool:
+    """Whether a restore or recovery may be the reason that a key or alias doesn't exist."""
+    return region.resumed_at > max(0, now - LOSS_SUSPECTED_NS) or may_lack_admissions(state)
 
 
 def check_not_restoring(state: StateReader, key: KeyRecord) -> None:

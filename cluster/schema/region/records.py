@@ -24,6 +24,8 @@ class RegionRecord(Record, frozen=True):
     was restored in version 2."""
     region_id: Annotated[str, Since(3)] = ""  # 32 hexadecimal digits that tell regions of the same name apart.
     from_archive: Annotated[bool, Since(4)] = False  # Whether the last restore was from an archive.
+    resumed_at: Annotated[ClusterTime, Since(4)] = ClusterTime(0)
+    """The time at which an operator last confirmed a restore, or a link that was held."""
 
 
 def load_region(state: StateReader) -> RegionRecord | None:

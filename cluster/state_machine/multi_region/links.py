@@ -29,6 +29,7 @@ from keycluster.cluster.schema.multi_region.links import (
     load_link,
     load_links,
 )
+from keycluster.cluster.schema.multi_region.records import note_resumed
 from keycluster.cluster.schema.records import StateWriter, Table, store
 from keycluster.cluster.schema.region.records import RegionRecord
 from keycluster.cluster.state_machine.transition import Handlers, Transition
@@ -105,6 +106,8 @@ def confirm_link(transition: Transition, body: ConfirmRegionLink) -> None:
         raise ConflictException(f"The offer of {link.region} hasn't been accepted, so there is no link to confirm")
     if transition.region.held_before:  # The link or some of its accounts may have been removed since the backup.
         raise ConflictException("Confirm the restore first, with `keycluster confirm-restore`")
+    if link.state is LinkState.HELD:
+        note_resumed(transition.state, transition.now)
     _start_incarnation(transition, replace(link, is_restoring=True))
 
 

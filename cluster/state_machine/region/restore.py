@@ -15,6 +15,7 @@ from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_acce
 from keycluster.cluster.schema.iam.groups import GroupRecord
 from keycluster.cluster.schema.iam.identities import RoleRecord, UserRecord, parse_session_end_row
 from keycluster.cluster.schema.key_stores.records import ConnectionState, KeyStoreRecord
+from keycluster.cluster.schema.multi_region.records import note_resumed
 from keycluster.cluster.schema.records import ONLY_ROW, SCAN_ROWS, StateWriter, Table, decode_record, delete_rows, store
 from keycluster.cluster.schema.region.restore import ConfirmRestore, RestoreRegion
 from keycluster.cluster.schema.region.rotation import change_rotation
@@ -75,6 +76,7 @@ def confirm_restore(transition: Transition, body: ConfirmRestore) -> admin.Confi
     if transition.region.held_before:
         note_confirmed_restore(transition.state, transition.region.held_before)
         store(transition.state, Table.REGION, ONLY_ROW, replace(transition.region, held_before=ClusterTime(0)))
+        note_resumed(transition.state, transition.now)
         store(transition.state, Table.CLOCK, ONLY_ROW, held_for_a_day(transition.clock))
     return admin.ConfirmRestoreResponse()
 

@@ -9,17 +9,19 @@ from collections.abc import Callable, Hashable
 from typing import Any, Final
 
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
-from keycluster.cluster.authorisation.resolve import key_arn, resolve
+from keycluster.cluster.authorisation.resolve import key_arn, parse_reference, resolve
 from keycluster.cluster.authorisation.resources import is_role
+from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.key_stores.records import state_in_store
 from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.keys.states import check_key, check_key_state
 from keycluster.cluster.schema.limits import ALIAS_PREFIX
+from keycluster.cluster.schema.multi_region.records import may_have_lost_keys
 from keycluster.cluster.schema.operation import KeyStates, Operation
 from keycluster.cluster.schema.region.archive import load_archive
 from keycluster.cluster.types import KeyId
-from keycluster.cluster.wire.errors import AccessDeniedException, InvalidArnException
+from keycluster.cluster.wire.errors import MAY_BE_LOST, AccessDeniedException, InvalidArnException, NotFoundException
 from keycluster.node.audit.call_result import BOTH, Audience, CallDetails
 from keycluster.node.operations.caches.cached_key import CachedKey
 from keycluster.node.operations.framework.node_context import NodeContext
@@ -116,8 +118,22 @@ class Invocation:
         except AccessDeniedException:
             self.details.denied_reference = reference
             raise
+        except NotFoundException as error:
+            name = parse_reference(reference, self.caller, self.node.region_record, aliases=True).name
+            raise NotFoundException(error.message, reason=self.suspected_loss(name)) from None
         self.details.resources[key.arn] = BOTH
         return key
+
+    def suspected_loss(self, name: str) -> str:
+        """Returns `MAY_BE_LOST` if a restore may have taken this alias or multi-Region key from the caller's account.
+
+        Otherwise returns "". The result doesn't depend on other accounts, so it reveals none of their keys.
+        """
+        node, account = self.node, self.caller.account
+        if not name.startswith((ALIAS_PREFIX, "mrk-")) or owns_key(node.view, account, KeyId(name)):
+            return ""
+        is_suspected = may_have_lost_keys(node.view, node.region_record, node.now())
+        return MAY_BE_LOST.format(account=account) if is_suspected else ""
 
     def claimed_key(self, key_id: KeyId) -> CachedKey | None:
         """Returns the key named in a ciphertext blob, or None if it doesn't exist or the caller may not use it.

@@ -5,7 +5,8 @@ from types import SimpleNamespace
 import pytest
 import trio
 
-from keycluster import errors
+from keycluster import KeyClient, errors
+from keycluster.cluster.schema.multi_region import records
 from keycluster.cluster.schema.multi_region.links import LinkState
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.multi_region import comparison, monitor, receiver, replicator
@@ -25,10 +26,11 @@ from tests.support.node.linked_regions import (
     rotated,
     until_state,
 )
-from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, client_of, region_in_process
+from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, client_of, endpoints_of, region_in_process
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
+NO_ACCESS = '{"Statement": [{"Effect": "Deny", "Principal": "*", "Action": "kms:Decrypt", "Resource": "*"}]}'
 
 
 @pytest.fixture(autouse=True)
@@ -42,6 +44,15 @@ async def until_problems(region, expected):
     await until(lambda: region.node("n0").duties.key_problems.counts() == expected, seconds_max=UNTIL_S, every=0.02)
 
 
+async def restore(copy, backup):
+    config = copy.configure("m0")
+    await trio.to_thread.run_sync(
+        lambda: restore_region(config, backup, account=ACCOUNT, access_key=NEW_KEY, environment=real_environment())
+    )
+    await copy.start("m0")
+    await copy.all_serve()
+
+
 async def test_the_primary_names_the_replicas_that_a_restore_lost_until_they_are_replicated_again(tmp_path):
     async with (
         linked_regions(tmp_path) as regions,
@@ -53,12 +64,7 @@ async def test_the_primary_names_the_replicas_that_a_restore_lost_until_they_are
             backup = await backup_of(west, tmp_path / "backup")
             lost = sorted([await replicated(east, west) for _ in range(5)])
         await regions[1].stop("n0")
-        config = copy.configure("m0")
-        await trio.to_thread.run_sync(
-            lambda: restore_region(config, backup, account=ACCOUNT, access_key=NEW_KEY, environment=real_environment())
-        )
-        await copy.start("m0")
-        await copy.all_serve()
+        await restore(copy, backup)
         async with client_of(copy, "m0", NEW_KEY) as west:
             await west.confirm_restore()
             await west.confirm_region_link(peer_region=EAST)
@@ -74,6 +80,44 @@ async def test_the_primary_names_the_replicas_that_a_restore_lost_until_they_are
                 await east.replicate_key(key_id=key_id, replica_region=WEST)
                 await described(west, key_id, lambda key: key.enabled)
             await until_problems(regions[0], {})
+
+
+async def test_calls_fail_over_from_a_restored_region_that_has_lost_their_key(tmp_path, monkeypatch):
+    async with (
+        linked_regions(tmp_path) as regions,
+        region_in_process(tmp_path, WEST) as copy,
+        operator_of(regions[0]) as east,
+    ):
+        async with operator_of(regions[1]) as west:
+            denied = await replicated(east, west)
+            await west.put_key_policy(key_id=denied, policy=NO_ACCESS, bypass_policy_lockout_safety_check=True)
+            backup = await backup_of(west, tmp_path / "backup")
+            lost = await replicated(east, west)
+        await east.create_alias(alias_name="alias/lost", target_key_id=lost)
+        blobs = {key: (await east.encrypt(key_id=key, plaintext=b"x")).ciphertext_blob for key in (lost, denied)}
+        await regions[1].stop("n0")
+        await restore(copy, backup)
+        async with client_of(copy, "m0", NEW_KEY) as west:
+            await west.confirm_restore()
+            home, other = await endpoints_of(copy, "m0", NEW_KEY), await endpoints_of(regions[0], "n0")
+            async with KeyClient(home, failover_regions=[other]) as client:
+
+                async def check_failover():
+                    for name in (lost, "alias/lost"):
+                        assert EAST in (await client.encrypt(key_id=name, plaintext=b"x")).key_id
+                    assert EAST in (await client.decrypt(ciphertext_blob=blobs[lost])).key_id
+                    with pytest.raises(errors.AccessDeniedException):
+                        await client.decrypt(ciphertext_blob=blobs[denied])
+                    with pytest.raises(errors.NotFoundException, match="may have lost"):
+                        await client.encrypt(key_id="alias/nowhere", plaintext=b"x")
+
+                await check_failover()
+                await west.confirm_region_link(peer_region=EAST)
+                await until_state(copy, EAST, LinkState.ACTIVE)
+                await check_failover()
+                monkeypatch.setattr(records, "LOSS_SUSPECTED_NS", 0)
+                with pytest.raises(errors.NotFoundException, match=r"does not exist$"):
+                    await client.encrypt(key_id=lost, plaintext=b"x")
 
 
 async def test_a_dropped_replica_says_that_it_is_behind_until_it_is_readmitted(tmp_path):

@@ -362,11 +362,7 @@ async def region_in_process(folder: Path, name: str = "us-east-1") -> AsyncItera
                 running.scope.cancel()
 
 
-@asynccontextmanager
-async def client_of(
-    region: RegionInProcess, name: str, access_key: AccessKeySecret = ACCESS_KEY
-) -> AsyncIterator[KeyClient]:
-    """Yields a client that is connected to one node."""
+async def endpoints_of(region: RegionInProcess, name: str, access_key: AccessKeySecret = ACCESS_KEY) -> Endpoints:
     config = region.config(name)
     ca_file = config.data.parent / "ca.pem"
     authority = load_authority(region.node(name).member.stores.state.view, AuthorityName.CLIENT)
@@ -374,7 +370,15 @@ async def client_of(
     await trio.Path(ca_file).write_text(to_pem(authority.certificate))
     address = NodeAddress(NodeId(name), config.az, *split_address(config.native.advertised))
     credentials = Credentials(access_key.access_key_id, access_key.secret)
-    async with KeyClient(Endpoints(config.region, (address,), credentials, str(ca_file))) as client:
+    return Endpoints(config.region, (address,), credentials, str(ca_file))
+
+
+@asynccontextmanager
+async def client_of(
+    region: RegionInProcess, name: str, access_key: AccessKeySecret = ACCESS_KEY
+) -> AsyncIterator[KeyClient]:
+    """Yields a client that is connected to one node."""
+    async with KeyClient(await endpoints_of(region, name, access_key)) as client:
         yield client
 
 
