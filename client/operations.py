@@ -1054,10 +1054,10 @@ class Operations(Calls):
         return await self._call(_DROP_REPLICA, request, timeout)
 
     async def readmit_replica(
-        self, *, key_id: str, replica_region: str, timeout: float | None = None
+        self, *, key_id: str, replica_region: str, region_id: str | None = None, timeout: float | None = None
     ) -> admin.ReadmitReplicaResponse:
         """Adds a dropped region that still has its replica to a multi-Region key again."""
-        request = admin.ReadmitReplicaRequest(key_id=key_id, replica_region=replica_region)
+        request = admin.ReadmitReplicaRequest(key_id=key_id, replica_region=replica_region, region_id=region_id)
         return await self._call(_READMIT_REPLICA, request, timeout)
 
     async def list_related_keys(

@@ -1012,11 +1012,13 @@ class SyncOperations(BlockingMethods[Operations]):
         )
 
     def readmit_replica(
-        self, *, key_id: str, replica_region: str, timeout: float | None = None
+        self, *, key_id: str, replica_region: str, region_id: str | None = None, timeout: float | None = None
     ) -> admin.ReadmitReplicaResponse:
         """Adds a dropped region that still has its replica to a multi-Region key again."""
         return self._run(
-            lambda client: client.readmit_replica(key_id=key_id, replica_region=replica_region, timeout=timeout)
+            lambda client: client.readmit_replica(
+                key_id=key_id, replica_region=replica_region, region_id=region_id, timeout=timeout
+            )
         )
 
     def list_related_keys(

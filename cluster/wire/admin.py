@@ -745,6 +745,8 @@ class ReadmitReplicaRequest(Shape, frozen=True, kw_only=True):
     """The key's id, `mrk-…`, in any account."""
     replica_region: Annotated[str, Length(1, 32)]
     """A linked region that still has a related key. That key keeps its own policy."""
+    region_id: Annotated[str, Length(32, 32)] | None = None
+    """The linked region's id. Required if the key's latest admission of that name was for another region."""
 
 
 class ReadmitReplicaResponse(Shape, frozen=True, kw_only=True):

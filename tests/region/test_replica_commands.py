@@ -120,7 +120,11 @@ def test_a_dropped_region_lists_the_problem_until_all_its_keys_are_readmitted(pa
     dropped, kept = pair.replicated_key(), pair.replicated_key()
     pair.run(f"key drop-replica {OTHER} --key {dropped}")
     wait_for(lambda: f"readmit-replica {OTHER}" in pair.run(f"key related {HOME} --problems", OTHER)[0])
-    printed, said = pair.run(f"key readmit-replica {OTHER} --all")
+    [link] = pair.home.list_region_links().links
+    with pytest.raises(errors.ConflictException, match=link.peer_region_id):
+        pair.home.readmit_replica(key_id=dropped, replica_region=OTHER, region_id="0" * 32)
+    printed, said = pair.run(f"key readmit-replica {OTHER} --all --region-id {link.peer_region_id}")
+    assert f"region id {link.peer_region_id}" in said
     assert (dropped in printed, kept in printed, "although it was dropped" in said) == (True, False, True)
     wait_for(lambda: dropped not in pair.run(f"key related {HOME} --problems", OTHER)[0])
 

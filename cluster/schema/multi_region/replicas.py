@@ -65,6 +65,7 @@ class ReadmitReplica(Body, frozen=True, tag=239):
 
     key_id: KeyId
     replica_region: str
+    region_id: str = ""  # If given, the id that the linked region must have.
 
 
 DECLARATIONS: Final = (
@@ -155,7 +156,11 @@ DECLARATIONS: Final = (
         sent_by=SentBy.OPERATOR,
         grows=False,
         cost=size_only,
-        recorded={"key_id": lambda body: body.key_id, "replica_region": lambda body: body.replica_region},
+        recorded={
+            "key_id": lambda body: body.key_id,
+            "replica_region": lambda body: body.replica_region,
+            "region_id": lambda body: body.region_id or None,
+        },
         resources=("key_id",),
         details=no_details,
         restore=AfterRestore(Effect.GRANTS, has_steps=True),

@@ -35,7 +35,7 @@ from keycluster.cluster.schema.multi_region.replicas import (
     ReplicateKey,
     UpdatePrimaryRegion,
 )
-from keycluster.cluster.schema.multi_region.roster import Stage
+from keycluster.cluster.schema.multi_region.roster import Admission, Stage
 from keycluster.cluster.state_machine.keys.descriptions import new_key_metadata
 from keycluster.cluster.state_machine.keys.material import without_foreign
 from keycluster.cluster.state_machine.multi_region import membership, version_3
@@ -53,6 +53,7 @@ from keycluster.cluster.types import SECOND, ClusterTime, KeyId
 from keycluster.cluster.wire import admin, operations
 from keycluster.cluster.wire.errors import (
     AlreadyExistsException,
+    ConflictException,
     KMSInvalidStateException,
     LimitExceededException,
     NotFoundException,
@@ -272,6 +273,7 @@ def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.Readm
     link = check_link(transition.state, body.replica_region, key.account)
     admitted = upgraded(key, transition.region)
     shared, entry = shared_of(admitted), membership.roster_of(admitted).entry(link.region)
+    _check_namesake(link, entry, body.region_id)
     members = (one for one in shared.related if shared.shares_with(one.region, one.region_id))
     # A member that has missed the admission needs one at first hand, and may have no link to that region itself.
     is_doubted = any(link.region not in one.members for one in members)
@@ -279,6 +281,19 @@ def readmit_replica(transition: Transition, body: ReadmitReplica) -> admin.Readm
         admitted = _admit(transition, admitted, link, Stage.JOINED)
     transition.put_key(admitted, replacing=key)
     return admin.ReadmitReplicaResponse(key_id=transition.arn(key))
+
+
+def _check_namesake(link: LinkRecord, entry: Admission, named: str) -> None:
+    """Raises ConflictException if the link may lead to another region than the one that the operator means."""
+    linked = "" if link.peer is None else link.peer.region_id
+    if named and named != linked:
+        raise ConflictException(f"The link to {link.region} leads to the region with the id {linked}.")
+    if not named and not entry.is_for(linked):
+        raise ConflictException(
+            f"The key's latest member named {link.region} has the region id {entry.region_id}, but the link leads to "
+            f"another region of that name. Link the right one. Or, to give the linked one all key material in the "
+            f"other's place, add `--region-id {linked}`."
+        )
 
 
 def _multi_region_key(transition: Transition, key_id: KeyId) -> KeyRecord:

@@ -64,6 +64,9 @@ def add_to(add_command: Callable[..., argparse.ArgumentParser]) -> None:
     which = readmit.add_mutually_exclusive_group(required=True)
     which.add_argument("--key", dest="key_id", metavar="KEY", help=_KEY_HELP)
     which.add_argument("--all", action="store_true", help="every key here that has an unlisted replica there")
+    readmit.add_argument(
+        "--region-id", metavar="ID", help="the linked region's id, if the key knows another region of that name"
+    )
     add_dry_run(readmit)
     related = add_command(
         "related", "list the keys that have a related key in a region (operator)", _related, key=False
@@ -210,7 +213,7 @@ def _readmit_replica(options: argparse.Namespace, output: Output) -> None:
         options,
         output,
         _preview_readmission,
-        lambda client, key: client.readmit_replica(key_id=key, replica_region=region),
+        lambda client, key: client.readmit_replica(key_id=key, replica_region=region, region_id=options.region_id),
         lambda added: (
             [f"{one.key_id} lists its replica in {region}" for one in added]
             or [f"no replica in {region} was readmitted"]
@@ -220,7 +223,9 @@ def _readmit_replica(options: argparse.Namespace, output: Output) -> None:
 
 async def _preview_readmission(client: "KeyClient", options: argparse.Namespace) -> Preview:
     region, key_id = options.replica_region, _named_key(options)
-    effect = f"the replica in {region} will get all key material, and keep its own policy"
+    linked = {link.peer_region: link.peer_region_id for link in (await client.list_region_links()).links}
+    named = f"{region} (region id {linked[region]})" if linked.get(region) else region
+    effect = f"the replica in {named} will get all key material, and keep its own policy"
     if key_id is not None:
         return Preview({key_id: effect})
     keys = (key for key in await related_keys(client, region) if not is_listed(key))

@@ -402,6 +402,25 @@ def test_a_rebuilt_region_is_not_the_member_of_that_name():
     assert regions.state(A) is KeyState.PENDING_DELETION
 
 
+def test_a_namesake_of_a_member_is_only_readmitted_by_its_region_id():
+    regions = with_replicas(B, C)
+    old, backup = regions[B].region.region_id, regions[B].rows()
+    regions.run(A, DropReplica(KEY, B))
+    regions.found(B)
+    regions.link(A, B)
+    regions.synchronise(without=C)
+    regions.run(A, replicate(B))
+    regions.run(A, rotation := regions.rotation())
+    regions[B].state.tables = backup  # The old region is still running, and still linked to the third.
+    code, message = regions[C].refusal(ReadmitReplica(KEY, B))
+    assert (code, f"--region-id {old}" in message) == ("ConflictException", True)
+    assert regions[C].code(ReadmitReplica(KEY, B, "0" * 32)) == "ConflictException"
+    regions.synchronise()
+    assert rotation.backing.id not in material_ids(regions.key(B))
+    regions.run(C, ReadmitReplica(KEY, B, old))
+    assert regions.key(C).multi_region.shares_with(B, old)
+
+
 def test_a_report_that_replicas_are_deleted_does_not_start_the_primarys_deletion():
     regions = with_replicas(B, C)
     regions.run(A, ScheduleKeyDeletion(KEY, 7))

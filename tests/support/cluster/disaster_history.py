@@ -11,7 +11,7 @@ from keycluster.cluster.schema.command_parts import NO_BACKING_KEY
 from keycluster.cluster.schema.keys.imports import NEW_KEY_MATERIAL, DeleteImportedKeyMaterial
 from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, DisableKey, EnableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.records import KeyState
-from keycluster.cluster.schema.multi_region.links import RemoveRegionLink, UpdateRegionLink
+from keycluster.cluster.schema.multi_region.links import RemoveRegionLink, UpdateRegionLink, load_link
 from keycluster.cluster.schema.multi_region.records import is_restoring
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
 from keycluster.cluster.state_machine.keys.descriptions import key_metadata
@@ -264,7 +264,8 @@ class History:
             self.drops[name].add(other)
 
     def readmit(self, name, other):
-        if self.succeeds(name, ReadmitReplica(KEY, other)):
+        link = load_link(self.regions[name].state, other)
+        if self.succeeds(name, ReadmitReplica(KEY, other, link.peer.region_id if link else "")):
             self.note_admission(other)
 
     def upgrade(self, name, _):

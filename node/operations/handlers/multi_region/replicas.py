@@ -69,7 +69,8 @@ async def drop_replica(node: OperatorContext, call: OperatorCall) -> msgspec.Str
 
 
 async def readmit_replica(node: OperatorContext, call: OperatorCall) -> msgspec.Struct:
-    response = await node.propose(call, ReadmitReplica(call.request.key_id, call.request.replica_region))
+    request = call.request
+    response = await node.propose(call, ReadmitReplica(request.key_id, request.replica_region, request.region_id or ""))
     return msgspec.msgpack.decode(response, type=admin.ReadmitReplicaResponse)
 
 
