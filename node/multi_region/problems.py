@@ -52,6 +52,10 @@ class Cause(Enum):
         "its archive or its link may be failing"
     )
     ROTATION_UNDONE = "after a change of primary, the key encrypts with material that isn't its newest. Rotate it"
+    EXPOSED = (
+        "another member went on sharing material with {region}, which is dropped, so that region may have the current "
+        "material. Rotate the key at its primary"
+    )
     ROTATION_STALLED = "a restore has interrupted a rotation. Run `keycluster key promote` to finish it"
     DELETION_HELD = (
         "the deletion waits, because another region has demoted the key or dropped its replicas. Cancel the deletion, "
@@ -91,7 +95,8 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
     listed = {region for one in heard if shared.shares_with(one.region, one.region_id) for region in one.members}
     disputed = [Problem(Cause.DISPUTED, region) for region in shared.disputed if region in listed]
     is_settled = not queued and not disputed  # A promotion is no remedy for material that a dispute withholds.
-    return (*found, *disputed, *map(Problem, _material_faults(key, is_settled=is_settled)))
+    exposed = [Problem(Cause.EXPOSED, region) for region in shared.exposed_to if is_settled]
+    return (*found, *disputed, *exposed, *map(Problem, _material_faults(key, is_settled=is_settled)))
 
 
 def _disagreement(key: KeyRecord, region: str, *, is_linked: bool) -> Cause | None:

@@ -203,6 +203,10 @@ class MultiRegion(Record, frozen=True):
     region_id: Annotated[str, Since(4)] = ""  # This region's id. Set with `roster`.
     holds_deletion: Annotated[bool, Since(4)] = False
     """Whether the key was waiting for its replicas' deletion when another region demoted it, or took them away."""
+    exposed_to: Annotated[tuple[str, ...], Since(4)] = ()
+    """The regions that were dropped here while another member still listed them, until the key has been rotated."""
+    exposed_count: Annotated[int, Since(4)] = 0
+    """They may have this many of the first backing keys. 0 while the members may still bring more of those."""
 
     @property
     def is_primary(self) -> bool:

@@ -8,6 +8,7 @@ from keycluster.cluster.authorisation.authorise import authorise_on
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.request_context import Values, values_of_new_replica
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.keys.records import (
@@ -258,6 +259,9 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
     if shared.roster is None:
         transition.put_key(version_3.without_member(key, region, transition.now), replacing=key)
         return admin.DropReplicaResponse(key_id=transition.arn(key))
+    if region in shared.disputed and key.spec == SYMMETRIC_DEFAULT and key.imported is None:
+        # Only such keys get new material from other regions.
+        dropped = with_shared(dropped, exposed_to=tuple(sorted({*shared.exposed_to, region})), exposed_count=0)
     drop_id = drop_id or max(transition.now, shared.roster.entry(region).dropped + 1)
     transition.put_key(membership.with_entry(without_foreign(dropped), region, dropped=drop_id), replacing=key)
     return admin.DropReplicaResponse(key_id=transition.arn(key), drop_id=str(drop_id))

@@ -293,6 +293,25 @@ def test_a_dropped_region_does_not_return_through_a_replica_that_it_has_created(
     assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, True]
 
 
+@pytest.mark.parametrize("primary", [A, C])
+def test_dropping_a_disputed_region_asks_for_a_rotation(primary):
+    regions = with_replicas(B)
+    regions.run(A, DropReplica(KEY, B))
+    for body in (PromoteReplica(KEY), DropReplica(KEY, A), replicate(C), regions.rotation()):
+        regions.run(B, body)
+    regions.run(C, ReadmitReplica(KEY, A))
+    regions.run(A, ReadmitReplica(KEY, C))
+    if primary == C:
+        regions.run(C, PromoteReplica(KEY))
+        regions.run(C, regions.rotation())
+    regions.run(A, DropReplica(KEY, B))
+    assert regions.key(A).current.id in material_ids(regions.key(B))
+    assert regions.causes(A) == {"EXPOSED"}
+    regions.run(primary, regions.rotation())
+    assert regions.key(A).current.id not in material_ids(regions.key(B))
+    assert regions.causes(A) == regions.causes(C) == set()
+
+
 def test_a_restored_primary_catches_up_once_a_forgotten_member_is_readmitted():
     regions = with_replicas(C, versions=(3, 3, 3))
     for name in REGIONS:

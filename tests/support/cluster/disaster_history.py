@@ -118,8 +118,9 @@ class History:
         return {one.region for one in (described.primary_key, *described.replica_keys)} - {name}
 
     def warns(self, *names):
-        """Release 0.3.0's `status` names no key."""
-        return any(self.regions[name].region.version >= 4 and self.regions.causes(name) for name in names)
+        """Release 0.3.0's `status` names no key. A request for a rotation explains no disagreement."""
+        current = (name for name in names if self.regions[name].region.version >= 4)
+        return any(self.regions.causes(name) - {Cause.EXPOSED.name} for name in current)
 
     def at_primary(self, name, other):
         primary = self.rng.choice(self.regions.primaries() or [name])
@@ -350,7 +351,7 @@ class History:
                 self.note_admission(other)
             else:
                 self.succeeds(name, DropReplica(KEY, other))
-        elif cause is Cause.ROTATION_UNDONE:
+        elif cause in (Cause.ROTATION_UNDONE, Cause.EXPOSED):
             self.rotate(name, name)
         elif cause in (Cause.NO_PRIMARY, Cause.BEHIND, Cause.ROTATION_STALLED):
             self.promote(name)
