@@ -12,7 +12,7 @@ from keycluster.cluster.schema.command_parts import Part
 from keycluster.cluster.schema.keys.records import BackingKey, KeyRecord, Refusal, load_key
 from keycluster.cluster.schema.multi_region import roster
 from keycluster.cluster.schema.multi_region.links import LinkPeer, LinkRecord
-from keycluster.cluster.schema.multi_region.records import bound_ids, material_ids, related_keys
+from keycluster.cluster.schema.multi_region.records import bound_ids, is_restoring, material_ids, related_keys
 from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKeyReport, SharedMaterial
 from keycluster.cluster.schema.records import StateReader
 from keycluster.cluster.schema.region.records import load_region, region_version
@@ -130,6 +130,9 @@ def response_to(
     if key is None or request.report is None or not is_related(key, request.account, request.report):
         return KeyMessage(request.account, request.key_id)
     response = _describe(state, key, region, peer, material_ids(key))
+    if response.report is not None and response.report.roster is not None and is_restoring(state, key.account):
+        # If the region refused an offer here, it would repeat its request until this one has caught up and asks itself.
+        response = replace(response, report=replace(response.report, offer=None))
     if shared_of(key).roster is not None and not may_supply(
         key, request.report, region=region, region_id=peer.region_id
     ):

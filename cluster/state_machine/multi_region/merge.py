@@ -47,6 +47,8 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
             )
     elif knows_own_admission(key, report, region=region, region_id=region_id):
         key = with_other_entries(transition.state, key, report, region=region)
+        if not body.acknowledges:  # Refusing a response would only keep this region's request in the queue.
+            _check_offer_of_version_3(transition, key, report)
         key = _accept_offer(transition, key, report, before)
         if body.materials and before.roster is not None and before.roster.expelled != roster_of(key).expelled:
             # A command has one audit event. The changed roster queues the key, so the material comes again.
@@ -68,6 +70,15 @@ def _upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:
         return replace(config, tenure=roster_of(key).entry(config.primary).overrides)
     is_discarded = config.current == own.current and config.pending != own.pending
     return replace(config, tenure=own.tenure, is_alone=own.is_alone, discarded=own.pending if is_discarded else b"")
+
+
+def _check_offer_of_version_3(transition: Transition, key: KeyRecord, report: KeyReport) -> None:
+    """Refuses an offer that can't override this region's drop, or the primary would keep waiting for its replica."""
+    if report.offer is not None and report.roster is None and roster_of(key).entry(shared_of(key).region).is_dropped:
+        raise AlreadyExistsException(
+            f"{transition.arn(key)} still exists, and release 0.3.0 can't undo its drop. Upgrade region "
+            f"{report.offer.call.region}, or move the primary, and try again."
+        )
 
 
 def _accept_offer(transition: Transition, key: KeyRecord, report: KeyReport, before: MultiRegion) -> KeyRecord:

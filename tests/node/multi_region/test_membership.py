@@ -395,6 +395,35 @@ def test_an_offer_does_not_change_a_replica_that_still_exists():
     assert regions.key(B).current.id == rotation.backing.id
 
 
+def test_a_dropped_replica_refuses_the_offer_of_a_primary_of_version_3():
+    regions = with_replicas(B, C, versions=(4, 3, 4))
+    for body in (DropReplica(KEY, C), hand_over(B)):
+        regions.run(A, body)
+    regions.run(B, replicate(C))
+    assert regions.config(B).members == (A, B)
+    assert f"Upgrade region {B}" in regions.config(B).refusal.message
+    regions.run(B, rotation := regions.rotation())
+    assert regions.key(B).current.id == rotation.backing.id not in material_ids(regions.key(C))
+    regions.upgrade(B)
+    regions.synchronise()
+    regions.run(B, replicate(C))
+    assert regions.key(C).current.id == rotation.backing.id
+
+
+@pytest.mark.parametrize("description", ["", "other"])
+def test_a_restored_primary_holds_its_offer_back_until_it_can_act_on_a_refusal(description):
+    regions = with_replicas(B, C)
+    regions.run(A, DropReplica(KEY, B))
+    regions[A].ok(replicate(B, description=description))
+    regions.restore(A, regions[A].rows())
+    regions.confirm_links(A)
+    regions.connect(A, B)
+    regions.exchange(A, C)
+    regions.settle()
+    regions.synchronise()
+    assert regions.key(B).multi_region.is_member == (B in regions.config(A).members) == (not description)
+
+
 def test_a_new_replica_does_not_inherit_the_grants_of_a_deleted_one():
     regions = with_replicas(B)
     regions[B].ok(CreateGrant(KEY, regions[B].other.principal, None, ("Decrypt",), *[None] * 6, bytes(32)))
