@@ -8,15 +8,14 @@ was deleted or revoked, the call fails there: another member could only serve it
 import os
 import threading
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterator, Sequence
+from contextlib import contextmanager, suppress
 from typing import Any, Final, Self, TypeVar
 
-from msgspec import msgpack
-
 from keycluster.client.hsm.connection import Connection, ConnectionLost
-from keycluster.client.hsm.credentials import HsmCredentials, MemberAddress
+from keycluster.client.hsm.credentials import CredentialsError, HsmCredentials, MemberAddress, read_credentials
+from keycluster.client.hsm.members import KnownMembers
 from keycluster.cluster.backoff import Backoff
-from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import (
     KEY_NAME_BYTES,
     RANDOM_BYTES_MAX,
@@ -46,7 +45,6 @@ from keycluster.cluster.wire.hsm_applications import (
     StoreCertificate,
     UseKey,
 )
-from keycluster.cluster.wire.hsm_facts import MemberFact
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation, Usage
 from keycluster.cluster.wire.hsm_officer import MEMBER_RECORDS_MAX, ReadMembers
 
@@ -87,11 +85,13 @@ class HsmClient:
         self.credentials = credentials
         self._timeout_s = timeout_s
         first = int.from_bytes(os.urandom(2)) % len(credentials.members)
-        self._members = [*credentials.members[first:], *credentials.members[:first]]
-        """The known members. The first is the one in use."""
+        self._members = KnownMembers([*credentials.members[first:], *credentials.members[:first]])
         self._login: tuple[int, LogInCryptoUser | None] = 0, None
         """The current login and its number, which is 0 if there is none."""
         self._logins = 0
+        self._other_login: LogInCryptoUser | None = None
+        """While a password change isn't known to have reached all members: the password that some may have instead."""
+        self._has_connected = False
         self._discover_at = 0.0
         self._start_process()
 
@@ -139,18 +139,20 @@ class HsmClient:
 
         After `TOO_FEW_COPIES` the new password is in effect at every member that responded, but isn't durable.
         """
-        login = LogInCryptoUser(self.credentials.user, password)
+        number, old = self._login
+        new = self._other_login = LogInCryptoUser(self.credentials.user, password)
         try:
             spread = self._write(ChangePassword(password))
         except HsmRefusal as refusal:
             if refusal.code is HsmCode.TOO_FEW_COPIES:
-                self._login = self._login[0], login
+                self._login, self._other_login = (number, new), old
             raise
-        self._login = self._login[0], login
+        self._login, self._other_login = (number, new), old if spread.missing else None
         return spread
 
     def _set_login(self, request: LogInCryptoUser | None) -> None:
         self._logins += 1
+        self._other_login = None
         self._login = (0, None) if request is None else (self._logins, request)
 
     # Objects.
@@ -253,6 +255,18 @@ class HsmClient:
 
     # Failover.
 
+    def follow_members(self, stop: threading.Event) -> None:
+        """Keeps the list of members current until `stop` is set. Run it in a thread. It never raises.
+
+        Calls do the same, so only an application that may be idle while all members are replaced needs it. It connects
+        only after the first call.
+        """
+        while not stop.wait(DISCOVER_AGAIN_S):
+            for member in self._members.addresses if self._has_connected else ():
+                with suppress(ConnectionLost, HsmRefusal), self._connection(member, FIRST_TIMEOUT_S) as connection:
+                    self._discover(connection, FIRST_TIMEOUT_S)
+                    break
+
     def _read(self, request: HsmRequest) -> Any:
         return self._run(lambda connection, timeout_s: connection.call(request, timeout_s=timeout_s))
 
@@ -285,49 +299,60 @@ class HsmClient:
         timeout_s = FIRST_TIMEOUT_S
         backoff = Backoff(first_s=PAUSE_FIRST_S, longest_s=PAUSE_S_MAX)
         while True:
-            errors: dict[NodeId, Exception] = {}
-            while member := next((each for each in self._members if each.node not in errors), None):
+            credentials = self.credentials
+            errors: dict[MemberAddress, Exception] = {}
+            while member := next((each for each in self._members.addresses if each not in errors), None):
                 try:
-                    result = self._run_at(member, send, timeout_s)
-                except ConnectionLost as error:
-                    errors[member.node] = error
-                    while stale := self._take_idle(member):
-                        stale.close()
-                except HsmRefusal as refusal:
-                    if not _may_succeed_elsewhere(refusal):
-                        raise
-                    errors[member.node] = refusal
+                    with self._connection(member, timeout_s) as connection:
+                        result = self._send(connection, send, timeout_s)
+                except (ConnectionLost, HsmRefusal) as error:
+                    errors[member] = error
+                    if isinstance(error, HsmRefusal) and not _may_succeed_elsewhere(error):
+                        break
+                    self._discover_at = 0.0  # The members may have changed.
                 else:
                     if errors:
                         self._prefer(member)
                     return result
-            refusals = [error for error in errors.values() if isinstance(error, HsmRefusal)]
-            refusals.sort(key=lambda refusal: refusal.code is not HsmCode.TOO_FEW_COPIES)  # That one had an effect.
-            final = next((refusal for refusal in refusals if not refusal.retryable), None)
             is_late = time.monotonic() + backoff.pause_s >= deadline
-            if final is not None and (is_late or not any(each.code is HsmCode.THROTTLED for each in refusals)):
+            final = _final_refusal(list(errors.values()), is_late=is_late)
+            may_be_outdated = final is None or final.code in (HsmCode.NOT_ALLOWED, HsmCode.USER_NOT_FOUND)
+            if may_be_outdated and self._read_again() is not credentials:
+                continue
+            if final is not None:
                 raise final
-            if refusals and all(refusal.code is HsmCode.TOKEN_FULL for refusal in refusals):
-                raise refusals[0]
             if is_late:
-                reasons = "; ".join(f"{node}: {error}" for node, error in sorted(errors.items()))
-                raise HsmUnavailable(f"no member of {self.credentials.cluster_id} is available ({reasons})")
+                reasons = "; ".join(sorted(f"{member.node}: {error}" for member, error in errors.items()))
+                raise HsmUnavailable(f"no member of {credentials.cluster_id} is available ({reasons})")
             time.sleep(backoff.take())
             timeout_s = min(timeout_s * 2, max(self._timeout_s, timeout_s))
 
-    def _run_at(self, member: MemberAddress, send: Callable[[Connection, float], T], timeout_s: float) -> T:
+    def _read_again(self) -> HsmCredentials:
+        """Adopts the credentials file if it was replaced by another for the same user. Returns those in use."""
+        with self._lock, suppress(CredentialsError):
+            old = self.credentials
+            new = old if old.path is None else read_credentials(old.path)
+            if new.digest != old.digest and (new.cluster_id, new.user) == (old.cluster_id, old.user):
+                self.credentials = new
+                self._members.replace_listed(new.members)
+        return self.credentials
+
+    @contextmanager
+    def _connection(self, member: MemberAddress, timeout_s: float) -> Iterator[Connection]:
+        """Lends an idle connection to a member, or a new one. Raises `ConnectionLost`."""
         with self._calls:
             connection = self._take_idle(member) or Connection(member, self.credentials.tls, timeout_s=timeout_s)
             try:
-                result = self._send(connection, send, timeout_s)
+                yield connection
             except HsmRefusal:
                 self._keep_idle(connection)
                 raise
-            except BaseException:
+            except BaseException as error:
                 connection.close()
+                while isinstance(error, ConnectionLost) and (stale := self._take_idle(member)):
+                    stale.close()
                 raise
             self._keep_idle(connection)
-            return result
 
     def _send(self, connection: Connection, send: Callable[[Connection, float], T], timeout_s: float) -> T:
         try:
@@ -347,36 +372,38 @@ class HsmClient:
         if must_log_in or time.monotonic() >= self._discover_at:  # Also detects a hung member before a login.
             self._discover(connection, timeout_s)
         if login is not None and must_log_in:
-            connection.call(login, timeout_s=LOG_IN_S_MAX)
+            try:
+                connection.call(login, timeout_s=LOG_IN_S_MAX)
+            except HsmRefusal as refusal:
+                if refusal.code is not HsmCode.WRONG_PASSWORD or (other := self._other_login) is None:
+                    raise
+                connection.call(other, timeout_s=LOG_IN_S_MAX)
             connection.login = number
 
     def _discover(self, connection: Connection, timeout_s: float) -> None:
-        known = tuple(member.node for member in self._members)[: MEMBER_RECORDS_MAX // 2]
+        known = tuple(dict.fromkeys(member.node for member in self._members.addresses))[: MEMBER_RECORDS_MAX // 2]
         records = connection.call(ReadMembers(known), timeout_s=timeout_s).records
         with self._lock:
-            members = {member.node: member for member in self._members}
-            for record in records:
-                node, fact = NodeId(record.name.decode()), msgpack.decode(record.content, type=MemberFact)
-                if fact.is_removed:
-                    members.pop(node, None)
-                elif node != connection.member.node:  # The file may reach this one by a different address.
-                    members.setdefault(node, MemberAddress(node, fact.address, fact.identity_key))
-            self._members = list(members.values()) or self._members
-            self._discover_at = time.monotonic() + DISCOVER_AGAIN_S
+            self._members.learn(records)
+            self._discover_at, self._has_connected = time.monotonic() + DISCOVER_AGAIN_S, True
 
     def _prefer(self, member: MemberAddress) -> None:
         with self._lock:
-            self._members = sorted(self._members, key=lambda each: each.node != member.node)
+            self._members.prefer(member)
             stale = [connection for connection in self._idle if connection.member != member]
             self._idle = [connection for connection in self._idle if connection.member == member]
         for connection in stale:
             connection.close()
 
     def _take_idle(self, member: MemberAddress) -> Connection | None:
+        """Discards connections that the member has closed, so that one which has restarted isn't taken for lost."""
         with self._lock:
             for index in reversed(range(len(self._idle))):
                 if self._idle[index].member == member:
-                    return self._idle.pop(index)
+                    connection = self._idle.pop(index)
+                    if connection.tls is self.credentials.tls and not connection.is_closed_by_member():
+                        return connection
+                    connection.close()
         return None
 
     def _keep_idle(self, connection: Connection) -> None:
@@ -389,3 +416,16 @@ class HsmClient:
 
 def _may_succeed_elsewhere(refusal: HsmRefusal) -> bool:
     return refusal.retryable or (refusal.code in _TRY_ANOTHER and not refusal.is_revoked)
+
+
+def _final_refusal(errors: Sequence[Exception], *, is_late: bool) -> HsmRefusal | None:
+    """Returns the refusal with which a call fails after these errors of one round, or None if it may try again."""
+    refusals = [error for error in errors if isinstance(error, HsmRefusal)]
+    if refusals and not _may_succeed_elsewhere(refusals[-1]):
+        return refusals[-1]
+    if refusals and all(refusal.code is HsmCode.TOKEN_FULL for refusal in refusals):
+        return refusals[0]
+    if not is_late and any(refusal.code is HsmCode.THROTTLED for refusal in refusals):
+        return None
+    refusals.sort(key=lambda refusal: refusal.code is not HsmCode.TOO_FEW_COPIES)  # That one had an effect.
+    return next((refusal for refusal in refusals if not refusal.retryable), None)

@@ -1,5 +1,6 @@
 """One blocking connection from an application to an HSM node. One thread at a time may use it."""
 
+import selectors
 import socket
 import ssl
 import time
@@ -33,6 +34,8 @@ _FIELDS_BEFORE_KEY: Final = 5
 _LONG_LENGTH: Final = 0x80
 
 Result = HsmMessage | HsmRefusal
+_Selector: Final = getattr(selectors, "PollSelector", selectors.SelectSelector)
+"""One system call for each check, where the default selector needs four."""
 
 
 class ConnectionLost(Exception):
@@ -45,6 +48,7 @@ class Connection:
     def __init__(self, member: MemberAddress, tls: ssl.SSLContext, *, timeout_s: float) -> None:
         """Connects and verifies the member's identity. Raises `ConnectionLost`."""
         self.member = member
+        self.tls = tls
         self.login = 0
         """The number of the client's login that this connection has repeated. 0 means none."""
         self._splitter = FrameSplitter(FRAME_BYTES_MAX)
@@ -62,6 +66,12 @@ class Connection:
 
     def close(self) -> None:
         self._socket.close()
+
+    def is_closed_by_member(self) -> bool:
+        """Only for an idle connection: a member sends nothing unasked, so anything to read is the end of the stream."""
+        with _Selector() as selector:
+            selector.register(self._socket, selectors.EVENT_READ)
+            return bool(selector.select(0))
 
     def call(self, request: HsmRequest, *, timeout_s: float) -> Any:
         """Sends one request and returns its response. Raises `HsmRefusal` or `ConnectionLost`."""

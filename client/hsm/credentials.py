@@ -10,6 +10,7 @@ import ssl
 import tomllib
 from collections.abc import Sequence
 from dataclasses import dataclass
+from hashlib import sha256
 from pathlib import Path
 from typing import Final
 
@@ -48,6 +49,10 @@ class HsmCredentials:
     """The crypto user that the certificate is for."""
     members: tuple[MemberAddress, ...]
     tls: ssl.SSLContext
+    path: Path | None = None
+    """The file that these were read from. A client reads it again if it has been replaced and a call would fail."""
+    digest: bytes = b""
+    """SHA-256 of that file's content."""
 
 
 def read_credentials(path: Path) -> HsmCredentials:
@@ -75,7 +80,7 @@ def read_credentials(path: Path) -> HsmCredentials:
         tls.load_cert_chain(path, password=b"")
     except (OSError, ValueError, TypeError):
         raise CredentialsError(f"{path} has a damaged certificate or private key") from None
-    return HsmCredentials(found.cluster_id, found.user, found.members, tls)
+    return HsmCredentials(found.cluster_id, found.user, found.members, tls, path.absolute(), sha256(content).digest())
 
 
 def encode_credentials(

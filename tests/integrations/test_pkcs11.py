@@ -22,6 +22,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from keycluster.client.hsm.client import HsmClient
 from keycluster.client.hsm.credentials import read_credentials
 from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS
+from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO
 from keycluster.node.hsm.token.pkcs11.structures import FunctionList
 from tests.support.integrations.pkcs11 import P11_KITS, PIN, Shell, build_signer, client_library, scripts, section
@@ -271,6 +272,27 @@ def test_nginx_serves_tls_before_and_after_a_reload(shell):
         master.send_signal(signal.SIGHUP)
         wait_for(lambda: not workers & set(master.children()))
         request(ssl.TLSVersion.TLSv1_3)
+
+
+def test_nginx_recovers_from_a_lockout_without_a_reload(shell, members):
+    with nginx(shell) as (request, _):
+        request(ssl.TLSVersion.TLSv1_3)
+        with HsmClient(read_credentials(members.cluster.credentials("alice"))) as guesser:
+            for number in range(5):
+                with pytest.raises(HsmRefusal):
+                    guesser.log_in("alice", f"guess {number}")
+        for place in members.places:
+            members.kill(place)
+            members.start(place)
+            members.wait_until_serving(place)
+        try:
+            for _ in range(8):  # Every worker has to log in again.
+                with pytest.raises(OSError):  # noqa: PT011
+                    request(ssl.TLSVersion.TLSv1_3)
+        finally:
+            members.set_user("alice", is_new=False)
+        for _ in range(8):
+            request(ssl.TLSVersion.TLSv1_3)
 
 
 def test_nginx_completes_every_handshake_while_members_are_killed_in_turn(shell, members):

@@ -129,6 +129,7 @@ def _find_library(name: str) -> str | None:
 
 def _serve(options: argparse.Namespace, _output: Output) -> None:
     import resource
+    import threading
 
     from keycluster.client.hsm.client import HsmClient
     from keycluster.client.hsm.pkcs11.server import Server, TruncatedFrame
@@ -142,6 +143,7 @@ def _serve(options: argparse.Namespace, _output: Output) -> None:
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_IGN)
     with HsmClient(credentials) as client, open(0, "rb", closefd=False) as requests:
+        threading.Thread(target=client.follow_members, args=(threading.Event(),), daemon=True).start()
         try:
             Server(client, label, send=_send, warn=_warn).run(requests)
         except TruncatedFrame:

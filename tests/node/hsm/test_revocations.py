@@ -144,7 +144,7 @@ async def test_a_client_passes_over_a_member_that_has_not_heard_of_its_user_or_k
         await sign_and_verify(await logged_in(cluster, "alice", 2), key)
         await cluster.user("bob", generation=2)
         bob = cluster.client("bob", generation=2)
-        bob.blocking._members.sort(key=lambda member: member.node != "hsm-c")
+        bob.blocking._members.prefer(bob.blocking.credentials.members[2])
         await bob.log_in("bob", PASSWORD)
 
 

@@ -243,6 +243,26 @@ def test_wrong_pins_lock_the_user_and_a_reset_logs_it_out(members):
         assert not [line for line in app.warnings if PASSWORD in line or " one" in line]
 
 
+def test_a_login_outlives_a_lockout(members):
+    members.set_user("dave")
+    with (
+        application(members.cluster.credentials("dave")) as app,
+        application(members.cluster.credentials("dave")) as other,
+    ):
+        session = app.log_in("dave")
+        _, key = app.generate_pair(session)
+        guesses = other.open_session(0, 6)
+        assert any(other.code("login", guesses, 1, b"dave:wrong %d" % n) is CKR.PIN_LOCKED for n in range(20))
+        for place in members.places:
+            members.kill(place)
+            members.start(place)
+            members.wait_until_serving(place)
+        app.sign_init(session, CKM.ECDSA, key)
+        assert app.code("sign", session, bytes(32), 64) is CKR.DEVICE_ERROR
+        members.set_user("dave", is_new=False)
+        assert len(app.signature(session, key)) == 64
+
+
 def test_setup_writes_a_command_that_serves(tmp_path, credentials):
     def setup(*arguments):
         command = [sys.executable, "-m", "keycluster", "hsm", "pkcs11", "setup", "--json", "--modules", tmp_path]

@@ -37,7 +37,7 @@ class MemberProcesses:
         def serves():
             # A new client each time, because a client learns the other members and would fail over.
             with HsmClient(credentials, timeout_s=0) as client:
-                client._discover_at = float("inf")
+                client._discover = lambda *_: None
                 try:
                     return bool(client.random_bytes(1)) and client.objects() is not None
                 except HsmUnavailable:

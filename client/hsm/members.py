@@ -1,0 +1,42 @@
+"""The addresses at which a client tries the cluster's members, as the members join, move and leave."""
+
+from collections.abc import Iterable, Sequence
+
+from msgspec import msgpack
+
+from keycluster.client.hsm.credentials import MemberAddress
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
+
+
+class KnownMembers:
+    """Merges the addresses in a credentials file with the cluster's member records. The caller serialises updates.
+
+    A member that has moved keeps its address from the file too, because that may be the only one that this machine can
+    reach, behind a proxy for example.
+    """
+
+    def __init__(self, listed: Sequence[MemberAddress]) -> None:
+        self.addresses = list(listed)
+        """In the order in which to try them. An update replaces the list, so it can be read without a lock."""
+        self._listed = tuple(listed)
+        self._records: dict[NodeId, tuple[int, MemberFact]] = {}
+
+    def replace_listed(self, listed: Sequence[MemberAddress]) -> None:
+        """Starts again from a new file. After a restore, the old records describe none of the members."""
+        self.addresses, self._listed, self._records = list(listed), tuple(listed), {}
+
+    def learn(self, records: Iterable[Fact]) -> None:
+        """Merges records from a member, which may lag behind those that were merged earlier."""
+        for record in records:
+            node = NodeId(record.name.decode())
+            if node not in self._records or record.version > self._records[node][0]:
+                self._records[node] = record.version, msgpack.decode(record.content, type=MemberFact)
+        recorded = [MemberAddress(node, fact.address, fact.identity_key) for node, (_, fact) in self._records.items()]
+        removed = {node for node, (_, fact) in self._records.items() if fact.is_removed}
+        current = [each for each in dict.fromkeys((*self._listed, *recorded)) if each.node not in removed]
+        kept = [each for each in self.addresses if each in current]
+        self.addresses = [*kept, *(each for each in current if each not in kept)] or self.addresses
+
+    def prefer(self, member: MemberAddress) -> None:
+        self.addresses = sorted(self.addresses, key=lambda each: each != member)
