@@ -1036,9 +1036,11 @@ class Operations(Calls):
         request = hsm_clusters.DeregisterHsmClusterRequest(cluster_id=cluster_id)
         return await self._call(_DEREGISTER_HSM_CLUSTER, request, timeout)
 
-    async def list_hsm_clusters(self, *, timeout: float | None = None) -> hsm_clusters.ListHsmClustersResponse:
+    async def list_hsm_clusters(
+        self, *, health_of: str | None = None, timeout: float | None = None
+    ) -> hsm_clusters.ListHsmClustersResponse:
         """Lists the account's HSM clusters."""
-        request = hsm_clusters.ListHsmClustersRequest()
+        request = hsm_clusters.ListHsmClustersRequest(health_of=health_of)
         return await self._call(_LIST_HSM_CLUSTERS, request, timeout)
 
     async def promote_replica(self, *, key_id: str, timeout: float | None = None) -> admin.PromoteReplicaResponse:

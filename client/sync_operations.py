@@ -995,9 +995,11 @@ class SyncOperations(BlockingMethods[Operations]):
         """Deregisters an HSM cluster that no custom key store uses."""
         return self._run(lambda client: client.deregister_hsm_cluster(cluster_id=cluster_id, timeout=timeout))
 
-    def list_hsm_clusters(self, *, timeout: float | None = None) -> hsm_clusters.ListHsmClustersResponse:
+    def list_hsm_clusters(
+        self, *, health_of: str | None = None, timeout: float | None = None
+    ) -> hsm_clusters.ListHsmClustersResponse:
         """Lists the account's HSM clusters."""
-        return self._run(lambda client: client.list_hsm_clusters(timeout=timeout))
+        return self._run(lambda client: client.list_hsm_clusters(health_of=health_of, timeout=timeout))
 
     def promote_replica(self, *, key_id: str, timeout: float | None = None) -> admin.PromoteReplicaResponse:
         """Makes a replica the primary of a multi-Region key whose primary's region is lost."""

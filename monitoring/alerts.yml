@@ -233,6 +233,15 @@ groups:
         labels: {severity: critical}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} can't write its log, so it rejects requests"}
 
+      # Revoked users and keys may still work. A member that is merely down doesn't fire this.
+      - alert: KeyclusterHsmPartitioned
+        expr: |
+          keycluster_hsm_member_reachable == 0
+          and on (job, member) label_replace(keycluster_hsm_node_info and on (job, instance) keycluster_hsm_ready == 1, "member", "$1", "node", "(.*)")
+        for: 1m
+        labels: {severity: critical}
+        annotations: {summary: "{{ $labels.member }} of {{ $labels.job }} serves, but {{ $labels.instance }} is cut off from it"}
+
       # The next failure may lose keys.
       - alert: KeyclusterHsmKeysInOneAz
         expr: max by (job) (keycluster_hsm_keys_in_one_az) > 0 or min by (job) (keycluster_hsm_azs) < 2
@@ -243,7 +252,7 @@ groups:
         expr: keycluster_hsm_azs_reachable < 2 and keycluster_hsm_azs >= 2
         for: 2m
         labels: {severity: warning}
-        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} reaches no other AZ, so it can't create keys"}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} reaches no other AZ, so it can't create or revoke keys"}
       - alert: KeyclusterHsmMemberUnreachable
         expr: keycluster_hsm_member_reachable == 0
         for: 2m

@@ -142,6 +142,13 @@ class RequestServer:
         self._aws_closes = trio.Event()
         self._duties = duties
         uses = KeyUses(incarnation)
+        self.key_stores = KeyStoreSessions(
+            az=config.az,
+            consensus=consensus,
+            keyring=keyring,
+            network=environment.network,
+            entropy=environment.entropy,
+        )
         self.context = NodeContext(
             region=config.region,
             node=config.node,
@@ -152,15 +159,9 @@ class RequestServer:
             cache_bytes_max=config.cache_bytes,
             sealed_by=config.sealed_by,
             read_trail=lambda question: duties().read_trail(question),
+            read_hsm_health=self.key_stores.health,
         )
         consensus.subscribe(self.context)
-        self.key_stores = KeyStoreSessions(
-            az=config.az,
-            consensus=consensus,
-            keyring=self.context.keyring,
-            network=environment.network,
-            entropy=environment.entropy,
-        )
         consensus.subscribe(self.key_stores)
         self.room = room = SpoolCapacity()
         self.spool = Spool(

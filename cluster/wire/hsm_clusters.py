@@ -16,6 +16,24 @@ Certificate = Annotated[bytes, Length(1, 4_096)]
 PublicKey = Annotated[bytes, Length(1, 1_024)]
 
 
+class HsmObjectCount(Shape, frozen=True, kw_only=True):
+    kind: str
+    """Such as `key_store_keys`, `application_keys`, `kmip_objects` or `crypto_users`."""
+    count: int
+
+
+class HsmHealth(Shape, frozen=True, kw_only=True):
+    """The health of one HSM, as the responding node sees it."""
+
+    node_id: str
+    trouble: str | None = None
+    """The reason why the node can't use the HSM. Absent if it can."""
+    unreached: tuple[str, ...] = ()
+    """The members that the HSM has no connection to."""
+    counts: tuple[HsmObjectCount, ...] = ()
+    """Empty if the HSM didn't respond, or runs a release before 0.4.0."""
+
+
 class Hsm(Shape, frozen=True, kw_only=True):
     """A member of an HSM cluster."""
 
@@ -56,6 +74,9 @@ class DeregisterHsmClusterResponse(Shape, frozen=True, kw_only=True):
 class ListHsmClustersRequest(Shape, frozen=True, kw_only=True):
     """Lists all of the account's HSM clusters. There is no pagination, because an account has at most ten."""
 
+    health_of: ClusterIdText | None = None
+    """A cluster whose members are asked for their health, which takes up to a second."""
+
 
 class HsmCluster(Shape, frozen=True, kw_only=True):
     """An HSM cluster that the account has registered."""
@@ -66,6 +87,8 @@ class HsmCluster(Shape, frozen=True, kw_only=True):
     active: bool
     custom_key_store_id: str | None = None
     """The custom key store that uses this cluster, if any."""
+    health: tuple[HsmHealth, ...] | None = None
+    """Only for the cluster in `health_of`. Empty unless its custom key store is connected."""
 
 
 class ListHsmClustersResponse(Shape, frozen=True, kw_only=True):

@@ -25,7 +25,14 @@ from keycluster.node.shared_counters import ALONE, SharedCounters
 
 THREADS_MIN: Final = 2
 THREADS_MAX: Final = 16
-LINE_MAX: Final = {Cost.MILLISECONDS: 512, Cost.SECONDS: 8, Cost.AUDIT_TRAIL: 8, Cost.POLICIES: 512, Cost.ANALYSIS: 32}
+LINE_MAX: Final = {
+    Cost.MILLISECONDS: 512,
+    Cost.SECONDS: 8,
+    Cost.AUDIT_TRAIL: 8,
+    Cost.HSM_HEALTH: 4,
+    Cost.POLICIES: 512,
+    Cost.ANALYSIS: 32,
+}
 """Maximum queue length per account and thread. With RSA-4096 this is about five seconds: work that waited longer would
 finish after its caller has given up."""
 HOLDING_THE_GIL: Final = (Cost.POLICIES, Cost.ANALYSIS)

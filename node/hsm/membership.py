@@ -33,7 +33,7 @@ from keycluster.cluster.wire.hsm_officer import (
 )
 from keycluster.node.hsm.facts import content_of, is_kmip_object
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
-from keycluster.node.hsm.state.counts import count_objects
+from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
 from keycluster.node.hsm.state.log import HsmLog
 from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
@@ -54,6 +54,7 @@ class MembershipCommands:
 
     def __init__(self, sharing: ReplicatedState, others: PeerConnections, *, token: Token, log: HsmLog) -> None:
         self.me: MemberIdentity = sharing.me
+        self.counts = ObjectCounts(sharing)
         self._sharing = sharing
         self._others = others
         self._token = token
@@ -135,7 +136,7 @@ class MembershipCommands:
             log_head=self._log.head,
             link_version=HSM_LINK_VERSION,
             unbudgeted=len(self._sharing.without_encryptions()),
-            counts=count_objects(self._sharing),
+            counts=self.counts.current(),
         )
 
     async def change(self, fact: Fact) -> Spread:
@@ -240,7 +241,7 @@ class MembershipCommands:
 
     async def health(self) -> Health:
         unreached = self._sharing.others().keys() - self._others.reached
-        return Health(await self.public_trouble(), tuple(sorted(unreached)), count_objects(self._sharing))
+        return Health(await self.public_trouble(), tuple(sorted(unreached)), self.counts.current())
 
     async def read_members(self, request: ReadMembers) -> Members:
         members = self._sharing.members().items()

@@ -19,6 +19,8 @@ from keycluster.cluster.schema.records import Table
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.errors import ThrottlingException
 from keycluster.cluster.wire.hsm import HsmCode, HsmMessage, HsmRefusal, HsmRequest
+from keycluster.cluster.wire.hsm_clusters import HsmHealth, HsmObjectCount
+from keycluster.cluster.wire.hsm_officer import Health, ReadHealth
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.hsm_link import LinkLost
 from keycluster.node.key_stores.connected_stores import accesses, all_stores
@@ -27,6 +29,7 @@ from keycluster.node.quota import THROTTLED_TEXT
 
 ASKED_MAX: Final = 4_096
 """Maximum HSM requests in flight per store on this node. One account may have 1,024 in flight on each API."""
+HEALTH_S_MAX: Final = 1.0
 
 _ROWS: Final = frozenset({Table.KEY_STORES, Table.HSM_CLUSTERS})
 
@@ -107,6 +110,18 @@ class StoreSession:
     @property
     def asked(self) -> int:
         return sum(link.asked for link in self._links.values())
+
+    async def health(self) -> tuple[HsmHealth, ...]:
+        """Asks all HSMs concurrently."""
+        found: list[HsmHealth] = []
+
+        async def ask(link: MemberLink) -> None:
+            found.append(await _health_of(link))
+
+        async with trio.open_nursery() as nursery:
+            for link in self._links.values():
+                nursery.start_soon(ask, link)
+        return tuple(sorted(found, key=lambda each: each.node_id))
 
     def statistics(self, store: str) -> list[HsmStatistics]:
         return [
@@ -229,5 +244,26 @@ class KeyStoreSessions:
         except LinkLost as lost:
             raise NoHsmResponse(member, str(lost)) from None
 
+    async def health(self, store: str) -> tuple[HsmHealth, ...]:
+        """Returns the health of each of the store's HSMs. Empty unless the store is connected."""
+        session = self._sessions.get(store)
+        return () if session is None else await session.health()
+
     def statistics(self) -> tuple[HsmStatistics, ...]:
         return tuple(found for store, session in self._sessions.items() for found in session.statistics(store))
+
+
+async def _health_of(link: MemberLink) -> HsmHealth:
+    node = link.access.member.node
+    if link.state is not LinkState.READY:
+        return HsmHealth(node_id=node, trouble=link.trouble if link.state is LinkState.AWAY else "it isn't ready yet")
+    try:
+        [response] = await link.ask_all([ReadHealth()], request_ids=(), deadline=trio.current_time() + HEALTH_S_MAX)
+    except LinkLost as lost:
+        return HsmHealth(node_id=node, trouble=str(lost))
+    if isinstance(response, Health):
+        counts = tuple(HsmObjectCount(kind=kind, count=count) for kind, count in response.counts.items())
+        return HsmHealth(node_id=node, trouble=response.trouble or None, unreached=response.unreached, counts=counts)
+    assert isinstance(response, HsmRefusal)
+    is_outdated = response.code is HsmCode.INVALID  # Before link version 3, the login is all that shows its health.
+    return HsmHealth(node_id=node, trouble=None if is_outdated else f"request refused: {response.code}")

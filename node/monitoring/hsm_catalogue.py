@@ -8,6 +8,7 @@ from dataclasses import dataclass
 from typing import Final
 
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm_officer import Counted
 from keycluster.node.monitoring.catalogue import Kind, Labels, Metric, Times
 
 PREFIX: Final = "keycluster_hsm_"
@@ -29,6 +30,8 @@ class HsmSnapshot:
     reachable_azs: int
     key_store_keys: int
     application_objects: int
+    objects: Mapping[str, int]
+    cut_off_limit_s: float | None
     keys_in_one_az: int
     scarce_keys: int
     certificates_remaining_s: Mapping[str, float]
@@ -96,6 +99,17 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
     ),
     _gauge("keys_in_one_az", "Those of the keys that aren't known to be in two AZs", lambda now: now.keys_in_one_az),
     _gauge("application_objects", "Application keys and certificates", lambda now: now.application_objects),
+    _gauges(
+        "objects",
+        f"Objects on this member, by kind: {', '.join(f'`{kind}`' for kind in Counted)}",
+        "kind",
+        lambda now: now.objects,
+    ),
+    _gauge(
+        "cut_off_limit_seconds",
+        "The setting `cut_off_seconds`. Absent if the member serves without limit while it is cut off",
+        lambda now: now.cut_off_limit_s,
+    ),
     _gauge(
         "keys_scarce",
         "Keys for which this member has used more than half of its encryption budget",

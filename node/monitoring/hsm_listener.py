@@ -49,6 +49,7 @@ class HsmListener(MetricsListener):
         super().__init__(config, network=environment.network, identity=secrets.identity)
         self._seals = seals
         self._data = node.config.data
+        self._cut_off_limit_s = node.config.cut_off_seconds or None
         self._clock = environment.clock
         self._disk = environment.disk
         self._disk_threads = trio.CapacityLimiter(1)
@@ -92,6 +93,8 @@ class HsmListener(MetricsListener):
             reachable_azs=len({sharing.me.az, *(member.az for node, member in peers.items() if node in reached)}),
             key_store_keys=len(sharing.keys),
             application_objects=len(sharing.objects.by_name),
+            objects=self._members.counts.current(),
+            cut_off_limit_s=self._cut_off_limit_s,
             keys_in_one_az=self._keys_in_one_az(azs),
             scarce_keys=sum(state.used > state.left for state in sharing.store.keys.values()),
             certificates_remaining_s={name: expiry - now_s for name, expiry in self._expiries_s.items()},

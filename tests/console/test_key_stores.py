@@ -26,11 +26,15 @@ def test_a_store_is_disconnected_and_connected(tmp_path):
         store = wait_for(stores.follow(stores.rows()[0][0]), "Connected")
         assert len(store.rows("HSMs")) >= 2
         key = checked(store.follow("Create key").submit("Create key", alias="in-hsm"))
+        store = checked(store.browser.get(store.path))
+        assert {row[-1] for row in store.rows("HSMs")} == {"Serving"}
+        assert ["Service users", "1", "1"] in store.rows("Objects in the HSMs")
         checked(key.follow("Try").submit("Encrypt", message="x"))
         confirmation = checked(store.follow("Disconnect"))
         assert dict(confirmation.rows("Keys"))["alias/in-hsm"].startswith("Encrypt")
         store = wait_for(checked(confirmation.submit("Disconnect")), "Disconnected")
         assert ["alias/in-hsm", "Unavailable", ""] in store.rows("Keys")
+        assert {row[-1] for row in store.rows("HSMs")} == {"Unknown"}
         assert "alias/in-hsm" in checked(store.follow("Search all").submit("Search", state="Unavailable")).text
         store = wait_for(checked(store.submit("Connect")), "Connected")
         assert ["alias/in-hsm", "Enabled", ""] in store.rows("Keys")

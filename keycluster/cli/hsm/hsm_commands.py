@@ -89,7 +89,7 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         action="store_true",
         help="skip the comparison of records: anything that only this member has is destroyed",
     )
-    _officers(group, "status", "show the status of every member", _later("officer", "status"))
+    _officers(group, "status", "show every member's health and objects, and any partition", _later("status", "status"))
     _add_users(group)
     _add_keys(group)
     application_commands.add_to(group, _officers, _later)

@@ -1,9 +1,7 @@
-"""The commands of an HSM cluster's administrator (the officer): status, members, users, keys and zeroisation."""
+"""The commands of an HSM cluster's administrator (the officer): members, users, keys and zeroisation."""
 
 import argparse
 import sys
-from contextlib import suppress
-from typing import Any
 
 from keycluster.cli.common.hsm_setup import new_password
 from keycluster.cli.common.hsm_tenant import (
@@ -25,52 +23,8 @@ from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, DeleteKey, Spread
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, KeyDescribed, SetPassword, UserStatus
-from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome, Responses, read_status
+from keycluster.node.hsm.officer import Officer, Outcome, Responses, read_status
 from keycluster.node.hsm.tenant import KMIP_CLIENT, KnownCluster
-
-
-def status(options: argparse.Namespace, output: Output) -> int:
-    """Prints each member's status. Returns 1 if a member isn't serving."""
-
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> dict[NodeId, HsmStatus | str]:
-        with suppress(OfficerFailed):  # The table shows the reason.
-            await officer.learn_members()
-        return await officer.statuses()
-
-    answers = with_officer(options, act)
-    rows, members = [], []
-    for node, answer in answers.items():
-        if isinstance(answer, str):
-            rows.append([node, "", answer, "", "", "", ""])
-            members.append({"Node": node, "Trouble": answer})
-            continue
-        trouble = answer.trouble or answer.token_trouble
-        token = f"{answer.token_kind} {answer.token_label}"
-        log = f"{answer.log_entries:,} {answer.log_head.hex()[:16]}"
-        rows.append([node, answer.az, trouble or "serves", token, f"{answer.keys:,}", f"{answer.scarce:,}", log])
-        members.append(_member_json(answer, trouble))
-    output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value={"Members": members})
-    return NOT_REACHED if any(member["Trouble"] for member in members) else 0
-
-
-def _member_json(answer: HsmStatus, trouble: str) -> dict[str, Any]:
-    return {
-        "ClusterId": answer.cluster_id,
-        "Node": answer.node,
-        "Az": answer.az,
-        "Trouble": trouble,
-        "Token": {
-            "Kind": answer.token_kind,
-            "Label": answer.token_label,
-            "Model": answer.token_model,
-            "Serial": answer.token_serial,
-        },
-        "Keys": answer.keys,
-        "ScarceKeys": answer.scarce,
-        "LinkVersion": answer.link_version,
-        "Reaches": [m.node for m in answer.members if m.is_reached and m.node != answer.node],
-        "Log": {"Entries": answer.log_entries, "Head": answer.log_head.hex()},
-    }
 
 
 def remove(options: argparse.Namespace, output: Output) -> int:

@@ -1,9 +1,11 @@
 """Custom key stores: their state, HSMs and keys."""
 
+from collections.abc import Mapping
 from typing import Final
 
 from starlette.responses import Response
 
+from keycluster.cluster.wire.hsm_clusters import HsmHealth
 from keycluster.cluster.wire.operations import CustomKeyStoresListEntry
 from keycluster.console.commands import command
 from keycluster.console.failures import attempt, attempt_all
@@ -40,10 +42,40 @@ async def _store(page: Page) -> CustomKeyStoresListEntry:
 async def show_store(page: Page) -> Response:
     store = await _store(page)
     clusters, keys = await attempt_all(
-        page.client.list_hsm_clusters(),
+        page.client.list_hsm_clusters(health_of=store.cloud_hsm_cluster_id),
         page.client.search_keys(custom_key_store_id=store.custom_key_store_id, limit=KEYS_SHOWN),
     )
-    return page.render("key_stores/store.html", store=store, clusters=clusters, keys=keys, causes=CAUSES)
+    listed = clusters.value.hsm_clusters if clusters.value else ()
+    cluster = next((each for each in listed if each.cluster_id == store.cloud_hsm_cluster_id), None)
+    health = {each.node_id: each for each in (cluster.health if cluster else None) or ()}
+    return page.render(
+        "key_stores/store.html",
+        store=store,
+        clusters=clusters,
+        keys=keys,
+        causes=CAUSES,
+        hsms=cluster.hsms if cluster else (),
+        health=health,
+        cut_off=_cut_off(health),
+        counts=_counts(health),
+    )
+
+
+def _cut_off(health: Mapping[str, HsmHealth]) -> dict[str, list[str]]:
+    """Returns, for each member, the running members that it can't reach. The others may simply be down."""
+    running = {node for node, each in health.items() if each.counts or not each.trouble}
+    unreached = {node: sorted(running.intersection(each.unreached)) for node, each in health.items()}
+    return {node: others for node, others in unreached.items() if others}
+
+
+def _counts(health: Mapping[str, HsmHealth]) -> dict[str, dict[str, int]]:
+    """Returns the counts by the title of their kind, and then by member."""
+    counts: dict[str, dict[str, int]] = {}
+    for node, member in health.items():
+        for each in member.counts:
+            title = each.kind.replace("_", " ").capitalize().replace("Kmip", "KMIP")
+            counts.setdefault(title, {})[node] = each.count
+    return counts
 
 
 @SECTION.get("/key-stores/{store_id}/state")

@@ -10,8 +10,22 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 
-def count_objects(state: ReplicatedState) -> dict[str, int]:
-    """Returns a count for each value of `Counted`. Deleted objects and unfinished creations are left out."""
+class ObjectCounts:
+    """Caches the counts until a record is stored: counting visits every record, and a region can ask at any rate."""
+
+    def __init__(self, state: ReplicatedState) -> None:
+        self._state = state
+        self._place = -1
+        self._counts: dict[str, int] = {}
+
+    def current(self) -> dict[str, int]:
+        """Returns a count for each value of `Counted`. Deleted objects and unfinished creations are left out."""
+        if self._place != self._state.store.last_place:
+            self._place, self._counts = self._state.store.last_place, _count(self._state)
+        return self._counts
+
+
+def _count(state: ReplicatedState) -> dict[str, int]:
     store = state.store
     counts = Counter({Counted.KEY_STORE_KEYS: len(state.keys) - (KMIP_KEY in state.keys)})
     for stored in state.objects.by_name.values():

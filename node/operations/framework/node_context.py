@@ -40,6 +40,7 @@ from keycluster.cluster.wire.errors import (
     KMSInvalidStateException,
     OperationNotPermittedException,
 )
+from keycluster.cluster.wire.hsm_clusters import HsmHealth
 from keycluster.node.audit.key_uses import KeyUses
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.operations.caches.cached_key import CachedKey, raise_unavailable
@@ -72,6 +73,10 @@ async def _no_trail(question: bytes) -> bytes:
     raise OperationNotPermittedException("This node has no audit store.")
 
 
+async def _no_hsms(_store: str) -> tuple[HsmHealth, ...]:
+    return ()
+
+
 class NodeContext:
     """The state and caches that all handlers and both APIs of a request server share."""
 
@@ -87,9 +92,11 @@ class NodeContext:
         cache_bytes_max: int = CACHE_BYTES_MAX,
         sealed_by: tuple[str, ...] = (),
         read_trail: Callable[[bytes], Awaitable[bytes]] = _no_trail,
+        read_hsm_health: Callable[[str], Awaitable[tuple[HsmHealth, ...]]] = _no_hsms,
     ) -> None:
         """`uses` tracks when this node last used each key. `read_trail` is `TrailLookup.ask`."""
         self.read_trail = read_trail
+        self.read_hsm_health = read_hsm_health
         self.region = region
         self.node = node
         self.sealed_by = sealed_by

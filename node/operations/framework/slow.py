@@ -27,6 +27,8 @@ class Cost(Enum):
     SECONDS = "seconds"
     AUDIT_TRAIL = "audit trail"
     """Waits up to a second for a helper process that reads the trail."""
+    HSM_HEALTH = "HSM health"
+    """Waits up to a second for the members of an HSM cluster."""
     POLICIES = "policies"
     """Compiles the policies of a caller or a key, which holds the GIL."""
     ANALYSIS = "analysis"

@@ -84,6 +84,7 @@ async def test_metrics_follow_the_loss_and_return_of_an_az(tmp_path):
         values = await scrape(cluster, 0)
         assert (values["ready"], values["azs_reachable"], values["member_reachable hsm-b"]) == (1, 1, 0)
         assert (values["keys_in_one_az"], values["requests_total MakeKey TooFewCopies"]) == (1, 1)
+        assert (values["objects key_store_keys"], values["objects service_users"]) == (1, 1)
 
         await cluster.start(1)
         await cluster.until(lambda: all(len(key.azs) == 2 for key in cluster.running[0].sharing.store.keys.values()))

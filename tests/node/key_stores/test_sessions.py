@@ -32,6 +32,17 @@ async def test_sessions_follow_the_store(tmp_path: Path) -> None:
 
 
 @pytest.mark.slow
+async def test_health_shows_a_partition_and_a_member_that_is_down(tmp_path: Path) -> None:
+    async with region_with_store(tmp_path) as region:
+        await region.cluster.cut(0, 1)
+        a, b = await region.key_stores.health(STORE)
+        assert (a.trouble, a.unreached, b.trouble, b.unreached) == (None, ("hsm-b",), None, ("hsm-a",))
+        await region.cluster.stop(1)
+        a, b = await region.key_stores.health(STORE)
+        assert (bool(a.counts), bool(b.counts), bool(b.trouble)) == (True, False, True)
+
+
+@pytest.mark.slow
 async def test_wrong_password_does_not_lock_kmsuser(tmp_path: Path) -> None:
     """Each HSM may refuse it once. The next try comes much later, or with a new Connect."""
     async with region_with_store(tmp_path) as region:

@@ -18,6 +18,7 @@ from keycluster.node.identity.pki import (
     public_key_of_private,
 )
 from keycluster.node.operations.framework.invocation import Handler, Invocation
+from keycluster.node.operations.framework.slow import Cost, result_of
 
 
 def register_hsm_cluster(call: Invocation, request: hsm_clusters.RegisterHsmClusterRequest) -> RegisterHsmCluster:
@@ -69,6 +70,9 @@ def list_hsm_clusters(
 ) -> hsm_clusters.ListHsmClustersResponse:
     call.authorise()
     used_by = {store.cluster_id: store.store_id for store in key_stores_of(call.node.view, call.caller.account)}
+    health: tuple[hsm_clusters.HsmHealth, ...] = ()
+    if (store := used_by.get(request.health_of or "")) is not None:
+        health = result_of(call, store, Cost.HSM_HEALTH, lambda _helpers: call.node.read_hsm_health(store))
     return hsm_clusters.ListHsmClustersResponse(
         hsm_clusters=tuple(
             hsm_clusters.HsmCluster(
@@ -80,6 +84,7 @@ def list_hsm_clusters(
                 ),
                 active=bool(cluster.certificate),
                 custom_key_store_id=used_by.get(cluster.cluster_id),
+                health=health if cluster.cluster_id == request.health_of else None,
             )
             for cluster in hsm_clusters_of(call.node.view, call.caller.account)
         )

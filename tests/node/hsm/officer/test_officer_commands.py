@@ -3,7 +3,6 @@
 import io
 import json
 import sys
-from contextlib import asynccontextmanager
 from pathlib import Path
 
 import pytest
@@ -13,57 +12,14 @@ from cryptography.hazmat.primitives.hashes import SHA256
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
 from keycluster.cli.common.hsm_tenant import read_secret, read_secret_variants, unlock_tenant
-from keycluster.cli.main import main
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
-from keycluster.node.hsm.tenant import KnownCluster, TenantMissing, new_tenant, write_known, write_tenant
+from keycluster.node.hsm.tenant import TenantMissing, new_tenant, write_tenant
 from keycluster.node.system.environment import real_environment
-from tests.support.node.hsm.kmip.kmip_cluster import Files, KmipCluster, in_thread, kmip_cluster
+from tests.support.node.hsm.desk import PASSPHRASE
+from tests.support.node.hsm.kmip.kmip_cluster import Files, in_thread
 from tests.support.node.hsm.kmip.pykmip_client import create, get
 
-PASSPHRASE = "correct horse battery"
 DENIED = "PERMISSION_DENIED"
-
-
-class Desk:
-    """Runs `keycluster hsm … --json` in a thread."""
-
-    def __init__(self, cluster: KmipCluster, folder: Path, capsys: pytest.CaptureFixture[str]) -> None:
-        self.cluster, self.folder, self._capsys = cluster, folder, capsys
-        hsm, environment = cluster.hsm, cluster.hsm.environment
-        disk = environment.disk
-        write_tenant(folder / "tenant", hsm.tenant, PASSPHRASE.encode(), disk=disk, entropy=environment.entropy)
-        write_known(folder / "tenant", KnownCluster(hsm.cluster_id, tuple(hsm.members)), disk=disk)
-        (folder / "passphrase").write_text(f"{PASSPHRASE}\r\n", encoding="utf-16", newline="")
-
-    async def run(self, *words: str, status: int = 0):
-        """The command's result, or its error message."""
-        options = ["--tenant", str(self.folder / "tenant"), "--passphrase-file", str(self.folder / "passphrase")]
-        self._capsys.readouterr()
-        found = await in_thread(main, ["hsm", *words, *options, "--json"])
-        out, self.stderr = self._capsys.readouterr()
-        assert found == status, self.stderr
-        if "{\n" in out:  # The members' log lines are there too.
-            return json.JSONDecoder().raw_decode(out[out.index("{\n") :])[0]
-        return json.loads(self.stderr.splitlines()[-1])["error"]
-
-    async def certify(self, name: str, out: str) -> tuple[Files, str]:
-        made = await self.run("kmip-client", name, "--out", str(self.folder / out))
-        return Files(made["Certificate"], made["Key"], made["Ca"]), made["Serial"]
-
-    async def states(self) -> dict[str, str]:
-        return {each["Serial"]: each["State"] for each in (await self.run("kmip-certs", "list"))["Certificates"]}
-
-
-@pytest.fixture
-def desk(tmp_path: Path, capsys: pytest.CaptureFixture[str], monkeypatch: pytest.MonkeyPatch):
-    monkeypatch.setattr("keycluster.cli.hsm.hsm_commands.hardened", lambda: None)
-
-    @asynccontextmanager
-    async def opened():
-        async with kmip_cluster(tmp_path) as cluster:
-            yield Desk(cluster, tmp_path, capsys)
-
-    return opened
 
 
 @pytest.mark.slow

@@ -1,0 +1,84 @@
+"""`hsm status`: each member's health, its objects, and the partitions between members."""
+
+import argparse
+from collections.abc import Mapping
+from contextlib import suppress
+from typing import Any
+
+from keycluster.cli.common.hsm_tenant import NOT_REACHED, with_officer
+from keycluster.cli.common.output import Output, printable
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm_officer import HsmStatus
+from keycluster.node.hsm.officer import Officer, OfficerFailed
+from keycluster.node.hsm.officer.health import find_partitions, settled_statuses
+from keycluster.node.hsm.tenant import KnownCluster
+
+
+def status(options: argparse.Namespace, output: Output) -> int:
+    """Returns 1 if a member isn't serving, or if two members that respond aren't connected."""
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> dict[NodeId, HsmStatus | str]:
+        with suppress(OfficerFailed):  # The table shows the reason.
+            await officer.learn_members()
+        return await settled_statuses(officer)
+
+    responses = with_officer(options, act)
+    partitions = find_partitions(responses)
+    rows, members = [], []
+    for node, response in responses.items():
+        if isinstance(response, str):
+            rows.append([node, "", response, "", "", "", ""])
+            members.append({"Node": node, "Trouble": response})
+            continue
+        trouble, cut_off = response.trouble or response.token_trouble, partitions.get(node, ())
+        state = trouble or (f"serves, but is CUT OFF from {', '.join(cut_off)}" if cut_off else "serves")
+        token = f"{response.token_kind} {response.token_label}"
+        log = f"{response.log_entries:,} {response.log_head.hex()[:16]}"
+        rows.append([node, response.az, state, token, f"{response.keys:,}", f"{response.scarce:,}", log])
+        members.append(_member_json(response, trouble) | {"CutOffFrom": list(cut_off)})
+    value = {"Members": members, "Partitioned": bool(partitions)}
+    output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value=value)
+    if not output.json:
+        _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
+        if partitions:
+            print("\nthe cluster is partitioned: a member that is cut off may serve users and keys that were revoked")
+    return NOT_REACHED if partitions or any(member["Trouble"] for member in members) else 0
+
+
+def _print_counts(statuses: Mapping[NodeId, HsmStatus], output: Output) -> None:
+    """Members before link version 3 send no counts."""
+    counts = {node: each.counts for node, each in statuses.items() if each.counts}
+    kinds = dict.fromkeys(kind for each in counts.values() for kind in each)
+    rows = [
+        [printable(kind.replace("_", " ")), *(f"{each[kind]:,}" if kind in each else "" for each in counts.values())]
+        for kind in kinds
+    ]
+    if rows:
+        print()
+        output.table(["OBJECTS", *counts], rows, value=None)
+
+
+def _member_json(response: HsmStatus, trouble: str) -> dict[str, Any]:
+    peers = [each for each in response.members if each.node != response.node and not each.is_removed]
+    value = {
+        "ClusterId": response.cluster_id,
+        "Node": response.node,
+        "Az": response.az,
+        "Trouble": trouble,
+        "Token": {
+            "Kind": response.token_kind,
+            "Label": response.token_label,
+            "Model": response.token_model,
+            "Serial": response.token_serial,
+        },
+        "Keys": response.keys,
+        "ScarceKeys": response.scarce,
+        "LinkVersion": response.link_version,
+        "Reaches": [each.node for each in peers if each.is_reached],
+        "Log": {"Entries": response.log_entries, "Head": response.log_head.hex()},
+    }
+    if response.counts:
+        value["Counts"] = {kind.title().replace("_", ""): count for kind, count in response.counts.items()}
+        value["UnsyncedSeconds"] = {each.node: round(each.unsynced_s, 1) for each in peers}
+    return value

@@ -1,0 +1,44 @@
+"""Finds partitions between members, from the statuses that they give the officer."""
+
+from collections.abc import Mapping
+from typing import Final
+
+import trio
+
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm_officer import HsmStatus
+from keycluster.node.hsm.officer.client import Officer
+
+SETTLE_S_MAX: Final = 3.0
+"""The time within which two running members connect, unless they can't. It covers their longest pause between dials."""
+SETTLE_POLL_S: Final = 0.5
+
+
+def find_partitions(responses: Mapping[NodeId, HsmStatus | str]) -> dict[NodeId, tuple[NodeId, ...]]:
+    """Returns the responding members that lack a connection to others that respond, each with those others.
+
+    A member that doesn't respond may simply be down, so it doesn't count. A removed member has no connections.
+    """
+    running = {
+        node: status
+        for node, status in responses.items()
+        if isinstance(status, HsmStatus) and not any(each.node == node and each.is_removed for each in status.members)
+    }
+    unreached = {
+        node: running.keys() - {each.node for each in status.members if each.is_reached}
+        for node, status in running.items()
+    }
+    return {node: tuple(sorted(others)) for node, others in unreached.items() if others}
+
+
+async def settled_statuses(officer: Officer) -> dict[NodeId, HsmStatus | str]:
+    """Returns each member's status, or the reason why it didn't respond.
+
+    Asks again while there seems to be a partition, because a member that has just started may still be connecting.
+    """
+    until = trio.current_time() + SETTLE_S_MAX
+    responses = await officer.statuses()
+    while find_partitions(responses) and trio.current_time() < until:
+        await trio.sleep(SETTLE_POLL_S)
+        responses = await officer.statuses()
+    return responses
