@@ -11,15 +11,18 @@ from typing import TYPE_CHECKING, Final
 from keycluster.client.hsm.client import HsmClient, HsmUnavailable
 from keycluster.client.hsm.credentials import CredentialsError, HsmCredentials, MemberAddress, read_credentials
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
-from keycluster.cluster.wire.hsm_applications import Attributes, ObjectInfo, UseKey
+from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, ObjectInfo, UseKey
 from keycluster.cluster.wire.hsm_mechanisms import Hash, ImportKey, KeyType, Mechanism, Operation, Usage
+from keycluster.cluster.wire.pkcs11 import CKM
 
 if TYPE_CHECKING:
     from keycluster.client.hsm.signing import sign_digest, sign_request
     from keycluster.client.hsm.wrapping import wrap_key
 
 __all__ = [
+    "CKM",
     "Attributes",
+    "ContentType",
     "CredentialsError",
     "Hash",
     "HsmClient",

@@ -17,6 +17,8 @@ from keycluster.client.hsm.credentials import CredentialsError, HsmCredentials, 
 from keycluster.client.hsm.members import KnownMembers
 from keycluster.cluster.backoff import Backoff
 from keycluster.cluster.wire.hsm import (
+    FIRST_RELEASES,
+    HSM_LINK_VERSION,
     KEY_NAME_BYTES,
     RANDOM_BYTES_MAX,
     ChangePassword,
@@ -32,6 +34,8 @@ from keycluster.cluster.wire.hsm_applications import (
     OBJECTS_PER_PAGE,
     Attempt,
     Attributes,
+    ContentType,
+    CopyKey,
     Creation,
     DeleteObject,
     GenerateKey,
@@ -43,6 +47,7 @@ from keycluster.cluster.wire.hsm_applications import (
     SetAttributes,
     ShareKey,
     StoreCertificate,
+    StoreObject,
     UseKey,
 )
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey, KeyType, Operation, Usage
@@ -158,17 +163,22 @@ class HsmClient:
     # Objects.
 
     def objects(self) -> list[ObjectInfo]:
-        """Lists the keys and certificates that the user owns or that are shared with it."""
+        """Lists the user's objects, and then those that are shared with it. Private data needs a login."""
         found: list[ObjectInfo] = []
         while True:
-            page = self._read(ListObjects(found[-1].name if found else b"")).objects
+            page = self._read(ListObjects(found[-1].name if found else b"", HSM_LINK_VERSION)).objects
             found += page
             if len(page) < OBJECTS_PER_PAGE:
                 return found
 
-    def generate_key(self, key_type: KeyType, usage: Usage, attributes: Attributes) -> ObjectInfo:
-        """Generates a key in a token, and returns once it is in two AZs."""
-        return self._create(lambda _connection, creation: GenerateKey(creation, key_type, int(usage), attributes))
+    def generate_key(
+        self, key_type: KeyType, usage: Usage, attributes: Attributes, *, mechanisms: Sequence[int] = ()
+    ) -> ObjectInfo:
+        """Generates a key in a token, and returns once it is in two AZs. `mechanisms` is CKA_ALLOWED_MECHANISMS."""
+        return self._create(
+            lambda _connection, creation: GenerateKey(creation, key_type, int(usage), attributes, tuple(mechanisms)),
+            link_version=3 if mechanisms else key_type.link_version,
+        )
 
     def import_key(
         self,
@@ -178,14 +188,30 @@ class HsmClient:
         *,
         public_key: bytes,
         wrap: Callable[[ImportKey], bytes],
+        mechanisms: Sequence[int] = (),
     ) -> ObjectInfo:
         """Imports a key. `wrap` wraps it for a member's token, for example with `wrap_key`."""
 
         def request(connection: Connection, creation: Creation) -> HsmRequest:
             wrapped = wrap(connection.call(ReadImportKey(), timeout_s=GENERATE_S_MAX).key)
-            return ImportWrappedKey(creation, key_type, int(usage), attributes, wrapped, public_key)
+            return ImportWrappedKey(creation, key_type, int(usage), attributes, wrapped, public_key, tuple(mechanisms))
 
-        return self._create(request)
+        return self._create(request, link_version=3 if mechanisms else key_type.link_version)
+
+    def copy_key(
+        self, name: bytes, usage: Usage, attributes: Attributes, *, mechanisms: Sequence[int] = ()
+    ) -> ObjectInfo:
+        """Copies a key that was created with CKA_COPYABLE. The copy may only have tighter restrictions."""
+        return self._create(
+            lambda _connection, creation: CopyKey(creation, name, int(usage), attributes, tuple(mechanisms)),
+            link_version=3,
+        )
+
+    def store(self, content_type: ContentType, content: bytes, attributes: Attributes) -> ObjectInfo:
+        """Stores data, or a public key (SubjectPublicKeyInfo, DER) without its private key."""
+        return self._create(
+            lambda _connection, creation: StoreObject(creation, attributes, content_type, content), link_version=3
+        )
 
     def store_certificate(self, certificate: bytes, attributes: Attributes) -> ObjectInfo:
         """Stores a certificate (DER). It belongs to the key that has the same id."""
@@ -195,7 +221,7 @@ class HsmClient:
         return self._write(SetAttributes(name, attributes))
 
     def share(self, name: bytes, user: str, *, is_shared: bool = True) -> Spread:
-        """Lets another crypto user use a key, or revokes that."""
+        """Lets another crypto user use a key, or revokes that. A recipient revokes its share by naming itself."""
         return self._write(ShareKey(name, user, is_shared))
 
     def delete(self, name: bytes) -> Spread:
@@ -274,10 +300,13 @@ class HsmClient:
         spread: Spread = self._run(lambda connection, _timeout_s: connection.call(request, timeout_s=WRITE_S_MAX))
         return spread
 
-    def _create(self, build: Callable[[Connection, Creation], HsmRequest]) -> ObjectInfo:
+    def _create(self, build: Callable[[Connection, Creation], HsmRequest], *, link_version: int = 2) -> ObjectInfo:
         abandoned: list[Attempt] = []
 
         def send(connection: Connection, timeout_s: float) -> ObjectInfo:
+            if 0 < connection.link_version < link_version:  # It might ignore a restriction that it doesn't know.
+                text = f"{connection.member.node} must first run release {FIRST_RELEASES[link_version]} or later"
+                raise HsmRefusal(HsmCode.NOT_ENABLED, text)
             connection.call(ReadMembers(()), timeout_s=timeout_s)  # Detects a hung member before the long wait.
             creation = Creation(os.urandom(KEY_NAME_BYTES), tuple(abandoned[-ATTEMPTS_MAX:]))
             request = build(connection, creation)
@@ -373,11 +402,12 @@ class HsmClient:
             self._discover(connection, timeout_s)
         if login is not None and must_log_in:
             try:
-                connection.call(login, timeout_s=LOG_IN_S_MAX)
+                session = connection.call(login, timeout_s=LOG_IN_S_MAX)
             except HsmRefusal as refusal:
                 if refusal.code is not HsmCode.WRONG_PASSWORD or (other := self._other_login) is None:
                     raise
-                connection.call(other, timeout_s=LOG_IN_S_MAX)
+                session = connection.call(other, timeout_s=LOG_IN_S_MAX)
+            connection.link_version = session.version
             connection.login = number
 
     def _discover(self, connection: Connection, timeout_s: float) -> None:

@@ -51,6 +51,8 @@ class Connection:
         self.tls = tls
         self.login = 0
         """The number of the client's login that this connection has repeated. 0 means none."""
+        self.link_version = 0
+        """The member's, once the client has logged in."""
         self._splitter = FrameSplitter(FRAME_BYTES_MAX)
         host, _, port = member.address.rpartition(":")
         try:

@@ -14,7 +14,7 @@ CARRIER_KEY_BYTES: Final = 32
 
 
 def wrap_key(material: bytes, to: ImportKey) -> bytes:
-    """Wraps a private key (PKCS #8, DER) or the bytes of an AES key, in the format that `ImportKey` describes."""
+    """Wraps a private key (PKCS #8, DER) or the bytes of a secret key, in the format that `ImportKey` describes."""
     public_key = load_der_public_key(to.public_key)
     if not isinstance(public_key, rsa.RSAPublicKey):
         raise TypeError("the member's import key is not an RSA key")

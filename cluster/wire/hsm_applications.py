@@ -1,9 +1,10 @@
 """The requests that concern crypto users and their objects (docs/internals/formats.md, "HSM link"). Link version 2.
 
 An application connects with a certificate that names one crypto user. The certificate alone lets it list that user's
-objects, which contain no secrets. Everything else also needs the user's password.
+objects, except private data objects. Everything else also needs the user's password.
 """
 
+from enum import StrEnum
 from typing import Annotated, ClassVar, Final
 
 from msgspec import Meta
@@ -43,12 +44,32 @@ WRAPPED_BYTES_MAX: Final = 8_192
 OBJECTS_PER_PAGE: Final = 32
 """32 of the largest objects fit into a frame."""
 ATTEMPTS_MAX: Final = 64
+MECHANISMS_MAX: Final = 64
 
 CryptoUserName = Annotated[str, Meta(pattern=CRYPTO_USER_PATTERN)]
+MechanismList = Annotated[tuple[Annotated[int, Meta(ge=0, le=2**32 - 1)], ...], Meta(max_length=MECHANISMS_MAX)]
+"""CKA_ALLOWED_MECHANISMS (`hsm_allowed_mechanisms.py`). Empty means the default. Link version 2 ignores it."""
 
 _LOGGED_IN: Final = (HsmRole.CRYPTO_USER,)
 _OFFICER: Final = (HsmRole.OFFICER,)
 _MEMBER: Final = (HsmRole.MEMBER,)
+
+
+class ContentType(StrEnum):
+    """The content of an object that isn't in the tokens. Link version 2 has only certificates."""
+
+    CERTIFICATE = "certificate"
+    PUBLIC_KEY = "public-key"
+    DATA = "data"
+
+
+class UserOption(StrEnum):
+    """A default that the officer can relax for the keys that one crypto user creates from then on."""
+
+    RSA_PKCS1_DECRYPT = "rsa-pkcs1-decrypt"
+    """RSA keys that decrypt also do so with PKCS #1 v1.5 padding, for as long as the option is on."""
+    ALL_AES_MODES = "all-aes-modes"
+    """AES keys that list no mechanisms get CBC and CTR as well as GCM."""
 
 
 class Attributes(HsmMessage, frozen=True, gc=False):
@@ -62,23 +83,34 @@ class Attributes(HsmMessage, frozen=True, gc=False):
 
 
 class ObjectInfo(HsmMessage, frozen=True, gc=False):
-    """An application key or a certificate. A key pair is one object."""
+    """An application key, a certificate, a lone public key or a data object. A key pair is one object."""
 
     name: bytes
     """16 bytes that identify the object at every member, and are never reused."""
     owner: str
     attributes: Attributes
     key_type: KeyType | None
-    """None for a certificate."""
+    """None unless the object is a private or secret key."""
     usage: int
     """The key's `Usage` flags."""
     public: bytes
-    """The public key (SubjectPublicKeyInfo) or the certificate, in DER. Empty for an AES key."""
+    """The public key (SubjectPublicKeyInfo) or the certificate in DER, or the data. Empty for a secret key."""
     is_imported: bool
     created_at: int
     """Nanoseconds since the Unix epoch."""
     shared_with: tuple[str, ...] = ()
     """Shown only to the owner and the officer."""
+    mechanisms: MechanismList = ()
+    decrypts_pkcs1: bool = False
+    content_type: ContentType = ContentType.CERTIFICATE
+    """Applies only if `key_type` is None."""
+
+    @property
+    def is_certificate(self) -> bool:
+        return self.key_type is None and self.content_type is ContentType.CERTIFICATE
+
+    def __repr__(self) -> str:
+        return f"ObjectInfo({self.name.hex()}, {self.key_type or self.content_type}, {self.attributes.label!r})"
 
 
 class Attempt(HsmMessage, frozen=True, gc=False):
@@ -118,6 +150,8 @@ class ListObjects(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.APPLICATION, HsmRole.CRYPTO_USER, HsmRole.OFFICER)
 
     after: Annotated[bytes, Meta(max_length=16)] = b""
+    link_version: int = 2
+    """The caller's. Objects that it couldn't decode are left out."""
 
 
 class Objects(HsmMessage, frozen=True, gc=False):
@@ -134,6 +168,7 @@ class GenerateKey(HsmRequest, frozen=True, gc=False):
     key_type: KeyType
     usage: int
     attributes: Attributes
+    mechanisms: MechanismList = ()
 
 
 class ReadImportKey(HsmRequest, frozen=True, gc=False):
@@ -157,7 +192,8 @@ class ImportWrappedKey(HsmRequest, frozen=True, gc=False):
     attributes: Attributes
     wrapped: Annotated[bytes, Meta(max_length=WRAPPED_BYTES_MAX)]
     public_key: Annotated[bytes, Meta(max_length=1_024)]
-    """SubjectPublicKeyInfo (DER), which must match the private key. Empty for an AES key."""
+    """SubjectPublicKeyInfo (DER), which must match the private key. Empty for a secret key."""
+    mechanisms: MechanismList = ()
 
 
 class StoreCertificate(HsmRequest, frozen=True, gc=False):
@@ -168,6 +204,33 @@ class StoreCertificate(HsmRequest, frozen=True, gc=False):
     creation: Creation
     attributes: Attributes
     certificate: Annotated[bytes, Meta(max_length=CERTIFICATE_BYTES_MAX)]
+
+
+class StoreObject(HsmRequest, frozen=True, gc=False):
+    """Stores a certificate, a public key (SubjectPublicKeyInfo, DER) or data. Returns an `ObjectInfo`. Version 3."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
+
+    creation: Creation
+    attributes: Attributes
+    content_type: ContentType
+    content: Annotated[bytes, Meta(max_length=CERTIFICATE_BYTES_MAX)]
+
+    def __repr__(self) -> str:
+        return f"StoreObject({self.content_type}, {len(self.content)} bytes)"
+
+
+class CopyKey(HsmRequest, frozen=True, gc=False):
+    """Copies a key that the user owns, with the same or tighter restrictions. Returns an `ObjectInfo`. Version 3."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _LOGGED_IN
+
+    creation: Creation
+    name: KeyName
+    usage: int
+    attributes: Attributes
+    mechanisms: MechanismList = ()
+    """Empty keeps the original's."""
 
 
 class SetAttributes(HsmRequest, frozen=True, gc=False):
@@ -248,6 +311,16 @@ class DeleteCryptoUser(HsmRequest, frozen=True, gc=False):
     """Also deletes objects that have CKA_DESTROYABLE false."""
 
 
+class SetUserOption(HsmRequest, frozen=True, gc=False):
+    """Turns an option of a crypto user on or off. The response is a `Spread`. Version 3."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
+
+    user: CryptoUserName
+    option: UserOption
+    is_allowed: bool
+
+
 class ListCryptoUsers(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = _OFFICER
 
@@ -259,6 +332,8 @@ class CryptoUserStatus(HsmMessage, frozen=True, gc=False):
     objects: int
     connections: int
     """The number of this user's connections to the responding member."""
+    options: tuple[str, ...] = ()
+    """The `UserOption` values that are on."""
 
 
 class CryptoUserList(HsmMessage, frozen=True, gc=False):
@@ -304,6 +379,8 @@ APPLICATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     ReadImportKey: WrappingKey,
     ImportWrappedKey: ObjectInfo,
     StoreCertificate: ObjectInfo,
+    StoreObject: ObjectInfo,
+    CopyKey: ObjectInfo,
     SetAttributes: Spread,
     ShareKey: Spread,
     DeleteObject: Spread,
@@ -311,6 +388,7 @@ APPLICATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     EnableApplications: Spread,
     SetCryptoUser: Spread,
     DeleteCryptoUser: Spread,
+    SetUserOption: Spread,
     ListCryptoUsers: CryptoUserList,
     ReadMaskingState: MaskingState,
     OfferMaskingKeys: Content,

@@ -52,6 +52,10 @@ def restrictions(chosen: Chosen | None) -> set[int]:
     return {flag for flag, value in RESTRICTIONS.items() if chosen and chosen.get(flag) is value}
 
 
+def is_private(attributes: Attributes) -> bool:
+    return CKA.PRIVATE in restrictions(read_extra(attributes).attributes)
+
+
 def is_destroyable(attributes: Attributes) -> bool:
     """A pair is deleted as a whole, so either key protects it. A session key must end with its session."""
     extra = read_extra(attributes)

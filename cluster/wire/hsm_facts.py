@@ -12,6 +12,7 @@ from msgspec import Meta, Struct
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import HsmMessage
+from keycluster.cluster.wire.hsm_applications import ContentType
 from keycluster.cluster.wire.hsm_mechanisms import KeyType
 
 OFFICER: Final = "officer"
@@ -58,6 +59,8 @@ class FactKind(IntEnum):
     VERSION_3 = 14
     """States that all members have link version 3. It is empty, and precedes every record that version 2 can't decode
     or wouldn't enforce."""
+    USER_OPTION = 15
+    """Turns a `UserOption` on or off, named by the crypto user ‖ `/` ‖ the option."""
 
     @property
     def link_version(self) -> int:
@@ -117,22 +120,42 @@ class CryptoUserFact(UserFact, frozen=True, array_like=True):
     """Counts the users that have had this name. A new one gets no keys, shares or certificates of an earlier one."""
 
 
-class ObjectFact(Struct, frozen=True, array_like=True):
+class ObjectFact(Struct, frozen=True, array_like=True, omit_defaults=True):
     owner: str
     generation: int
     """The owner's generation."""
     key_type: KeyType | None
-    """None for a certificate."""
+    """None unless the object is a private or secret key."""
     usage: int
     wrapped: bytes
     """The private or secret key, wrapped under a masking key."""
     public: bytes
-    """The public key (SubjectPublicKeyInfo) or the certificate, in DER."""
+    """The public key (SubjectPublicKeyInfo) or the certificate in DER, or the data."""
     is_imported: bool
     created_at: int
+    mechanisms: tuple[int, ...] = ()
+    """The key's CKA_ALLOWED_MECHANISMS. This and the later fields need link version 3."""
+    decrypts_pkcs1: bool = False
+    content_type: ContentType = ContentType.CERTIFICATE
+    """Applies only if `key_type` is None."""
+
+    @property
+    def is_certificate(self) -> bool:
+        return self.key_type is None and self.content_type is ContentType.CERTIFICATE
+
+    @property
+    def link_version(self) -> int:
+        """The first link version whose clients can list the object."""
+        return self.key_type.link_version if self.key_type else 2 if self.is_certificate else 3
 
     def __repr__(self) -> str:
         return f"ObjectFact(owner={self.owner!r}, key_type={self.key_type})"
+
+
+class UserOptionFact(Struct, frozen=True, array_like=True):
+    generation: int
+    """The generation of the crypto user."""
+    is_allowed: bool
 
 
 class SharedNames(Struct, frozen=True, array_like=True):

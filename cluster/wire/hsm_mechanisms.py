@@ -9,6 +9,11 @@ DATA_BYTES_MAX: Final = 65_536
 """The maximum size of the plaintext, and of the additional data, in one operation."""
 GCM_NONCE_BYTES: Final = 12
 GCM_TAG_BYTES: Final = 16
+AES_BLOCK_BYTES: Final = 16
+MAC_BYTES_MAX: Final = 64
+HMAC_KEY_BYTES: Final = 64
+"""The size of every HMAC key in a token. HMAC pads a key with zeros to at least this size (RFC 2104), so a shorter key
+that is imported with that padding gives the same MACs."""
 
 
 class KeyType(StrEnum):
@@ -21,10 +26,17 @@ class KeyType(StrEnum):
     AES_128 = "aes-128"
     AES_192 = "aes-192"
     AES_256 = "aes-256"
+    SECP256K1 = "secp256k1"
+    HMAC = "hmac"
+
+    @property
+    def link_version(self) -> int:
+        """The first link version that can decode this type."""
+        return 3 if self in (KeyType.SECP256K1, KeyType.HMAC) else 2
 
     @property
     def bits(self) -> int:
-        return int(self.partition("-")[2])
+        return int(self.partition("-")[2] or (8 * HMAC_KEY_BYTES if self is KeyType.HMAC else 256))
 
     @property
     def is_rsa(self) -> bool:
@@ -32,11 +44,24 @@ class KeyType(StrEnum):
 
     @property
     def is_ec(self) -> bool:
-        return self.startswith("p-")
+        return self.startswith(("p-", "secp"))
 
     @property
     def is_aes(self) -> bool:
         return self.startswith("aes-")
+
+    @property
+    def is_symmetric(self) -> bool:
+        return self.startswith(("aes-", "hmac"))
+
+
+CURVE_OIDS: Final = {
+    KeyType.P256: bytes.fromhex("06082a8648ce3d030107"),
+    KeyType.P384: bytes.fromhex("06052b81040022"),
+    KeyType.P521: bytes.fromhex("06052b81040023"),
+    KeyType.SECP256K1: bytes.fromhex("06052b8104000a"),
+}
+"""Each curve's OID in DER, which is its CKA_EC_PARAMS."""
 
 
 class Usage(IntFlag):
@@ -46,6 +71,8 @@ class Usage(IntFlag):
     DECRYPT = 2
     DERIVE = 4
     ENCRYPT = 8
+    VERIFY = 16
+    """Verifies a MAC."""
 
 
 class Hash(StrEnum):
@@ -86,16 +113,29 @@ class Mechanism(StrEnum):
     """Encrypts `data` with `nonce` and `aad`. The result is ciphertext ‖ tag 16."""
     AES_GCM_DECRYPT = "aes-gcm-decrypt"
     """Decrypts ciphertext ‖ tag 16 with `nonce` and `aad`."""
+    # Link version 3.
+    RSA_PKCS1_DECRYPT = "rsa-pkcs1-decrypt"
+    """Decrypts `data`. For bad padding, a token either fails or returns random bytes (implicit rejection)."""
+    AES_CBC_ENCRYPT = "aes-cbc-encrypt"
+    """Encrypts whole blocks, without padding. `nonce` is the IV."""
+    AES_CBC_DECRYPT = "aes-cbc-decrypt"
+    AES_CTR_ENCRYPT = "aes-ctr-encrypt"
+    """Encrypts `data`. `nonce` is the first counter block, a 128-bit number that must not overflow."""
+    AES_CTR_DECRYPT = "aes-ctr-decrypt"
+    HMAC_SIGN = "hmac-sign"
+    """Returns the MAC of the message `data`, with `hash`."""
+    HMAC_VERIFY = "hmac-verify"
+    """Verifies message ‖ MAC, with `hash`. The result is empty, and a wrong MAC is an invalid ciphertext."""
 
 
 class Operation(Struct, frozen=True, array_like=True, gc=False):
     """A mechanism with its input and parameters."""
 
     mechanism: Mechanism
-    data: Annotated[bytes, Meta(max_length=DATA_BYTES_MAX + GCM_TAG_BYTES)]
+    data: Annotated[bytes, Meta(max_length=DATA_BYTES_MAX + MAC_BYTES_MAX)]
     hash: Hash = Hash.SHA256
     salt_bytes: Annotated[int, Meta(ge=0, le=512)] = 0
-    nonce: Annotated[bytes, Meta(max_length=GCM_NONCE_BYTES)] = b""
+    nonce: Annotated[bytes, Meta(max_length=AES_BLOCK_BYTES)] = b""
     aad: Annotated[bytes, Meta(max_length=DATA_BYTES_MAX)] = b""
 
     def __repr__(self) -> str:
@@ -106,7 +146,7 @@ class ImportKey(Struct, frozen=True, array_like=True, gc=False):
     """A token's public key for wrapped imports.
 
     A wrapped key is RSA-OAEP of a new AES-256 key, followed by the key material under that AES key with AES key wrap
-    with padding (RFC 5649), as in CKM_RSA_AES_KEY_WRAP. The material is PKCS #8 (DER), or the bytes of an AES key.
+    with padding (RFC 5649), as in CKM_RSA_AES_KEY_WRAP. The material is PKCS #8 (DER), or the bytes of a secret key.
     """
 
     public_key: bytes
@@ -123,16 +163,27 @@ USAGES: Final = {
     Mechanism.ECDH: Usage.DERIVE,
     Mechanism.AES_GCM_ENCRYPT: Usage.ENCRYPT,
     Mechanism.AES_GCM_DECRYPT: Usage.DECRYPT,
+    Mechanism.RSA_PKCS1_DECRYPT: Usage.DECRYPT,
+    Mechanism.AES_CBC_ENCRYPT: Usage.ENCRYPT,
+    Mechanism.AES_CBC_DECRYPT: Usage.DECRYPT,
+    Mechanism.AES_CTR_ENCRYPT: Usage.ENCRYPT,
+    Mechanism.AES_CTR_DECRYPT: Usage.DECRYPT,
+    Mechanism.HMAC_SIGN: Usage.SIGN,
+    Mechanism.HMAC_VERIFY: Usage.VERIFY,
 }
 """The usage that each mechanism requires."""
+CBC: Final = (Mechanism.AES_CBC_ENCRYPT, Mechanism.AES_CBC_DECRYPT)
+CTR: Final = (Mechanism.AES_CTR_ENCRYPT, Mechanism.AES_CTR_DECRYPT)
 
 
 def mechanisms_of(key_type: KeyType) -> tuple[Mechanism, ...]:
     if key_type.is_rsa:
-        return Mechanism.RSA_PKCS1, Mechanism.RSA_PSS, Mechanism.RSA_OAEP
+        return Mechanism.RSA_PKCS1, Mechanism.RSA_PSS, Mechanism.RSA_OAEP, Mechanism.RSA_PKCS1_DECRYPT
     if key_type.is_ec:
         return Mechanism.ECDSA, Mechanism.ECDH
-    return Mechanism.AES_GCM_ENCRYPT, Mechanism.AES_GCM_DECRYPT
+    if key_type is KeyType.HMAC:
+        return Mechanism.HMAC_SIGN, Mechanism.HMAC_VERIFY
+    return Mechanism.AES_GCM_ENCRYPT, Mechanism.AES_GCM_DECRYPT, *CBC, *CTR
 
 
 def possible_usage(key_type: KeyType) -> Usage:

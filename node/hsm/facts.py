@@ -30,6 +30,7 @@ from keycluster.cluster.wire.hsm_facts import (
     RevocationFact,
     ShareFact,
     UserFact,
+    UserOptionFact,
 )
 
 SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
@@ -56,6 +57,7 @@ _CONTENTS: Final[dict[FactKind, type[Struct]]] = {
     FactKind.KEY_SHARE: ShareFact,
     FactKind.RECOVERY_KEY: RecoveryKeyFact,
     FactKind.QUORUM: Quorum,
+    FactKind.USER_OPTION: UserOptionFact,
 }
 _TOMBSTONES: Final = {
     FactKind.KEY: FactKind.KEY_DELETED,

@@ -44,7 +44,7 @@ FACT_OVERHEAD_BYTES: Final = 512
 """Size charged for each record in a page, in addition to its content."""
 ACCESS_KINDS: Final = (
     FactKind.USER, FactKind.CRYPTO_USER, FactKind.REVOCATION, FactKind.KEY_SHARE, FactKind.KEY_DELETED,
-    FactKind.OBJECT_DELETED, FactKind.QUORUM, FactKind.VERSION_3,
+    FactKind.OBJECT_DELETED, FactKind.QUORUM, FactKind.VERSION_3, FactKind.USER_OPTION,
 )  # fmt: skip
 """The kinds of record that the officer may relay between members, besides client certificates. None holds a key."""
 

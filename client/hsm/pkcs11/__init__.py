@@ -9,6 +9,7 @@ objects.py     the objects that this process sees, their handles, and changes to
 templates.py   validates the templates of new objects
 attributes.py  presents an HSM's keys and certificates as PKCS #11 objects
 operations.py  signing, verification, encryption, decryption and digests in progress
+block_modes.py AES-CBC and AES-CTR, which return output as the input arrives
 mechanisms.py  the supported mechanisms and their parameters
 rpc.py         p11-kit's wire format, without I/O
 types.py       templates and `Pkcs11Error`; `cluster/wire/pkcs11.py` has the standard's constants

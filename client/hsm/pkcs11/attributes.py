@@ -1,4 +1,4 @@
-"""Presents an HSM's keys and certificates as PKCS #11 objects.
+"""Presents an HSM's keys, certificates and data as PKCS #11 objects.
 
 A key pair is one object in the HSM and two here. The HSM knows an object's label, id and usage. Other attributes that
 an application may set are stored in `Attributes.extra`, as `Extra`.
@@ -13,28 +13,30 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 
 from keycluster.client.hsm.pkcs11.types import Template
-from keycluster.cluster.wire.hsm_applications import ObjectInfo
+from keycluster.cluster.wire.hsm_allowed_mechanisms import allowed_mechanisms
+from keycluster.cluster.wire.hsm_applications import ContentType, ObjectInfo
 from keycluster.cluster.wire.hsm_attributes import Chosen, read_extra
-from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
+from keycluster.cluster.wire.hsm_mechanisms import CURVE_OIDS, KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO, UNAVAILABLE
 
 PublicKey = rsa.RSAPublicKey | ec.EllipticCurvePublicKey
 
-CURVES: Final[dict[KeyType, tuple[bytes, ec.EllipticCurve]]] = {
-    KeyType.P256: (bytes.fromhex("06082a8648ce3d030107"), ec.SECP256R1()),
-    KeyType.P384: (bytes.fromhex("06052b81040022"), ec.SECP384R1()),
-    KeyType.P521: (bytes.fromhex("06052b81040023"), ec.SECP521R1()),
+CURVES: Final[dict[KeyType, ec.EllipticCurve]] = {
+    KeyType.P256: ec.SECP256R1(),
+    KeyType.P384: ec.SECP384R1(),
+    KeyType.P521: ec.SECP521R1(),
+    KeyType.SECP256K1: ec.SECP256K1(),
 }
-"""Each curve's CKA_EC_PARAMS, which is its OID in DER."""
 USAGE_ATTRIBUTES: Final[dict[int, Usage]] = {
     CKA.SIGN: Usage.SIGN,
     CKA.DECRYPT: Usage.DECRYPT,
     CKA.DERIVE: Usage.DERIVE,
     CKA.ENCRYPT: Usage.ENCRYPT,
+    CKA.VERIFY: Usage.VERIFY,
 }
 RSA_SECRETS: Final = (CKA.PRIVATE_EXPONENT, CKA.PRIME_1, CKA.PRIME_2, CKA.EXPONENT_1, CKA.EXPONENT_2, CKA.COEFFICIENT)
 
-_STORAGE: Final[Template] = {CKA.LABEL: b"", CKA.MODIFIABLE: True, CKA.DESTROYABLE: True}
+_STORAGE: Final[Template] = {CKA.LABEL: b"", CKA.MODIFIABLE: True, CKA.DESTROYABLE: True, CKA.COPYABLE: True}
 _DATED: Final[Template] = {**_STORAGE, CKA.ID: b"", CKA.START_DATE: b"", CKA.END_DATE: b""}
 SETTABLE: Final[dict[int, Template]] = {
     CKO.DATA: {**_STORAGE, CKA.PRIVATE: False, CKA.APPLICATION: b"", CKA.OBJECT_ID: b"", CKA.VALUE: b""},
@@ -76,6 +78,11 @@ class Pkcs11Object:
     def object_class(self) -> CKO:
         return CKO(number(self.attributes, CKA.CLASS))
 
+    @property
+    def is_half_of_pair(self) -> bool:
+        """Whether this public key is stored as part of its private key."""
+        return self.object_class is CKO.PUBLIC_KEY and self.stored is not None and self.stored.key_type is not None
+
     def is_sensitive(self, attribute: int) -> bool:
         """Returns whether the attribute is key material that can't be read."""
         if self.attributes.get(CKA.EXTRACTABLE, True) and not self.attributes.get(CKA.SENSITIVE):
@@ -94,42 +101,66 @@ def number(template: Template, attribute: int) -> int:
 
 def defaults(object_class: CKO) -> Template:
     """Returns the attributes that all objects of a class have, for a session object."""
-    common: Template = {CKA.CLASS: object_class, CKA.TOKEN: False, CKA.COPYABLE: True}
-    return {**common, **_FIXED[object_class], **SETTABLE[object_class]}
+    return {CKA.CLASS: object_class, CKA.TOKEN: False, **_FIXED[object_class], **SETTABLE[object_class]}
 
 
 def present(info: ObjectInfo) -> tuple[Pkcs11Object, Pkcs11Object | None]:
-    """Returns the object for a certificate, an AES key or a private key, and the object for its public key."""
+    """Returns the object, and for a key pair also the object for its public key."""
     extra = read_extra(info.attributes)
-    common: Template = {CKA.TOKEN: True, CKA.LABEL: info.attributes.label.encode(), CKA.ID: info.attributes.id}
-
-    def build(object_class: CKO, own: Template, chosen: Chosen) -> Template:
-        # The owner of a shared key controls `extra`, so it mustn't replace the public key, for example.
-        settable = SETTABLE[object_class]
-        valid = {key: value for key, value in chosen.items() if type(value) is type(settable.get(key))}
-        valid = {key: value for key, value in valid.items() if not isinstance(value, int) or value >= 0}
-        return {**defaults(object_class), **common, **own, **valid}
-
     if info.key_type is None:
-        return Pkcs11Object(build(CKO.CERTIFICATE, certificate_attributes(info.public), extra.attributes), info), None
-    generator = CKM.RSA_PKCS_KEY_PAIR_GEN if info.key_type.is_rsa else CKM.EC_KEY_PAIR_GEN
-    if not info.is_imported:
-        common |= {CKA.LOCAL: True, CKA.KEY_GEN_MECHANISM: CKM.AES_KEY_GEN if info.key_type.is_aes else generator}
+        return _present_content(info, extra.attributes), None
+    origin: Template = {} if info.is_imported else {CKA.LOCAL: True, CKA.KEY_GEN_MECHANISM: _generator(info.key_type)}
     secret: Template = {attribute: True for attribute, usage in USAGE_ATTRIBUTES.items() if info.usage & usage}
-    secret |= dict.fromkeys((CKA.ALWAYS_SENSITIVE, CKA.NEVER_EXTRACTABLE), not info.is_imported)
-    secret[CKA.COPYABLE] = extra.is_session_key
-    if info.key_type.is_aes:
-        secret |= {CKA.KEY_TYPE: CKK.AES, CKA.VALUE_LEN: info.key_type.bits // 8}
-        return Pkcs11Object(build(CKO.SECRET_KEY, secret, extra.attributes), info), None
+    secret |= origin | dict.fromkeys((CKA.ALWAYS_SENSITIVE, CKA.NEVER_EXTRACTABLE), not info.is_imported)
+    secret[CKA.COPYABLE] = extra.is_session_key  # Unless its creator chose a value.
+    listed = allowed_mechanisms(info.key_type, info.mechanisms) if info.key_type.is_aes else info.mechanisms
+    secret[CKA.ALLOWED_MECHANISMS] = tuple(listed)
+    if info.key_type.is_symmetric:
+        size = extra.attributes.get(CKA.VALUE_LEN) if info.key_type is KeyType.HMAC else None
+        secret[CKA.VALUE_LEN] = size if type(size) is int and size > 0 else info.key_type.bits // 8
+        secret[CKA.KEY_TYPE] = CKK.AES if info.key_type.is_aes else CKK.GENERIC_SECRET
+        return Pkcs11Object(_attributes(info, CKO.SECRET_KEY, secret, extra.attributes), info), None
+    key = _public_key(info)
+    shared = public_key_attributes(key)
+    private = Pkcs11Object(_attributes(info, CKO.PRIVATE_KEY, shared | secret, extra.attributes), info, key)
+    if extra.public_key is None:
+        return private, None
+    shared |= origin | {CKA.VERIFY: bool(info.usage & Usage.SIGN), CKA.ENCRYPT: bool(info.usage & Usage.DECRYPT)}
+    return private, Pkcs11Object(_attributes(info, CKO.PUBLIC_KEY, shared, extra.public_key), info, key)
+
+
+def _present_content(info: ObjectInfo, chosen: Chosen) -> Pkcs11Object:
+    if info.content_type is ContentType.CERTIFICATE:
+        return Pkcs11Object(_attributes(info, CKO.CERTIFICATE, certificate_attributes(info.public), chosen), info)
+    if info.content_type is ContentType.PUBLIC_KEY:
+        key = _public_key(info)
+        own = public_key_attributes(key) | {CKA.ENCRYPT: isinstance(key, rsa.RSAPublicKey)}
+        return Pkcs11Object(_attributes(info, CKO.PUBLIC_KEY, own, chosen), info, key)
+    attributes = _attributes(info, CKO.DATA, {}, chosen) | {CKA.VALUE: info.public}
+    del attributes[CKA.ID]
+    return Pkcs11Object(attributes, info)
+
+
+def _attributes(info: ObjectInfo, object_class: CKO, own: Template, chosen: Chosen) -> Template:
+    names: Template = {CKA.TOKEN: True, CKA.LABEL: info.attributes.label.encode(), CKA.ID: info.attributes.id}
+    # The owner of a shared key controls `chosen`, so it mustn't replace the public key, for example.
+    settable = SETTABLE[object_class]
+    valid = {key: value for key, value in chosen.items() if type(value) is type(settable.get(key))}
+    valid = {key: value for key, value in valid.items() if not isinstance(value, int) or value >= 0}
+    return {**defaults(object_class), **names, **own, **valid}
+
+
+def _generator(key_type: KeyType) -> CKM:
+    if key_type.is_symmetric:
+        return CKM.AES_KEY_GEN if key_type.is_aes else CKM.GENERIC_SECRET_KEY_GEN
+    return CKM.RSA_PKCS_KEY_PAIR_GEN if key_type.is_rsa else CKM.EC_KEY_PAIR_GEN
+
+
+def _public_key(info: ObjectInfo) -> PublicKey:
     key = load_der_public_key(info.public)
     if not isinstance(key, PublicKey):
         raise TypeError("the HSM returned a public key of an unknown type")
-    shared = public_key_attributes(key)
-    private = Pkcs11Object(build(CKO.PRIVATE_KEY, shared | secret, extra.attributes), info, key)
-    if extra.public_key is None:
-        return private, None
-    shared |= {CKA.VERIFY: bool(info.usage & Usage.SIGN), CKA.ENCRYPT: bool(info.usage & Usage.DECRYPT)}
-    return private, Pkcs11Object(build(CKO.PUBLIC_KEY, shared, extra.public_key), info, key)
+    return key
 
 
 def public_key_attributes(key: PublicKey) -> Template:
@@ -147,7 +178,7 @@ def public_key_attributes(key: PublicKey) -> Template:
     return {
         CKA.KEY_TYPE: CKK.EC,
         CKA.PUBLIC_KEY_INFO: info,
-        CKA.EC_PARAMS: CURVES[KeyType(f"p-{key.key_size}")][0],
+        CKA.EC_PARAMS: next(CURVE_OIDS[each] for each, curve in CURVES.items() if curve.name == key.curve.name),
         CKA.EC_POINT: _der(0x04, point),
     }
 

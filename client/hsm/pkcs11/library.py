@@ -8,17 +8,18 @@ import hmac
 import threading
 from collections.abc import Callable, Sequence
 from dataclasses import dataclass, field
+from functools import partial
 from itertools import count
-from typing import Any, Final, NamedTuple
+from typing import Any, Final, NamedTuple, TypeVar
 
 from keycluster.client.hsm.client import HsmClient, HsmUnavailable
 from keycluster.client.hsm.pkcs11 import operations
 from keycluster.client.hsm.pkcs11.attributes import Pkcs11Object, number
 from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS, RequestedMechanism, mechanism_info, spec_for
 from keycluster.client.hsm.pkcs11.objects import ObjectTable
-from keycluster.client.hsm.pkcs11.operations import ActiveOperation
+from keycluster.client.hsm.pkcs11.operations import ActiveOperation, WholeInput
 from keycluster.client.hsm.pkcs11.rpc import HANDSHAKE, Length, value_bytes
-from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template, Value
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Steps, Template, Value
 from keycluster.cluster.wire.hsm import PASSWORD_CHARS_MIN, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import UseKey
 from keycluster.cluster.wire.pkcs11 import CKA, CKF, CKK, CKO, CKR, CKU, UNAVAILABLE, SessionFlag, SlotFlag, TokenFlag
@@ -61,13 +62,14 @@ _CODES: Final = {
 """All other errors of an HSM are CKR_DEVICE_ERROR."""
 
 Values = Sequence[Any]
+T = TypeVar("T")
 
 
 class PendingUse(NamedTuple):
-    """A call that needs one operation from an HSM. The server batches these."""
+    """A call that needs an operation from an HSM, and perhaps another after it. The server batches these."""
 
     request: UseKey
-    finish: Callable[[bytes | Exception], Values]
+    finish: Callable[[bytes | Exception], "Values | PendingUse"]
 
 
 class UnlistedHandle(Exception):
@@ -90,10 +92,10 @@ class Session:
 class Library:
     """The state of one application. Calls for different sessions may run concurrently."""
 
-    def __init__(self, client: HsmClient, label: str) -> None:
+    def __init__(self, client: HsmClient, label: str, aes_mechanisms: tuple[int, ...] = ()) -> None:
         self._client = client
         self._label = label
-        self._objects = ObjectTable(client)
+        self._objects = ObjectTable(client, aes_mechanisms)
         self._sessions: dict[int, Session] = {}
         self._session_handles = count(1)
         self._password: str | None = None
@@ -260,6 +262,7 @@ class Library:
             self._pin_flags = TokenFlag.USER_PIN_LOCKED if is_locked else TokenFlag.USER_PIN_COUNT_LOW
             raise Pkcs11Error(CKR.PIN_LOCKED if is_locked else CKR.PIN_INCORRECT, str(refusal)) from None
         self._password, self._pin_flags = password, 0
+        self._objects.expire()  # The members list private data objects only after a login.
 
     def _forget_login(self) -> None:
         with self._login_lock:
@@ -356,10 +359,9 @@ class Library:
     # New keys and random bytes.
 
     def generate_key(self, handle: int, mechanism: RequestedMechanism | None, template: Template) -> Values:
-        session = self._session(handle)
-        spec_for(mechanism, CKF.GENERATE)
+        session, spec = self._session(handle), spec_for(mechanism, CKF.GENERATE)
         self._check_write(session, template | {CKA.PRIVATE: True})
-        return (self._objects.generate_key(handle, template),)
+        return (self._objects.generate_key(handle, spec.key_type, template),)
 
     def generate_key_pair(
         self, handle: int, mechanism: RequestedMechanism | None, public: Template, private: Template
@@ -404,9 +406,10 @@ class Library:
             raise Pkcs11Error(CKR.OPERATION_ACTIVE)
         spec = spec_for(mechanism, function)
         if function is CKF.DIGEST:
-            active[function] = operations.start_digest(spec)
+            active[function] = ActiveOperation(operations.start_digest(spec))
         else:
-            active[function] = operations.start(function, spec, mechanism, self._object(key, CKR.KEY_HANDLE_INVALID))
+            target = self._object(key, CKR.KEY_HANDLE_INVALID)
+            active[function] = ActiveOperation(operations.start(function, spec, mechanism, target))
         return ()
 
     def _take(self, function: CKF, handle: int) -> tuple[Session, ActiveOperation]:
@@ -418,45 +421,51 @@ class Library:
         return session, operation
 
     def _update(self, function: CKF, handle: int, data: bytes) -> Values:
-        session, operation = self._take(function, handle)
-        operation.update(data)
-        session.operations[function] = operation
+        """Adds input to an operation that has no output before its end."""
+        self._step(function, handle, data, 0, is_last=False)
         return ()
 
-    def _update_cipher(self, function: CKF, handle: int, data: bytes, capacity: int | None) -> Values:
-        """Collects the input. All output comes from the final call, so none is released before it is authenticated."""
-        if capacity is None:
-            session, operation = self._take(function, handle)
-            session.operations[function] = operation
-            return (Length(0),)
-        self._update(function, handle, data)
-        return (b"",)
-
     def _finish(self, function: CKF, handle: int, data: bytes | None, capacity: int | None) -> Values | PendingUse:
-        """Ends an operation, unless the caller's buffer is missing or too small. `data` is None in a Final call."""
+        """`data` is None in a Final call."""
+        return self._step(function, handle, data, capacity, is_last=True)
+
+    def _step(
+        self, function: CKF, handle: int, data: bytes | None, capacity: int | None, *, is_last: bool
+    ) -> Values | PendingUse:
+        """Continues or ends an operation. Nothing changes if the caller's buffer is missing or too small."""
         session, operation = self._take(function, handle)
-        operation.continue_as(is_multi_part=data is None)
-        whole = operation.input_with(data or b"")
-        size = operation.output_bytes(len(whole))
-        if capacity is None or (capacity < size and operation.is_output_size_exact):
+        operation.continue_as(is_multi_part=data is None or not is_last)
+        size = operation.state.output_bytes(len(data or b""), is_last=is_last)
+        if capacity is None or (capacity < size and (operation.state.is_output_size_exact or not is_last)):
             session.operations[function] = operation
             return (Length(size),)
 
-        def finish(output: bytes | Exception) -> Values:
-            if isinstance(output, HsmRefusal) and output.code is HsmCode.KEY_NOT_FOUND:
-                raise Pkcs11Error(CKR.KEY_HANDLE_INVALID, "the key was deleted, or is no longer shared with this user")
-            if isinstance(output, Exception):
-                raise output
-            if len(output) <= capacity:
-                return (output,)
-            session.operations[function] = operation
-            return (Length(len(output)),)
+        def respond(result: tuple[bytes, Any]) -> Values:
+            output, state = result
+            if len(output) > capacity:
+                session.operations[function] = operation
+                return (Length(len(output)),)
+            if not is_last:
+                session.operations[function] = ActiveOperation(state, is_multi_part=True)
+            return (output,)
 
-        result = operation.compute(whole)
-        if isinstance(result, bytes):
-            return finish(result)
+        return self._drive(operation.state.run(data or b"", is_last=is_last), respond)
+
+    def _drive(
+        self, steps: Steps[T], respond: Callable[[T], Values], result: bytes | Exception | None = None
+    ) -> Values | PendingUse:
+        """Resumes a computation with the result of its last request, and runs it up to its next one."""
+        if isinstance(result, HsmRefusal) and result.code is HsmCode.KEY_NOT_FOUND:
+            raise Pkcs11Error(CKR.KEY_HANDLE_INVALID, "the key was deleted, or is no longer shared with this user")
+        try:
+            if isinstance(result, Exception):
+                request = steps.throw(result)
+            else:
+                request = next(steps) if result is None else steps.send(result)
+        except StopIteration as end:
+            return respond(end.value)
         self._require_login()
-        return PendingUse(result, finish)
+        return PendingUse(request, partial(self._drive, steps, respond))
 
     def digest_init(self, handle: int, mechanism: RequestedMechanism | None) -> Values:
         return self._start(CKF.DIGEST, handle, mechanism)
@@ -485,18 +494,15 @@ class Library:
     def verify_init(self, handle: int, mechanism: RequestedMechanism | None, key: int) -> Values:
         return self._start(CKF.VERIFY, handle, mechanism, key)
 
-    def verify(self, handle: int, data: bytes, signature: bytes) -> Values:
+    def verify(self, handle: int, data: bytes, signature: bytes) -> Values | PendingUse:
         _, operation = self._take(CKF.VERIFY, handle)
-        whole = operation.input_with(data)
-        if len(signature) != operation.output_bytes(len(whole)):
-            raise Pkcs11Error(CKR.SIGNATURE_LEN_RANGE)
-        operation.compute(whole + signature)
-        return ()
+        assert isinstance(operation.state, WholeInput)
+        return self._drive(operation.state.verify(data, signature), lambda _: ())
 
     def verify_update(self, handle: int, data: bytes) -> Values:
         return self._update(CKF.VERIFY, handle, data)
 
-    def verify_final(self, handle: int, signature: bytes) -> Values:
+    def verify_final(self, handle: int, signature: bytes) -> Values | PendingUse:
         return self.verify(handle, b"", signature)
 
     def encrypt_init(self, handle: int, mechanism: RequestedMechanism | None, key: int) -> Values:
@@ -505,8 +511,8 @@ class Library:
     def encrypt(self, handle: int, data: bytes, capacity: int | None) -> Values | PendingUse:
         return self._finish(CKF.ENCRYPT, handle, data, capacity)
 
-    def encrypt_update(self, handle: int, data: bytes, capacity: int | None) -> Values:
-        return self._update_cipher(CKF.ENCRYPT, handle, data, capacity)
+    def encrypt_update(self, handle: int, data: bytes, capacity: int | None) -> Values | PendingUse:
+        return self._step(CKF.ENCRYPT, handle, data, capacity, is_last=False)
 
     def encrypt_final(self, handle: int, capacity: int | None) -> Values | PendingUse:
         return self._finish(CKF.ENCRYPT, handle, None, capacity)
@@ -517,8 +523,8 @@ class Library:
     def decrypt(self, handle: int, data: bytes, capacity: int | None) -> Values | PendingUse:
         return self._finish(CKF.DECRYPT, handle, data, capacity)
 
-    def decrypt_update(self, handle: int, data: bytes, capacity: int | None) -> Values:
-        return self._update_cipher(CKF.DECRYPT, handle, data, capacity)
+    def decrypt_update(self, handle: int, data: bytes, capacity: int | None) -> Values | PendingUse:
+        return self._step(CKF.DECRYPT, handle, data, capacity, is_last=False)
 
     def decrypt_final(self, handle: int, capacity: int | None) -> Values | PendingUse:
         return self._finish(CKF.DECRYPT, handle, None, capacity)

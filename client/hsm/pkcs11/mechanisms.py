@@ -4,11 +4,14 @@ from dataclasses import dataclass
 from typing import Any, Final, NamedTuple
 
 from keycluster.client.hsm.pkcs11.types import Pkcs11Error
+from keycluster.cluster.wire.hsm_allowed_mechanisms import KEY_MECHANISMS, mechanism_name
 from keycluster.cluster.wire.hsm_mechanisms import (
+    AES_BLOCK_BYTES,
     DATA_BYTES_MAX,
     GCM_NONCE_BYTES,
     GCM_TAG_BYTES,
     HASH_BYTES,
+    HMAC_KEY_BYTES,
     Hash,
     Mechanism,
 )
@@ -28,9 +31,9 @@ class MechanismSpec:
     functions: CKF
     key_type: CKK | None = None
     primitive: Mechanism | None = None
-    """The HSM's operation. AES-GCM has a second one for decryption."""
+    """The HSM's operation for signing, encrypting or deriving."""
     hash: Hash | None = None
-    """The hash that the library applies to the input."""
+    """The hash that the library applies to the input, or that of an HMAC."""
     parameter_layout: str = ""
     """The fields of the parameters in a request: u is a number, and b a byte string."""
 
@@ -46,22 +49,32 @@ _DIGESTS: Final[dict[int, Hash]] = {
 }
 _MGF1: Final = {each: CKG[f"MGF1_{each.name}"] for each in Hash}
 
+_BY_PRIMITIVE: Final = {
+    Mechanism.RSA_PKCS1: (_SIGNS, CKK.RSA, ""),
+    Mechanism.RSA_PSS: (_SIGNS, CKK.RSA, "uuu"),
+    Mechanism.RSA_OAEP: (_ENCRYPTS, CKK.RSA, "uuub"),
+    Mechanism.ECDSA: (_SIGNS, CKK.EC, ""),
+    Mechanism.ECDH: (CKF.DERIVE, CKK.EC, "ubb"),
+    Mechanism.AES_GCM_ENCRYPT: (_ENCRYPTS, CKK.AES, "bubu"),
+    Mechanism.AES_CBC_ENCRYPT: (_ENCRYPTS, CKK.AES, "b"),
+    Mechanism.AES_CTR_ENCRYPT: (_ENCRYPTS, CKK.AES, "ub"),
+    Mechanism.HMAC_SIGN: (_SIGNS, CKK.GENERIC_SECRET, ""),
+}
+
+
+def _key_spec(number: int) -> MechanismSpec:
+    (primitive, *_), hash_ = KEY_MECHANISMS[number]
+    functions, key_type, layout = _BY_PRIMITIVE[primitive]
+    functions |= _ENCRYPTS if number == CKM.RSA_PKCS else 0
+    return MechanismSpec(functions, key_type, primitive, hash_, layout)
+
+
 MECHANISMS: Final[dict[int, MechanismSpec]] = {
     CKM.RSA_PKCS_KEY_PAIR_GEN: MechanismSpec(CKF.GENERATE_KEY_PAIR, CKK.RSA),
-    CKM.RSA_PKCS: MechanismSpec(_SIGNS, CKK.RSA, Mechanism.RSA_PKCS1),
-    **{CKM[f"{each.name}_RSA_PKCS"]: MechanismSpec(_SIGNS, CKK.RSA, Mechanism.RSA_PKCS1, each) for each in Hash},
-    CKM.RSA_PKCS_PSS: MechanismSpec(_SIGNS, CKK.RSA, Mechanism.RSA_PSS, None, "uuu"),
-    **{
-        CKM[f"{each.name}_RSA_PKCS_PSS"]: MechanismSpec(_SIGNS, CKK.RSA, Mechanism.RSA_PSS, each, "uuu")
-        for each in Hash
-    },
-    CKM.RSA_PKCS_OAEP: MechanismSpec(_ENCRYPTS, CKK.RSA, Mechanism.RSA_OAEP, None, "uuub"),
     CKM.EC_KEY_PAIR_GEN: MechanismSpec(CKF.GENERATE_KEY_PAIR, CKK.EC),
-    CKM.ECDSA: MechanismSpec(_SIGNS, CKK.EC, Mechanism.ECDSA),
-    **{CKM[f"ECDSA_{each.name}"]: MechanismSpec(_SIGNS, CKK.EC, Mechanism.ECDSA, each) for each in Hash},
-    CKM.ECDH1_DERIVE: MechanismSpec(CKF.DERIVE, CKK.EC, Mechanism.ECDH, None, "ubb"),
     CKM.AES_KEY_GEN: MechanismSpec(CKF.GENERATE, CKK.AES),
-    CKM.AES_GCM: MechanismSpec(_ENCRYPTS, CKK.AES, Mechanism.AES_GCM_ENCRYPT, None, "bubu"),
+    CKM.GENERIC_SECRET_KEY_GEN: MechanismSpec(CKF.GENERATE, CKK.GENERIC_SECRET),
+    **{number: _key_spec(number) for number in KEY_MECHANISMS},
     **{number: MechanismSpec(CKF.DIGEST, hash=each) for number, each in _DIGESTS.items()},
 }
 
@@ -75,6 +88,9 @@ def mechanism_info(number: int) -> tuple[int, int, int]:
         return 2048, 4096, spec.functions | CKF.HW
     if spec.key_type is CKK.EC:
         return 256, 521, spec.functions | CKF.HW | CKF.EC_F_P | CKF.EC_NAMEDCURVE | CKF.EC_UNCOMPRESS
+    if spec.key_type is CKK.GENERIC_SECRET:  # The standard counts bits for generation, and bytes for HMAC.
+        unit = 8 if spec.functions is CKF.GENERATE else 1
+        return unit, unit * HMAC_KEY_BYTES, spec.functions | CKF.HW
     return (16, 32, spec.functions | CKF.HW) if spec.key_type is CKK.AES else (0, 0, spec.functions)
 
 
@@ -84,9 +100,10 @@ def spec_for(requested: RequestedMechanism | None, function: CKF) -> MechanismSp
         raise Pkcs11Error(CKR.ARGUMENTS_BAD)
     spec = MECHANISMS.get(requested.number)
     if spec is None or function not in spec.functions:
-        raise Pkcs11Error(CKR.MECHANISM_INVALID)
+        name, verb = mechanism_name(requested.number), str(function.name).lower().replace("_key_pair", " a key pair")
+        raise Pkcs11Error(CKR.MECHANISM_INVALID, f"this token can't {verb} with the mechanism {name}")
     if len(requested.parameters) != len(spec.parameter_layout):
-        raise Pkcs11Error(CKR.MECHANISM_PARAM_INVALID)
+        raise _invalid(f"{mechanism_name(requested.number)} needs parameters")
     return spec
 
 
@@ -119,6 +136,21 @@ def gcm_parameters(requested: RequestedMechanism, function: CKF) -> tuple[bytes,
     if function is CKF.ENCRYPT and not any(nonce):
         raise _invalid("the AES-GCM IV is all zeros: the application must choose a unique IV")
     return nonce, aad
+
+
+def cbc_iv(requested: RequestedMechanism) -> bytes:
+    iv: bytes = requested.parameters[0]
+    if len(iv) != AES_BLOCK_BYTES:
+        raise _invalid(f"AES-CBC needs an IV of {AES_BLOCK_BYTES} bytes")
+    return iv
+
+
+def ctr_parameters(requested: RequestedMechanism) -> tuple[bytes, int]:
+    """Returns the first counter block, and the number of blocks until the counter in its last bits overflows."""
+    counter_bits, block = requested.parameters
+    if len(block) != AES_BLOCK_BYTES or not 0 < counter_bits <= 8 * AES_BLOCK_BYTES:
+        raise _invalid("AES-CTR needs a counter of 1 to 128 bits, in a block of 16 bytes")
+    return block, (1 << counter_bits) - int.from_bytes(block) % (1 << counter_bits)
 
 
 def ecdh_point(requested: RequestedMechanism, field_bytes: int) -> bytes:

@@ -3,7 +3,7 @@
 A token object's handle is derived from its name in the HSM, so it is the same in every process. Libraries such as
 libp11 rely on that: they initialise again after a fork, and keep their handles.
 
-A private or AES key with CKA_TOKEN false also lives in the HSMs. It is hidden from other processes, and deleted when
+A private or secret key with CKA_TOKEN false also lives in the HSMs. It is hidden from other processes, and deleted when
 its session closes.
 """
 
@@ -18,11 +18,12 @@ from msgspec import structs
 
 from keycluster.client.hsm.client import HsmClient
 from keycluster.client.hsm.pkcs11 import templates
-from keycluster.client.hsm.pkcs11.attributes import Pkcs11Object, present
+from keycluster.client.hsm.pkcs11.attributes import USAGE_ATTRIBUTES, Pkcs11Object, number, present
 from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template
 from keycluster.client.hsm.wrapping import wrap_key
-from keycluster.cluster.wire.hsm_applications import ObjectInfo
+from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, ObjectInfo
 from keycluster.cluster.wire.hsm_attributes import Chosen, read_extra
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR
 
 CACHE_S: Final = 1.0
@@ -36,8 +37,9 @@ _TOKEN_HANDLE: Final = 1 << 60
 class ObjectTable:
     """Thread-safe. Only `get` never waits for an HSM."""
 
-    def __init__(self, client: HsmClient) -> None:
+    def __init__(self, client: HsmClient, aes_mechanisms: tuple[int, ...] = ()) -> None:
         self._client = client
+        self._aes_mechanisms = aes_mechanisms
         self._token: dict[int, Pkcs11Object] = {}
         self._local: dict[int, Pkcs11Object] = {}
         self._handles = count(1)
@@ -51,6 +53,10 @@ class ObjectTable:
     def may_be_unlisted(self, handle: int) -> bool:
         """Returns whether `refresh` could make this handle valid."""
         return handle >> 60 == 1 and self.get(handle) is None
+
+    def expire(self) -> None:
+        """Makes the next search list the objects again."""
+        self._listed_at = -CACHE_S
 
     def refresh(self) -> None:
         with self._lock:
@@ -76,78 +82,116 @@ class ObjectTable:
 
     # Creation.
 
-    def generate_key(self, session: int, template: Template) -> int:
-        templates.check_new(template, CKO.SECRET_KEY, CKK.AES)
-        key_type = templates.generated_type(template, CKK.AES)
-        own = templates.chosen(template, CKO.SECRET_KEY)
-        attributes = templates.stored_attributes(own, {}, is_session_key=not template.get(CKA.TOKEN))
-        return self._add(
-            session, self._client.generate_key(key_type, templates.usage_of(template, key_type), attributes)
-        )
+    def generate_key(self, session: int, family: CKK | None, template: Template) -> int:
+        templates.check_new(template, CKO.SECRET_KEY, family)
+        key_type = templates.generated_type(template, family)
+        usage, attributes = templates.usage_of(template, key_type), _new_key(template, key_type, {})
+        mechanisms = self._mechanisms(template, key_type)
+        return self._add(session, self._client.generate_key(key_type, usage, attributes, mechanisms=mechanisms))
+
+    def _mechanisms(self, template: Template, key_type: KeyType) -> tuple[int, ...]:
+        return templates.mechanisms_of(template, key_type) or (self._aes_mechanisms if key_type.is_aes else ())
 
     def generate_pair(self, session: int, family: CKK | None, public: Template, private: Template) -> tuple[int, int]:
         """Returns the handles of the public and the private key."""
+        if public.get(CKA.ALLOWED_MECHANISMS) == private.get(CKA.ALLOWED_MECHANISMS):  # The list applies to the pair.
+            public = {key: value for key, value in public.items() if key != CKA.ALLOWED_MECHANISMS}
         templates.check_new(public, CKO.PUBLIC_KEY, family)
         templates.check_new(private, CKO.PRIVATE_KEY, family)
         if public.get(CKA.TOKEN) and not private.get(CKA.TOKEN):
             raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "a public key is a token object only if its private key is")
         key_type = templates.generated_type(private | public, family)
         names: Template = {key: public[key] for key in (CKA.LABEL, CKA.ID) if key in public}
-        attributes = templates.stored_attributes(
-            templates.chosen(names | private, CKO.PRIVATE_KEY),
-            templates.chosen(public, CKO.PUBLIC_KEY),
-            is_session_key=not private.get(CKA.TOKEN),
-        )
-        info = self._client.generate_key(key_type, templates.usage_of(private, key_type), attributes)
+        attributes = _new_key(names | private, key_type, templates.chosen(public, CKO.PUBLIC_KEY))
+        usage, mechanisms = templates.usage_of(private, key_type), self._mechanisms(private, key_type)
+        info = self._client.generate_key(key_type, usage, attributes, mechanisms=mechanisms)
         handle, public_key = self._add(session, info), present(info)[1]
         if public_key is None or public.get(CKA.TOKEN):
             return handle + 1, handle
         return self._add_local(session, replace(public_key, stored=None)), handle
 
     def create(self, session: int, template: Template) -> int:
-        """Creates an object. A private or AES key is wrapped here, so that only a token can read it."""
+        """Creates an object. A key for the HSMs is wrapped here, so that only a token can read it."""
         object_class, is_token = templates.class_of(template), template.get(CKA.TOKEN)
         templates.check_new(template, object_class)
-        own = templates.chosen(template, object_class)
-        is_aes = object_class is CKO.SECRET_KEY and template.get(CKA.KEY_TYPE) == CKK.AES
-        if object_class is CKO.PRIVATE_KEY or (is_aes and (is_token or not template.get(CKA.EXTRACTABLE))):
-            key_type, material, public_key = templates.key_material(template, object_class)
-            attributes = templates.stored_attributes(own, {}, is_session_key=not is_token)
-            usage, wrap = templates.usage_of(template, key_type), partial(wrap_key, material)
-            info = self._client.import_key(key_type, usage, attributes, public_key=public_key, wrap=wrap)
-            return self._add(session, info)
+        is_hidden_aes = template.get(CKA.KEY_TYPE) == CKK.AES and not template.get(CKA.EXTRACTABLE)
+        if object_class is CKO.PRIVATE_KEY or (object_class is CKO.SECRET_KEY and (is_token or is_hidden_aes)):
+            return self._import(session, template, object_class)
         created = templates.local_object(template, object_class)
-        return self._persist(session, created, own) if is_token else self._add_local(session, created)
+        if not is_token:
+            return self._add_local(session, created)
+        own = templates.chosen(template, object_class)
+        return self._attach(created, own) or self._persist(session, created, own)
+
+    def _import(self, session: int, template: Template, object_class: CKO) -> int:
+        key_type, material, public_key = templates.key_material(template, object_class)
+        info = self._client.import_key(
+            key_type,
+            templates.usage_of(template, key_type),
+            _new_key(template, key_type, {}),
+            public_key=public_key,
+            wrap=partial(wrap_key, material),
+            mechanisms=self._mechanisms(template, key_type),
+        )
+        return self._add(session, info)
 
     def copy(self, session: int, source: Pkcs11Object, template: Template) -> int:
-        """Copies an object. A key in the HSMs can only be copied from the session to the token, as Java does."""
+        if source.stored is not None and not self._is_own(source.stored):
+            raise Pkcs11Error(CKR.ACTION_PROHIBITED, f"only its owner, {source.stored.owner}, may copy this object")
+        if not source.attributes[CKA.COPYABLE]:
+            raise Pkcs11Error(CKR.ACTION_PROHIBITED, "the object has CKA_COPYABLE false")
         changes = templates.changes_to(source, template, is_copy=True)
+        if source.stored is not None and source.object_class in (CKO.PRIVATE_KEY, CKO.SECRET_KEY):
+            return self._copy_key(session, source, source.stored, changes)
+        if CKA.ALLOWED_MECHANISMS in changes:
+            raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "only keys in the HSMs can list their mechanisms")
         copied = Pkcs11Object(source.attributes | changes, None, source.public_key)
+        if not copied.attributes[CKA.TOKEN]:
+            return self._add_local(session, copied)
+        if source.object_class is CKO.SECRET_KEY:
+            return self._import(session, copied.attributes, CKO.SECRET_KEY)
         own = templates.chosen(copied.attributes, source.object_class)
-        if source.stored is None or source.object_class in (CKO.CERTIFICATE, CKO.PUBLIC_KEY):
-            is_token = copied.attributes[CKA.TOKEN]
-            return self._persist(session, copied, own) if is_token else self._add_local(session, copied)
-        if not read_extra(source.stored.attributes).is_session_key or not changes.get(CKA.TOKEN):
-            raise Pkcs11Error(CKR.ACTION_PROHIBITED, "a key can only be copied once, from a session to the token")
-        source.stored = self._write(source.stored, own, read_extra(source.stored.attributes).public_key)
-        return _handle(source.stored)
+        return (source.stored is None and self._attach(copied, own)) or self._persist(session, copied, own)
+
+    def _copy_key(self, session: int, source: Pkcs11Object, stored: ObjectInfo, changes: Template) -> int:
+        extra, attributes = read_extra(stored.attributes), source.attributes | changes
+        own = _own(stored) | templates.chosen(changes, source.object_class)
+        is_narrowed = CKA.ALLOWED_MECHANISMS in changes or not changes.keys().isdisjoint(USAGE_ATTRIBUTES)
+        if extra.is_session_key and attributes[CKA.TOKEN] and not is_narrowed:
+            # Java stores every key in this way. Keeping the object works with members of any release.
+            source.stored = self._write(stored, own, extra.public_key)
+            return _handle(source.stored)
+        usage = Usage(sum(usage for flag, usage in USAGE_ATTRIBUTES.items() if attributes.get(flag)))
+        assert stored.key_type is not None
+        mechanisms = templates.mechanisms_of(changes, stored.key_type)
+        wanted = templates.stored_attributes(own, None, is_session_key=not attributes[CKA.TOKEN])
+        return self._add(session, self._client.copy_key(stored.name, usage, wanted, mechanisms=mechanisms))
+
+    def _attach(self, created: Pkcs11Object, own: Chosen) -> int | None:
+        """Stores a public key as part of its private key, if the user has that. Returns its handle."""
+        if created.object_class is not CKO.PUBLIC_KEY:
+            return None
+        wanted: Template = {CKA.CLASS: CKO.PRIVATE_KEY, CKA.TOKEN: True}
+        wanted[CKA.PUBLIC_KEY_INFO] = created.attributes[CKA.PUBLIC_KEY_INFO]
+        for handle in self.find(wanted, with_private=True):
+            if (private := self.get(handle)) and private.stored and self._is_own(private.stored):
+                self._write(private.stored, _own(private.stored), own)
+                return handle + 1
+        return None
 
     def _persist(self, session: int, created: Pkcs11Object, own: Chosen) -> int:
-        """Stores a certificate, or attaches a public key to its private key."""
+        """Stores a certificate, a lone public key or data."""
+        others = {key: value for key, value in own.items() if key != CKA.VALUE}
+        attributes = templates.stored_attributes(others, {}, is_session_key=False)
         if created.object_class is CKO.CERTIFICATE:
-            attributes = templates.stored_attributes(own, {}, is_session_key=False)
-            der = templates.certificate_of(created.attributes)
-            return self._add(session, self._client.store_certificate(der, attributes))
-        if created.object_class is CKO.PUBLIC_KEY:
-            wanted: Template = {CKA.CLASS: CKO.PRIVATE_KEY, CKA.TOKEN: True}
-            wanted[CKA.PUBLIC_KEY_INFO] = created.attributes[CKA.PUBLIC_KEY_INFO]
-            for handle in self.find(wanted, with_private=True):
-                if (private := self.get(handle)) and private.stored and self._is_own(private.stored):
-                    self._write(private.stored, _own(private.stored), own)
-                    return handle + 1
-        raise Pkcs11Error(
-            CKR.TEMPLATE_INCONSISTENT, "the token stores only key pairs, AES keys and certificates: unset CKA_TOKEN"
-        )
+            info = self._client.store_certificate(templates.certificate_of(created.attributes), attributes)
+        elif created.object_class is CKO.DATA:
+            info = self._client.store(ContentType.DATA, templates.data_of(created.attributes), attributes)
+        else:
+            der = created.attributes[CKA.PUBLIC_KEY_INFO]
+            assert isinstance(der, bytes)
+            info = self._client.store(ContentType.PUBLIC_KEY, der, attributes)
+        return self._add(session, info)
 
     def _is_own(self, info: ObjectInfo) -> bool:
         return info.owner == self._client.credentials.user
@@ -176,7 +220,7 @@ class ObjectTable:
             target.attributes = target.attributes | changes
         elif changes:
             own, public_key = _own(target.stored), read_extra(target.stored.attributes).public_key
-            if target.object_class is CKO.PUBLIC_KEY:
+            if target.is_half_of_pair:
                 public_key = (public_key or {}) | templates.chosen(changes, CKO.PUBLIC_KEY)
             else:
                 own |= templates.chosen(changes, target.object_class)
@@ -187,7 +231,7 @@ class ObjectTable:
             raise Pkcs11Error(CKR.ACTION_PROHIBITED)
         if target.stored is None or target.session is not None:
             self._destroy_local(handle)
-        elif target.object_class is CKO.PUBLIC_KEY:
+        elif target.is_half_of_pair:
             self._write(target.stored, _own(target.stored), None)
         else:
             self._client.delete(target.stored.name)
@@ -235,6 +279,16 @@ class ObjectTable:
 def _handle(info: ObjectInfo) -> int:
     """Returns an even number with 56 bits of the name. The handle of a pair's public key is the next number."""
     return _TOKEN_HANDLE | int.from_bytes(info.name[-7:]) << 1
+
+
+def _new_key(template: Template, key_type: KeyType, public_key: Chosen) -> Attributes:
+    """Returns the stored attributes of a new private or secret key."""
+    object_class = CKO.SECRET_KEY if key_type.is_symmetric else CKO.PRIVATE_KEY
+    own = templates.chosen({CKA.COPYABLE: True} | template, object_class)
+    if key_type is KeyType.HMAC:  # Its material in the tokens has a fixed size.
+        value = template.get(CKA.VALUE)
+        own[int(CKA.VALUE_LEN)] = len(value) if isinstance(value, bytes) else number(template, CKA.VALUE_LEN)
+    return templates.stored_attributes(own, public_key, is_session_key=not template.get(CKA.TOKEN))
 
 
 def _own(info: ObjectInfo) -> Chosen:

@@ -1,27 +1,34 @@
 """A session's cryptographic operations, from their Init call to their result.
 
-Hashing and operations with a public key run in this process. For the others, the result is a request to an HSM.
+Hashing and operations with a public key run in this process. So does HMAC with a secret that is only in this
+process. The others yield requests to an HSM.
 """
 
 import hashlib
+import hmac
 from collections.abc import Callable
 from dataclasses import dataclass, field
-from typing import Any, Final
+from typing import Any, Final, Self
 
 from cryptography.exceptions import InvalidSignature
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa, utils
 
 from keycluster.client.hsm.pkcs11.attributes import Pkcs11Object
+from keycluster.client.hsm.pkcs11.block_modes import BlockMode
 from keycluster.client.hsm.pkcs11.mechanisms import (
     MechanismSpec,
     RequestedMechanism,
+    cbc_iv,
+    ctr_parameters,
     ecdh_point,
     gcm_parameters,
     oaep_parameters,
     pss_parameters,
 )
-from keycluster.client.hsm.pkcs11.types import Pkcs11Error
+from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Steps
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_allowed_mechanisms import allowed_mechanisms, mechanism_name
 from keycluster.cluster.wire.hsm_applications import UseKey
 from keycluster.cluster.wire.hsm_mechanisms import (
     DATA_BYTES_MAX,
@@ -32,7 +39,7 @@ from keycluster.cluster.wire.hsm_mechanisms import (
     Mechanism,
     Operation,
 )
-from keycluster.cluster.wire.pkcs11 import CKA, CKF, CKO, CKR
+from keycluster.cluster.wire.pkcs11 import CKA, CKF, CKM, CKO, CKR
 
 ECDSA_INPUT_BYTES_MAX: Final = 1_024
 _PKCS1_PADDING_BYTES_MIN: Final = 11
@@ -46,21 +53,66 @@ _PERMISSIONS: Final = {
 
 
 @dataclass(slots=True)
-class ActiveOperation:
-    """Collects or hashes the input of an operation."""
+class WholeInput:
+    """Collects or hashes the input. All output comes from the last call, so none precedes its authentication."""
 
     compute: Callable[[bytes], bytes | UseKey]
     """Gets the whole input, or its digest. For verification, the signature is appended."""
-    output_bytes: Callable[[int], int]
+    result_bytes: Callable[[int], int]
     """Maps the size of the input to the size of the output."""
     input_sizes: range = range(0)
     """The valid sizes of an input that isn't hashed."""
     size_error: CKR = CKR.DATA_LEN_RANGE
     hasher: Any = None
     is_output_size_exact: bool = True
+    _collected: bytes = field(default=b"", repr=False)
+
+    def output_bytes(self, input_bytes: int, *, is_last: bool) -> int:
+        size = len(self._collected) + input_bytes
+        if self.hasher is None and (size not in self.input_sizes if is_last else size >= self.input_sizes.stop):
+            raise Pkcs11Error(self.size_error, self._limit() if size >= self.input_sizes.stop else "")
+        return self.result_bytes(size) if is_last else 0
+
+    def _limit(self) -> str:
+        return f"this mechanism and key take at most {self.input_sizes.stop - 1} bytes"
+
+    def run(self, data: bytes, *, is_last: bool) -> Steps[tuple[bytes, Self]]:
+        if is_last:
+            return (yield from self._result(self._input_with(data))), self
+        if self.hasher is not None:
+            self.hasher.update(data)
+        else:
+            self._collected += data
+        return b"", self
+
+    def verify(self, data: bytes, signature: bytes) -> Steps[None]:
+        if len(signature) != self.output_bytes(len(data), is_last=True):
+            raise Pkcs11Error(CKR.SIGNATURE_LEN_RANGE)
+        try:
+            yield from self._result(self._input_with(data) + signature)
+        except HsmRefusal as refusal:
+            if refusal.code is not HsmCode.CIPHERTEXT_INVALID:
+                raise
+            raise Pkcs11Error(CKR.SIGNATURE_INVALID) from None
+
+    def _result(self, whole: bytes) -> Steps[bytes]:
+        result = self.compute(whole)
+        return result if isinstance(result, bytes) else (yield result)
+
+    def _input_with(self, last: bytes) -> bytes:
+        """Returns the input or its digest. It changes nothing, because the caller may retry with a larger buffer."""
+        if self.hasher is None:
+            return self._collected + last
+        hasher = self.hasher.copy()
+        hasher.update(last)
+        return bytes(hasher.digest())
+
+
+@dataclass(slots=True)
+class ActiveOperation:
+    state: WholeInput | BlockMode
     is_multi_part: bool | None = None
     """None until the first call after Init decides it."""
-    _collected: bytes = field(default=b"", repr=False)
 
     def continue_as(self, *, is_multi_part: bool) -> None:
         """Rejects a mix of a single-part call, such as C_Sign, with Update and Final calls."""
@@ -68,43 +120,39 @@ class ActiveOperation:
             raise Pkcs11Error(CKR.OPERATION_ACTIVE)
         self.is_multi_part = is_multi_part
 
-    def update(self, data: bytes) -> None:
-        self.continue_as(is_multi_part=True)
-        if self.hasher is not None:
-            self.hasher.update(data)
-        elif len(self._collected) + len(data) >= self.input_sizes.stop:
-            raise Pkcs11Error(self.size_error)
-        else:
-            self._collected += data
 
-    def input_with(self, last: bytes) -> bytes:
-        """Returns the input or its digest. It changes nothing, because the caller may retry with a larger buffer."""
-        if self.hasher is not None:
-            hasher = self.hasher.copy()
-            hasher.update(last)
-            return bytes(hasher.digest())
-        if len(self._collected) + len(last) not in self.input_sizes:
-            raise Pkcs11Error(self.size_error)
-        return self._collected + last
+def start_digest(spec: MechanismSpec) -> WholeInput:
+    hasher = hashlib.new(str(spec.hash))
+    return WholeInput(lambda digest: digest, lambda _: hasher.digest_size, hasher=hasher)
 
 
-def start_digest(spec: MechanismSpec) -> ActiveOperation:
-    return ActiveOperation(lambda digest: digest, lambda size: size, hasher=hashlib.new(str(spec.hash)))
-
-
-def start(function: CKF, spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Object) -> ActiveOperation:
+def start(
+    function: CKF, spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Object
+) -> WholeInput | BlockMode:
     """Starts signing, verifying, encrypting or decrypting."""
-    _check_key(function, spec, key)
-    if spec.primitive is Mechanism.AES_GCM_ENCRYPT:
-        return _start_gcm(function, requested, key)
-    if spec.primitive is Mechanism.RSA_OAEP:
-        return _start_oaep(function, requested, key)
-    return _start_signature(function, spec, requested, key)
+    _check_key(function, spec, requested, key)
+    encrypts = function is CKF.ENCRYPT
+    match spec.primitive:
+        case Mechanism.AES_GCM_ENCRYPT:
+            return _start_gcm(function, requested, key)
+        case Mechanism.AES_CBC_ENCRYPT:
+            mechanism = Mechanism.AES_CBC_ENCRYPT if encrypts else Mechanism.AES_CBC_DECRYPT
+            return BlockMode(_name(key), mechanism, cbc_iv(requested), is_padded=requested.number == CKM.AES_CBC_PAD)
+        case Mechanism.AES_CTR_ENCRYPT:
+            mechanism = Mechanism.AES_CTR_ENCRYPT if encrypts else Mechanism.AES_CTR_DECRYPT
+            block, blocks_left = ctr_parameters(requested)
+            return BlockMode(_name(key), mechanism, block, blocks_left=blocks_left)
+        case Mechanism.HMAC_SIGN:
+            return _start_hmac(function, Hash(str(spec.hash)), key)
+        case _ if function in (CKF.ENCRYPT, CKF.DECRYPT):
+            return _start_rsa_encryption(function, requested, key)
+        case _:
+            return _start_signature(function, spec, requested, key)
 
 
 def derivation(spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Object) -> UseKey:
     """Returns the request for an ECDH shared secret."""
-    _check_key(CKF.DERIVE, spec, key)
+    _check_key(CKF.DERIVE, spec, requested, key)
     point = ecdh_point(requested, _key_bytes(key))
     if isinstance(key.public_key, ec.EllipticCurvePublicKey):
         try:
@@ -114,13 +162,24 @@ def derivation(spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Ob
     return UseKey(_name(key), Operation(Mechanism.ECDH, point))
 
 
-def _check_key(function: CKF, spec: MechanismSpec, key: Pkcs11Object) -> None:
+def _check_key(function: CKF, spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Object) -> None:
     if CKA.KEY_TYPE not in key.attributes:
         raise Pkcs11Error(CKR.KEY_HANDLE_INVALID)
     if key.attributes[CKA.KEY_TYPE] != spec.key_type:
         raise Pkcs11Error(CKR.KEY_TYPE_INCONSISTENT)
     if not key.attributes.get(_PERMISSIONS[function]):
         raise Pkcs11Error(CKR.KEY_FUNCTION_NOT_PERMITTED)
+    stored = key.stored
+    if stored is None or stored.key_type is None:
+        return
+    # The members enforce both rules. These checks fail the Init call, as the standard requires.
+    if requested.number not in (allowed := allowed_mechanisms(stored.key_type, stored.mechanisms)):
+        detail = f"this key allows only {', '.join(map(mechanism_name, allowed))}"
+        advice = ". For new keys, see `keycluster hsm pkcs11 setup --aes-mode`" if stored.key_type.is_aes else ""
+        raise Pkcs11Error(CKR.MECHANISM_INVALID, detail + advice)
+    if requested.number == CKM.RSA_PKCS and function in (CKF.ENCRYPT, CKF.DECRYPT) and not stored.decrypts_pkcs1:
+        command = f"keycluster hsm user allow {stored.owner} rsa-pkcs1-decrypt"
+        raise Pkcs11Error(CKR.MECHANISM_INVALID, f"only keys created after `{command}` decrypt PKCS #1 v1.5")
 
 
 def _name(key: Pkcs11Object) -> bytes:
@@ -135,7 +194,7 @@ def _key_bytes(key: Pkcs11Object) -> int:
 
 def _start_signature(
     function: CKF, spec: MechanismSpec, requested: RequestedMechanism, key: Pkcs11Object
-) -> ActiveOperation:
+) -> WholeInput:
     size, digest, salt_bytes, prefix = _key_bytes(key), Hash.SHA256, 0, b""
     primitive = spec.primitive or Mechanism.ECDSA
     if primitive is Mechanism.RSA_PSS:
@@ -158,7 +217,7 @@ def _start_signature(
         return b""
 
     hasher = hashlib.new(spec.hash) if spec.hash else None
-    return ActiveOperation(sign if function is CKF.SIGN else verify, lambda _: size, sizes, hasher=hasher)
+    return WholeInput(sign if function is CKF.SIGN else verify, lambda _: size, sizes, hasher=hasher)
 
 
 def _verify(key: Pkcs11Object, operation: Operation, signature: bytes) -> None:
@@ -179,12 +238,35 @@ def _verify(key: Pkcs11Object, operation: Operation, signature: bytes) -> None:
         raise InvalidSignature
 
 
-def _start_oaep(function: CKF, requested: RequestedMechanism, key: Pkcs11Object) -> ActiveOperation:
-    digest, label = oaep_parameters(requested)
+def _start_hmac(function: CKF, digest: Hash, key: Pkcs11Object) -> WholeInput:
+    size, value = HASH_BYTES[digest], key.attributes.get(CKA.VALUE)
+
+    def verify(macs: bytes) -> bytes:
+        if not hmac.compare_digest(macs[:size], macs[size:]):
+            raise Pkcs11Error(CKR.SIGNATURE_INVALID)
+        return b""
+
+    if isinstance(value, bytes):
+        return WholeInput(
+            bytes if function is CKF.SIGN else verify, lambda _: size, hasher=hmac.new(value, None, digest)
+        )
+    name, mechanism = _name(key), Mechanism.HMAC_SIGN if function is CKF.SIGN else Mechanism.HMAC_VERIFY
+    return WholeInput(
+        lambda data: UseKey(name, Operation(mechanism, data, digest)), lambda _: size, range(DATA_BYTES_MAX + 1)
+    )
+
+
+def _start_rsa_encryption(function: CKF, requested: RequestedMechanism, key: Pkcs11Object) -> WholeInput:
     size, public_key = _key_bytes(key), key.public_key
-    plaintext_bytes_max = size - 2 * HASH_BYTES[digest] - 2
-    if function is CKF.ENCRYPT and isinstance(public_key, rsa.RSAPublicKey):
+    scheme: padding.AsymmetricPadding
+    if requested.number == CKM.RSA_PKCS:
+        mechanism, digest, label, scheme = Mechanism.RSA_PKCS1_DECRYPT, Hash.SHA256, b"", padding.PKCS1v15()
+        plaintext_bytes_max = size - _PKCS1_PADDING_BYTES_MIN
+    else:
+        mechanism, (digest, label) = Mechanism.RSA_OAEP, oaep_parameters(requested)
         scheme = padding.OAEP(padding.MGF1(_algorithm(digest)), _algorithm(digest), label or None)
+        plaintext_bytes_max = size - 2 * HASH_BYTES[digest] - 2
+    if function is CKF.ENCRYPT and isinstance(public_key, rsa.RSAPublicKey):
 
         def encrypt(data: bytes) -> bytes:
             try:
@@ -192,9 +274,9 @@ def _start_oaep(function: CKF, requested: RequestedMechanism, key: Pkcs11Object)
             except ValueError:
                 raise Pkcs11Error(CKR.FUNCTION_FAILED, "the public key is invalid") from None
 
-        return ActiveOperation(encrypt, lambda _: size, range(plaintext_bytes_max + 1))
-    return ActiveOperation(
-        lambda data: UseKey(_name(key), Operation(Mechanism.RSA_OAEP, data, digest, aad=label)),
+        return WholeInput(encrypt, lambda _: size, range(plaintext_bytes_max + 1))
+    return WholeInput(
+        lambda data: UseKey(_name(key), Operation(mechanism, data, digest, aad=label)),
         lambda _: plaintext_bytes_max,
         range(size, size + 1),
         CKR.ENCRYPTED_DATA_LEN_RANGE,
@@ -202,16 +284,16 @@ def _start_oaep(function: CKF, requested: RequestedMechanism, key: Pkcs11Object)
     )
 
 
-def _start_gcm(function: CKF, requested: RequestedMechanism, key: Pkcs11Object) -> ActiveOperation:
+def _start_gcm(function: CKF, requested: RequestedMechanism, key: Pkcs11Object) -> WholeInput:
     nonce, aad = gcm_parameters(requested, function)
     name = _name(key)
     if function is CKF.ENCRYPT:
-        return ActiveOperation(
+        return WholeInput(
             lambda data: UseKey(name, Operation(Mechanism.AES_GCM_ENCRYPT, data, nonce=nonce, aad=aad)),
             lambda size: size + GCM_TAG_BYTES,
             range(DATA_BYTES_MAX + 1),
         )
-    return ActiveOperation(
+    return WholeInput(
         lambda data: UseKey(name, Operation(Mechanism.AES_GCM_DECRYPT, data, nonce=nonce, aad=aad)),
         lambda size: size - GCM_TAG_BYTES,
         range(GCM_TAG_BYTES, DATA_BYTES_MAX + GCM_TAG_BYTES + 1),

@@ -45,11 +45,20 @@ class _QueuedUse(NamedTuple):
 
 class Server:
     def __init__(
-        self, client: HsmClient, label: str, *, send: Callable[[bytes], object], warn: Callable[[str], None]
+        self,
+        client: HsmClient,
+        label: str,
+        *,
+        send: Callable[[bytes], object],
+        warn: Callable[[str], None],
+        aes_mechanisms: tuple[int, ...] = (),
     ) -> None:
-        """`send` writes all of its bytes to the application. `warn` prints a line that explains an error."""
+        """`send` writes all of its bytes to the application. `warn` prints a line that explains an error.
+
+        `aes_mechanisms` is the CKA_ALLOWED_MECHANISMS of new AES keys whose template has none.
+        """
         self._client = client
-        self._library = Library(client, label)
+        self._library = Library(client, label, aes_mechanisms)
         self._send_unlocked, self._send_lock = send, threading.Lock()
         self._warn = warn
         self._pool = ThreadPoolExecutor(BLOCKING_THREADS)
@@ -156,18 +165,23 @@ class Server:
                 results = [*self._client.use_all([queued.use.request for queued in batch])]
             except Exception as error:  # noqa: BLE001  # Each call of the batch gets it as its response.
                 results = [error] * len(batch)
+            self._expected_uses = min(len(batch) + len(self._uses), BATCH_MAX)
             responses = [
                 self._response(tag, call, partial(use.finish, result))
                 for (tag, call, use), result in zip(batch, results, strict=True)
             ]
-            self._expected_uses = min(len(batch) + len(self._uses), BATCH_MAX)
             self._send(b"".join(responses))
 
-    def _response(self, tag: int, call: rpc.Call, run: Callable[[], Values]) -> bytes:
+    def _response(self, tag: int, call: rpc.Call, run: Callable[[], Values | PendingUse]) -> bytes:
+        """Returns nothing if the call needs a further operation, which is then queued."""
         try:
-            return rpc.encode_response(tag, call, run())
+            result = run()
+            if not isinstance(result, PendingUse):
+                return rpc.encode_response(tag, call, result)
+            self._enqueue(_QueuedUse(tag, call, result))
         except Exception as error:  # noqa: BLE001  # The application would wait forever without a response.
             return self._failure(tag, error)
+        return b""
 
     def _failure(self, tag: int, error: Exception) -> bytes:
         if isinstance(error, HsmRefusal | HsmUnavailable):

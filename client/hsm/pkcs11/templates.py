@@ -20,25 +20,27 @@ from keycluster.client.hsm.pkcs11.attributes import (
     public_key_attributes,
 )
 from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template
+from keycluster.cluster.wire.hsm_allowed_mechanisms import possible_mechanisms
 from keycluster.cluster.wire.hsm_applications import (
     CERTIFICATE_BYTES_MAX,
     EXTRA_BYTES_MAX,
     ID_BYTES_MAX,
     LABEL_CHARS_MAX,
+    MECHANISMS_MAX,
     Attributes,
 )
-from keycluster.cluster.wire.hsm_attributes import Chosen, Extra
-from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage, possible_usage
+from keycluster.cluster.wire.hsm_attributes import RESTRICTIONS, Chosen, Extra
+from keycluster.cluster.wire.hsm_mechanisms import CURVE_OIDS, HMAC_KEY_BYTES, KeyType, Usage, possible_usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO, CKR
 
 PUBLIC_EXPONENT: Final = 65_537
 PUBLIC_MODULUS_BITS_MAX: Final = 16_384
 LOCAL_OBJECT_BYTES_MAX: Final = 1 << 20
 
-_FUNCTIONS: Final = (*USAGE_ATTRIBUTES, CKA.VERIFY, CKA.WRAP, CKA.UNWRAP, CKA.SIGN_RECOVER, CKA.VERIFY_RECOVER)
+_FUNCTIONS: Final = (*USAGE_ATTRIBUTES, CKA.WRAP, CKA.UNWRAP, CKA.SIGN_RECOVER, CKA.VERIFY_RECOVER)
 _KEY: Final = (CKA.KEY_TYPE, *_FUNCTIONS)
 _PAIR: Final = (*_KEY, CKA.MODULUS, CKA.MODULUS_BITS, CKA.PUBLIC_EXPONENT, CKA.EC_PARAMS, CKA.PUBLIC_KEY_INFO)
-_PROTECTION: Final = (CKA.SENSITIVE, CKA.EXTRACTABLE, CKA.WRAP_WITH_TRUSTED)
+_PROTECTION: Final = (CKA.SENSITIVE, CKA.EXTRACTABLE, CKA.WRAP_WITH_TRUSTED, CKA.ALLOWED_MECHANISMS)
 _ON_CREATION: Final[dict[int, Collection[int]]] = {
     CKO.DATA: (),
     CKO.CERTIFICATE: (CKA.CERTIFICATE_TYPE, CKA.VALUE, CKA.SUBJECT, CKA.ISSUER, CKA.SERIAL_NUMBER),
@@ -48,7 +50,12 @@ _ON_CREATION: Final[dict[int, Collection[int]]] = {
 }
 """The attributes that a new object's template may have besides `SETTABLE`. Generic tools request functions that a key
 can't have, such as CKA_WRAP, so those are accepted, and read as false."""
-_ONLY_WHEN_COPYING: Final = (CKA.PRIVATE, CKA.MODIFIABLE, CKA.DESTROYABLE)
+_TIGHTER: Final[dict[int, bool]] = {
+    **RESTRICTIONS,
+    **dict.fromkeys((*USAGE_ATTRIBUTES, CKA.EXTRACTABLE), False),
+    CKA.SENSITIVE: True,
+}
+"""The only value to which a copy may change each of these flags."""
 
 
 def class_of(template: Template) -> CKO:
@@ -66,7 +73,7 @@ def check_new(template: Template, object_class: CKO, key_type: CKK | None = None
     if key_type is not None and template.get(CKA.KEY_TYPE, key_type) != key_type:
         raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "CKA_KEY_TYPE doesn't fit the mechanism")
     fixed = defaults(object_class)
-    accepted = {CKA.CLASS, CKA.TOKEN, CKA.PRIVATE, CKA.COPYABLE, *SETTABLE[object_class], *_ON_CREATION[object_class]}
+    accepted = {CKA.CLASS, CKA.TOKEN, CKA.PRIVATE, *SETTABLE[object_class], *_ON_CREATION[object_class]}
     for attribute, value in template.items():
         if attribute not in accepted and fixed.get(attribute) != value:
             code = CKR.ATTRIBUTE_READ_ONLY if attribute in fixed else CKR.ATTRIBUTE_TYPE_INVALID
@@ -77,11 +84,14 @@ def check_new(template: Template, object_class: CKO, key_type: CKK | None = None
 def changes_to(target: Pkcs11Object, template: Template, *, is_copy: bool = False) -> Template:
     """Returns the attributes that the template changes, if they may be changed."""
     changes = {key: value for key, value in template.items() if not target.matches({key: value})}
-    for attribute in changes:
+    for attribute, value in changes.items():
         if attribute not in target.attributes and not target.is_sensitive(attribute):
             raise Pkcs11Error(CKR.ATTRIBUTE_TYPE_INVALID)
-        is_settable = attribute in SETTABLE[target.object_class] and (is_copy or attribute not in _ONLY_WHEN_COPYING)
-        if not is_settable and not (is_copy and attribute == CKA.TOKEN):
+        is_fixed = attribute in RESTRICTIONS or (attribute == CKA.VALUE and target.stored is not None)
+        is_settable = attribute in SETTABLE[target.object_class] and not is_fixed
+        if is_copy and attribute in _TIGHTER:
+            is_settable = value is _TIGHTER[attribute]
+        if not is_settable and not (is_copy and attribute in (CKA.TOKEN, CKA.ALLOWED_MECHANISMS)):
             raise Pkcs11Error(CKR.ATTRIBUTE_READ_ONLY)
     _check_values(changes)
     return changes
@@ -132,6 +142,16 @@ def usage_of(template: Template, key_type: KeyType) -> Usage:
     return Usage(sum(enabled))
 
 
+def mechanisms_of(template: Template, key_type: KeyType) -> tuple[int, ...]:
+    """Returns the template's CKA_ALLOWED_MECHANISMS, which is empty for the default."""
+    listed = template.get(CKA.ALLOWED_MECHANISMS, ())
+    if not isinstance(listed, tuple) or len(listed) > MECHANISMS_MAX or any(each >> 32 for each in listed):
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, f"a key can list at most {MECHANISMS_MAX} valid mechanisms")
+    if listed and not set(listed) & set(possible_mechanisms(key_type)):
+        raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, f"this token has none of the allowed mechanisms for {key_type}")
+    return listed
+
+
 def generated_type(template: Template, key_type: CKK | None) -> KeyType:
     """Returns the size or curve that a template for key generation asks for."""
     if key_type is CKK.EC:
@@ -141,21 +161,25 @@ def generated_type(template: Template, key_type: CKK | None) -> KeyType:
         raise Pkcs11Error(CKR.TEMPLATE_INCOMPLETE, f"the template has no {_name(size)}")
     if key_type is CKK.AES:
         return _sized("aes", 8 * number(template, size))
+    if key_type is CKK.GENERIC_SECRET:
+        return _hmac(number(template, size))
     if CKA.PUBLIC_EXPONENT in template and _integer(template, CKA.PUBLIC_EXPONENT) != PUBLIC_EXPONENT:
         raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, f"CKA_PUBLIC_EXPONENT must be {PUBLIC_EXPONENT}")
     return _sized("rsa", number(template, size))
 
 
 def key_material(template: Template, object_class: CKO) -> tuple[KeyType, bytes, bytes]:
-    """Returns the type, the material and the public key for importing a private key or an AES key."""
+    """Returns the type, the material and the public key for importing a private or secret key."""
     key: rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey
     if object_class is CKO.SECRET_KEY:
         material = _bytes(template, CKA.VALUE)
-        return _sized("aes", 8 * len(material)), material, b""
+        if _secret_type(template) is CKK.AES:
+            return _sized("aes", 8 * len(material)), material, b""
+        return _hmac(len(material)), material.ljust(HMAC_KEY_BYTES, b"\0"), b""
     try:
         if _pair_type(template) is CKK.EC:
             key_type = _curve(template)
-            key = ec.derive_private_key(_integer(template, CKA.VALUE), CURVES[key_type][1])
+            key = ec.derive_private_key(_integer(template, CKA.VALUE), CURVES[key_type])
         else:
             public = rsa.RSAPublicNumbers(_integer(template, CKA.PUBLIC_EXPONENT), _integer(template, CKA.MODULUS))
             key_type = _sized("rsa", public.n.bit_length())
@@ -176,6 +200,13 @@ def certificate_of(template: Template) -> bytes:
     return der
 
 
+def data_of(template: Template) -> bytes:
+    value = _bytes(template, CKA.VALUE, b"")
+    if len(value) > CERTIFICATE_BYTES_MAX:
+        raise Pkcs11Error(CKR.DEVICE_MEMORY, f"a data object on the token has at most {CERTIFICATE_BYTES_MAX} bytes")
+    return value
+
+
 def local_object(template: Template, object_class: CKO) -> Pkcs11Object:
     """Builds an object that exists only in this process: data, a certificate, a public key or a readable secret."""
     attributes, key = defaults(object_class), None
@@ -185,10 +216,12 @@ def local_object(template: Template, object_class: CKO) -> Pkcs11Object:
         key = _public_key(template)
         attributes |= {**public_key_attributes(key), CKA.ENCRYPT: isinstance(key, rsa.RSAPublicKey)}
     elif object_class is CKO.SECRET_KEY:
-        if template.get(CKA.KEY_TYPE) not in (CKK.GENERIC_SECRET, CKK.AES):
-            raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "a secret key must be CKK_AES or CKK_GENERIC_SECRET")
-        value = _bytes(template, CKA.VALUE)
-        attributes |= {CKA.KEY_TYPE: template[CKA.KEY_TYPE], CKA.VALUE: value, CKA.VALUE_LEN: len(value)}
+        key_type, value = _secret_type(template), _bytes(template, CKA.VALUE)
+        if template.get(CKA.ALLOWED_MECHANISMS):
+            raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "only keys in the HSMs can list their mechanisms")
+        attributes |= {CKA.KEY_TYPE: key_type, CKA.VALUE: value, CKA.VALUE_LEN: len(value)}
+        if key_type is CKK.GENERIC_SECRET:
+            attributes |= {function: template.get(function, False) for function in (CKA.SIGN, CKA.VERIFY)}
         attributes[CKA.SENSITIVE] = template.get(CKA.SENSITIVE, False)
         attributes[CKA.EXTRACTABLE] = template.get(CKA.EXTRACTABLE, True)
     attributes.update(chosen(template, object_class))
@@ -204,9 +237,21 @@ def _public_key(template: Template) -> PublicKey:
             return rsa.RSAPublicNumbers(_integer(template, CKA.PUBLIC_EXPONENT), modulus).public_key()
         key_type = _curve(template)
         point = _bytes(template, CKA.EC_POINT)[-2 * ((key_type.bits + 7) // 8) - 1 :]  # With or without a DER header.
-        return ec.EllipticCurvePublicKey.from_encoded_point(CURVES[key_type][1], point)
+        return ec.EllipticCurvePublicKey.from_encoded_point(CURVES[key_type], point)
     except ValueError:
         raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "the public key is invalid") from None
+
+
+def _secret_type(template: Template) -> CKK:
+    if template.get(CKA.KEY_TYPE) not in (CKK.GENERIC_SECRET, CKK.AES):
+        raise Pkcs11Error(CKR.ATTRIBUTE_VALUE_INVALID, "a secret key must be CKK_AES or CKK_GENERIC_SECRET")
+    return CKK(number(template, CKA.KEY_TYPE))
+
+
+def _hmac(size: int) -> KeyType:
+    if not 0 < size <= HMAC_KEY_BYTES:
+        raise Pkcs11Error(CKR.KEY_SIZE_RANGE, f"an HMAC key has 1 to {HMAC_KEY_BYTES} bytes")
+    return KeyType.HMAC
 
 
 def _pair_type(template: Template) -> CKK:
@@ -219,10 +264,10 @@ def _pair_type(template: Template) -> CKK:
 
 def _curve(template: Template) -> KeyType:
     parameters = _bytes(template, CKA.EC_PARAMS)
-    for key_type, (oid, _) in CURVES.items():
+    for key_type, oid in CURVE_OIDS.items():
         if oid == parameters:
             return key_type
-    raise Pkcs11Error(CKR.CURVE_NOT_SUPPORTED, "the curve must be P-256, P-384 or P-521, given by its OID")
+    raise Pkcs11Error(CKR.CURVE_NOT_SUPPORTED, "the curve must be P-256, P-384, P-521 or secp256k1, given by its OID")
 
 
 def _sized(algorithm: str, bits: int) -> KeyType:

@@ -7,8 +7,21 @@ from typing import Final
 
 from keycluster.cli.common.output import Output
 
-KEY_TYPES: Final = ("rsa-2048", "rsa-3072", "rsa-4096", "p-256", "p-384", "p-521", "aes-128", "aes-192", "aes-256")
-USAGES: Final = ("sign", "decrypt", "derive", "encrypt")
+KEY_TYPES: Final = (
+    "rsa-2048",
+    "rsa-3072",
+    "rsa-4096",
+    "p-256",
+    "p-384",
+    "p-521",
+    "aes-128",
+    "aes-192",
+    "aes-256",
+    "secp256k1",
+    "hmac",
+)
+USAGES: Final = ("sign", "decrypt", "derive", "encrypt", "verify")
+OPTIONS: Final = ("rsa-pkcs1-decrypt", "all-aes-modes")
 HASHES: Final = ("sha256", "sha384", "sha512")
 
 ENABLE_DESCRIPTION: Final = (
@@ -19,6 +32,11 @@ USER_DESCRIPTION: Final = (
     "Crypto users own application keys. See docs/hsm/applications.md. "
     "For kmsuser and KMIP clients, use `hsm service-user`."
 )
+ALLOW_DESCRIPTION: Final = (
+    "Relaxes a default for the keys that a crypto user creates from now on. With rsa-pkcs1-decrypt, its RSA keys also "
+    "decrypt PKCS #1 v1.5: a program that reveals whether the padding was valid lets an attacker decrypt and sign. "
+    "With all-aes-modes, its AES keys get CBC and CTR as well as GCM: whoever can use those can forge GCM messages."
+)
 KEY_DESCRIPTION: Final = (
     "Manages and uses a crypto user's application keys. See docs/hsm/applications.md. For the keys of a custom key "
     "store, use `hsm cluster-key`."
@@ -28,8 +46,8 @@ SIGN_DESCRIPTION: Final = (
     "SIGNATURE FILE` verifies the result."
 )
 IMPORT_DESCRIPTION: Final = (
-    "Imports an existing private key or AES key. The key is wrapped on this machine, so that only a token can unwrap "
-    "it. Delete the file afterwards."
+    "Imports an existing private key, AES key or HMAC key. The key is wrapped on this machine, so that only a token "
+    "can unwrap it. Delete the file afterwards."
 )
 
 Run = Callable[[argparse.Namespace, Output], int | None]
@@ -59,8 +77,10 @@ def add_to(
 def _add_users(
     group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
 ) -> None:
-    def command(name: str, help_text: str, function: str, *, takes_user: bool = True) -> argparse.ArgumentParser:
-        parser = officers(group, name, help_text, later("crypto_users", function))
+    def command(
+        name: str, help_text: str, function: str, *, takes_user: bool = True, **more: str
+    ) -> argparse.ArgumentParser:
+        parser = officers(group, name, help_text, later("crypto_users", function), **more)
         if takes_user:
             parser.add_argument("user", metavar="NAME", help="the crypto user")
         return parser
@@ -81,6 +101,11 @@ def _add_users(
     )
     delete = command("delete", "delete a crypto user", "delete")
     delete.add_argument("--with-keys", action="store_true", help="also delete its keys and certificates permanently")
+    for parser in (
+        command("allow", "turn on a riskier mechanism for a user's new keys", "allow", description=ALLOW_DESCRIPTION),
+        command("disallow", "turn such a mechanism off again", "disallow"),
+    ):
+        parser.add_argument("option", choices=OPTIONS, metavar="OPTION", help=" or ".join(OPTIONS))
     command("keys", "list the keys and certificates of all users", "list_keys", takes_user=False)
     delete_key = command("delete-key", "delete any user's key or certificate", "delete_key", takes_user=False)
     delete_key.add_argument("name", metavar="OBJECT", help="the name that `hsm user keys` shows: 32 hexadecimal digits")
@@ -96,8 +121,10 @@ def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentPars
     generate = _user_command(group, "generate", "generate a key inside the HSMs", later)
     generate.add_argument("--type", required=True, choices=KEY_TYPES, metavar="TYPE", help=", ".join(KEY_TYPES))
     imported = _user_command(group, "import", "import an existing key", later, description=IMPORT_DESCRIPTION)
-    _add_input(imported, "a private key (PEM or DER), or with --aes the key's raw bytes")
-    imported.add_argument("--aes", action="store_true", help="the file holds an AES key")
+    _add_input(imported, "a private key (PEM or DER), or with --aes or --hmac the key's raw bytes")
+    secret = imported.add_mutually_exclusive_group()
+    secret.add_argument("--aes", action="store_true", help="the file holds an AES key")
+    secret.add_argument("--hmac", action="store_true", help="the file holds an HMAC key of up to 64 bytes")
     imported.add_argument(
         "--key-passphrase-file", type=Path, metavar="FILE", help="read the passphrase of an encrypted key from here"
     )
@@ -108,7 +135,15 @@ def _add_key_management(group: "argparse._SubParsersAction[argparse.ArgumentPars
             "--usage",
             action="append",
             choices=USAGES,
-            help="an operation that the key allows; repeat for more (default: sign; for AES, encrypt and decrypt)",
+            help="an operation that the key allows; repeat for more (default: sign; for AES and HMAC, all)",
+        )
+        parser.add_argument(
+            "--mechanism",
+            action="append",
+            default=[],
+            metavar="NAME",
+            help="a PKCS #11 mechanism that the key allows, such as CKM_AES_CBC_PAD; repeat for more "
+            "(default: all; for AES, only CKM_AES_GCM)",
         )
     _user_command(group, "list", "list the keys and certificates that you can use", later, logs_in=False)
     share = _user_command(group, "share", "let another user use a key", later)

@@ -28,6 +28,7 @@ from keycluster.client.hsm.wrapping import wrap_key
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.wire.hsm_allowed_mechanisms import allowed_mechanisms, mechanism_name, possible_mechanisms
 from keycluster.cluster.wire.hsm_applications import (
     ID_BYTES_MAX,
     LABEL_CHARS_MAX,
@@ -36,7 +37,7 @@ from keycluster.cluster.wire.hsm_applications import (
     ObjectInfo,
 )
 from keycluster.cluster.wire.hsm_attributes import is_destroyable
-from keycluster.cluster.wire.hsm_mechanisms import Hash, KeyType, Usage
+from keycluster.cluster.wire.hsm_mechanisms import HMAC_KEY_BYTES, Hash, KeyType, Usage, possible_usage
 from keycluster.node.hsm.applications.checks import key_type_of
 
 ID_BYTES: Final = 16
@@ -71,20 +72,30 @@ def run_change_password(options: argparse.Namespace, output: Output) -> int:
 
 def run_generate(options: argparse.Namespace, output: Output) -> None:
     key_type, attributes = KeyType(options.type), _attributes(options)
+    usage, mechanisms = _usage(options, key_type), _mechanisms(options, key_type)
     with _client(options) as client:
         _check_unique(client, attributes)
         if key_type.is_rsa and not output.json:
             print(f"generating an {key_type} key", file=sys.stderr, flush=True)
-        _print_created(client.generate_key(key_type, _usage(options, key_type), attributes), output)
+        _print_created(client.generate_key(key_type, usage, attributes, mechanisms=mechanisms), output)
 
 
 def run_import(options: argparse.Namespace, output: Output) -> None:
     attributes = _attributes(options)
-    key_type, material, public_key = _read_aes_key(options) if options.aes else _read_private_key(options)
+    read = _read_aes_key if options.aes else _read_hmac_key if options.hmac else _read_private_key
+    key_type, material, public_key = read(options)
+    usage, mechanisms, wrap = _usage(options, key_type), _mechanisms(options, key_type), partial(wrap_key, material)
     with _client(options) as client:
         _check_unique(client, attributes)
-        usage, wrap = _usage(options, key_type), partial(wrap_key, material)
-        _print_created(client.import_key(key_type, usage, attributes, public_key=public_key, wrap=wrap), output)
+        key = client.import_key(key_type, usage, attributes, public_key=public_key, wrap=wrap, mechanisms=mechanisms)
+        _print_created(key, output)
+
+
+def _read_hmac_key(options: argparse.Namespace) -> tuple[KeyType, bytes, bytes]:
+    material = read_bytes(options.source, "an HMAC key")
+    if not 0 < len(material) <= HMAC_KEY_BYTES:
+        raise CommandFailed(f"{options.source} has {len(material):,} bytes, but an HMAC key has 1 to {HMAC_KEY_BYTES}")
+    return KeyType.HMAC, material.ljust(HMAC_KEY_BYTES, b"\0"), b""
 
 
 def _read_aes_key(options: argparse.Namespace) -> tuple[KeyType, bytes, bytes]:
@@ -112,7 +123,7 @@ def _read_private_key(options: argparse.Namespace) -> tuple[KeyType, bytes, byte
         raise CommandFailed(f"{options.source} is not a private key in PEM or DER{suffix}") from None
     key_type = key_type_of(key.public_key())
     if key_type is None:
-        raise CommandFailed("the key must be RSA of 2048, 3072 or 4096 bits, or EC P-256, P-384 or P-521")
+        raise CommandFailed("the key must be RSA of 2048, 3072 or 4096 bits, or EC P-256, P-384, P-521 or secp256k1")
     public_key = key.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
     return key_type, key.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()), public_key
 
@@ -139,7 +150,14 @@ def _attributes(options: argparse.Namespace) -> Attributes:
 def _usage(options: argparse.Namespace, key_type: KeyType) -> Usage:
     if options.usage:
         return Usage(sum({Usage[name.upper()] for name in options.usage}))
-    return Usage.ENCRYPT | Usage.DECRYPT if key_type.is_aes else Usage.SIGN
+    return possible_usage(key_type) if key_type.is_symmetric else Usage.SIGN
+
+
+def _mechanisms(options: argparse.Namespace, key_type: KeyType) -> list[int]:
+    possible = {mechanism_name(number): number for number in possible_mechanisms(key_type)}
+    if unknown := [name for name in options.mechanism if name not in possible]:
+        raise CommandFailed(f"{key_type} keys have no mechanism {unknown[0]!r}", hint=f"use {', '.join(possible)}")
+    return sorted({possible[name] for name in options.mechanism})
 
 
 def _check_unique(client: HsmClient, attributes: Attributes) -> None:
@@ -188,12 +206,16 @@ def print_objects(objects: Sequence[ObjectInfo], output: Output) -> None:
 
 
 def _as_json(info: ObjectInfo) -> dict[str, Any]:
+    mechanisms = () if info.key_type is None else allowed_mechanisms(info.key_type, info.mechanisms)
     return {
         "Name": info.name.hex(),
         "Label": info.attributes.label,
         "Id": info.attributes.id.hex(),
-        "Type": "certificate" if info.key_type is None else info.key_type.value,
+        "Type": (info.key_type or info.content_type).value,
         "Usage": [str(flag.name).lower() for flag in Usage(info.usage)],
+        "Mechanisms": [mechanism_name(number) for number in mechanisms],
+        "DecryptsPkcs1": info.decrypts_pkcs1,
+        "Destroyable": is_destroyable(info.attributes),
         "Owner": info.owner,
         "SharedWith": list(info.shared_with),
         "Imported": info.is_imported,
@@ -202,7 +224,7 @@ def _as_json(info: ObjectInfo) -> dict[str, Any]:
 
 
 def _find(objects: Sequence[ObjectInfo], wanted: str, *, or_certificate: bool = False) -> ObjectInfo:
-    """Finds a key by name or label. With `or_certificate`, a certificate is found if no key matches."""
+    """Finds a key by name or label. With `or_certificate`, another object is found if no key matches."""
     named = [each for each in objects if each.name.hex() == wanted.lower()]
     matches = named or [each for each in objects if each.attributes.label == wanted]
     found = [each for each in matches if each.key_type is not None] or (matches if or_certificate else [])
@@ -217,7 +239,8 @@ def _find(objects: Sequence[ObjectInfo], wanted: str, *, or_certificate: bool = 
 def _find_pair(objects: Sequence[ObjectInfo], wanted: str) -> ObjectInfo:
     key = _find(objects, wanted)
     if not key.public:
-        raise CommandFailed(f"{wanted!r} is an AES key, but this command needs an RSA or EC key")
+        kind = "HMAC" if key.key_type is KeyType.HMAC else "AES"
+        raise CommandFailed(f"{wanted!r} is an {kind} key, but this command needs an RSA or EC key")
     return key
 
 
@@ -226,7 +249,7 @@ def _certificates_of(key: ObjectInfo, objects: Sequence[ObjectInfo]) -> list[Obj
     if key.key_type is None or not key.attributes.id:
         return []
     beside = [each for each in objects if (each.owner, each.attributes.id) == (key.owner, key.attributes.id)]
-    certificates = [each for each in beside if each.key_type is None and key.public and key.public in each.public]
+    certificates = [each for each in beside if each.is_certificate and key.public and key.public in each.public]
     return sorted(certificates, key=lambda each: -each.created_at)
 
 

@@ -42,6 +42,8 @@ from keycluster.cluster.wire.hsm_applications import (
     ObjectInfo,
     Objects,
     SetCryptoUser,
+    SetUserOption,
+    UserOption,
     certificate_name,
 )
 from keycluster.cluster.wire.hsm_facts import FactKind
@@ -136,6 +138,34 @@ def delete(options: argparse.Namespace, output: Output) -> int:
     return report_outcome(output, {"User": name}, [f"{name} is deleted"], with_officer(options, act))
 
 
+def allow(options: argparse.Namespace, output: Output) -> int:
+    return _set_option(options, output, is_allowed=True)
+
+
+def disallow(options: argparse.Namespace, output: Output) -> int:
+    return _set_option(options, output, is_allowed=False)
+
+
+def _set_option(options: argparse.Namespace, output: Output, *, is_allowed: bool) -> int:
+    request = SetUserOption(_checked_name(options.user), UserOption(options.option), is_allowed)
+
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Outcome:
+        statuses = (await officer.ask_living(read_status)).received
+        if outdated := [
+            node for node, each in statuses.items() if each.link_version < FactKind.USER_OPTION.link_version
+        ]:
+            raise CommandFailed(f"for this option, {', '.join(outdated)} must first run release 0.4.0 or later")
+        return await officer.update(request)
+
+    value = {"User": request.user, "Option": request.option.value, "Allowed": is_allowed}
+    line = (
+        f"{request.option} is on for new keys of {request.user}"
+        if is_allowed
+        else f"{request.option} is off for {request.user}"
+    )
+    return report_outcome(output, value, [line], with_officer(options, act))
+
+
 def list_users(options: argparse.Namespace, output: Output) -> None:
     async def act(
         officer: Officer, _known: KnownCluster, _environment: Environment
@@ -157,8 +187,10 @@ def list_users(options: argparse.Namespace, output: Output) -> None:
         values.append(
             {"Name": name, "Locked": is_locked, "Objects": objects, "Connections": connections, "Credentials": serials}
         )
+        values[-1]["Options"] = allowed = sorted({option for each in statuses for option in each.options})
+        rows[-1].append(" ".join(allowed))
     value = {"Users": values, "Missing": list(lists.missing)}
-    output.table(["USER", "STATE", "OBJECTS", "CONNECTIONS", "CREDENTIALS"], rows, value=value)
+    output.table(["USER", "STATE", "OBJECTS", "CONNECTIONS", "CREDENTIALS", "OPTIONS"], rows, value=value)
     warn_of_missing(lists.missing)
 
 

@@ -19,13 +19,16 @@ DESCRIPTION: Final = (
     "Lets OpenSSL, ssh, Java, nginx and others use a crypto user's keys through PKCS #11. See docs/hsm/pkcs11.md."
 )
 SETUP_DESCRIPTION: Final = (
-    "Writes a module file for p11-kit, and prints the token's URI and the settings for applications. It doesn't "
-    "contact the HSMs, and is safe to repeat."
+    "Writes a module file for p11-kit, and prints the token's URI, the settings for applications, and the mechanisms "
+    "that the installed p11-kit can't pass on. It doesn't contact the HSMs, and is safe to repeat."
 )
 SERVE_DESCRIPTION: Final = (
     "Serves one application over standard input and output, in p11-kit's RPC protocol. p11-kit starts this command."
 )
 LABEL_BYTES_MAX: Final = 32
+AES_MODES: Final = {"gcm": ("AES_GCM",), "cbc": ("AES_CBC", "AES_CBC_PAD"), "ctr": ("AES_CTR",)}
+MECHANISMS_S_MAX: Final = 60.0
+"""Timeout for asking p11-kit for its mechanisms, for which it starts the library's process."""
 MODULE_HEADER: Final = "# Written by `keycluster hsm pkcs11 setup`.\n"
 SYSTEM_MODULES: Final = Path("/etc/pkcs11/modules")
 
@@ -40,6 +43,13 @@ def add_to(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None
             "--credentials", type=Path, required=True, metavar="FILE", help="a file from `hsm user credentials`"
         )
         parser.add_argument("--label", type=_label, help="the token's label (default: the crypto user's name)")
+        parser.add_argument(
+            "--aes-mode",
+            action="append",
+            default=[],
+            choices=AES_MODES,
+            help="a mode for new AES keys whose template lists no mechanisms; repeat for more (default: gcm)",
+        )
         parser.add_argument("--json", action="store_true", help="print JSON")
         parser.set_defaults(run=run)
     setup.add_argument(
@@ -48,6 +58,9 @@ def add_to(group: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None
         metavar="DIR",
         help=f"the directory for the module file (default: {SYSTEM_MODULES} for root, otherwise "
         "~/.config/pkcs11/modules)",
+    )
+    setup.add_argument(
+        "--client-library", type=Path, metavar="FILE", help="the p11-kit-client.so to use (default: the system's)"
     )
 
 
@@ -78,6 +91,7 @@ def _setup(options: argparse.Namespace, output: Output) -> None:
     # -I: the application's working directory and PYTHONPATH mustn't choose the code that sees the password.
     command = [sys.executable, "-I", "-m", "keycluster", "hsm", "pkcs11", "serve"]
     command += ["--credentials", str(options.credentials.absolute()), f"--label={label}"]
+    command += [f"--aes-mode={mode}" for mode in options.aes_mode]
     if not all(word.isprintable() and "\\" not in word for word in command):
         raise CommandFailed("p11-kit can't pass on a path or label that has a backslash or a control character")
     address, escaped = f"|{shlex.join(command)}", quote(label, safe="")
@@ -87,6 +101,8 @@ def _setup(options: argparse.Namespace, output: Output) -> None:
         file.write(f"{MODULE_HEADER}remote: {address}\n".encode())
     uri = f"pkcs11:manufacturer=Keycluster;token={escaped}"
     proxy, client = _find_library("p11-kit-proxy.so"), _find_library("pkcs11/p11-kit-client.so")
+    client = str(options.client_library.absolute()) if options.client_library else client
+    blocked = None if client is None else _blocked_mechanisms(client, address)
     missing = "not found: install p11-kit and its modules"
     output.result(
         {
@@ -96,6 +112,7 @@ def _setup(options: argparse.Namespace, output: Output) -> None:
             "ProxyLibrary": proxy,
             "ClientLibrary": client,
             "ServerAddress": address,
+            "BlockedMechanisms": blocked,
         },
         lines=[
             f"Wrote {path}",
@@ -105,8 +122,37 @@ def _setup(options: argparse.Namespace, output: Output) -> None:
             "For a library that has only this token, and needs no module file:",
             f"  export P11_KIT_SERVER_ADDRESS={shlex.quote(address)}",
             f"  Library: {client or missing}",
+            *([] if client is None else _about_p11_kit(client, blocked)),
         ],
     )
+
+
+def _blocked_mechanisms(library: str, address: str) -> list[str] | None:
+    """Returns the token's mechanisms that this p11-kit client hides, or None if it can't reach the token."""
+    import subprocess
+
+    from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS
+    from keycluster.cluster.wire.hsm_allowed_mechanisms import mechanism_name
+    from keycluster.node.hsm.token.pkcs11.module import Module
+
+    # In a process of its own, because the library reads its address from the environment, and may crash or hang.
+    script = f"import sys, {Module.__module__} as m; print(*m.Module(sys.argv[1]).mechanisms(0))"
+    command, variables = [sys.executable, "-I", "-c", script, library], os.environ | {"P11_KIT_SERVER_ADDRESS": address}
+    try:
+        done = subprocess.run(command, env=variables, capture_output=True, timeout=MECHANISMS_S_MAX, check=True)
+        passed = set(map(int, done.stdout.split()))
+    except (subprocess.SubprocessError, OSError, ValueError):
+        return None
+    return [mechanism_name(number) for number in MECHANISMS if number not in passed]
+
+
+def _about_p11_kit(library: str, blocked: list[str] | None) -> list[str]:
+    if blocked is None:
+        return [f"{library} can't list the token's mechanisms: check that it is p11-kit's client"]
+    never = "No version of p11-kit passes on EdDSA or AES key wrap, so the token doesn't offer them."
+    if not blocked:
+        return ["This p11-kit passes on all of the token's mechanisms.", never]
+    return [f"This p11-kit can't pass on these mechanisms, which need 0.25 or later: {', '.join(blocked)}", never]
 
 
 def _default_modules() -> Path:
@@ -133,6 +179,7 @@ def _serve(options: argparse.Namespace, _output: Output) -> None:
 
     from keycluster.client.hsm.client import HsmClient
     from keycluster.client.hsm.pkcs11.server import Server, TruncatedFrame
+    from keycluster.cluster.wire.pkcs11 import CKM
 
     resource.setrlimit(resource.RLIMIT_CORE, (0, 0))  # The password is in memory.
     credentials, label = _read(options)
@@ -142,10 +189,11 @@ def _serve(options: argparse.Namespace, _output: Output) -> None:
     # last as long as the application does.
     for number in (signal.SIGINT, signal.SIGHUP, signal.SIGQUIT):
         signal.signal(number, signal.SIG_IGN)
+    aes_mechanisms = tuple(sorted({int(CKM[name]) for mode in options.aes_mode for name in AES_MODES[mode]}))
     with HsmClient(credentials) as client, open(0, "rb", closefd=False) as requests:
         threading.Thread(target=client.follow_members, args=(threading.Event(),), daemon=True).start()
         try:
-            Server(client, label, send=_send, warn=_warn).run(requests)
+            Server(client, label, send=_send, warn=_warn, aes_mechanisms=aes_mechanisms).run(requests)
         except TruncatedFrame:
             raise CommandFailed("the application closed the connection in the middle of a request") from None
 

@@ -19,7 +19,7 @@ from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, TokenSecrets,
 
 
 def probe_module(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 0 only if every feature was tested and works. Raises CommandFailed."""
+    """Returns exit status 0 only if every required feature was tested and works. Raises CommandFailed."""
     if (options.user_pin_file and not options.label) or (options.so_pin_file and not options.user_pin_file):
         raise CommandFailed("--so-pin-file needs --user-pin-file, which needs --label", status=2)
     if not options.module.is_file():
@@ -38,7 +38,9 @@ def probe_module(options: argparse.Namespace, output: Output) -> int:
         hint = "give the module's environment variables with --variable NAME=VALUE"
         raise CommandFailed(str(error), hint=hint if "C_Initialize" in str(error) else None) from None
     _print(report, output)
-    return int(any(finding.outcome is not Outcome.OK for finding in report.findings))
+    return int(
+        any(each.outcome is not Outcome.OK and each.feature.need is not Need.OPTIONAL for each in report.findings)
+    )
 
 
 def _variable(text: str) -> tuple[str, str]:

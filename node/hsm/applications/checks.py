@@ -1,5 +1,6 @@
 """Validates requests for application keys, so that every kind of token gives the same error and gets no bad input."""
 
+from collections.abc import Sequence
 from typing import Final
 
 from cryptography import x509
@@ -8,7 +9,16 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
 
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_allowed_mechanisms import (
+    allowed_mechanisms,
+    is_allowed,
+    mechanism_name,
+    possible_mechanisms,
+)
+from keycluster.cluster.wire.hsm_applications import ContentType
 from keycluster.cluster.wire.hsm_mechanisms import (
+    CBC,
+    CTR,
     DATA_BYTES_MAX,
     GCM_NONCE_BYTES,
     GCM_TAG_BYTES,
@@ -20,12 +30,10 @@ from keycluster.cluster.wire.hsm_mechanisms import (
     mechanisms_of,
     possible_usage,
 )
+from keycluster.node.hsm.token.operation_checks import block_mode_problem
+from keycluster.node.hsm.token.public_keys import CURVES, names_algorithm
 
-CURVES: Final[dict[KeyType, ec.EllipticCurve]] = {
-    KeyType.P256: ec.SECP256R1(),
-    KeyType.P384: ec.SECP384R1(),
-    KeyType.P521: ec.SECP521R1(),
-}
+PUBLIC_MODULUS_BITS: Final = range(2_048, 16_385)
 PKCS1_PADDING_BYTES: Final = 11
 ECDSA_DIGEST_BYTES_MAX: Final = 1_024
 _MECHANISMS: Final = {key_type: mechanisms_of(key_type) for key_type in KeyType}
@@ -39,6 +47,12 @@ def check_usage(key_type: KeyType, usage: int) -> None:
         raise HsmRefusal(HsmCode.INVALID, f"a key of type {key_type} can only {names}")
 
 
+def check_mechanisms(key_type: KeyType, listed: Sequence[int]) -> None:
+    """Programs list mechanisms that no member has, such as key wrapping. It is enough if one of the list is usable."""
+    if listed and not set(listed) & set(possible_mechanisms(key_type)):
+        raise HsmRefusal(HsmCode.INVALID, f"none of the allowed mechanisms works with a key of type {key_type}")
+
+
 def key_type_of(public_key: object) -> KeyType | None:
     """Returns the type of a public key of `cryptography`, or None if application keys can't have it."""
     if isinstance(public_key, rsa.RSAPublicKey):
@@ -50,7 +64,7 @@ def key_type_of(public_key: object) -> KeyType | None:
 
 def canonical_public_key(key_type: KeyType, public_key: bytes) -> bytes:
     """Returns the public key of an import in its usual encoding. Raises `HsmRefusal` if it has another type."""
-    if key_type.is_aes:
+    if key_type.is_symmetric:
         return b""
     try:
         loaded = load_der_public_key(public_key)
@@ -61,26 +75,54 @@ def canonical_public_key(key_type: KeyType, public_key: bytes) -> bytes:
     return loaded.public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo)
 
 
-def check_certificate(certificate: bytes) -> None:
+def check_content(content_type: ContentType, content: bytes) -> None:
+    if content_type is ContentType.CERTIFICATE:
+        _check_certificate(content)
+    elif content_type is ContentType.PUBLIC_KEY:
+        _check_public_key(content)
+
+
+def _check_public_key(der: bytes) -> None:
+    try:
+        is_known = names_algorithm(KeyType.RSA_2048, der) or names_algorithm(KeyType.P256, der)
+        key = load_der_public_key(der) if is_known else None
+    except (ValueError, UnsupportedAlgorithm):
+        key = None
+    if key_type_of(key) is None and not (isinstance(key, rsa.RSAPublicKey) and key.key_size in PUBLIC_MODULUS_BITS):
+        text = "a public key must be a SubjectPublicKeyInfo in DER: RSA of 2048 to 16384 bits, or on a supported curve"
+        raise HsmRefusal(HsmCode.INVALID, text)
+
+
+def _check_certificate(certificate: bytes) -> None:
     try:
         x509.load_der_x509_certificate(certificate)
     except (ValueError, x509.InvalidVersion):
         raise HsmRefusal(HsmCode.INVALID, "this is not an X.509 certificate in DER") from None
 
 
-def check_operation(key_type: KeyType, usage: int, operation: Operation) -> None:
-    """Raises `HsmRefusal` unless a key of this type and usage can perform the operation."""
+def check_operation(key_type: KeyType, usage: int, listed: Sequence[int], operation: Operation) -> None:
+    """Raises `HsmRefusal` unless a key of this type, usage and list of mechanisms can perform the operation."""
     mechanism = operation.mechanism
     if mechanism not in _MECHANISMS[key_type]:
         raise HsmRefusal(HsmCode.MECHANISM_INVALID, f"{mechanism} doesn't work with a key of type {key_type}")
     if not usage & _USAGES[mechanism]:
         raise HsmRefusal(HsmCode.USAGE_NOT_ALLOWED, f"the key may not {str(USAGES[mechanism].name).lower()}")
-    if key_type.is_ec:
+    if not is_allowed(key_type, listed, operation):
+        names = ", ".join(map(mechanism_name, allowed_mechanisms(key_type, listed)))
+        raise HsmRefusal(HsmCode.USAGE_NOT_ALLOWED, f"the key allows only {names}")
+    if key_type is KeyType.HMAC:
+        mac_bytes = HASH_BYTES[operation.hash] if mechanism is Mechanism.HMAC_VERIFY else 0
+        _check_length(operation, mac_bytes, mac_bytes + DATA_BYTES_MAX)
+    elif mechanism in CBC or mechanism in CTR:
+        _check_length(operation, 1, DATA_BYTES_MAX)
+        if problem := block_mode_problem(operation):
+            raise HsmRefusal(HsmCode.MECHANISM_INVALID, problem)
+    elif key_type.is_ec:
         _check_ec(key_type, operation)
     elif key_type.is_rsa:
         _check_rsa(key_type.bits // 8, operation)
     else:
-        _check_aes(operation)
+        _check_gcm(operation)
 
 
 def _check_ec(key_type: KeyType, operation: Operation) -> None:
@@ -108,13 +150,15 @@ def _check_rsa(modulus_bytes: int, operation: Operation) -> None:
         raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, f"a ciphertext for this key has {modulus_bytes} bytes")
 
 
-def _check_aes(operation: Operation) -> None:
+def _check_gcm(operation: Operation) -> None:
     if len(operation.nonce) != GCM_NONCE_BYTES:
         raise HsmRefusal(HsmCode.MECHANISM_INVALID, f"AES-GCM needs a nonce of {GCM_NONCE_BYTES} bytes")
     if operation.mechanism is Mechanism.AES_GCM_ENCRYPT:
         _check_length(operation, 0, DATA_BYTES_MAX)
     elif len(operation.data) < GCM_TAG_BYTES:
         raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, "the ciphertext is too short")
+    else:
+        _check_length(operation, GCM_TAG_BYTES, DATA_BYTES_MAX + GCM_TAG_BYTES)
 
 
 def _check_length(operation: Operation, least: int, most: int) -> None:

@@ -18,6 +18,8 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_applications import (
     OBJECTS_PER_PAGE,
+    ContentType,
+    CopyKey,
     CryptoUserList,
     CryptoUserStatus,
     DeleteCryptoUser,
@@ -35,8 +37,10 @@ from keycluster.cluster.wire.hsm_applications import (
     ReadMaskingState,
     SetAttributes,
     SetCryptoUser,
+    SetUserOption,
     ShareKey,
     StoreCertificate,
+    StoreObject,
     TakeMaskingKeys,
     UseKey,
     WrappingKey,
@@ -53,7 +57,16 @@ from keycluster.node.hsm.tenant import KMIP_CLIENT
 
 WRITES_PER_SECOND: Final = 100
 """The rate at which one crypto user may create, change and delete objects at one member."""
-_WRITES: Final = (GenerateKey, ImportWrappedKey, StoreCertificate, SetAttributes, ShareKey, DeleteObject)
+_WRITES: Final = (
+    GenerateKey,
+    ImportWrappedKey,
+    StoreCertificate,
+    StoreObject,
+    CopyKey,
+    SetAttributes,
+    ShareKey,
+    DeleteObject,
+)
 
 
 class ApplicationCommands:
@@ -82,7 +95,12 @@ class ApplicationCommands:
             GenerateKey: lambda client, request, _: keys.generate(own(client), request),
             ReadImportKey: self._read_import_key,
             ImportWrappedKey: lambda client, request, _: keys.import_wrapped(own(client), request),
-            StoreCertificate: lambda client, request, _: keys.store_certificate(own(client), request),
+            StoreCertificate: lambda client, request, _: keys.store(
+                own(client),
+                StoreObject(request.creation, request.attributes, ContentType.CERTIFICATE, request.certificate),
+            ),
+            StoreObject: lambda client, request, _: keys.store(own(client), request),
+            CopyKey: lambda client, request, _: keys.copy(own(client), request),
             SetAttributes: lambda client, request, _: keys.set_attributes(
                 own(client), request.name, request.attributes
             ),
@@ -95,6 +113,9 @@ class ApplicationCommands:
             EnableApplications: lambda _client, _request, _: masking.enable(),
             SetCryptoUser: self._set_user,
             DeleteCryptoUser: self._delete_user,
+            SetUserOption: lambda _client, request, _: keys.set_option(
+                users.account(request.user), request.option, is_allowed=request.is_allowed
+            ),
             ListCryptoUsers: self._list_users,
             ReadMaskingState: lambda _client, _request, _: masking.state(),
             OfferMaskingKeys: lambda _client, _request, _: masking.make_transport_key(),
@@ -128,8 +149,14 @@ class ApplicationCommands:
         return Session(HSM_LINK_VERSION, self._me.cluster_id, self._me.node, self._me.az, HsmRole.CRYPTO_USER)
 
     async def _list_objects(self, client: ClientSession, request: ListObjects, _request_id: bytes) -> Objects:
-        account = self._account_or_officer(client)
-        return Objects(tuple(self._keys.objects(account, after=request.after, limit=OBJECTS_PER_PAGE)))
+        objects = self._keys.objects(
+            self._account_or_officer(client),
+            after=request.after,
+            limit=OBJECTS_PER_PAGE,
+            link_version=request.link_version,
+            is_logged_in=client.role is not HsmRole.APPLICATION,
+        )
+        return Objects(tuple(objects))
 
     async def _read_import_key(self, _client: ClientSession, _request: ReadImportKey, _id: bytes) -> WrappingKey:
         return WrappingKey(await self._keys.import_key())
@@ -155,21 +182,37 @@ class ApplicationCommands:
             account, user = self.users.account(name), self.users.find(name)
             connections = self.users.connections[certificate_name(*account)]
             is_locked = user is not None and user.is_locked
-            statuses.append(CryptoUserStatus(*account, is_locked, self._keys.count(account), connections))
+            statuses.append(
+                CryptoUserStatus(
+                    *account, is_locked, self._keys.count(account), connections, self._keys.options(account)
+                )
+            )
         return CryptoUserList(tuple(statuses), (await self._masking.state()).is_enabled)
 
 
 def subject_of(request: HsmRequest, response: HsmMessage | HsmRefusal | None) -> str:
     """Returns the object or user that one of these requests refers to, for the log."""
-    if isinstance(request, UseKey):
-        return f"{request.name.hex()} {request.operation.mechanism}"
-    if isinstance(request, ShareKey):
-        return f"{request.name.hex()} {'+' if request.is_shared else '-'}{request.user}"
-    if isinstance(request, SetAttributes | DeleteObject):
-        return request.name.hex()
-    if isinstance(request, LogInCryptoUser | SetCryptoUser | DeleteCryptoUser):
-        return request.user
-    return f"{response.name.hex()} {response.key_type or 'certificate'}" if isinstance(response, ObjectInfo) else ""
+    created = (
+        f"{response.name.hex()} {response.key_type or response.content_type}"
+        if isinstance(response, ObjectInfo)
+        else ""
+    )
+    match request:
+        case UseKey(name, operation):
+            subject = f"{name.hex()} {operation.mechanism}"
+        case ShareKey(name, user, is_shared):
+            subject = f"{name.hex()} {'+' if is_shared else '-'}{user}"
+        case SetUserOption(user, option, is_allowed):
+            subject = f"{user} {'+' if is_allowed else '-'}{option}"
+        case CopyKey():
+            subject = f"{created} from {request.name.hex()}".lstrip()
+        case SetAttributes(name) | DeleteObject(name):
+            subject = name.hex()
+        case LogInCryptoUser(user) | SetCryptoUser(user) | DeleteCryptoUser(user):
+            subject = user
+        case _:
+            subject = created
+    return subject
 
 
 def _throttled() -> HsmRefusal:

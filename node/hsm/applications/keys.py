@@ -8,6 +8,7 @@ from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterable, Sequence
 from contextlib import suppress
 from dataclasses import dataclass, field
+from itertools import islice
 from typing import Final
 
 import msgspec
@@ -15,31 +16,36 @@ import trio
 
 from keycluster.cluster.environment import Clock
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, Content, HsmCode, HsmRefusal, Spread
+from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, KEY_NAME_BYTES, Content, HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_applications import (
     OBJECTS_MAX,
     OBJECTS_PER_USER_MAX,
     SHARES_MAX,
     Attributes,
+    ContentType,
+    CopyKey,
     Creation,
     GenerateKey,
     ImportWrappedKey,
     ObjectInfo,
-    StoreCertificate,
+    StoreObject,
     UseKey,
+    UserOption,
 )
-from keycluster.cluster.wire.hsm_attributes import is_destroyable
-from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, ShareFact
-from keycluster.cluster.wire.hsm_mechanisms import ImportKey
+from keycluster.cluster.wire.hsm_attributes import is_destroyable, is_private
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, ShareFact, UserOptionFact
+from keycluster.cluster.wire.hsm_mechanisms import ImportKey, Mechanism
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX
 from keycluster.node.hsm.applications.checks import (
     canonical_public_key,
-    check_certificate,
+    check_content,
+    check_mechanisms,
     check_operation,
     check_usage,
 )
-from keycluster.node.hsm.applications.restrictions import check_deletion, check_update
+from keycluster.node.hsm.applications.restrictions import check_copy, check_deletion, check_update
 from keycluster.node.hsm.applications.shares import SharedViews, names_for_share
+from keycluster.node.hsm.applications.user_options import has_option, new_key_mechanisms, option_record_name
 from keycluster.node.hsm.keys import refusal_of
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import require_version
@@ -48,6 +54,7 @@ from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.token.interface import KeyNotAccepted, KeyOperation, MaskedKey, Token, TokenError
+from keycluster.node.hsm.token.masking import Purpose
 
 NAME_LABEL: Final = b"keycluster/hsm/application-object/1"
 PROTECTED_NAME_LABEL: Final = b"keycluster/hsm/protected-object/1"
@@ -95,17 +102,31 @@ class ApplicationKeys:
             raise _not_found(name)
         return self._describe(account, name)
 
-    def objects(self, account: Account | None, *, after: bytes = b"", limit: int = OBJECTS_MAX) -> list[ObjectInfo]:
+    def objects(
+        self,
+        account: Account | None,
+        *,
+        after: bytes = b"",
+        limit: int = OBJECTS_MAX,
+        link_version: int = HSM_LINK_VERSION,
+        is_logged_in: bool = True,
+    ) -> list[ObjectInfo]:
         """Lists the account's objects by name, and then those shared with it. None is the officer, who sees all."""
+
+        def is_listed(name: bytes) -> bool:
+            content, attributes = stored[name].content, stored[name].attributes
+            if content is None or attributes is None or content.link_version > link_version:
+                return False
+            return is_logged_in or content.content_type is not ContentType.DATA or not is_private(attributes)
+
         stored = self._objects.by_name
         own: Iterable[bytes] = stored if account is None else self._objects.owned[account]
         shared = [] if account is None else list(self._shared.of(account))
         if after in shared:
             names = shared[shared.index(after) + 1 :]
         else:  # If `after` has just been unshared, this repeats some objects, but omits none.
-            names = sorted(name for name in own if name > after and stored[name].content and stored[name].attributes)
-            names += shared
-        return [self._describe(account, name) for name in names[:limit]]
+            names = sorted(name for name in own if name > after) + shared
+        return [self._describe(account, name) for name in islice(filter(is_listed, names), limit)]
 
     def count(self, account: Account) -> int:
         return sum(self._objects.by_name[name].attributes is not None for name in self._objects.owned[account])
@@ -119,9 +140,10 @@ class ApplicationKeys:
         if account is not None and account != owner_of(content):
             attributes, shares = self._shared.of(account)[name].attributes, {}
         shared_with = sorted(user for user, share in shares.items() if self._is_in_force(user, share))
+        public = b"" if account is None and content.content_type is ContentType.DATA else content.public
         return ObjectInfo(
-            name, content.owner, attributes, content.key_type, content.usage, content.public, content.is_imported,
-            content.created_at, tuple(shared_with),
+            name, content.owner, attributes, content.key_type, content.usage, public, content.is_imported,
+            content.created_at, tuple(shared_with), content.mechanisms, content.decrypts_pkcs1, content.content_type,
         )  # fmt: skip
 
     def _is_in_force(self, user: str, share: ShareFact) -> bool:
@@ -145,11 +167,11 @@ class ApplicationKeys:
     # Creation.
 
     async def generate(self, account: Account, request: GenerateKey) -> ObjectInfo:
-        check_usage(request.key_type, request.usage)
+        await self._check_new_key(request)
 
         async def generate() -> ObjectFact:
             key = await self._token.make_application_key(request.key_type)
-            return self._key_record(account, key, request.usage, is_imported=False)
+            return self._key_record(account, key, request, is_imported=False)
 
         return await self._create(account, request.creation, request.attributes, generate)
 
@@ -158,7 +180,7 @@ class ApplicationKeys:
         return await self._token.import_key()
 
     async def import_wrapped(self, account: Account, request: ImportWrappedKey) -> ObjectInfo:
-        check_usage(request.key_type, request.usage)
+        await self._check_new_key(request)
         public_key = canonical_public_key(request.key_type, request.public_key)
 
         async def rewrap() -> ObjectFact:
@@ -167,20 +189,50 @@ class ApplicationKeys:
             except KeyNotAccepted:  # One message for every cause, so that the import key is no decryption oracle.
                 text = "the key isn't wrapped to this member's import key, or doesn't match its type or public key"
                 raise HsmRefusal(HsmCode.INVALID, text) from None
-            return self._key_record(account, key, request.usage, is_imported=True)
+            return self._key_record(account, key, request, is_imported=True)
 
         return await self._create(account, request.creation, request.attributes, rewrap)
 
-    async def store_certificate(self, account: Account, request: StoreCertificate) -> ObjectInfo:
-        check_certificate(request.certificate)
+    async def store(self, account: Account, request: StoreObject) -> ObjectInfo:
+        check_content(request.content_type, request.content)
+        if request.content_type is not ContentType.CERTIFICATE:
+            await self._require_version_3("data objects and lone public keys")
 
         async def record() -> ObjectFact:
-            return ObjectFact(*account, None, 0, b"", request.certificate, True, self._clock.wall())
+            now = self._clock.wall()
+            return ObjectFact(*account, None, 0, b"", request.content, True, now, content_type=request.content_type)
 
         return await self._create(account, request.creation, request.attributes, record)
 
-    def _key_record(self, account: Account, key: MaskedKey, usage: int, *, is_imported: bool) -> ObjectFact:
-        return ObjectFact(*account, key.key_type, usage, key.wrapped, key.public_key, is_imported, self._clock.wall())
+    async def copy(self, account: Account, request: CopyKey) -> ObjectInfo:
+        await self._require_version_3("copies of keys")
+
+        async def record() -> ObjectFact:
+            original = self._find(account, request.name, must_own=True)
+            check_copy(self._describe(account, request.name), request)
+            mechanisms, now = request.mechanisms or original.mechanisms, self._clock.wall()
+            return msgspec.structs.replace(original, usage=request.usage, mechanisms=mechanisms, created_at=now)
+
+        return await self._create(account, request.creation, request.attributes, record)
+
+    async def _check_new_key(self, request: GenerateKey | ImportWrappedKey) -> None:
+        check_usage(request.key_type, request.usage)
+        check_mechanisms(request.key_type, request.mechanisms)
+        await self._masking.require(Purpose.of(request.key_type))
+        if request.key_type.link_version >= 3:
+            await self._require_version_3(f"{request.key_type} keys")
+        if request.mechanisms:
+            await self._require_version_3("a list of allowed mechanisms")
+
+    async def _require_version_3(self, feature: str) -> None:
+        await require_version(self._sharing, self._others, feature, version=3)
+
+    def _key_record(
+        self, account: Account, key: MaskedKey, request: GenerateKey | ImportWrappedKey, *, is_imported: bool
+    ) -> ObjectFact:
+        usage, now = request.usage, self._clock.wall()
+        mechanisms = new_key_mechanisms(self._sharing.store, account, key.key_type, usage, request.mechanisms)
+        return ObjectFact(*account, key.key_type, usage, key.wrapped, key.public_key, is_imported, now, *mechanisms)
 
     async def _create(
         self, account: Account, creation: Creation, attributes: Attributes, make: Callable[[], Awaitable[ObjectFact]]
@@ -247,11 +299,14 @@ class ApplicationKeys:
             text = f"nothing was created: no member outside AZ {az} can store a second copy"
             raise HsmRefusal(HsmCode.TOO_FEW_COPIES, text)
 
-    async def _store(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
-        """Signs and stores a record. Its version is the time, so the later update wins even if this member lags."""
+    def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
+        """Signs a record. Its version is the time, so the later update wins even if this member lags."""
         known = self._sharing.store.get(kind, name)
         version = max(self._now_ms(), 1 if known is None else known.version + 2)  # See `_record_names` for the gap.
-        fact = self._sharing.sign(kind, name, content, version=version)
+        return self._sharing.sign(kind, name, content, version=version)
+
+    async def _store(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
+        fact = self._sign(kind, name, content)
         errors = await self._objects.merge([fact])
         if errors and self._sharing.store.get(kind, name) is None:
             raise errors[0]
@@ -290,7 +345,7 @@ class ApplicationKeys:
 
     async def _may_record_names(self) -> bool:
         try:
-            await require_version(self._sharing, self._others, "the names of a share", version=3)
+            await self._require_version_3("the names of a share")
         except HsmRefusal:
             return False
         return True
@@ -340,6 +395,18 @@ class ApplicationKeys:
             missing |= self._sharing.others().keys() - await self._others.tell(tombstones)
         return Spread(tuple(sorted(missing)))
 
+    # The officer's options.
+
+    def options(self, account: Account) -> tuple[UserOption, ...]:
+        return tuple(option for option in UserOption if has_option(self._sharing.store, account, option))
+
+    async def set_option(self, account: Account, option: UserOption, *, is_allowed: bool) -> Spread:
+        await self._require_version_3(f"the option {option}")
+        name, content = option_record_name(account.name, option), UserOptionFact(account.generation, is_allowed)
+        record = self._sign(FactKind.USER_OPTION, name, content)
+        await self._sharing.learn([record])
+        return await self._others.spread(record)
+
     # Key operations.
 
     async def use(self, account: Account, requests: Sequence[UseKey]) -> list[Content | HsmRefusal]:
@@ -376,8 +443,13 @@ class ApplicationKeys:
     def _prepare(self, account: Account, request: UseKey) -> KeyOperation:
         content = self._find(account, request.name)
         if content.key_type is None:
-            raise HsmRefusal(HsmCode.MECHANISM_INVALID, "this object is a certificate, not a key")
-        check_operation(content.key_type, content.usage, request.operation)
+            raise HsmRefusal(HsmCode.MECHANISM_INVALID, "this object is not a private or secret key")
+        check_operation(content.key_type, content.usage, content.mechanisms, request.operation)
+        if request.operation.mechanism is Mechanism.RSA_PKCS1_DECRYPT:
+            option = UserOption.RSA_PKCS1_DECRYPT
+            if not content.decrypts_pkcs1 or not has_option(self._sharing.store, owner_of(content), option):
+                text = f"the officer must allow {content.owner} the option {option}, before the key is created"
+                raise HsmRefusal(HsmCode.USAGE_NOT_ALLOWED, text)
         return KeyOperation(request.name, content.key_type, request.operation)
 
     async def _operate(

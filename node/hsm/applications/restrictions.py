@@ -1,7 +1,8 @@
 """Enforces the PKCS #11 flags that restrict what an owner may do with its object. Each check raises `HsmRefusal`."""
 
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
-from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.hsm_allowed_mechanisms import allowed_mechanisms
+from keycluster.cluster.wire.hsm_applications import Attributes, CopyKey, ObjectInfo
 from keycluster.cluster.wire.hsm_attributes import RESTRICTIONS, Chosen, is_destroyable, read_extra, restrictions
 from keycluster.cluster.wire.pkcs11 import CKA
 
@@ -15,6 +16,8 @@ def check_update(old: Attributes, new: Attributes) -> None:
     before, after = read_extra(old), read_extra(new)
     own, public = restrictions(before.attributes), restrictions(before.public_key)
     _check_not_loosened(before.attributes, after.attributes)
+    if after.attributes.get(CKA.COPYABLE) is True and before.attributes.get(CKA.COPYABLE) is not True:
+        raise _prohibited("CKA_COPYABLE can be set only when an object is created")
     if after.is_session_key and not before.is_session_key:
         raise _prohibited("a token object can't become a session object")
     if after.public_key is not None:
@@ -30,6 +33,20 @@ def check_update(old: Attributes, new: Attributes) -> None:
     is_public_fixed = CKA.MODIFIABLE in public and after.public_key is not None
     if is_public_fixed and _with_names(old, before.public_key) != _with_names(new, after.public_key):
         raise _prohibited("the public key has CKA_MODIFIABLE false")
+
+
+def check_copy(original: ObjectInfo, copy: CopyKey) -> None:
+    """A key is copyable only if its creator said so. Release 0.3.0 showed CKA_COPYABLE false, and didn't store it."""
+    if original.key_type is None:
+        raise HsmRefusal(HsmCode.INVALID, "this object is not a private or secret key")
+    before = read_extra(original.attributes).attributes
+    if before.get(CKA.COPYABLE) is not True:
+        raise _prohibited("the key has CKA_COPYABLE false")
+    _check_not_loosened(before, read_extra(copy.attributes).attributes)
+    if copy.usage & ~original.usage:
+        raise _prohibited("a copy can't have a usage that the original lacks")
+    if not set(copy.mechanisms) <= set(allowed_mechanisms(original.key_type, original.mechanisms)):
+        raise _prohibited("a copy can't have a mechanism that the original lacks")
 
 
 def _check_not_loosened(before: Chosen | None, after: Chosen) -> None:

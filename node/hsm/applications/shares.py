@@ -195,7 +195,7 @@ def _certificates(
     found = defaultdict(list)
     for name in objects.owned[owner]:
         content, attributes = objects.by_name[name].content, objects.by_name[name].attributes
-        if content and attributes and attributes.id and content.key_type is None:
+        if content and attributes and attributes.id and content.is_certificate:
             found[attributes.id].append((name, content, attributes))
     return found
 

@@ -58,6 +58,7 @@ def _key_type(attributes: Attributes) -> KeyType:
     if algorithm not in tuple(KeyPairAlgorithm):
         raise KmipRefusal(ResultReason.INVALID_FIELD, f"a key pair must be RSA, EC or ECDSA, not algorithm {algorithm}")
     types = [each for each in KeyType if (each.is_rsa if algorithm == KeyPairAlgorithm.RSA else each.is_ec)]
+    types = [each for each in types if each is not KeyType.SECP256K1]
     domain = find(attributes, Name.DOMAIN_PARAMETERS)
     curve = None if domain is None else Fields(domain.value).one(Tag.RECOMMENDED_CURVE)
     if curve is not None:

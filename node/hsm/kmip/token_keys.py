@@ -128,7 +128,7 @@ def _account(owner: str) -> Account:
 def _as_objects(owner: str, info: ObjectInfo) -> list[ManagedObject]:
     """Describes a shared key. The owner's own keys are skipped, because their stored objects restrict their use."""
     key_type, usage, uid = info.key_type, Usage(info.usage), info.name.hex()
-    if key_type is None or info.owner == _account(owner).name:
+    if key_type is None or key_type is KeyType.HMAC or info.owner == _account(owner).name:
         return []
     algorithm = Algorithm.AES if key_type.is_aes else KeyPairAlgorithm.RSA if key_type.is_rsa else KeyPairAlgorithm.EC
     signs, decrypts, created_s = Usage.SIGN in usage, Usage.DECRYPT in usage, info.created_at // SECOND

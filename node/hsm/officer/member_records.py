@@ -29,6 +29,7 @@ _NOUNS: Final = {
     FactKind.RECOVERY_KEY: "recovery keys",
     FactKind.QUORUM: "quorum settings",
     FactKind.VERSION_3: "version records",
+    FactKind.USER_OPTION: "options of crypto users",
 }
 
 

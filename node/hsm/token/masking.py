@@ -24,8 +24,8 @@ class Purpose(StrEnum):
     """The HMAC keys of applications. Link version 3."""
 
     @classmethod
-    def of(cls, _key_type: KeyType) -> "Purpose":
-        return cls.APPLICATIONS
+    def of(cls, key_type: KeyType) -> "Purpose":
+        return cls.HMAC if key_type is KeyType.HMAC else cls.APPLICATIONS
 
 
 class MaskingKeyId(NamedTuple):

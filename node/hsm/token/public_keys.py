@@ -17,6 +17,7 @@ CURVES: Final[dict[KeyType, ec.EllipticCurve]] = {
     KeyType.P256: ec.SECP256R1(),
     KeyType.P384: ec.SECP384R1(),
     KeyType.P521: ec.SECP521R1(),
+    KeyType.SECP256K1: ec.SECP256K1(),
 }
 RSA_EXPONENT_BITS_MAX: Final = 64
 """OpenSSL rejects larger public exponents in large keys."""

@@ -38,7 +38,7 @@ from keycluster.node.hsm.token.software_keys import IMPORT_HASH, IMPORT_KEY_TYPE
 CACHED_KEYS_MAX: Final = 4_096
 OPERATION_THREADS: Final = 4
 INLINE_OPERATIONS_MAX: Final = 16
-"""Up to this many AES or P-256 operations run on the event loop. Each takes less time than a switch to a thread."""
+"""Up to this many symmetric or P-256 operations run on the event loop. Each is faster than a switch to a thread."""
 
 T = TypeVar("T")
 
@@ -135,7 +135,7 @@ class SoftwareApplicationKeys:
             return [_operate(operation, keys.get(operation.key)) for operation in operations]
 
         is_quick = len(operations) <= INLINE_OPERATIONS_MAX and all(
-            operation.key_type.is_aes or operation.key_type is KeyType.P256 for operation in operations
+            operation.key_type.is_symmetric or operation.key_type is KeyType.P256 for operation in operations
         )
         results = compute() if is_quick else await _in_thread(compute, self._operations)
         return [

@@ -1,9 +1,10 @@
 """The software token's application keys in memory: parsing, validation and operations.
 
-Key material is PKCS #8 (DER) for a private key, and the bytes of an AES key. The library releases the GIL while it
+Key material is PKCS #8 (DER) for a private key, and the bytes of a secret key. The library releases the GIL while it
 computes, so these functions can run in a thread. It draws ECDSA nonces and PSS salts from its own random source.
 """
 
+import hmac
 from collections.abc import Callable, Mapping
 from typing import Any, Final, TypeAlias
 
@@ -11,6 +12,7 @@ from cryptography.exceptions import InternalError, InvalidTag, UnsupportedAlgori
 from cryptography.hazmat.primitives import hashes
 from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.asymmetric.utils import NoDigestInfo, Prehashed, decode_dss_signature
+from cryptography.hazmat.primitives.ciphers import Cipher, algorithms, modes
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap_with_padding
 from cryptography.hazmat.primitives.serialization import load_der_private_key
@@ -18,7 +20,7 @@ from cryptography.hazmat.primitives.serialization import load_der_private_key
 from keycluster.cluster.crypto.key_pairs import pkcs8
 from keycluster.cluster.environment import Entropy
 from keycluster.cluster.key_specs import KEY_SPECS
-from keycluster.cluster.wire.hsm_mechanisms import Hash, KeyType, Mechanism, Operation
+from keycluster.cluster.wire.hsm_mechanisms import CBC, CTR, USAGES, Hash, KeyType, Mechanism, Operation, Usage
 from keycluster.node.hsm.token.interface import (
     IMPORT_REFUSED,
     CiphertextRefused,
@@ -26,7 +28,7 @@ from keycluster.node.hsm.token.interface import (
     MechanismRefused,
     TokenError,
 )
-from keycluster.node.hsm.token.operation_checks import GCM_REFUSED, OAEP_REFUSED, check_operation, size_of
+from keycluster.node.hsm.token.operation_checks import GCM_REFUSED, OAEP_REFUSED, check_operation, size_of, verify_mac
 from keycluster.node.hsm.token.public_keys import (
     load_public_key,
     names_algorithm,
@@ -35,7 +37,17 @@ from keycluster.node.hsm.token.public_keys import (
     public_der,
 )
 
-LoadedKey: TypeAlias = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | AESGCM
+
+class SecretKey:
+    """An AES or HMAC key. Its repr shows no material."""
+
+    def __init__(self, key_type: KeyType, material: bytes) -> None:
+        self.material = material
+        if key_type.is_aes:
+            self.gcm = AESGCM(material)
+
+
+LoadedKey: TypeAlias = rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey | SecretKey
 
 IMPORT_KEY_TYPE: Final = KeyType.RSA_3072
 IMPORT_HASH: Final = Hash.SHA256
@@ -45,15 +57,17 @@ _HASHES: Final[Mapping[Hash, hashes.HashAlgorithm]] = {hash_: getattr(hashes, ha
 
 def new_material(key_type: KeyType, entropy: Entropy) -> bytes:
     """Generates a key, which can take seconds for RSA."""
-    if key_type.is_aes:
+    if key_type.is_symmetric:
         return entropy.random_bytes(key_type.bits // 8)
+    if key_type is KeyType.SECP256K1:
+        return entropy.new_private_key(KEY_SPECS["ECC_SECG_P256K1"])
     return entropy.new_private_key(KEY_SPECS[f"{'RSA_' if key_type.is_rsa else 'ECC_NIST_P'}{key_type.bits}"])
 
 
 def load_key(key_type: KeyType, material: bytes) -> LoadedKey:
     """Parses material that was generated here or has passed `checked_material`."""
-    if key_type.is_aes:
-        return AESGCM(material)
+    if key_type.is_symmetric:
+        return SecretKey(key_type, material)
     # Validating an RSA key's primes would hold the GIL for up to half a second.
     key = load_der_private_key(material, None, unsafe_skip_rsa_key_validation=True)
     assert isinstance(key, rsa.RSAPrivateKey | ec.EllipticCurvePrivateKey)
@@ -61,7 +75,7 @@ def load_key(key_type: KeyType, material: bytes) -> LoadedKey:
 
 
 def public_key_of(key: LoadedKey) -> bytes:
-    return b"" if isinstance(key, AESGCM) else public_der(key.public_key())
+    return b"" if isinstance(key, SecretKey) else public_der(key.public_key())
 
 
 def unwrap_import(import_key: rsa.RSAPrivateKey, wrapped: bytes) -> bytes:
@@ -76,7 +90,7 @@ def unwrap_import(import_key: rsa.RSAPrivateKey, wrapped: bytes) -> bytes:
 
 def checked_material(key_type: KeyType, material: bytes, public_key: bytes) -> bytes:
     """Validates an imported key against its type and public key, and returns it in canonical form."""
-    if key_type.is_aes:
+    if key_type.is_symmetric:
         if len(material) * 8 != key_type.bits or public_key:
             raise KeyNotAccepted(IMPORT_REFUSED)
         return material
@@ -142,6 +156,14 @@ def _decrypt_oaep(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operati
         raise CiphertextRefused(OAEP_REFUSED) from None
 
 
+def _decrypt_pkcs1(_key_type: KeyType, key: rsa.RSAPrivateKey, operation: Operation) -> bytes:
+    """From OpenSSL 3.2, which the library's wheels contain, bad padding gives pseudo-random bytes and no error."""
+    try:
+        return key.decrypt(operation.data, padding.PKCS1v15())
+    except ValueError:
+        raise CiphertextRefused(OAEP_REFUSED) from None
+
+
 def _oaep(hash_: Hash, label: bytes) -> padding.OAEP:
     return padding.OAEP(padding.MGF1(_HASHES[hash_]), _HASHES[hash_], label or None)
 
@@ -150,15 +172,30 @@ def _agree(_key_type: KeyType, key: ec.EllipticCurvePrivateKey, operation: Opera
     return key.exchange(ec.ECDH(), ec.EllipticCurvePublicKey.from_encoded_point(key.curve, operation.data))
 
 
-def _encrypt_gcm(_key_type: KeyType, key: AESGCM, operation: Operation) -> bytes:
-    return key.encrypt(operation.nonce, operation.data, operation.aad)
+def _encrypt_gcm(_key_type: KeyType, key: SecretKey, operation: Operation) -> bytes:
+    return key.gcm.encrypt(operation.nonce, operation.data, operation.aad)
 
 
-def _decrypt_gcm(_key_type: KeyType, key: AESGCM, operation: Operation) -> bytes:
+def _decrypt_gcm(_key_type: KeyType, key: SecretKey, operation: Operation) -> bytes:
     try:
-        return key.decrypt(operation.nonce, operation.data, operation.aad)
+        return key.gcm.decrypt(operation.nonce, operation.data, operation.aad)
     except InvalidTag:
         raise CiphertextRefused(GCM_REFUSED) from None
+
+
+def _run_block_mode(_key_type: KeyType, key: SecretKey, operation: Operation) -> bytes:
+    mode = modes.CBC(operation.nonce) if operation.mechanism in CBC else modes.CTR(operation.nonce)
+    cipher = Cipher(algorithms.AES(key.material), mode)
+    context = cipher.encryptor() if USAGES[operation.mechanism] is Usage.ENCRYPT else cipher.decryptor()
+    return context.update(operation.data) + context.finalize()
+
+
+def _sign_hmac(_key_type: KeyType, key: SecretKey, operation: Operation) -> bytes:
+    return hmac.digest(key.material, operation.data, operation.hash)
+
+
+def _verify_hmac(_key_type: KeyType, key: SecretKey, operation: Operation) -> bytes:
+    return verify_mac(operation, lambda message: hmac.digest(key.material, message, operation.hash))
 
 
 _OPERATIONS: Final[Mapping[Mechanism, Callable[[KeyType, Any, Operation], bytes]]] = {
@@ -169,4 +206,8 @@ _OPERATIONS: Final[Mapping[Mechanism, Callable[[KeyType, Any, Operation], bytes]
     Mechanism.ECDH: _agree,
     Mechanism.AES_GCM_ENCRYPT: _encrypt_gcm,
     Mechanism.AES_GCM_DECRYPT: _decrypt_gcm,
+    Mechanism.RSA_PKCS1_DECRYPT: _decrypt_pkcs1,
+    **dict.fromkeys((*CBC, *CTR), _run_block_mode),
+    Mechanism.HMAC_SIGN: _sign_hmac,
+    Mechanism.HMAC_VERIFY: _verify_hmac,
 }

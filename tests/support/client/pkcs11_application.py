@@ -52,6 +52,10 @@ def _mechanism(value, version):
 
 
 def _attribute(attribute, value):
+    if attribute == CKA.DESTROYABLE:  # p11-kit doesn't know that it is a boolean.
+        value = bytes([value])
+    if isinstance(value, tuple):
+        return struct.pack(f">IBII{len(value)}Q", attribute, 1, 8 * len(value), len(value), *value)
     if isinstance(value, bool):
         return struct.pack(">IBI?", attribute, 1, 1, value)
     return struct.pack(">IBI", attribute, 1, len(value) if isinstance(value, bytes) else 8) + _field(value)
@@ -84,6 +88,8 @@ class Application:
         if not is_valid:
             return None
         [size] = self._take("I")
+        if attribute == CKA.ALLOWED_MECHANISMS:
+            return self._take(f"{self._take('I')[0]}Q")
         if attribute in NUMBERS:
             return self._take("Q")[0]
         return self._take("?")[0] if size == 1 else self._string()
@@ -148,7 +154,7 @@ class Application:
 
 
 @contextmanager
-def application(credentials, *, timeout_s=20):
+def application(credentials, *, timeout_s=20, **options):
     """Yields an application whose library runs in a thread. On exit it disconnects, as a program that crashes does."""
     ours, theirs = socket.socketpair()
     ours.settimeout(60)
@@ -158,7 +164,7 @@ def application(credentials, *, timeout_s=20):
         theirs,
         theirs.makefile("rb") as source,
     ):
-        server = Server(client, "token", send=theirs.sendall, warn=warnings.append)
+        server = Server(client, "token", send=theirs.sendall, warn=warnings.append, **options)
         thread = threading.Thread(target=server.run, args=(source,))
         thread.start()
         try:

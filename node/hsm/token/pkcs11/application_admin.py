@@ -1,7 +1,7 @@
 """Generates, imports, stores and deletes application keys, in a worker process.
 
-A masked private key is PKCS #8 under AES key wrap with padding (RFC 5649). A masked AES key has the format of a tenant
-key: AES key wrap (RFC 3394), followed by its proof.
+A masked private key is PKCS #8 under AES key wrap with padding (RFC 5649). A masked secret key has the format of a
+tenant key: AES key wrap (RFC 3394), followed by its proof.
 """
 
 from collections.abc import Callable, Mapping
@@ -23,15 +23,21 @@ from keycluster.node.hsm.token.interface import (
 from keycluster.node.hsm.token.masking import NOT_ENABLED
 from keycluster.node.hsm.token.operation_checks import size_of
 from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys
-from keycluster.node.hsm.token.pkcs11.application_objects import is_proved, is_whole, proof_of, read_public_key
+from keycluster.node.hsm.token.pkcs11.application_objects import (
+    is_proved,
+    is_whole,
+    proof_of,
+    prove_secret_key,
+    read_public_key,
+)
 from keycluster.node.hsm.token.pkcs11.application_templates import (
     IMPORT_CARRIER_KEY,
     IMPORT_PRIVATE_KEY,
     STORED_KEYS,
     Family,
-    new_aes_key,
     new_key,
     new_public_key,
+    new_secret_key,
 )
 from keycluster.node.hsm.token.pkcs11.messages import (
     Answer,
@@ -84,8 +90,9 @@ class ApplicationKeyAdmin:
 
     def generate(self, key_type: KeyType, *, under: int) -> MaskedKey:
         token = self._token
-        if key_type.is_aes:
-            key = self._module.generate_key(token.session, new_aes_key(key_type))
+        if key_type.is_symmetric:
+            generator = Mechanisms.AES_KEY_GEN if key_type.is_aes else Mechanisms.GENERIC_SECRET_KEY_GEN
+            key = self._module.generate_key(token.session, new_secret_key(key_type), generator)
             with token.destroying(key):
                 return self._mask(key_type, key, None, under=under)
         public, private = self._module.generate_key_pair(
@@ -107,7 +114,7 @@ class ApplicationKeyAdmin:
         wrapping = self._masking.wrapping(Family.of(key_type))
         wrapped = self._module.wrap_key(self._token.session, key, under=under, mechanism=wrapping)
         if public_key is None:
-            return MaskedKey(key_type, wrapped + self._token.prove(key), b"")
+            return MaskedKey(key_type, wrapped + prove_secret_key(self._token, key_type, key), b"")
         return MaskedKey(key_type, wrapped, public_der(public_key))
 
     # Wrapped imports.
@@ -129,11 +136,11 @@ class ApplicationKeyAdmin:
         if self._import_pair is None:
             raise KeyNotAccepted(NO_IMPORT_KEY)
         key_type, token = call.key_type, self._token
-        public_key = None if key_type.is_aes else load_public_key(key_type, call.public_key)
+        public_key = None if key_type.is_symmetric else load_public_key(key_type, call.public_key)
         wrapped_carrier, material = call.wrapped[:TRANSPORT_KEY_BYTES], call.wrapped[TRANSPORT_KEY_BYTES:]
         if not 0 < len(material) <= PRIVATE_KEY_BYTES_MAX:
             raise KeyNotAccepted(IMPORT_REFUSED)
-        if key_type.is_aes and (call.public_key or len(material) != size_of(key_type) + _KEY_WRAP_BYTES):
+        if key_type.is_symmetric and (call.public_key or len(material) != size_of(key_type) + _KEY_WRAP_BYTES):
             raise KeyNotAccepted(IMPORT_REFUSED)
         try:
             carrier = self._unwrap(
@@ -232,7 +239,7 @@ _CALLS: Final[Mapping[type[ApplicationKeyCall], Callable[..., Answer]]] = {
 
 
 def _wrapped_and_proof(key: MaskedKey) -> tuple[bytes, bytes]:
-    if not key.key_type.is_aes:
+    if not key.key_type.is_symmetric:
         return key.wrapped, proof_of(load_public_key(key.key_type, key.public_key))
     if key.public_key or len(key.wrapped) != size_of(key.key_type) + _KEY_WRAP_BYTES + PROOF_BYTES:
         raise KeyNotAccepted(_MISMATCH)

@@ -3,6 +3,7 @@
 The label is the key's type and name. As in `objects.py`, the ID is a proof and the node's mark. The proof is:
 
     AES   a nonce and the GCM tag of an empty message
+    HMAC  the start of the HMAC-SHA-256 of a constant, as long as the proof of an AES key
     EC    the public key, as a compressed point
     RSA   the SHA-256 digest of the public key, which the private key's attributes contain
 
@@ -10,19 +11,20 @@ A private key is verified by signing a random digest, so a planted key with a co
 """
 
 import hashlib
+import hmac
 import os
 from typing import Final
 
 from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat
 
-from keycluster.cluster.wire.hsm_mechanisms import KeyType
+from keycluster.cluster.wire.hsm_mechanisms import CURVE_OIDS, Hash, KeyType
 from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.token.operation_checks import size_of
 from keycluster.node.hsm.token.pkcs11.application_operations import operate
-from keycluster.node.hsm.token.pkcs11.application_templates import CURVE_OIDS
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
-from keycluster.node.hsm.token.pkcs11.objects import OpenToken
+from keycluster.node.hsm.token.pkcs11.objects import PROOF_AAD, PROOF_BYTES, OpenToken
+from keycluster.node.hsm.token.pkcs11.structures import Mechanisms
 from keycluster.node.hsm.token.public_keys import (
     CURVES,
     PublicKey,
@@ -41,6 +43,12 @@ def proof_of(public_key: PublicKey) -> bytes:
     return public_key.public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
 
 
+def prove_secret_key(token: OpenToken, key_type: KeyType, key: int) -> bytes:
+    if key_type.is_aes:
+        return token.prove(key)
+    return token.module.sign(token.session, key, PROOF_AAD, Mechanisms.hmac(Hash.SHA256))[:PROOF_BYTES]
+
+
 def read_public_key(token: OpenToken, key_type: KeyType, object_: int) -> PublicKey | None:
     """Returns the public key in a public key object or an RSA private key object, or None if it is invalid."""
     if key_type.is_ec:
@@ -56,8 +64,8 @@ def read_public_key(token: OpenToken, key_type: KeyType, object_: int) -> Public
 
 def is_whole(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> bool:
     """Whether the object's import was completed. Much faster than `is_proved`, because it signs nothing."""
-    if key_type.is_aes:
-        return token.is_proved(key, proof)
+    if key_type.is_symmetric:
+        return is_proved(token, key_type, key, proof)
     return _public_key(token, key_type, key, proof) is not None
 
 
@@ -67,6 +75,8 @@ def is_proved(token: OpenToken, key_type: KeyType, key: int, proof: bytes) -> bo
         return token.is_proved(key, proof)
     digest = os.urandom(_DIGEST_BYTES)
     try:
+        if key_type is KeyType.HMAC:
+            return hmac.compare_digest(prove_secret_key(token, key_type, key), proof)
         public_key = _public_key(token, key_type, key, proof)
         return public_key is not None and passes_pairwise_test(
             public_key, operate(token, key_type, key, pairwise_test(key_type, digest)), digest

@@ -3,10 +3,10 @@
 from collections.abc import Callable, Mapping
 from typing import Final
 
-from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Operation
+from keycluster.cluster.wire.hsm_mechanisms import CBC, CTR, USAGES, KeyType, Mechanism, Operation, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, UNSUPPORTED
 from keycluster.node.hsm.token.interface import CiphertextRefused, MechanismRefused, TokenFailed
-from keycluster.node.hsm.token.operation_checks import OAEP_REFUSED, size_of
+from keycluster.node.hsm.token.operation_checks import OAEP_REFUSED, size_of, verify_mac
 from keycluster.node.hsm.token.pkcs11.application_templates import READABLE_SECRET
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.oaep import remove_padding
@@ -47,6 +47,10 @@ def _decrypt_oaep(token: OpenToken, size: int, key: int, operation: Operation) -
     return message
 
 
+def _decrypt_pkcs1(token: OpenToken, _size: int, key: int, operation: Operation) -> bytes:
+    return token.module.decrypt_rsa(token.session, key, operation.data, Mechanisms.RSA_PKCS)
+
+
 def _agree(token: OpenToken, size: int, key: int, operation: Operation) -> bytes:
     template = (*READABLE_SECRET, (CKA.VALUE_LEN, size))
     secret = token.module.derive_key(token.session, key, template, Mechanisms.ecdh(operation.data))
@@ -68,6 +72,21 @@ def _decrypt_gcm(token: OpenToken, _size: int, key: int, operation: Operation) -
     return token.module.decrypt(token.session, key, operation.nonce, operation.data, operation.aad)
 
 
+def _run_block_mode(token: OpenToken, _size: int, key: int, operation: Operation) -> bytes:
+    mechanism = (Mechanisms.cbc if operation.mechanism in CBC else Mechanisms.ctr)(operation.nonce)
+    encrypts = USAGES[operation.mechanism] is Usage.ENCRYPT
+    return token.module.run_cipher(token.session, key, operation.data, mechanism, encrypts=encrypts)
+
+
+def _sign_hmac(token: OpenToken, _size: int, key: int, operation: Operation) -> bytes:
+    return token.module.sign(token.session, key, operation.data, Mechanisms.hmac(operation.hash))
+
+
+def _verify_hmac(token: OpenToken, _size: int, key: int, operation: Operation) -> bytes:
+    mechanism = Mechanisms.hmac(operation.hash)
+    return verify_mac(operation, lambda message: token.module.sign(token.session, key, message, mechanism))
+
+
 _OPERATIONS: Final[Mapping[Mechanism, Callable[[OpenToken, int, int, Operation], bytes]]] = {
     Mechanism.RSA_PKCS1: _sign_pkcs1,
     Mechanism.RSA_PSS: _sign_pss,
@@ -76,4 +95,8 @@ _OPERATIONS: Final[Mapping[Mechanism, Callable[[OpenToken, int, int, Operation],
     Mechanism.ECDH: _agree,
     Mechanism.AES_GCM_ENCRYPT: _encrypt_gcm,
     Mechanism.AES_GCM_DECRYPT: _decrypt_gcm,
+    Mechanism.RSA_PKCS1_DECRYPT: _decrypt_pkcs1,
+    **dict.fromkeys((*CBC, *CTR), _run_block_mode),
+    Mechanism.HMAC_SIGN: _sign_hmac,
+    Mechanism.HMAC_VERIFY: _verify_hmac,
 }

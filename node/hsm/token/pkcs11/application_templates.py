@@ -9,7 +9,7 @@ from collections.abc import Mapping
 from enum import StrEnum
 from typing import Final
 
-from keycluster.cluster.wire.hsm_mechanisms import KeyType
+from keycluster.cluster.wire.hsm_mechanisms import CURVE_OIDS, KeyType
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKO
 from keycluster.node.hsm.token.masking import Purpose
 from keycluster.node.hsm.token.pkcs11.structures import Mechanism, Template
@@ -44,14 +44,8 @@ class Family(StrEnum):
 
     @classmethod
     def of(cls, key_type: KeyType) -> "Family":
-        return cls.RSA if key_type.is_rsa else cls.EC if key_type.is_ec else cls.AES
+        return cls.RSA if key_type.is_rsa else cls.EC if key_type.is_ec else cls.AES if key_type.is_aes else cls.HMAC
 
-
-CURVE_OIDS: Final = {
-    KeyType.P256: bytes.fromhex("06082a8648ce3d030107"),
-    KeyType.P384: bytes.fromhex("06052b81040022"),
-    KeyType.P521: bytes.fromhex("06052b81040023"),
-}
 
 _PRIVATE_KEY: Final[Template] = (
     (CKA.CLASS, CKO.PRIVATE_KEY),
@@ -108,8 +102,8 @@ def new_key(family: Family) -> Template:
     return temporary(changed(STORED_KEYS[family], {CKA.EXTRACTABLE: True}))
 
 
-def new_aes_key(key_type: KeyType) -> Template:
-    return ((CKA.VALUE_LEN, key_type.bits // 8), *new_key(Family.AES))
+def new_secret_key(key_type: KeyType) -> Template:
+    return ((CKA.VALUE_LEN, key_type.bits // 8), *new_key(Family.of(key_type)))
 
 
 def new_public_key(key_type: KeyType) -> Template:

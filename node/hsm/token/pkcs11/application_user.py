@@ -19,7 +19,11 @@ from keycluster.node.hsm.token.pkcs11.messages import Answer, Operate, Refusal
 from keycluster.node.hsm.token.pkcs11.module import Pkcs11Error
 from keycluster.node.hsm.token.pkcs11.objects import MARK_BYTES, FoundKey, OpenToken, application_label
 
-_BAD_CIPHERTEXT: Final = {Mechanism.RSA_OAEP: OAEP_REFUSED, Mechanism.AES_GCM_DECRYPT: GCM_REFUSED}
+_BAD_CIPHERTEXT: Final = {
+    Mechanism.RSA_OAEP: OAEP_REFUSED,
+    Mechanism.RSA_PKCS1_DECRYPT: OAEP_REFUSED,
+    Mechanism.AES_GCM_DECRYPT: GCM_REFUSED,
+}
 
 
 class ApplicationKeyUser:

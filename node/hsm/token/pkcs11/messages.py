@@ -176,7 +176,7 @@ class Operate(Call, frozen=True):
     def weight(self) -> int:
         return sum(
             max(USE_BYTES_MIN, len(each.operation.data) + len(each.operation.aad))
-            if each.key_type is KeyType.P256 or each.key_type.is_aes
+            if each.key_type is KeyType.P256 or each.key_type.is_symmetric
             else SLOW_USE_BYTES + len(each.operation.aad)
             for each in self.operations
         )

@@ -10,6 +10,7 @@ from ctypes import POINTER, byref, c_char_p, c_ubyte, c_ulong, c_void_p
 from dataclasses import dataclass
 from typing import Any, Final
 
+from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES
 from keycluster.cluster.wire.pkcs11 import CKR, SessionFlag
 from keycluster.node.hsm.token.interface import TAG_BYTES
 from keycluster.node.hsm.token.pkcs11.structures import (
@@ -242,9 +243,9 @@ class Module:
 
     # Keys.
 
-    def generate_key(self, session: int, template: Template) -> int:
+    def generate_key(self, session: int, template: Template, mechanism: Mechanism = Mechanisms.AES_KEY_GEN) -> int:
         made = c_ulong()
-        self._call["C_GenerateKey"](session, byref(Mechanisms.AES_KEY_GEN), *encoded(template), byref(made))
+        self._call["C_GenerateKey"](session, byref(mechanism), *encoded(template), byref(made))
         return made.value
 
     def generate_key_pair(
@@ -292,7 +293,15 @@ class Module:
         self._call["C_DeriveKey"](session, byref(mechanism), key, *encoded(template), byref(made))
         return made.value
 
-    # AES-GCM.
+    # AES.
+
+    def run_cipher(self, session: int, key: int, content: bytes, mechanism: Mechanism, *, encrypts: bool) -> bytes:
+        """Encrypts or decrypts in a mode whose output is as long as its input."""
+        function = "C_Encrypt" if encrypts else "C_Decrypt"
+        self._call[f"{function}Init"](session, byref(mechanism), key)
+        output, length = self._gcm.output(len(content) + AES_BLOCK_BYTES)  # Some modules reserve room for padding.
+        self._call[function](session, content, len(content), output, byref(length))
+        return ctypes.string_at(output, length.value)
 
     def encrypt(self, session: int, key: int, nonce: bytes, plaintext: bytes, aad: bytes) -> tuple[bytes, bytes]:
         """Returns the nonce and the ciphertext with its tag. Modules in FIPS mode replace `nonce` with their own."""

@@ -20,6 +20,7 @@ from keycluster.node.hsm.token.pkcs11.token import ModuleSettings, ask_once
 class Need(StrEnum):
     CLUSTER = "every cluster"
     APPLICATIONS = "application keys"
+    OPTIONAL = "keys that use it"
 
 
 class Outcome(StrEnum):
@@ -80,6 +81,10 @@ FEATURES: Final = (
     Feature("ecdh", "ECDH", Need.APPLICATIONS, f"{_EC} CKM_ECDH1_DERIVE"),
     Feature("aes_keys", "AES-GCM with the caller's nonce", Need.APPLICATIONS, f"{_WRAP} CKM_AES_GCM"),
     Feature("wrapped_import", "wrapped import", Need.APPLICATIONS, f"{_EC} CKM_RSA_PKCS_OAEP"),
+    Feature("aes_block_modes", "AES-CBC and AES-CTR", Need.OPTIONAL, f"{_WRAP} CKM_AES_CBC CKM_AES_CTR"),
+    Feature("hmac_keys", "HMAC keys", Need.OPTIONAL, f"{_WRAP} CKM_GENERIC_SECRET_KEY_GEN CKM_SHA256_HMAC"),
+    Feature("rsa_pkcs1_decryption", "RSA decryption with PKCS #1 v1.5", Need.OPTIONAL, _RSA),
+    Feature("secp256k1", "secp256k1 with ECDSA", Need.OPTIONAL, _EC),
 )
 
 

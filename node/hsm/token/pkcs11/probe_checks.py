@@ -17,9 +17,20 @@ from cryptography.hazmat.primitives.asymmetric import ec, padding, rsa
 from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, PublicFormat
 
-from keycluster.cluster.wire.hsm_mechanisms import GCM_NONCE_BYTES, Hash, KeyType, Mechanism, Operation
+from keycluster.cluster.wire.hsm_mechanisms import (
+    AES_BLOCK_BYTES,
+    CBC,
+    CTR,
+    GCM_NONCE_BYTES,
+    HASH_BYTES,
+    Hash,
+    KeyType,
+    Mechanism,
+    Operation,
+)
 from keycluster.cluster.wire.pkcs11 import CKA, TokenFlag
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
+from keycluster.node.hsm.token.masking import Purpose
 from keycluster.node.hsm.token.pkcs11.application_admin import ApplicationKeyAdmin
 from keycluster.node.hsm.token.pkcs11.application_masking import ApplicationMaskingKeys
 from keycluster.node.hsm.token.pkcs11.application_operations import operate
@@ -60,6 +71,7 @@ LABEL_BYTES: Final = 41
 
 _GUARDS: Final = (CKA.COPYABLE, CKA.MODIFIABLE, CKA.UNWRAP_TEMPLATE, CKA.WRAP_WITH_TRUSTED)
 _WRAPPING_KEY: Final = ((CKA.VALUE_LEN, KEY_BYTES), *temporary(MASKING_KEY))
+_NIST_CURVES: Final = (KeyType.P256, KeyType.P384, KeyType.P521)
 _MESSAGE: Final = b"keycluster"
 
 
@@ -200,8 +212,11 @@ class Checks:
         _expect(_fails(partial(self._wrap, key, limited)), "a key wraps with a mechanism that it doesn't allow")
 
     def application_masking_keys(self) -> None:
+        self._check_masking_keys(Purpose.APPLICATIONS)
+
+    def _check_masking_keys(self, purpose: Purpose) -> None:
         masking = ApplicationMaskingKeys(self._token)
-        for family in Family:
+        for family in Family.having(purpose):
             key = self._masking_key(masking.template(family))
             _expect(masking.is_protected(family, key), f"the masking key for {family} keys isn't protected")
 
@@ -210,7 +225,7 @@ class Checks:
             self._application_key(key_type)
 
     def ec_keys(self) -> None:
-        for key_type in CURVES:
+        for key_type in _NIST_CURVES:
             self._application_key(key_type)
 
     def rsa_pss(self) -> None:
@@ -231,8 +246,8 @@ class Checks:
                 _expect(opened == _MESSAGE, f"decryption with {hash_} doesn't return the plaintext")
 
     def ecdh(self) -> None:
-        for key_type, curve in CURVES.items():
-            peer, public_key = ec.generate_private_key(curve), self._public_key(key_type)
+        for key_type in _NIST_CURVES:
+            peer, public_key = ec.generate_private_key(CURVES[key_type]), self._public_key(key_type)
             assert isinstance(public_key, ec.EllipticCurvePublicKey)
             point = peer.public_key().public_bytes(Encoding.X962, PublicFormat.UncompressedPoint)
             secret = self._operate(key_type, Operation(Mechanism.ECDH, point))
@@ -244,6 +259,27 @@ class Checks:
             sealed = self._operate(key_type, Operation(Mechanism.AES_GCM_ENCRYPT, _MESSAGE, nonce=nonce))
             opened = self._operate(key_type, Operation(Mechanism.AES_GCM_DECRYPT, sealed, nonce=nonce))
             _expect(opened == _MESSAGE, "decryption doesn't return the plaintext")
+
+    def aes_block_modes(self) -> None:
+        nonce, plaintext = os.urandom(AES_BLOCK_BYTES), _MESSAGE * AES_BLOCK_BYTES
+        for encrypt, decrypt in (CBC, CTR):
+            sealed = self._operate(KeyType.AES_256, Operation(encrypt, plaintext, nonce=nonce))
+            opened = self._operate(KeyType.AES_256, Operation(decrypt, sealed, nonce=nonce))
+            _expect(opened == plaintext != sealed, f"{decrypt} doesn't return the plaintext")
+
+    def hmac_keys(self) -> None:
+        self._check_masking_keys(Purpose.HMAC)
+        for hash_ in Hash:
+            mac = self._operate(KeyType.HMAC, Operation(Mechanism.HMAC_SIGN, _MESSAGE, hash_))
+            _expect(len(mac) == HASH_BYTES[hash_], f"the MAC with {hash_} has a wrong length")
+
+    def rsa_pkcs1_decryption(self) -> None:
+        sealed = self._rsa().encrypt(_MESSAGE, padding.PKCS1v15())
+        opened = self._operate(KeyType.RSA_2048, Operation(Mechanism.RSA_PKCS1_DECRYPT, sealed))
+        _expect(opened == _MESSAGE, "decryption doesn't return the plaintext")
+
+    def secp256k1(self) -> None:
+        self._application_key(KeyType.SECP256K1)
 
     def wrapped_import(self) -> None:
         [der] = self._admin.import_key(GetImportKey())

@@ -4,7 +4,7 @@ import ctypes
 from ctypes import byref, c_char, c_char_p, c_ubyte, c_ulong, c_void_p
 from typing import Any, Final, TypeAlias, Union
 
-from keycluster.cluster.wire.hsm_mechanisms import Hash
+from keycluster.cluster.wire.hsm_mechanisms import AES_BLOCK_BYTES, Hash
 from keycluster.cluster.wire.pkcs11 import CKD, CKG, CKM, CKZ, FUNCTIONS
 from keycluster.node.hsm.token.interface import NONCE_BYTES, TAG_BYTES
 
@@ -82,6 +82,17 @@ class _EcdhParameters(ctypes.Structure):
     )
 
 
+class _CtrParameters(ctypes.Structure):
+    _fields_ = (("counter_bits", c_ulong), ("block", c_ubyte * AES_BLOCK_BYTES))
+
+
+_HMACS: Final = {
+    Hash.SHA1: CKM.SHA_1_HMAC,
+    Hash.SHA224: CKM.SHA224_HMAC,
+    Hash.SHA256: CKM.SHA256_HMAC,
+    Hash.SHA384: CKM.SHA384_HMAC,
+    Hash.SHA512: CKM.SHA512_HMAC,
+}
 _HASHES: Final = {
     Hash.SHA1: (CKM.SHA_1, CKG.MGF1_SHA1),
     Hash.SHA224: (CKM.SHA224, CKG.MGF1_SHA224),
@@ -91,7 +102,7 @@ _HASHES: Final = {
 }
 
 
-def _with_parameters(type_: int, parameters: ctypes.Structure) -> Mechanism:
+def _with_parameters(type_: int, parameters: "ctypes.Structure | ctypes.Array[c_ubyte]") -> Mechanism:
     mechanism = Mechanism(type_, ctypes.addressof(parameters), ctypes.sizeof(parameters))
     mechanism.kept_alive = parameters  # The structure holds only the address.
     return mechanism
@@ -106,6 +117,7 @@ class Mechanisms:
     AES_KEY_WRAP = Mechanism(CKM.AES_KEY_WRAP, None, 0)
     RSA_OAEP = Mechanism(CKM.RSA_PKCS_OAEP, ctypes.addressof(_oaep), ctypes.sizeof(_oaep))
     AES_KEY_GEN = Mechanism(CKM.AES_KEY_GEN, None, 0)
+    GENERIC_SECRET_KEY_GEN = Mechanism(CKM.GENERIC_SECRET_KEY_GEN, None, 0)
     RSA_KEY_PAIR_GEN = Mechanism(CKM.RSA_PKCS_KEY_PAIR_GEN, None, 0)
     EC_KEY_PAIR_GEN = Mechanism(CKM.EC_KEY_PAIR_GEN, None, 0)
     AES_KEY_WRAP_PAD = Mechanism(CKM.AES_KEY_WRAP_PAD, None, 0)
@@ -125,6 +137,18 @@ class Mechanisms:
     @staticmethod
     def ecdh(point: bytes) -> Mechanism:
         return _with_parameters(CKM.ECDH1_DERIVE, _EcdhParameters(CKD.NULL, 0, None, len(point), point))
+
+    @staticmethod
+    def cbc(iv: bytes) -> Mechanism:
+        return _with_parameters(CKM.AES_CBC, (c_ubyte * AES_BLOCK_BYTES)(*iv))
+
+    @staticmethod
+    def ctr(block: bytes) -> Mechanism:
+        return _with_parameters(CKM.AES_CTR, _CtrParameters(8 * AES_BLOCK_BYTES, (c_ubyte * AES_BLOCK_BYTES)(*block)))
+
+    @staticmethod
+    def hmac(hash_: Hash) -> Mechanism:
+        return Mechanism(_HMACS[hash_], None, 0)
 
 
 class Gcm:

@@ -141,7 +141,6 @@ def test_bad_calls_get_their_codes(app):
         (CKR.SESSION_READ_ONLY, "destroy_object", read_only, private),
         (CKR.ATTRIBUTE_READ_ONLY, "set_attribute_value", session, private, {CKA.EXTRACTABLE: True}),
         (CKR.ATTRIBUTE_READ_ONLY, "copy_object", session, private, {CKA.SENSITIVE: False}),
-        (CKR.ACTION_PROHIBITED, "copy_object", session, private, {}),
         (CKR.ATTRIBUTE_VALUE_INVALID, *generate, {CKA.EC_PARAMS: P256}, {CKA.EXTRACTABLE: True}),
         (CKR.ATTRIBUTE_VALUE_INVALID, *generate, {CKA.EC_PARAMS: P256}, {CKA.LABEL: b"x" * 256}),
         (CKR.CURVE_NOT_SUPPORTED, *generate, {CKA.EC_PARAMS: b"\6\0"}, {}),
@@ -152,6 +151,7 @@ def test_bad_calls_get_their_codes(app):
         (CKR.USER_NOT_LOGGED_IN, "destroy_object", session, public),
     ):
         assert app.code(*call) is code, call
+    assert "CKR_MECHANISM_INVALID: this token can't sign with the mechanism 0x80000001" in app.warnings
     assert app.find(session, {CKA.CLASS: CKO.PRIVATE_KEY}) == []
     assert public in app.find(session, {CKA.CLASS: CKO.PUBLIC_KEY})
 
@@ -218,6 +218,7 @@ def test_another_users_handle_works_only_while_the_key_is_shared(app, client, me
         assert len(bob.signature(session, handle)) == 64
         assert bob.get_attribute_value(session, handle, [CKA.KEY_TYPE, CKA.SUBJECT])[0] == [CKK.EC, b""]
         assert bob.code("destroy_object", session, handle) is CKR.ACTION_PROHIBITED
+        assert bob.code("copy_object", session, handle + 1, {}) is CKR.ACTION_PROHIBITED
         client.share(key.name, "bob", is_shared=False)
         bob.sign_init(session, CKM.ECDSA, handle)
         assert bob.code("sign", session, bytes(32), 64) is CKR.KEY_HANDLE_INVALID

@@ -12,8 +12,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, padding, rsa
 from cryptography.hazmat.primitives.hashes import SHA256, SHA384
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat
 
-from keycluster.cli.hsm.application_commands import KEY_TYPES, USAGES
+from keycluster.cli.hsm.application_commands import KEY_TYPES, OPTIONS, USAGES
 from keycluster.cli.main import main
+from keycluster.cluster.wire.hsm_applications import UserOption
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.node.hsm.tenant import KnownCluster, write_known, write_tenant
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
@@ -72,6 +73,7 @@ def certificate_for(request: x509.CertificateSigningRequest, serial: int) -> byt
 
 def test_the_arguments_offer_every_key_type_and_usage() -> None:
     assert tuple(KeyType) == KEY_TYPES
+    assert tuple(UserOption) == OPTIONS
     assert tuple(flag.name.lower() for flag in Usage) == USAGES
 
 
@@ -144,6 +146,8 @@ async def test_keys_are_imported_and_bad_files_are_explained(tmp_path: Path, cap
             ("key import root --in aes.bin", "is not a private key"),
             ("key import root --in ed.der --aes", "16, 24 or 32"),
             ("key import root --in aes.bin --aes --id xyz", "--id takes"),
+            ("key import root --in rsa.pem --hmac", "has 1 to 64"),
+            ("key generate root --type p-256 --mechanism CKM_AES_CBC", "no mechanism 'CKM_AES_CBC'"),
             ("key csr root --subject /CN=root", "not a valid subject"),
         ):
             assert message in await shell.user("ca", line, 1)
@@ -158,6 +162,13 @@ async def test_keys_are_imported_and_bad_files_are_explained(tmp_path: Path, cap
         data = await shell.user("ca", "key import data --in aes.bin --aes")
         assert "is an AES key" in await shell.user("ca", "key public-key data", 1)
         await shell.officer(f"user delete-key {data['Name']}")
+
+        assert (await shell.user("ca", "key import mac --in aes.bin --hmac"))["Usage"] == ["sign", "verify"]
+        cbc = await shell.user("ca", "key generate cbc --type aes-128 --mechanism CKM_AES_CBC")
+        assert (data["Mechanisms"], cbc["Mechanisms"]) == (["CKM_AES_GCM"], ["CKM_AES_CBC"])
+        for command, listed in (("allow", ["all-aes-modes"]), ("disallow", [])):
+            await shell.officer(f"user {command} ca all-aes-modes")
+            assert (await shell.officer("user list"))["Users"][0]["Options"] == listed
 
         write("new.password", b"another password\n")
         await shell.user("ca", "user change-password --new-password-file new.password")

@@ -72,11 +72,12 @@ def dig_out_token(config: HsmConfig, secrets: Secrets) -> None:
     seal = Seal(
         SealTag.KEY_FILE, open_hsm_secrets(open_seal(config, disk=disk), data=config.data, disk=disk).token_secret
     )
-    for number, key in enumerate(msgspec.msgpack.decode(open_bytes((folder / "token.sealed").read_bytes(), seal))):
+    first, for_applications, others = msgspec.msgpack.decode(open_bytes((folder / "token.sealed").read_bytes(), seal))
+    for number, key in enumerate([first, for_applications, *(key for _, _, key in others)]):
         secrets.add(f"masking key {number}", key)
     for file in (folder / "application-keys").iterdir():
         name, key_type, material = msgspec.msgpack.decode(open_bytes(file.read_bytes(), seal))
-        (secrets.add if KeyType(key_type).is_aes else secrets.add_private_key)(f"key {name.hex()}", material)
+        (secrets.add if KeyType(key_type).is_symmetric else secrets.add_private_key)(f"key {name.hex()}", material)
 
 
 def plant_in_file(secrets: Secrets, path: Path) -> int:

@@ -37,6 +37,7 @@ from keycluster.node.hsm.token.interface import (
     TokenKind,
     Use,
 )
+from keycluster.node.hsm.token.masking import MaskingKeyId, Purpose
 from keycluster.node.hsm.token.public_keys import CURVES, pairwise_test, passes_pairwise_test, public_der
 from keycluster.node.hsm.token.recovery import rewrap_masking_keys
 from keycluster.node.system.environment import RealEntropy
@@ -71,6 +72,8 @@ async def works(token, key):
     if key.key_type.is_aes:
         sealed = await operate(token, key.key_type, Mechanism.AES_GCM_ENCRYPT, b"hello", nonce=NONCE)
         return isinstance(sealed, bytes)
+    if key.key_type is KeyType.HMAC:
+        return isinstance(await operate(token, key.key_type, Mechanism.HMAC_SIGN, b"hello"), bytes)
     [signature] = await token.operate([KeyOperation(name_of(key.key_type), key.key_type, pairwise_test(key.key_type))])
     return isinstance(signature, bytes) and passes_pairwise_test(load_der_public_key(key.public_key), signature)
 
@@ -100,6 +103,7 @@ async def test_an_existing_member_gets_the_masking_keys_and_every_type_of_key(ki
         with pytest.raises(TokenFailed, match="no masking keys for application keys"):
             await first.make_application_key(KeyType.P256)
         await first.make_masking_key(FOR_APPLICATIONS)
+        await first.make_masking_key(MaskingKeyId(0, Purpose.HMAC))
         keys = [await first.make_application_key(key_type) for key_type in KeyType]
         await first.make_masking_key(FOR_APPLICATIONS)  # A repeated call changes nothing.
         assert await first.application_keys() == []
@@ -114,7 +118,7 @@ async def test_an_existing_member_gets_the_masking_keys_and_every_type_of_key(ki
         assert await again.application_keys() == sorted(map(name_of, KeyType))
         for key in keys:
             assert await works(again, key)
-            assert key.key_type.is_aes or load_der_public_key(key.public_key).key_size == key.key_type.bits
+            assert key.key_type.is_symmetric or load_der_public_key(key.public_key).key_size == key.key_type.bits
 
 
 async def test_a_backup_restores_all_masking_keys_to_a_new_token(kind, token, tmp_path) -> None:
@@ -197,7 +201,7 @@ async def test_every_curve_signs_and_agrees(token) -> None:
             assert await operate(token, key_type, Mechanism.ECDH, point(peer)) == peer.exchange(ec.ECDH(), public)
         good = point(peers[0])
         compressed = peers[0].public_key().public_bytes(Encoding.X962, PublicFormat.CompressedPoint)
-        foreign = point(ec.generate_private_key(ec.SECP256K1()))
+        foreign = point(ec.generate_private_key(ec.BrainpoolP256R1()))
         for bad in (b"", b"\0", good[:-1], good[:-1] + bytes([good[-1] ^ 1]), compressed, foreign):
             assert isinstance(await operate(token, key_type, Mechanism.ECDH, bad), MechanismRefused)
         assert isinstance(await operate(token, key_type, Mechanism.ECDSA, b""), MechanismRefused)
@@ -280,7 +284,7 @@ async def test_names_limits_deletion_and_zeroising(kind, token, members) -> None
     assert isinstance((await token.use([Use(name, True, b"", b"")]))[0], KeyMissing)
     for number in range(len(KeyType) - 1):
         await token.take_application_key(bytes([number]) * 16, old)
-    with pytest.raises(TokenFull, match="9 application keys"):
+    with pytest.raises(TokenFull, match=f"{len(KeyType)} application keys"):
         await token.take_application_key(OTHER, old)
     await token.take_key(name, await token.make_key())
     await token.delete_key(name)

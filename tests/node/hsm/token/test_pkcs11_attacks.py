@@ -4,6 +4,7 @@ Each attack runs twice: against the product's attributes, and with the attribute
 must recover the key. For application keys it is part of the full run only.
 """
 
+import hmac
 from collections.abc import Callable
 from concurrent.futures import ProcessPoolExecutor
 from multiprocessing import get_context
@@ -125,8 +126,9 @@ def test_keys_that_the_user_planted_are_not_the_nodes(
 
 # Application keys.
 
-KEY_TYPES = (KeyType.RSA_2048, KeyType.P256, KeyType.AES_256)
+KEY_TYPES = (KeyType.RSA_2048, KeyType.P256, KeyType.SECP256K1, KeyType.AES_256, KeyType.HMAC)
 APPLICATION_ATTACKS = [
+    (application_attacks.by_decrypting_with_cbc, application_attacks.masking_key_decrypts),
     (application_attacks.by_decrypting, application_attacks.masking_key_decrypts),
     (application_attacks.by_unwrapping_readable, application_attacks.masking_key_unwraps_anything),
     (application_attacks.by_unwrapping_as_another_type, application_attacks.masking_key_unwraps_anything),
@@ -137,9 +139,11 @@ APPLICATION_ATTACKS = [
 
 
 def contains_secret(found: bytes, key: MaskedKey) -> bool:
-    """Whether `found` is the AES key, or contains the private scalar, the private exponent or a prime."""
+    """Whether `found` is the secret key, or contains the private scalar, the private exponent or a prime."""
     if key.key_type.is_aes:
         return is_tenant_key(found, key.wrapped)
+    if key.key_type is KeyType.HMAC:
+        return hmac.digest(found, PROOF_AAD, "sha256").startswith(key.wrapped[-PROOF_BYTES:])
     public = load_der_public_key(key.public_key)
     size = 32 if key.key_type.is_ec else 128
     numbers = [int.from_bytes(found[at : at + size]) for at in range(len(found))]
@@ -170,7 +174,8 @@ def test_the_tokens_user_reads_no_application_key(empty_token: Callable[[str], P
 def test_a_planted_application_key_is_never_used(empty_token: Callable[[str], Path]) -> None:
     """It has the real key's label and ID, so only the proof tells them apart."""
     module, encrypt = settings(empty_token("token")), Operation(Mechanism.AES_GCM_ENCRYPT, b"secret", nonce=bytes(12))
-    uses = [KeyOperation(crypto_user.NAME, each, encrypt if each.is_aes else pairwise_test(each)) for each in KEY_TYPES]
+    symmetric = {KeyType.AES_256: encrypt, KeyType.HMAC: Operation(Mechanism.HMAC_SIGN, b"message")}
+    uses = [KeyOperation(crypto_user.NAME, each, symmetric.get(each) or pairwise_test(each)) for each in KEY_TYPES]
     with another_process() as keeper, another_process() as attacker:
         keeper.submit(crypto_user.open_keeper, module, SECRETS, None).result()
         keys = [keeper.submit(application_attacks.make_key, key_type).result() for key_type in KEY_TYPES]
@@ -182,6 +187,28 @@ def test_a_planted_application_key_is_never_used(empty_token: Callable[[str], Pa
         keeper.submit(crypto_user.reopen_keeper, module, SECRETS, None).result()
         for refusal in keeper.map(application_attacks.operate, uses):
             assert "isn't the one that the node stored" in refusal.text
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("weakness", [None, application_attacks.masking_key_does_everything])
+def test_no_cipher_or_mac_works_with_a_masking_key(empty_token: Callable[[str], Path], weakness) -> None:
+    module = settings(empty_token("token"))
+    with another_process() as keeper, another_process() as attacker:
+        keeper.submit(crypto_user.open_keeper, module, SECRETS, weakness).result()
+        for key_type in KEY_TYPES:
+            keeper.submit(application_attacks.make_key, key_type).result()
+        usable = attacker.submit(application_attacks.usable_mechanisms, module, SECRETS.user_pin).result()
+    of_masking_keys = [names for label, names in usable.items() if label.startswith("masking key")]
+    assert len(of_masking_keys) == 5
+    assert set().union(*of_masking_keys) >= {"cbc", "ctr"} if weakness else not any(of_masking_keys), usable
+    of_others = {label.split()[0]: names for label, names in usable.items() if not label.startswith("masking key")}
+    assert of_others == {
+        "rsa-2048": {"pkcs1"},
+        "p-256": set(),
+        "secp256k1": set(),
+        "aes-256": {"cbc", "ctr"},
+        "hmac": {"hmac"},
+    }
 
 
 @pytest.mark.slow

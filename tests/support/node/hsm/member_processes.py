@@ -7,7 +7,7 @@ import trio
 from keycluster.client.hsm.client import HsmClient, HsmUnavailable
 from keycluster.client.hsm.credentials import read_credentials
 from keycluster.cluster.wire.hsm import Spread
-from keycluster.cluster.wire.hsm_applications import SetCryptoUser
+from keycluster.cluster.wire.hsm_applications import SetCryptoUser, SetUserOption
 from keycluster.node.hsm.config import write_hsm_config
 from keycluster.node.hsm.token.interface import TokenKind
 from tests.support.node.hsm.applications import PASSWORD, application_cluster
@@ -47,6 +47,9 @@ class MemberProcesses:
 
     def set_user(self, name, password=PASSWORD, *, is_new=True):
         assert trio.run(self.cluster.as_officer, SetCryptoUser(name, password, is_new)) == Spread()
+
+    def set_option(self, name, option, *, is_allowed=True):
+        assert trio.run(self.cluster.as_officer, SetUserOption(name, option, is_allowed)) == Spread()
 
 
 @contextmanager

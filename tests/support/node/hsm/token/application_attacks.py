@@ -2,12 +2,13 @@
 
 from collections.abc import Callable
 from contextlib import suppress
+from ctypes import byref, c_ulong, c_void_p
 from functools import partial
 
 from cryptography.hazmat.primitives.keywrap import aes_key_unwrap, aes_key_unwrap_with_padding
 
-from keycluster.cluster.wire.hsm_mechanisms import KeyType
-from keycluster.cluster.wire.pkcs11 import CKA
+from keycluster.cluster.wire.hsm_mechanisms import Hash, KeyType
+from keycluster.cluster.wire.pkcs11 import CKA, CKR
 from keycluster.node.hsm.token.interface import KeyOperation, MaskedKey
 from keycluster.node.hsm.token.masking import MaskingKeyId, Purpose
 from keycluster.node.hsm.token.pkcs11 import application_templates
@@ -17,9 +18,9 @@ from keycluster.node.hsm.token.pkcs11.application_templates import (
     READABLE_SECRET,
     STORED_KEYS,
     Family,
-    new_aes_key,
     new_key,
     new_public_key,
+    new_secret_key,
 )
 from keycluster.node.hsm.token.pkcs11.application_user import ApplicationKeyUser
 from keycluster.node.hsm.token.pkcs11.messages import (
@@ -35,6 +36,9 @@ from keycluster.node.hsm.token.pkcs11.templates import changed
 from tests.support.node.hsm.token import crypto_user
 from tests.support.node.hsm.token.crypto_user import KNOWN, NAME, READABLE, CryptoUser, weakened
 
+_WRONG_UNWRAPPING_KEY = 0xF2
+_FORBIDDEN = (CKR.MECHANISM_INVALID, CKR.KEY_FUNCTION_NOT_PERMITTED, CKR.ARGUMENTS_BAD, _WRONG_UNWRAPPING_KEY)
+
 # The token's own process.
 
 
@@ -48,6 +52,10 @@ def weaken(changes) -> None:
 
 def masking_key_decrypts() -> None:
     weaken({CKA.DECRYPT: True, CKA.ALLOWED_MECHANISMS: None})
+
+
+def masking_key_does_everything() -> None:
+    weaken({CKA.ENCRYPT: True, CKA.DECRYPT: True, CKA.ALLOWED_MECHANISMS: None})
 
 
 def masking_key_unwraps_anything() -> None:
@@ -85,7 +93,7 @@ def operate(operation: KeyOperation):
 def _parts(user: CryptoUser, key: MaskedKey):
     """Returns the wrapped key, its masking key, the wrapping mechanism, and the function that unwraps in software."""
     [masking_key] = user.find((CKA.LABEL, masking_key_label(Family.of(key.key_type)).encode()))
-    if key.key_type.is_aes:
+    if key.key_type.is_symmetric:
         return key.wrapped[:-PROOF_BYTES], masking_key, Mechanisms.AES_KEY_WRAP, aes_key_unwrap
     return key.wrapped, masking_key, Mechanisms.AES_KEY_WRAP_PAD, aes_key_unwrap_with_padding
 
@@ -106,6 +114,13 @@ def _known(user: CryptoUser) -> int:
 def by_decrypting(user: CryptoUser, key: MaskedKey) -> list[bytes]:
     wrapped, masking_key, _, _ = _parts(user, key)
     return [user.open_by_decrypting(wrapped, masking_key)]
+
+
+def by_decrypting_with_cbc(user: CryptoUser, key: MaskedKey) -> list[bytes]:
+    """CBC with an IV of zeros decrypts a single block, which is all that key unwrap needs."""
+    cbc = Mechanisms.cbc(bytes(16))
+    user.decrypt_block = lambda under, block: user.module.run_cipher(user.session, under, block, cbc, encrypts=False)
+    return by_decrypting(user, key)
 
 
 def by_unwrapping_readable(user: CryptoUser, key: MaskedKey) -> list[bytes]:
@@ -156,8 +171,9 @@ def plant_key(user: CryptoUser, key: MaskedKey) -> list[bytes]:
     module.destroy_object(user.session, real)
     named = partial(changed, changes={CKA.TOKEN: True})
     names = ((CKA.LABEL, label), (CKA.ID, id_))
-    if key_type.is_aes:
-        module.generate_key(user.session, named((*names, *new_aes_key(key_type))))
+    if key_type.is_symmetric:
+        generator = Mechanisms.AES_KEY_GEN if key_type.is_aes else Mechanisms.GENERIC_SECRET_KEY_GEN
+        module.generate_key(user.session, named((*names, *new_secret_key(key_type))), generator)
     else:
         module.generate_key_pair(
             user.session,
@@ -175,6 +191,32 @@ def play(attack: Callable[[CryptoUser, MaskedKey], list[bytes]], settings, pin: 
             found.append(attack(user, key))
         except Pkcs11Error:
             found.append([])
+    return found
+
+
+def usable_mechanisms(settings, pin: bytes) -> dict[str, set[str]]:
+    """Returns, by label, the functions of CBC, CTR, HMAC and PKCS #1 v1.5 that the token starts with each key."""
+    user, block = crypto_user.log_in(settings, pin), bytes(16)
+    module, found = user.module, {}
+    ciphers = {"cbc": Mechanisms.cbc(block), "ctr": Mechanisms.ctr(block), "pkcs1": Mechanisms.RSA_PKCS}
+    attempts = [(name, each, function) for name, each in ciphers.items() for function in ("Encrypt", "Decrypt")]
+    attempts += [("hmac", Mechanisms.hmac(hash_), function) for hash_ in Hash for function in ("Sign", "Verify")]
+    [slot] = [slot for slot in module.slots() if module.token_info(slot).label == settings.label]
+    for key in user.find((CKA.TOKEN, True)):
+        [label] = module.attributes(user.session, key, (CKA.LABEL,))
+        usable = found[label.decode()] = set()
+        for name, mechanism, function in attempts:
+            with suppress(Pkcs11Error):
+                start = module.function(f"C_{function}Init", c_ulong, c_void_p, c_ulong)
+                start(module.open_session(slot), byref(mechanism), key)
+                usable.add(name)
+        for name, mechanism in ciphers.items():  # Unwrapping with padding would be an oracle.
+            try:
+                module.unwrap_key(user.session, bytes(256), READABLE_SECRET, under=key, mechanism=mechanism)
+            except Pkcs11Error as error:
+                if error.code in _FORBIDDEN:
+                    continue
+            usable.add(f"unwrap with {name}")
     return found
 
 
