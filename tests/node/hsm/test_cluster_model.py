@@ -1,169 +1,140 @@
-"""A seeded state machine over a cluster of real HSM nodes: nothing acknowledged is lost, nothing deleted comes back.
+"""A seeded state machine over a cluster of real HSM nodes.
+
+Nothing acknowledged is lost, and nothing whose revocation was acknowledged comes back. Both must be in two AZs when
+they are acknowledged, and afterwards the only excuse is the loss of their last holder.
 
 A seed fixes the sequence of steps. The members' own polling interleaves with them freely. `HSM_MODEL_SEEDS=50` runs
-more seeds.
+more seeds. A new step is a method of `Model` with an entry in `WEIGHTS`; a new kind of item goes to `model_items.py`.
 """
 
 import os
 import random
 from collections import Counter
+from collections.abc import Collection
 from contextlib import suppress
-from dataclasses import dataclass
+from copy import deepcopy
+from dataclasses import dataclass, field, replace
 from pathlib import Path
 
 import pytest
 
-from keycluster.cluster.wire.hsm import (
-    KMS_USER,
-    Content,
-    Decrypt,
-    DeleteKey,
-    Encrypt,
-    HsmCode,
-    HsmRefusal,
-    HsmRole,
-    MakeKey,
-    Spread,
+from keycluster.cluster.types import SECOND
+from keycluster.cluster.wire.hsm import Encrypt, HsmCode, HsmRefusal, HsmRequest, MakeKey, Spread
+from keycluster.cluster.wire.hsm_applications import (
+    Attributes,
+    Creation,
+    EnableApplications,
+    GenerateKey,
+    SetCryptoUser,
+    ShareKey,
+    UseKey,
+    certificate_name,
 )
-from keycluster.cluster.wire.hsm_applications import Attributes, Creation, EnableApplications, GenerateKey, UseKey
-from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
-from keycluster.node.hsm.client_session import ClientSession
-from keycluster.node.hsm.facts import KMIP_OBJECT
-from keycluster.node.hsm.kmip.shared_objects import VersionStep
-from keycluster.node.hsm.kmip.spec import Operation, ResultReason
-from keycluster.node.hsm.officer import OfficerFailed
+from keycluster.cluster.wire.hsm_officer import RecordCertificate
+from keycluster.node.hsm.kmip.spec import Operation
+from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
+from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.ceremony import join_cluster
+from keycluster.node.hsm.officer.journal import JournalEntry, entry_for
+from keycluster.node.hsm.officer.link import OfficerHooks
 from keycluster.node.hsm.run import HsmNode
-from keycluster.node.hsm.state.member_reports import reported_version
+from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.objects import Account
 from tests.support.full import FULL
+from tests.support.node.hsm.applications import PASSWORD
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
+from tests.support.node.hsm.custody import lose_and_restore, send, set_recovery_key
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, name, named
+from tests.support.node.hsm.model_items import (
+    NONCE,
+    REGION,
+    ApplicationKey,
+    CryptoUser,
+    Item,
+    Key,
+    KmipObject,
+    Share,
+    State,
+    session_of,
+    succeeds,
+)
 
 SEEDS = int(os.environ.get("HSM_MODEL_SEEDS", "30" if FULL else "3"))
-STEPS = 100
+STEPS = 120
 LIVING_MAX = 4
-REGION = ClientSession("region", b"", "", HsmRole.USER, KMS_USER, epoch=1)
-OWNER, GUEST = Account("alice", 1), Account("kmip/guest")
-NONCE = bytes(12)
 
 
 @dataclass
-class Key:
-    """A key of a custom key store."""
-
-    name: bytes
-    ciphertext: bytes = b""
-    is_deleted: bool = False
-
-    def is_at(self, node: HsmNode) -> bool:
-        """Whether the member's disk has the acknowledged state."""
-        if self.is_deleted:
-            return node.sharing.store.get(FactKind.KEY_DELETED, self.name) is not None
-        return self.name in node.sharing.keys
-
-    async def is_served(self, node: HsmNode) -> bool:
-        [answer] = await node.commands.use(REGION, [Decrypt(self.name, self.ciphertext, b"")], [b""])
-        assert answer == Content(self.name) or answer.code is HsmCode.KEY_NOT_FOUND, answer
-        return answer == Content(self.name)
-
-    async def delete(self, node: HsmNode) -> bool:
-        return not isinstance(await node.commands.carry_out(REGION, DeleteKey(self.name), b""), HsmRefusal)
-
-
-@dataclass
-class Object:
-    """A KMIP object."""
-
-    uid: str
-    content: object = None
-    is_deleted: bool = False
-
-    def is_at(self, node: HsmNode) -> bool:
-        fact = node.sharing.store.get(FactKind.OBJECT, KMIP_OBJECT + self.uid.encode())
-        return fact is not None and (not self.is_deleted or fact.version > VersionStep.DESTRUCTION)
-
-    async def is_served(self, node: HsmNode) -> bool:
-        answer = await call(node, Operation.GET, [named(self.uid)])
-        assert answer.payload == self.content or answer.refusal.reason is ResultReason.ITEM_NOT_FOUND, answer
-        return answer.refusal is None
-
-    async def delete(self, node: HsmNode) -> bool:
-        return (await call(node, Operation.DESTROY, [named(self.uid)])).refusal is None
-
-
-@dataclass
-class ApplicationKey:
-    """An application key, which its owner may share with a guest."""
-
-    name: bytes
-    ciphertext: bytes
-    share: Fact | None = None
-    """The latest record that shares the key or revokes that."""
-    is_shared: bool = False
-    is_deleted: bool = False
-
-    def is_at(self, node: HsmNode) -> bool:
-        store = node.sharing.store
-        if self.is_deleted:
-            return store.get(FactKind.OBJECT_DELETED, self.name) is not None
-        return all(store.get(kind, self.name) for kind in (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES))
-
-    def is_share_at(self, node: HsmNode) -> bool:
-        return self.share is not None and node.sharing.store.get(FactKind.KEY_SHARE, self.share.name) == self.share
-
-    async def is_served(self, node: HsmNode) -> bool:
-        is_served = await self._decrypts(node, OWNER)
-        assert is_served is (self.name in await node.token.application_keys())
-        if self.share is None or self.is_share_at(node):
-            assert await self._decrypts(node, GUEST) is (is_served and self.is_shared)
-        return is_served
-
-    async def _decrypts(self, node: HsmNode, account: Account) -> bool:
-        operation = KeyOperation(Mechanism.AES_GCM_DECRYPT, self.ciphertext, nonce=NONCE)
-        [answer] = await node.application_keys.use(account, [UseKey(self.name, operation)])
-        assert answer == Content(self.name) or answer.code is HsmCode.KEY_NOT_FOUND, answer
-        return answer == Content(self.name)
-
-    async def delete(self, node: HsmNode) -> bool:
-        return self.is_at(node) and bool(await node.application_keys.delete(OWNER, self.name))
-
-
-Item = Key | Object | ApplicationKey
+class Backup:
+    content: bytes
+    items: list[Item]
+    journal: list[JournalEntry] = field(default_factory=list)
+    """The officer's later commands."""
 
 
 class Model:
     def __init__(self, cluster: HsmCluster, seed: int) -> None:
         self.cluster = cluster
         self.random = random.Random(seed)
-        self.officer = cluster.officer
+        self.officer = self._new_officer()
         self.living: dict[int, HsmNode] = dict(cluster.running)
         """Members that are neither lost nor removed. A stopped member's node reflects its disk."""
         self.items: list[Item] = []
+        self.backup: Backup | None = None
         self.failed_names: list[str] = []
         self.failed_labels: set[str] = set()
         self.counts: Counter[str] = Counter()
+
+    async def set_up(self) -> None:
+        """Creates the owner and the recipient of all application keys, who are never revoked."""
+        await send(self.officer, EnableApplications())
+        await set_recovery_key(self.officer, self.cluster)
+        self.owner, self.guest = [session_of(await self._new_user(user)) for user in ("owner", "guest")]
+
+    def _new_officer(self) -> Officer:
+        def note(request: HsmRequest) -> None:
+            if self.backup and (entry := entry_for(request, cluster.environment.clock.wall() // SECOND)):
+                self.backup.journal.append(entry)
+
+        cluster, hooks = self.cluster, OfficerHooks(note_success=note)
+        return Officer(cluster.tenant, cluster.members, environment=cluster.environment, hooks=hooks)
 
     def pick(self, places) -> int | None:
         places, choice = sorted(places), self.random.random()
         return places[int(choice * len(places))] if places else None
 
+    def pick_item(self, condition) -> Item | None:
+        at = self.pick(at for at, item in enumerate(self.items) if condition(item))
+        return None if at is None else self.items[at]
+
     def serving(self) -> HsmNode | None:
         place = self.pick(place for place, node in self.cluster.running.items() if node.others.has_caught_up)
         return None if place is None else self.cluster.running[place]
+
+    def keep(self, items) -> None:
+        """Forgets all other items, and the shares of keys that aren't certain to exist."""
+        keys = {item.name for item in items if isinstance(item, ApplicationKey) and item.state is State.LIVE}
+        self.items = [item for item in items if not isinstance(item, Share) or item.key.name in keys]
 
     def acknowledge(self, item: Item) -> None:
         assert len({node.config.az for node in self.living.values() if item.is_at(node)}) >= 2
         self.items.append(item)
         self.counts[type(item).__name__] += 1
 
+    def acknowledge_revocation(self, item: Item, members: Collection[str]) -> None:
+        """`members` is the cluster, as the member or officer that acknowledged it knows it."""
+        holders = {node.config.node: node.config.az for node in self.living.values() if item.is_revoked_at(node)}
+        assert len(set(holders.values())) >= 2 or holders.keys() >= set(members), item
+        item.state = State.REVOKED
+        self.counts[f"{type(item).__name__} revoked"] += 1
+
     # Clients.
 
     async def make_key(self) -> None:
         key, node = Key(self.random.randbytes(16)), self.serving()
-        if node and not isinstance(await node.commands.carry_out(REGION, MakeKey(key.name), b""), HsmRefusal):
+        if node and await succeeds(node, REGION, MakeKey(key.name)):
             [sealed] = await node.commands.use(REGION, [Encrypt(key.name, key.name, b"")], [b""])
             key.ciphertext = sealed.content
             self.acknowledge(key)
@@ -177,7 +148,7 @@ class Model:
             assert (await call(node, Operation.LOCATE, [name(label)])).payload == ()
             self.failed_names.append(label)
             return
-        made = Object(answer.payload[-1].value)
+        made = KmipObject(answer.payload[-1].value)
         made.content = (await call(node, Operation.GET, [named(made.uid)])).payload
         self.acknowledge(made)
 
@@ -186,38 +157,39 @@ class Model:
         if node is None:
             return
         request = GenerateKey(Creation(nonce), KeyType.AES_256, Usage.ENCRYPT | Usage.DECRYPT, Attributes(nonce.hex()))
-        # The first application key needs every member's version, which an unreachable one may not have reported.
-        may_wait = node.sharing.store.link_version < 2 and any(
-            reported_version(node.sharing, other) < 2 for other in node.sharing.others()
-        )
-        try:
-            key = await node.application_keys.generate(OWNER, request)
-        except HsmRefusal as refusal:
-            if refusal.code is not HsmCode.TOO_FEW_COPIES and not (refusal.code is HsmCode.NOT_ENABLED and may_wait):
-                raise
+        key = await node.commands.carry_out(replace(self.owner), request, b"")
+        if isinstance(key, HsmRefusal):
+            assert key.code is HsmCode.TOO_FEW_COPIES, key
             self.failed_labels.add(nonce.hex())
             return
         operation = KeyOperation(Mechanism.AES_GCM_ENCRYPT, key.name, nonce=NONCE)
-        [sealed] = await node.application_keys.use(OWNER, [UseKey(key.name, operation)])
-        self.acknowledge(ApplicationKey(key.name, sealed.content))
+        [sealed] = await node.commands.use_keys(replace(self.owner), [UseKey(key.name, operation)])
+        self.acknowledge(ApplicationKey(self.owner, key.name, sealed.content))
 
     async def share(self) -> None:
-        """Shares a key or revokes that, at a member that may have missed the previous update."""
-        keys = [item for item in self.items if isinstance(item, ApplicationKey) and not item.is_deleted]
-        at, node = self.pick(range(len(keys))), self.serving()
-        if at is not None and node and (key := keys[at]).is_at(node):
-            key.is_shared = not key.is_shared
-            await node.application_keys.share(OWNER, key.name, GUEST, is_shared=key.is_shared)
-            key.share = node.sharing.store.get(FactKind.KEY_SHARE, key.name + GUEST.name.encode())
-            assert await key.is_served(node)
-            self.counts["shares"] += 1
+        """Shares a key, perhaps again, at a member that may have missed the previous update."""
+        key = self.pick_item(lambda item: isinstance(item, ApplicationKey) and item.state is State.LIVE)
+        node = self.serving()
+        if key and node and await succeeds(node, self.owner, ShareKey(key.name, self.guest.user, True)):
+            share = Share(key, self.guest)
+            share.version = share.record_at(node).version
+            assert await share.is_served(node)
+            self.keep([*(item for item in self.items if not (isinstance(item, Share) and item.key is key)), share])
+            self.counts["Share"] += 1
 
-    async def delete(self) -> None:
-        at, node = self.pick(at for at, item in enumerate(self.items) if not item.is_deleted), self.serving()
-        if at is not None and node and await self.items[at].delete(node):
-            self.items[at].is_deleted = True
-            assert not await self.items[at].is_served(node)
-            self.counts["deleted"] += 1
+    async def revoke(self, kinds=(Key, KmipObject, ApplicationKey)) -> None:
+        item = self.pick_item(lambda item: isinstance(item, kinds) and item.state is not State.REVOKED)
+        if item and (node := self.serving()):
+            was_there, item.state = item.is_at(node), State.REVOKING
+            if await item.revoke(node):
+                self.acknowledge_revocation(item, node.sharing.azs())
+            else:
+                self.counts["revocations that failed"] += 1
+            assert not (was_there and await item.is_served(node)), "it takes effect wherever it arrives"
+            self.keep(self.items)
+
+    async def unshare(self) -> None:
+        await self.revoke(Share)
 
     # Faults.
 
@@ -226,6 +198,15 @@ class Model:
         for other in self.living:
             if other != one and self.random.random() < 0.7:
                 await self.cluster.cut(one, other)
+
+    async def partition(self) -> None:
+        side = {place for place in self.living if self.random.random() < 0.5}
+        for one in side:
+            for other in self.living.keys() - side:
+                await self.cluster.cut(one, other)
+
+    async def reconnect(self) -> None:
+        self.cluster.cuts.clear()
 
     async def stop(self) -> None:
         if (place := self.pick(self.cluster.running)) is not None:
@@ -246,15 +227,54 @@ class Model:
         if place in self.cluster.running:
             await self.cluster.stop(place)
         gone = self.living.pop(place)
-        # The only excuse: the lost member was the last holder.
-        self.items = [
-            item
-            for item in self.items
-            if not item.is_at(gone) or any(item.is_at(node) for node in self.living.values())
-        ]
+        self.keep([item for item in self.items if not item.is_held_by(gone) or self._is_held(item)])
         self.counts["lost"] += 1
 
     # The officer.
+
+    async def _update(self, request: HsmRequest) -> Outcome | None:
+        with suppress(OfficerFailed, HsmRefusal):
+            return await self.officer.update(request)
+        return None
+
+    async def _new_user(self, user: str) -> ClientCertificate | None:
+        """Returns the user's certificate, if both are durable."""
+        certificate = ClientCertificate.read(self.cluster.new_client(certificate_name(user, 1)).certificate)
+        for request in (SetCryptoUser(user, PASSWORD, is_new=True), RecordCertificate(certificate.der)):
+            outcome = await self._update(request)
+            if outcome is None or not outcome.is_durable:
+                return None
+        return certificate
+
+    async def create_user(self) -> None:
+        user, is_ended_by_deletion = self.random.randbytes(8).hex(), self.random.random() < 0.7
+        if certificate := await self._new_user(user):
+            self.items.append(CryptoUser(certificate, is_ended_by_deletion))
+            self.counts["CryptoUser"] += 1
+
+    async def reset_user(self) -> None:
+        """Resets a user at one member, which may have missed its deletion."""
+        user, place = self.pick_item(lambda item: isinstance(item, CryptoUser)), self.pick(self.cluster.running)
+        if user and place is not None:
+            with suppress(HsmRefusal):
+                async with self.officer.link(self.cluster.members[place]) as link:
+                    await link.ask(SetCryptoUser(user.name, PASSWORD, is_new=False), Spread)
+
+    async def revoke_as_officer(self, kinds=(Key, ApplicationKey)) -> None:
+        item = self.pick_item(lambda item: isinstance(item, kinds) and item.state is not State.REVOKED)
+        if item is None:
+            return
+        item.state = State.REVOKING
+        self.keep(self.items)
+        if outcome := await self._update(item.officers_revocation()):
+            members = {member.node for member in self.officer.members}
+            told = [node for node in self.living.values() if node.config.node in members - {*outcome.missing}]
+            assert all(item.is_revoked_at(node) for node in told), item
+            if outcome.is_durable:
+                self.acknowledge_revocation(item, members)
+
+    async def revoke_user(self) -> None:
+        await self.revoke_as_officer(CryptoUser)
 
     async def join(self) -> None:
         az, running = self.random.choice("abc"), self.cluster.running.values()
@@ -263,12 +283,12 @@ class Model:
 
     async def _join(self, az: str) -> None:
         cluster = self.cluster
-        config = cluster.config(az, f"hsm-{len(cluster.members)}")
+        self.counts["joined"] += 1
+        config = cluster.config(az, f"hsm-{self.counts['joined']}")
         await self.officer.learn_members()
         cluster.members.append(await join_cluster(config, self.officer, environment=cluster.environment))
         cluster.configs.append(config)
         await self._start(len(cluster.members) - 1)
-        self.counts["joined"] += 1
 
     async def remove(self) -> None:
         """Removes a member that runs. The model excuses nothing for it."""
@@ -295,11 +315,42 @@ class Model:
                 if member.node not in living:
                     await self.officer.remove(member.node, patience_s=1)
 
+    async def back_up(self) -> None:
+        await self.heal()
+        self.backup = Backup((await fetch_backup(self.officer)).content, deepcopy(self.items))
+
+    async def restore(self) -> None:
+        """Loses all members. Everything in the backup returns, except the users that the officer revoked later."""
+        if (backup := self.backup) is None:
+            return
+        self.counts["restored"] += 1
+        self.cluster.cuts.clear()
+        await lose_and_restore(
+            self.cluster, backup.content, f"restored-{self.counts['restored']}", later=backup.journal
+        )
+        self.officer, self.living, self.failed_names = self._new_officer(), dict(self.cluster.running), []
+        for item in self.items:
+            if isinstance(item, CryptoUser) and item.state is State.REVOKED:
+                assert not await item.is_served(self.living[0]), item
+        # The restore locks a user that was reset or deleted later. The officer decides what becomes of it.
+        named_later = {entry.subject for entry in backup.journal}
+        self.keep(
+            [
+                item
+                for item in deepcopy(backup.items)
+                if not isinstance(item, CryptoUser) or named_later.isdisjoint((item.name, item.certificate.serial))
+            ]
+        )
+        await self.heal()
+
     # Checks.
+
+    def _is_held(self, item: Item) -> bool:
+        return any(item.is_held_by(node) for node in self.living.values())
 
     def check_held(self) -> None:
         for item in self.items:
-            assert any(item.is_at(node) for node in self.living.values()), item
+            assert self._is_held(item), item
 
     async def heal(self) -> None:
         """Ends all faults, and checks every item at every member."""
@@ -311,10 +362,13 @@ class Model:
         await self.remove_lost()
         await self._until_settled()
         for item in self.items:
+            if item.state is State.REVOKING:
+                item.state = State.REVOKED if item.is_revoked_at(next(iter(self.living.values()))) else State.LIVE
             for node in self.living.values():
-                assert await item.is_served(node) is not item.is_deleted, (item, node.config.node)
+                assert await item.is_served(node) is (item.state is State.LIVE), (item, node.config.node)
         for node in self.living.values():
-            assert self.failed_labels.isdisjoint(key.attributes.label for key in node.application_keys.objects(OWNER))
+            keys = node.application_keys.objects(Account(self.owner.user, 1))
+            assert self.failed_labels.isdisjoint(key.attributes.label for key in keys)
         if len(azs := {node.config.az for node in self.living.values()}) == 1:
             await self._join(min({"a", "b"} - azs))
             await self._until_settled()
@@ -324,29 +378,31 @@ class Model:
             self.counts["retried"] += 1
 
     async def _until_settled(self) -> None:
+        nodes = self.living.values()
+
+        def is_settled(item: Item) -> bool:
+            return all(map(item.is_held_by, nodes)) and len(set(map(item.is_revoked_at, nodes))) == 1
+
         await self.cluster.until_all_serve()
-        await self.cluster.until(lambda: all(item.is_at(node) for item in self.items for node in self.living.values()))
-        keys, nodes = [item for item in self.items if isinstance(item, ApplicationKey)], self.living.values()
-        # The latest share record wins everywhere, unless it was lost with its member.
-        await self.cluster.until(lambda: all(len({key.is_share_at(node) for node in nodes}) == 1 for key in keys))
+        await self.cluster.until(lambda: all(map(is_settled, self.items)))
         await self.cluster.until(lambda: not any(node.sharing.objects._merging.locked() for node in nodes))
 
 
 WEIGHTS = {
-    Model.make_key: 8, Model.create_object: 12, Model.delete: 7, Model.cut: 5, Model.stop: 2, Model.start: 3,
-    Model.lose: 2, Model.join: 4, Model.remove: 4, Model.remove_lost: 1, Model.heal: 3,
-    Model.generate_key: 10, Model.share: 6,
+    Model.make_key: 6, Model.create_object: 8, Model.generate_key: 10, Model.share: 8, Model.create_user: 6,
+    Model.revoke: 8, Model.unshare: 5, Model.revoke_as_officer: 3, Model.revoke_user: 4, Model.reset_user: 3,
+    Model.cut: 3, Model.partition: 3, Model.reconnect: 3, Model.stop: 2, Model.start: 3, Model.lose: 2,
+    Model.join: 4, Model.remove: 3, Model.remove_lost: 1, Model.back_up: 3, Model.restore: 2, Model.heal: 2,
 }  # fmt: skip
 
 
 @pytest.mark.slow
 @pytest.mark.parametrize("seed", range(SEEDS))
 @pytest.mark.usefixtures("quick_polls")
-async def test_nothing_acknowledged_is_lost_and_nothing_deleted_comes_back(tmp_path: Path, seed: int) -> None:
+async def test_nothing_acknowledged_is_lost_and_nothing_revoked_comes_back(tmp_path: Path, seed: int) -> None:
     async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
-        async with cluster.officer.link(cluster.members[0]) as link:
-            await link.ask(EnableApplications(), Spread)
         model = Model(cluster, seed)
+        await model.set_up()
         for step in random.Random(seed).choices(list(WEIGHTS), list(WEIGHTS.values()), k=STEPS):
             print(step.__name__)
             model.officer.member_records.clear()  # Between commands, the tenant's directory keeps only `members`.
@@ -354,4 +410,4 @@ async def test_nothing_acknowledged_is_lost_and_nothing_deleted_comes_back(tmp_p
             model.check_held()
         await model.heal()
         print("counts", dict(model.counts))
-        assert model.counts["Key"] + model.counts["Object"] + model.counts["ApplicationKey"]
+        assert model.counts["Key"] + model.counts["KmipObject"] + model.counts["ApplicationKey"]

@@ -1,0 +1,202 @@
+"""The things that the cluster's state-machine test creates and revokes, and how to find them at a member."""
+
+from abc import ABC, abstractmethod
+from dataclasses import dataclass, field, replace
+from enum import Enum, auto
+
+from keycluster.cluster.wire.hsm import KMS_USER, Content, Decrypt, DeleteKey, HsmCode, HsmRefusal, HsmRequest, HsmRole
+from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject, LogInCryptoUser, ShareKey, UseKey
+from keycluster.cluster.wire.hsm_facts import FactKind, ShareFact
+from keycluster.cluster.wire.hsm_mechanisms import Mechanism
+from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
+from keycluster.cluster.wire.hsm_officer import RevokeCertificate
+from keycluster.node.hsm.client_session import ClientSession
+from keycluster.node.hsm.facts import KMIP_OBJECT, content_of
+from keycluster.node.hsm.kmip.shared_objects import VersionStep
+from keycluster.node.hsm.kmip.spec import Operation, ResultReason
+from keycluster.node.hsm.run import HsmNode
+from keycluster.node.hsm.state.certificates import SERIAL_PREFIX, ClientCertificate
+from tests.support.node.hsm.applications import PASSWORD
+from tests.support.node.hsm.kmip.kmip_cluster import call, named
+
+REGION = ClientSession("region", b"", "", HsmRole.USER, KMS_USER, epoch=1)
+NONCE = bytes(12)
+
+
+def session_of(certificate: ClientCertificate) -> ClientSession:
+    """Returns a crypto user's session after its first login."""
+    user = certificate.name.split("/")[1]
+    return ClientSession(
+        certificate.name, b"", "", HsmRole.CRYPTO_USER, user, 1, serial=certificate.serial, certificate=certificate.der
+    )
+
+
+async def succeeds(node: HsmNode, client: ClientSession, request: HsmRequest) -> bool:
+    return not isinstance(await node.commands.carry_out(replace(client), request, b""), HsmRefusal)
+
+
+class State(Enum):
+    LIVE = auto()
+    REVOKING = auto()
+    """A revocation was sent but not acknowledged, so either outcome is right."""
+    REVOKED = auto()
+
+
+@dataclass
+class Item(ABC):
+    state: State = field(default=State.LIVE, kw_only=True)
+
+    def is_held_by(self, node: HsmNode) -> bool:
+        """Whether the member's disk has the acknowledged state."""
+        may_be_revoked, may_be_live = self.state is not State.LIVE, self.state is not State.REVOKED
+        return (may_be_revoked and self.is_revoked_at(node)) or (may_be_live and self.is_at(node))
+
+    @abstractmethod
+    def is_at(self, node: HsmNode) -> bool: ...
+
+    @abstractmethod
+    def is_revoked_at(self, node: HsmNode) -> bool: ...
+
+    @abstractmethod
+    async def is_served(self, node: HsmNode) -> bool: ...
+
+    async def revoke(self, node: HsmNode) -> bool:
+        """Revokes it as its owner, if that can. Returns whether the member acknowledged that."""
+        return False
+
+    def officers_revocation(self) -> HsmRequest | None:
+        return None
+
+
+@dataclass
+class Key(Item):
+    """A key of a custom key store."""
+
+    name: bytes
+    ciphertext: bytes = b""
+
+    def is_at(self, node):
+        return self.name in node.sharing.keys
+
+    def is_revoked_at(self, node):
+        return node.sharing.store.get(FactKind.KEY_DELETED, self.name) is not None
+
+    async def is_served(self, node):
+        [answer] = await node.commands.use(REGION, [Decrypt(self.name, self.ciphertext, b"")], [b""])
+        assert answer == Content(self.name) or answer.code is HsmCode.KEY_NOT_FOUND, answer
+        return answer == Content(self.name)
+
+    async def revoke(self, node):
+        return await succeeds(node, REGION, DeleteKey(self.name))
+
+    def officers_revocation(self):
+        return DeleteKey(self.name)
+
+
+@dataclass
+class KmipObject(Item):
+    uid: str
+    content: object = None
+
+    def is_at(self, node):
+        return node.sharing.store.get(FactKind.OBJECT, KMIP_OBJECT + self.uid.encode()) is not None
+
+    def is_revoked_at(self, node):
+        fact = node.sharing.store.get(FactKind.OBJECT, KMIP_OBJECT + self.uid.encode())
+        return fact is not None and fact.version > VersionStep.DESTRUCTION
+
+    async def is_served(self, node):
+        answer = await call(node, Operation.GET, [named(self.uid)])
+        assert answer.payload == self.content or answer.refusal.reason is ResultReason.ITEM_NOT_FOUND, answer
+        return answer.refusal is None
+
+    async def revoke(self, node):
+        """Being told that the object is destroyed already counts as an acknowledgement."""
+        refusal = (await call(node, Operation.DESTROY, [named(self.uid)])).refusal
+        return refusal is None or refusal.reason is ResultReason.PERMISSION_DENIED
+
+
+@dataclass
+class ApplicationKey(Item):
+    owner: ClientSession
+    name: bytes
+    ciphertext: bytes
+
+    def is_at(self, node):
+        kinds = FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES
+        return all(node.sharing.store.get(kind, self.name) for kind in kinds)
+
+    def is_revoked_at(self, node):
+        return node.sharing.store.get(FactKind.OBJECT_DELETED, self.name) is not None
+
+    async def is_served(self, node):
+        is_served = await self.decrypts(node, self.owner)
+        assert is_served is (self.name in await node.token.application_keys())
+        return is_served
+
+    async def decrypts(self, node: HsmNode, client: ClientSession) -> bool:
+        operation = KeyOperation(Mechanism.AES_GCM_DECRYPT, self.ciphertext, nonce=NONCE)
+        [answer] = await node.commands.use_keys(replace(client), [UseKey(self.name, operation)])
+        assert answer == Content(self.name) or answer.code is HsmCode.KEY_NOT_FOUND, answer
+        return answer == Content(self.name)
+
+    async def revoke(self, node):
+        return await succeeds(node, self.owner, DeleteObject(self.name))
+
+    def officers_revocation(self):
+        return DeleteObject(self.name)
+
+
+@dataclass
+class Share(Item):
+    key: ApplicationKey
+    recipient: ClientSession
+    version: int = 0
+    """The version of the record that granted it. Older records are about an earlier share of the same key."""
+
+    def record_at(self, node: HsmNode):
+        return node.sharing.store.get(FactKind.KEY_SHARE, self.key.name + self.recipient.user.encode())
+
+    def _is_shared_at(self, node: HsmNode) -> bool | None:
+        record = self.record_at(node)
+        return None if record is None or record.version < self.version else content_of(record, ShareFact).is_shared
+
+    def is_at(self, node):
+        return self._is_shared_at(node) is True
+
+    def is_revoked_at(self, node):
+        return self._is_shared_at(node) is False
+
+    async def is_served(self, node):
+        return await self.key.decrypts(node, self.recipient)
+
+    async def revoke(self, node):
+        return await succeeds(node, self.key.owner, ShareKey(self.key.name, self.recipient.user, False))
+
+
+@dataclass
+class CryptoUser(Item):
+    """A user with one credentials file. The officer either deletes the user or revokes the file."""
+
+    certificate: ClientCertificate
+    is_ended_by_deletion: bool
+
+    @property
+    def name(self) -> str:
+        return session_of(self.certificate).user
+
+    def is_at(self, node):
+        store = node.sharing.store
+        return bool(store.get(FactKind.OBJECT, self.certificate.record_name) and node.crypto_users.find(self.name))
+
+    def is_revoked_at(self, node):
+        if self.is_ended_by_deletion:
+            return node.crypto_users.last_account(self.name) is not None and not node.crypto_users.find(self.name)
+        return node.sharing.store.get(FactKind.REVOCATION, SERIAL_PREFIX + self.certificate.serial.encode()) is not None
+
+    async def is_served(self, node):
+        client = replace(session_of(self.certificate), role=HsmRole.APPLICATION)
+        return await succeeds(node, client, LogInCryptoUser(self.name, PASSWORD))
+
+    def officers_revocation(self):
+        return DeleteCryptoUser(self.name) if self.is_ended_by_deletion else RevokeCertificate(self.certificate.serial)
