@@ -1021,11 +1021,18 @@ class Operations(Calls):
         trust_anchor: bytes,
         hsms: Sequence[hsm_clusters.Hsm],
         client_certificate: bytes | None = None,
+        link_certificate: bytes | None = None,
+        roll_back: bool | None = None,
         timeout: float | None = None,
     ) -> hsm_clusters.RegisterHsmClusterResponse:
         """Registers an HSM cluster for the account, or updates its members."""
         request = hsm_clusters.RegisterHsmClusterRequest(
-            cluster_id=cluster_id, trust_anchor=trust_anchor, hsms=listed(hsms), client_certificate=client_certificate
+            cluster_id=cluster_id,
+            trust_anchor=trust_anchor,
+            hsms=listed(hsms),
+            client_certificate=client_certificate,
+            link_certificate=link_certificate,
+            roll_back=roll_back,
         )
         return await self._call(_REGISTER_HSM_CLUSTER, request, timeout)
 

@@ -976,6 +976,8 @@ class SyncOperations(BlockingMethods[Operations]):
         trust_anchor: bytes,
         hsms: Sequence[hsm_clusters.Hsm],
         client_certificate: bytes | None = None,
+        link_certificate: bytes | None = None,
+        roll_back: bool | None = None,
         timeout: float | None = None,
     ) -> hsm_clusters.RegisterHsmClusterResponse:
         """Registers an HSM cluster for the account, or updates its members."""
@@ -985,6 +987,8 @@ class SyncOperations(BlockingMethods[Operations]):
                 trust_anchor=trust_anchor,
                 hsms=hsms,
                 client_certificate=client_certificate,
+                link_certificate=link_certificate,
+                roll_back=roll_back,
                 timeout=timeout,
             )
         )

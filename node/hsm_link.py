@@ -14,7 +14,7 @@ import msgspec
 import trio
 from msgspec import Raw
 
-from keycluster.cluster.environment import ByteStream, DialError, Network, TlsIdentity
+from keycluster.cluster.environment import ByteStream, DialError, Network, TlsIdentity, Trusted
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.frames import (
     DEADLINE_MS_MAX,
@@ -186,7 +186,7 @@ async def connected(
     *,
     network: Network,
     identity: TlsIdentity,
-    tenant_ca: bytes,
+    tenant_ca: Trusted,
     new_link: Callable[[ByteStream], HsmLink] = HsmLink,
 ) -> AsyncIterator[HsmLink]:
     """Connects to a member for the duration of the block. Raises `LinkLost`."""

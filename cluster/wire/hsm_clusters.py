@@ -53,6 +53,10 @@ class RegisterHsmClusterRequest(Shape, frozen=True, kw_only=True):
     """All members of the cluster. They replace those that were registered before."""
     client_certificate: Certificate | None = None
     """A certificate (DER) from the tenant's CA for the region's public key, which the first response returns."""
+    link_certificate: Certificate | None = None
+    """After a rotation, the certificate (DER) in which the registered trust anchor certifies the new one's key."""
+    roll_back: bool | None = None
+    """Allows a return to the first trust anchor, for a cluster that was restored without its later CAs."""
 
 
 class RegisterHsmClusterResponse(Shape, frozen=True, kw_only=True):

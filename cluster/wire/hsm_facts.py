@@ -32,8 +32,9 @@ class FactKind(IntEnum):
     USER = 2
     """A user's record, named by the user name."""
     KEY = 3
-    """A key's record, named by the key's name ‖ the member that created it. Two members that can't reach each other may
-    both create a key with the same name; then both keys are kept, and each decrypts its own ciphertexts."""
+    """A key's record, named by the key's name ‖ the member that created it, and after a rotation `/` ‖ the generation
+    of its masking key. Two members that can't reach each other may both create a key with the same name; then both keys
+    are kept, and each decrypts its own ciphertexts."""
     KEY_DELETED = 4
     """A tombstone, named by the key's name. It permanently deletes all keys with that name."""
     OBJECT = 5
@@ -61,6 +62,10 @@ class FactKind(IntEnum):
     or wouldn't enforce."""
     USER_OPTION = 15
     """Turns a `UserOption` on or off, named by the crypto user ‖ `/` ‖ the option."""
+    ROTATION = 20
+    """Replaces the tenant's CA (`hsm_rotation.py`). The retired CA signs it. Its name and version are its number."""
+    MASKING_GENERATION = 21
+    """Its version is the generation of masking keys that wraps new keys. It is empty."""
 
     @property
     def link_version(self) -> int:

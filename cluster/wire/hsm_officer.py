@@ -21,6 +21,7 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_applications import APPLICATION_ANSWERS
 from keycluster.cluster.wire.hsm_custody import CUSTODY_ANSWERS
 from keycluster.cluster.wire.hsm_facts import Fact
+from keycluster.cluster.wire.hsm_rotation import ROTATION_ANSWERS, NextCa
 
 FACTS_MAX: Final = 256
 """The maximum number of records in one message. A response with large records has fewer (`FACTS_BYTES_MAX`)."""
@@ -244,7 +245,7 @@ class Introduce(HsmRequest, frozen=True, gc=False):
 
 
 class ReadFacts(HsmRequest, frozen=True, gc=False):
-    """Reads a member's signed records, in the order in which it received them."""
+    """Reads a member's signed records, in the order in which it received them. The officer gets no wrapped keys."""
 
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.MEMBER, HsmRole.OFFICER)
 
@@ -254,6 +255,8 @@ class ReadFacts(HsmRequest, frozen=True, gc=False):
     """Leaves out KMIP objects, which may be many. Link version 1 ignores this."""
     link_version: int = 1
     """The caller's link version."""
+    ca_id: bytes = b""
+    """Identifies the CA that the calling member obeys. Empty before the first rotation."""
 
 
 class Facts(HsmMessage, frozen=True, gc=False):
@@ -262,6 +265,9 @@ class Facts(HsmMessage, frozen=True, gc=False):
     facts: tuple[Fact, ...]
     last: int
     """The position of the last record in `facts`. It equals the request's `after` if there are no more."""
+    ca_id: bytes = b""
+    rotations: tuple[Fact, ...] = ()
+    """The rotations that the calling member lacks."""
 
 
 class TakeFacts(HsmRequest, frozen=True, gc=False):
@@ -270,6 +276,8 @@ class TakeFacts(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = _MEMBER
 
     facts: Annotated[tuple[Fact, ...], Meta(max_length=FACTS_MAX)]
+    ca_id: bytes = b""
+    """Identifies the CA that the calling member obeys. Empty before the first rotation."""
 
 
 class Taken(HsmMessage, frozen=True, gc=False):
@@ -312,10 +320,14 @@ class ReadMembers(HsmRequest, frozen=True, gc=False):
     roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.USER, HsmRole.APPLICATION, HsmRole.CRYPTO_USER)
 
     known: Annotated[tuple[NodeId, ...], Meta(max_length=MEMBER_RECORDS_MAX // 2)]
+    anchor_id: bytes = b""
+    """The SHA-256 digest of a region's trust anchor. Link version 3."""
 
 
 class Members(HsmMessage, frozen=True, gc=False):
     records: Annotated[tuple[Fact, ...], Meta(max_length=MEMBER_RECORDS_MAX)]
+    next_ca: NextCa | None = None
+    """The CA that replaced the caller's trust anchor, if a rotation has retired that."""
 
 
 class ReadHealth(HsmRequest, frozen=True, gc=False):
@@ -336,6 +348,7 @@ ALL_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     **ANSWERS,
     **APPLICATION_ANSWERS,
     **CUSTODY_ANSWERS,
+    **ROTATION_ANSWERS,
     ReadStatus: HsmStatus,
     SetPassword: Spread,
     DeleteUser: Spread,

@@ -10,6 +10,7 @@ The layers, highest first (`pyproject.toml` has the contracts):
     kmip/, custody/, applications/, users, keys, membership
                                 its request handlers; `custody/` also has formats that both sides use
     state/                      a member's stored state and its replication
-    tenant, facts, config       the tenant's CA, signed records and the node's settings
+    tenant, ca_chain, facts, config
+                                the tenant's CAs, signed records and the node's settings
     token/                      the devices that hold keys
 """

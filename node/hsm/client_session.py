@@ -22,7 +22,7 @@ class ClientSession:
     serial: str = ""
     """The serial number of an application's certificate, in hexadecimal. Empty for other clients."""
     certificate: bytes = b""
-    """An application's certificate, in DER."""
+    """The client's certificate, in DER."""
 
     @property
     def is_application(self) -> bool:

@@ -1,7 +1,7 @@
 """Authorises, dispatches and logs the requests to an HSM node (`cluster/wire/hsm.py`).
 
-Every command is logged before its response is sent. Replication between members isn't logged: each record is signed by
-its origin, and the origin's log has the command that caused it.
+Every command is logged before its response is sent. Replication is logged only if a member reads wrapped keys: each
+record is signed by its origin, and the origin's log has the command that caused it.
 """
 
 from collections.abc import Sequence
@@ -12,6 +12,7 @@ import trio
 
 from keycluster.cluster.environment import ByteStream, Clock
 from keycluster.cluster.invariant import require
+from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import (
     HSM_LINK_VERSION,
     ChangePassword,
@@ -47,6 +48,7 @@ from keycluster.cluster.wire.hsm_officer import (
     ChangeMember,
     DeleteUser,
     DescribeKeys,
+    Facts,
     Introduce,
     LoggedIn,
     ReadAccessRecords,
@@ -64,11 +66,13 @@ from keycluster.cluster.wire.hsm_officer import (
     WhoIsLoggedIn,
     WrapMaskingKey,
 )
+from keycluster.cluster.wire.hsm_rotation import BeginRotation, ReadRotation
 from keycluster.node.hsm.applications.commands import ApplicationCommands, subject_of
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.commands import CustodyCommands
+from keycluster.node.hsm.custody.rotation import RotationCommands
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
-from keycluster.node.hsm.facts import RecordRefused
+from keycluster.node.hsm.facts import RecordRefused, has_key
 from keycluster.node.hsm.keys import TenantKeys, refusal_of
 from keycluster.node.hsm.kmip.client_access import ClientAccess
 from keycluster.node.hsm.membership import MembershipCommands
@@ -83,7 +87,7 @@ from keycluster.node.hsm.users import Users
 BEFORE_READY: Final = (
     ReadStatus, SetPassword, DeleteUser, ChangeMember, WrapMaskingKey, ReadLog, DescribeKeys, RecordCertificate,
     RevokeCertificate, Introduce, ReadFacts, TakeFacts, WhoIsLoggedIn, ShareEncryptions, ReadCustody, RequestChallenge,
-    SubmitApprovals, ReadAccessRecords, RelayAccessRecords, ReadHealth,
+    SubmitApprovals, ReadAccessRecords, RelayAccessRecords, ReadHealth, ReadRotation,
 )  # fmt: skip
 """Requests that a member serves after startup, before it has fetched the records that it missed from its peers.
 
@@ -95,7 +99,7 @@ OFFICER_BEFORE_READY: Final = (*BEFORE_READY, SetCryptoUser, DeleteCryptoUser, D
 """The officer's revocations take effect wherever they arrive."""
 UNLOGGED: Final = (
     Introduce, ReadFacts, TakeFacts, ShareEncryptions, WhoIsLoggedIn, ReadStatus, ReadMembers, ReadMaskingState,
-    ReadCustody, RequestChallenge, ReadBackup, ReadAccessRecords, ReadHealth,
+    ReadCustody, RequestChallenge, ReadBackup, ReadAccessRecords, ReadHealth, ReadRotation,
 )  # fmt: skip
 """Requests that aren't logged. They also work while the log can't be written, so that the officer can see why."""
 CANCELLED: Final = "Cancelled"
@@ -117,6 +121,7 @@ class CommandHandler:
         encryptions: EncryptionBudget,
         applications: ApplicationCommands,
         custody: CustodyCommands,
+        rotation: RotationCommands,
         token: Token,
         log: HsmLog,
         rate: KeyUseLimiter,
@@ -134,6 +139,7 @@ class CommandHandler:
         self._handlers: dict[type[HsmRequest], Handler] = {
             **applications.handlers,
             **custody.handlers,
+            **rotation.handlers,
             LogIn: self._log_in,
             ChangePassword: self._change_password,
             MakeKey: lambda _client, request, request_id: keys.make(request, request_id),
@@ -151,7 +157,7 @@ class CommandHandler:
             ReadLog: lambda _client, request, _: members.read_log(request),
             Introduce: lambda client, request, _: members.introduce(client.public_key, request.record),
             ReadFacts: lambda client, request, _: members.read_facts(client.public_key, request),
-            TakeFacts: lambda _client, request, _: members.take_facts(request),
+            TakeFacts: lambda client, request, _: members.take_facts(client.public_key, request),
             ShareEncryptions: lambda _client, request, _: encryptions.share(request),
             WhoIsLoggedIn: self._who_is_logged_in,
             ReadMembers: lambda _client, request, _: members.read_members(request),
@@ -168,8 +174,8 @@ class CommandHandler:
         if stream.peer_certificate is None or stream.peer_public_key is None:
             return None
         client = ClientSession(certified_name(stream.peer_certificate), stream.peer_public_key, stream.peer_address)
+        client.certificate = stream.peer_certificate
         if client.name.startswith(CRYPTO_USER):
-            client.certificate = stream.peer_certificate
             client.serial = ClientCertificate.read(stream.peer_certificate).serial
             with suppress(HsmRefusal):  # `check` tries again, and the first request gets the error.
                 self._applications.users.admit(client)
@@ -191,6 +197,11 @@ class CommandHandler:
     def check(self, client: ClientSession, kind: type[HsmRequest]) -> None:
         """Raises `HsmRefusal` unless the client may send this kind of request now."""
         trouble = self._members.trouble()
+        if client.role is None and not client.is_application and self._members.knows(client.public_key):
+            client.role = HsmRole.MEMBER  # It joined after it connected.
+        # A member is identified by its key alone. An application is refused below while this member may lag.
+        if client.role is not HsmRole.MEMBER and kind is not ReadRotation and not (trouble and client.is_application):
+            self._members.check_issuer(client.certificate, now_s=self._clock.wall() // SECOND)
         if client.is_application:
             if client.role is None:
                 self._applications.users.admit(client)
@@ -198,8 +209,6 @@ class CommandHandler:
                 self._applications.check(client, kind)
         elif client.role is HsmRole.USER:
             self._users.check(client)
-        if client.role is None and self._members.knows(client.public_key):  # It joined after it connected.
-            client.role = HsmRole.MEMBER
         if kind.roles and client.role not in kind.roles:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, f"{kind.__name__} requires a login, or a different role")
         if client.role is HsmRole.MEMBER and kind is not ReadFacts and not self._members.is_living(client.public_key):
@@ -232,7 +241,8 @@ class CommandHandler:
             if type(request) not in UNLOGGED:
                 self._note(client, request, request_id, None)
             raise
-        if type(request) in UNLOGGED or (isinstance(request, ReadLog) and request.file):
+        is_unlogged = type(request) in UNLOGGED and not _wrapped_keys_in(response)
+        if is_unlogged or (isinstance(request, ReadLog) and request.file):
             return response  # Logging each page that is read would keep the reader from ever reaching the end.
         self._note(client, request, request_id, response)
         return (await self._logged([response]))[0]
@@ -275,6 +285,8 @@ class CommandHandler:
         outcome = response.code.value if isinstance(response, HsmRefusal) else CANCELLED if response is None else ""
         operation, subject = type(request).__name__, _subject(request) or subject_of(request, response)
         subject = subject or self._custody.subject_of(request, response)
+        if count := _wrapped_keys_in(response):
+            subject = f"{count} records with wrapped keys"
         self._log.put(
             LogEntry(
                 self._clock.wall(),
@@ -321,6 +333,10 @@ class CommandHandler:
         return LoggedIn(self._users.logged_in(request.user))
 
 
+def _wrapped_keys_in(response: HsmMessage | HsmRefusal | None) -> int:
+    return sum(has_key(fact) and bool(fact.signature) for fact in response.facts) if isinstance(response, Facts) else 0
+
+
 def _must_be_durable(client: ClientSession, request: HsmRequest) -> bool:
     """Whether an update fails until it is durable. Every update does, unless it is excepted here."""
     if client.role is HsmRole.OFFICER:  # It relays the update to more members, and applies the rule then.
@@ -350,6 +366,8 @@ def _subject(request: HsmRequest) -> str:
             subject = f"{len(request.facts)} records from {', '.join(origins)}"
         case ChangeMember():
             subject = request.fact.name.decode(errors="replace")
+        case BeginRotation():
+            subject = f"rotation {request.rotation.version}"
         case WrapMaskingKey():
             subject = request.node
     return subject

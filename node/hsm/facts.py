@@ -5,6 +5,7 @@ converge.
 """
 
 import hashlib
+import re
 from collections.abc import Callable, Iterable
 from typing import Final, TypeVar
 
@@ -32,6 +33,7 @@ from keycluster.cluster.wire.hsm_facts import (
     UserFact,
     UserOptionFact,
 )
+from keycluster.cluster.wire.hsm_rotation import Rotation
 
 SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
 MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
@@ -45,6 +47,7 @@ KMIP_KEY: Final = b"keycluster/kmip\x01"
 RecordId = tuple[FactKind, bytes]
 S = TypeVar("S", bound=Struct)
 
+_GENERATION: Final = re.compile(rb"/([1-9][0-9]{0,3})\Z")
 _encoder: Final = msgspec.msgpack.Encoder()
 _CONTENTS: Final[dict[FactKind, type[Struct]]] = {
     FactKind.MEMBER: MemberFact,
@@ -58,6 +61,7 @@ _CONTENTS: Final[dict[FactKind, type[Struct]]] = {
     FactKind.RECOVERY_KEY: RecoveryKeyFact,
     FactKind.QUORUM: Quorum,
     FactKind.USER_OPTION: UserOptionFact,
+    FactKind.ROTATION: Rotation,
 }
 _TOMBSTONES: Final = {
     FactKind.KEY: FactKind.KEY_DELETED,
@@ -66,6 +70,11 @@ _TOMBSTONES: Final = {
     FactKind.KEY_SHARE: FactKind.OBJECT_DELETED,
 }
 """The kind of record that deletes each kind. Its name is the first 16 bytes of the deleted record's."""
+_SIGNED_BY_OFFICER: Final = {
+    FactKind.MEMBER: "member records",
+    FactKind.RECOVERY_KEY: "the recovery key",
+    FactKind.ROTATION: "rotations",
+}
 _IMMUTABLE: Final = (FactKind.KEY, FactKind.KEY_DELETED, FactKind.APPLICATION_OBJECT, FactKind.OBJECT_DELETED)
 _NAMED_BY_OBJECT: Final = (FactKind.APPLICATION_OBJECT, FactKind.OBJECT_ATTRIBUTES, FactKind.OBJECT_DELETED)
 
@@ -98,13 +107,13 @@ def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes |
 
     `key_of` returns an origin's public key (SubjectPublicKeyInfo, DER), or None for an unknown name.
     """
-    if fact.kind is FactKind.MEMBER and fact.origin != OFFICER:
-        raise RecordRefused("only the officer may sign member records")
-    if fact.kind is FactKind.RECOVERY_KEY and fact.origin != OFFICER:
-        raise RecordRefused("only the officer may sign the recovery key")
+    if fact.kind in _SIGNED_BY_OFFICER and fact.origin != OFFICER:
+        raise RecordRefused(f"only the officer may sign {_SIGNED_BY_OFFICER[fact.kind]}")
     if fact.kind is FactKind.QUORUM and fact.origin == OFFICER:
         raise RecordRefused("only a member may sign the quorum")
-    if fact.kind is FactKind.KEY and fact.name[KEY_NAME_BYTES:] != fact.origin.encode():
+    if fact.kind is FactKind.KEY and fact.name != key_record_name(
+        fact.name[:KEY_NAME_BYTES], NodeId(fact.origin), masking_generation(fact)
+    ):
         raise RecordRefused("a key record's name must end with the member that signed it")
     if fact.kind is FactKind.KEY_DELETED and len(fact.name) != KEY_NAME_BYTES:
         raise RecordRefused("a key deletion record has a name of the wrong length")
@@ -166,8 +175,31 @@ def is_kmip_object(fact: Fact) -> bool:
     return fact.kind is FactKind.OBJECT and fact.name.startswith(KMIP_OBJECT)
 
 
-def key_record_name(key: bytes, maker: NodeId) -> bytes:
-    return key + maker.encode()
+def has_key(fact: Fact) -> bool:
+    """Whether a record can hold a wrapped key."""
+    return fact.kind in (FactKind.KEY, FactKind.APPLICATION_OBJECT) or is_kmip_object(fact)
+
+
+def without_key(fact: Fact) -> Fact:
+    """Returns a record as the officer may read it. Without its wrapped key, it is no longer signed."""
+    if not has_key(fact) or not fact.signature:
+        return fact
+    content = b""
+    if fact.kind is FactKind.KEY:
+        content = _encoder.encode(msgspec.structs.replace(content_of(fact, KeyFact), wrapped=b""))
+    elif fact.kind is FactKind.APPLICATION_OBJECT:  # A data object may be secret too.
+        content = _encoder.encode(msgspec.structs.replace(content_of(fact, ObjectFact), wrapped=b"", public=b""))
+    return msgspec.structs.replace(fact, content=content, signature=b"")
+
+
+def key_record_name(key: bytes, maker: NodeId, generation: int = 0) -> bytes:
+    return key + maker.encode() + (b"/%d" % generation if generation else b"")
+
+
+def masking_generation(fact: Fact) -> int:
+    """Returns the generation of the masking key that wraps the key of a `KEY` record."""
+    found = _GENERATION.search(fact.name, KEY_NAME_BYTES)
+    return int(found[1]) if found else 0
 
 
 def material_name(fact: Fact) -> bytes:

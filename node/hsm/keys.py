@@ -22,7 +22,7 @@ from keycluster.cluster.wire.hsm import (
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, KeyFact
 from keycluster.cluster.wire.hsm_officer import DescribeKeys, KeyDescribed, KeysDescribed
 from keycluster.node.hsm.encryption_budget import EncryptionBudget
-from keycluster.node.hsm.facts import KMIP_KEY, content_of
+from keycluster.node.hsm.facts import KMIP_KEY, content_of, masking_generation
 from keycluster.node.hsm.state.durability import AZS_MIN
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -149,11 +149,21 @@ class TenantKeys:
                 raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
             raise HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key {request.key.hex()} here", is_revoked=is_deleted)
         if isinstance(request, Encrypt):
+            if request.key == KMIP_KEY:
+                facts = self._unexposed(facts)
             material = await self._encrypting(request.key, facts)
             return Use(material, True, request.content, request.aad)
         if len(request.content) < SEALED_OVERHEAD_BYTES:
             raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, "the ciphertext is too short")
         return Use(next(iter(facts)), False, request.content, request.aad)
+
+    def _unexposed(self, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
+        """Returns the materials that were created since the last rotation. Earlier backups have the others."""
+        generation = self._token.masking_generation
+        current = {material: fact for material, fact in facts.items() if masking_generation(fact) >= generation}
+        if not current:
+            raise HsmRefusal(HsmCode.KEY_EXHAUSTED, "the key needs new material after a rotation")
+        return current
 
     async def _encrypting(self, key: bytes, facts: dict[bytes, Fact]) -> bytes:
         """Selects the material to encrypt with, and charges one encryption to its budget."""

@@ -1,6 +1,7 @@
 """Handlers for requests about the cluster itself: status, membership and replication."""
 
 from collections.abc import Callable
+from contextlib import suppress
 from typing import Final
 
 from keycluster.cluster.types import NodeId
@@ -31,14 +32,17 @@ from keycluster.cluster.wire.hsm_officer import (
     Taken,
     UserStatus,
 )
-from keycluster.node.hsm.facts import content_of, is_kmip_object
+from keycluster.node.hsm.facts import content_of, is_kmip_object, without_key
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
 from keycluster.node.hsm.state.log import HsmLog
+from keycluster.node.hsm.state.masking_keys import UNFINISHED_TEXT
 from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
 from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
-from keycluster.node.hsm.token.interface import Token
+from keycluster.node.hsm.state.retired_cas import check_issuer
+from keycluster.node.hsm.token.interface import Token, TokenError
+from keycluster.node.hsm.token.masking import MaskingKeyId
 
 FACT_OVERHEAD_BYTES: Final = 512
 """Size charged for each record in a page, in addition to its content."""
@@ -59,6 +63,8 @@ class MembershipCommands:
         self._others = others
         self._token = token
         self._log = log
+        self._held_generation = 0
+        """The newest generation of masking keys that the token is known to have, so that it is asked only once."""
 
     @property
     def is_removed(self) -> bool:
@@ -85,6 +91,20 @@ class MembershipCommands:
             return "the token is failing"
         return "the log can't be written" if self._log.trouble else ""
 
+    async def rotation_trouble(self) -> str:
+        """Returns the reason why new keys aren't wrapped under the last rotation's masking keys here, or ""."""
+        generation = self._sharing.chain.generation
+        if self._token.masking_generation < generation:
+            return UNFINISHED_TEXT
+        with suppress(TokenError):  # The token's status reports that.
+            if generation > self._held_generation and not await self._token.has_masking_key(MaskingKeyId(generation)):
+                return "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
+            self._held_generation = generation
+        return ""
+
+    def check_issuer(self, certificate: bytes, *, now_s: int) -> None:
+        check_issuer(certificate, self._sharing, now_s=now_s)
+
     def require_durable(self, spread: Spread) -> None:
         require_durable(self._sharing.azs(), missing=spread.missing)
 
@@ -110,7 +130,7 @@ class MembershipCommands:
             cluster_id=self.me.cluster_id,
             node=self.me.node,
             az=self.me.az,
-            trouble=self.trouble() or self._log.trouble or self._others.lacking,
+            trouble=self.trouble() or self._log.trouble or self._others.lacking or await self.rotation_trouble(),
             token_kind=token.kind,
             token_label=token.label,
             token_model=token.model,
@@ -205,9 +225,11 @@ class MembershipCommands:
 
     async def read_facts(self, public_key: bytes, request: ReadFacts) -> Facts:
         members = tuple(fact for fact, _ in self._sharing.members().values())
-        if self.knows(public_key) and not self.is_living(public_key):
-            return Facts(members, (), request.after)  # So that it learns of its removal.
-        if self.knows(public_key) and request.link_version < self._sharing.store.link_version:
+        chain, is_member = self._sharing.chain, self.knows(public_key)
+        rotations = chain.after(request.ca_id) if is_member else ()
+        if is_member and not self.is_living(public_key):
+            return Facts(members, (), request.after, chain.id, rotations)  # So that it learns of its removal.
+        if is_member and request.link_version < self._sharing.store.link_version:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT)
         store, my_az = self._sharing.store, self.me.az
         in_other_az = any(m.identity_key == public_key and m.az != my_az for m in self._sharing.others().values())
@@ -216,7 +238,8 @@ class MembershipCommands:
             is_left_out = request.without_objects and is_kmip_object(fact)
             return not is_left_out and (in_other_az or not store.is_withheld(fact))
 
-        return Facts(members, *self._page(request.after, is_wanted))
+        facts, last = self._page(request.after, is_wanted)
+        return Facts(members, facts if is_member else tuple(map(without_key, facts)), last, chain.id, rotations)
 
     def _page(self, after: int, is_wanted: Callable[[Fact], bool]) -> tuple[tuple[Fact, ...], int]:
         """Returns as many wanted records as fit into one response, and the position at which to continue."""
@@ -231,9 +254,11 @@ class MembershipCommands:
             last = place
         return tuple(facts), last
 
-    async def take_facts(self, request: TakeFacts) -> Taken:
-        learnt = await self._sharing.learn(request.facts)
-        if learnt.postponed:
+    async def take_facts(self, public_key: bytes, request: TakeFacts) -> Taken:
+        sender = next(node for node, member in self._sharing.others().items() if member.identity_key == public_key)
+        await self._others.until_ca(request.ca_id)
+        learnt = await self._sharing.learn(request.facts, sender=(sender, request.ca_id))
+        if learnt.postponed and request.facts:
             self._others.note_lacking(NodeId(request.facts[0].origin), learnt.postponed[0])
         return Taken((*learnt.refused, *learnt.postponed), HSM_LINK_VERSION)
 
@@ -246,7 +271,7 @@ class MembershipCommands:
     async def read_members(self, request: ReadMembers) -> Members:
         members = self._sharing.members().items()
         records = [fact for node, (fact, member) in members if not member.is_removed or node in request.known]
-        return Members(tuple(records[:MEMBER_RECORDS_MAX]))
+        return Members(tuple(records[:MEMBER_RECORDS_MAX]), self._sharing.chain.successor(request.anchor_id))
 
 
 def _is_access_record(fact: Fact) -> bool:

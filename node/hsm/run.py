@@ -13,9 +13,10 @@ from typing import Final
 import structlog
 import trio
 
-from keycluster.cluster.environment import Environment, ServeLimits
+from keycluster.cluster.environment import ByteStream, Environment, ServeLimits, StreamHandler
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.store.errors import StoreError
+from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, HsmRefusal
 from keycluster.node.actors import ActorSpec, OnFailure, Supervisor
 from keycluster.node.config import ListenerConfig
@@ -24,7 +25,9 @@ from keycluster.node.hsm.applications.crypto_users import CryptoUsers
 from keycluster.node.hsm.applications.keys import ApplicationKeys
 from keycluster.node.hsm.commands import CommandHandler
 from keycluster.node.hsm.config import HsmConfig
+from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.commands import CustodyCommands
+from keycluster.node.hsm.custody.rotation import RotationCommands
 from keycluster.node.hsm.encryption_budget import BLOCK, EncryptionBudget
 from keycluster.node.hsm.facts import RecordSigner
 from keycluster.node.hsm.keys import TenantKeys
@@ -39,6 +42,7 @@ from keycluster.node.hsm.server import HsmServer
 from keycluster.node.hsm.state.log import HsmLog
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import reported_version, write_report
+from keycluster.node.hsm.state.member_tls import MemberTls
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.replicated_state import ENCRYPTIONS_MAX, ReplicatedState
@@ -46,6 +50,7 @@ from keycluster.node.hsm.state.secrets import LOG_FOLDER, HsmSecrets
 from keycluster.node.hsm.token.interface import TokenError, TokenFailed
 from keycluster.node.hsm.tokens import open_token
 from keycluster.node.hsm.users import Users
+from keycluster.node.identity.pki import public_key_of
 
 FATAL: Final = (StoreError, InvariantBroken, TokenError)
 """Exceptions that stop the node if any component raises them. Token failures during requests become error responses."""
@@ -68,7 +73,7 @@ class HsmNode:
         """`encryptions_max` is the encryption limit per key. Only tests change it."""
         self.config = config
         self._network = environment.network
-        self._secrets = secrets
+        self._clock = environment.clock
         disk, entropy, clock = environment.disk, environment.entropy, environment.clock
         self.token = open_token(config, secrets, disk=disk, entropy=entropy)
         self.log = HsmLog(config.data / LOG_FOLDER, disk=environment.audit_disk, bytes_max=config.log_bytes)
@@ -80,11 +85,11 @@ class HsmNode:
             signer=RecordSigner(secrets.cluster_id, secrets.node, secrets.private_key),
             encryptions_max=encryptions_max,
         )
+        self.tls = MemberTls(self.sharing, secrets.identity)
         self.others = PeerConnections(
             self.sharing,
             network=environment.network,
-            identity=secrets.identity,
-            tenant_ca=secrets.tenant_ca,
+            identity=self.tls.identity,
             entropy=entropy,
             cut_off_s=config.cut_off_seconds or math.inf,
         )
@@ -113,7 +118,7 @@ class HsmNode:
             uses_per_second=config.uses_per_second,
         )
         custody = CustodyCommands(
-            self.sharing, self.others, token=self.token, secrets=secrets, clock=clock, entropy=entropy
+            self.sharing, self.others, token=self.token, private_key=secrets.private_key, clock=clock, entropy=entropy
         )
         self.commands = CommandHandler(
             members=members,
@@ -123,6 +128,9 @@ class HsmNode:
             encryptions=encryptions,
             applications=applications,
             custody=custody,
+            rotation=RotationCommands(
+                self.sharing, self.others, masking, tls=self.tls, users=self.users, token=self.token
+            ),
             token=self.token,
             log=self.log,
             rate=rate,
@@ -166,7 +174,8 @@ class HsmNode:
             supervisor = Supervisor(nursery, fatal=FATAL)
             for spec in self._actors():
                 await supervisor.start(spec)
-            log.info("HSM node is up", node=self.config.node, az=self.config.az, address=self.address)
+            key = fingerprint(public_key_of(self.tls.certificate))  # The officer compares it before a rotation.
+            log.info("HSM node is up", node=self.config.node, az=self.config.az, address=self.address, fingerprint=key)
             task_status.started()
             await stop.wait()
             await self.log.finish()
@@ -183,14 +192,18 @@ class HsmNode:
         task_status.started()
         await trio.sleep_forever()
 
+    async def _serve_connection(self, serve: StreamHandler, stream: ByteStream) -> None:
+        with self.sharing.adoption_lock.connection():
+            await serve(stream)
+
     async def _serve(self, task_status: trio.TaskStatus[None]) -> None:
         async with trio.open_nursery() as nursery:
             serve = partial(
                 self._network.serve_peers,
                 self.config.link.listen,
-                HsmServer(self.commands).serve,
-                identity=self._secrets.identity,
-                peer_ca=self._secrets.tenant_ca,
+                partial(self._serve_connection, HsmServer(self.commands).serve),
+                identity=self.tls.identity,
+                peer_ca=lambda: self.sharing.chain.cas,
                 limits=ServeLimits(connections_max=self.config.link.connections_max),
             )
             self.address = await nursery.start(serve)
@@ -201,9 +214,12 @@ class HsmNode:
             serve = partial(
                 self._network.serve_plain,
                 listener.listen,
-                KmipServer(self.kmip, activating=frozenset(self.config.active_keys_of)).serve,
-                identity=self._secrets.identity,
-                client_ca=self._secrets.tenant_ca,
+                partial(
+                    self._serve_connection,
+                    KmipServer(self.kmip, activating=frozenset(self.config.active_keys_of)).serve,
+                ),
+                identity=lambda: self.tls.kmip_identity(self._clock.wall() // SECOND),
+                client_ca=lambda: self.sharing.chain.cas,
                 limits=ServeLimits(connections_max=listener.connections_max),
             )
             await nursery.start(serve)

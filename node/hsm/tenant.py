@@ -1,7 +1,7 @@
 """The tenant directory, which belongs to the officer and not to any node.
 
     ca.pem            the tenant's CA certificate, which KMS regions use as the trust anchor
-    officer.sealed    the CA's private key, encrypted under the officer's passphrase
+    officer.sealed    the CA's private key and the rotations, encrypted under the officer's passphrase
     members.json      a cache of the members' addresses and log checkpoints, rewritten by each command
     journal.jsonl     the backups, revocations and deletions that were made from here (`officer/journal.py`)
     kmip-clients/     a copy of each KMIP client certificate that was issued from here, as SERIAL.pem
@@ -25,8 +25,10 @@ from msgspec import Struct
 from keycluster.cluster.environment import Disk, Entropy, TlsIdentity
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import NodeId, WallTime
-from keycluster.cluster.wire.hsm_facts import OFFICER
-from keycluster.node.hsm.facts import RecordSigner
+from keycluster.cluster.wire.hsm_facts import OFFICER, Fact
+from keycluster.cluster.wire.hsm_rotation import Rotation
+from keycluster.node.hsm.ca_chain import CaChain
+from keycluster.node.hsm.facts import RecordSigner, content_of
 from keycluster.node.hsm_link import HsmMember
 from keycluster.node.identity.pki import (
     Authority,
@@ -66,6 +68,21 @@ class _Sealed(Struct, frozen=True, array_like=True, tag="tenant-1"):
     cluster_id: str
     certificate: bytes
     private_key: bytes
+    rotations: tuple[Fact, ...] = ()
+    proposed: "ProposedRotation | None" = None
+    is_rotating: bool = False
+
+
+class ProposedRotation(Struct, frozen=True, array_like=True):
+    """A rotation that was about to be sent to a member. It is saved first, because that member may accept it."""
+
+    record: Fact
+    private_key: bytes
+    """The new CA's key."""
+    member: NodeId
+
+    def __repr__(self) -> str:
+        return f"ProposedRotation({self.record!r})"
 
 
 @dataclass(frozen=True, slots=True)
@@ -74,6 +91,21 @@ class Tenant:
 
     cluster_id: str
     authority: Authority
+    rotations: tuple[Fact, ...] = ()
+    """The verified `ROTATION` records that lead to this CA."""
+    proposed: ProposedRotation | None = None
+    is_rotating: bool = False
+    """Whether the members have accepted the last rotation, but it hasn't ended with a backup."""
+
+    @property
+    def chain(self) -> CaChain:
+        first = content_of(self.rotations[0], Rotation).retired_ca if self.rotations else self.ca
+        return CaChain(first, self.rotations)
+
+    def rotated(self, record: Fact, private_key: bytes) -> "Tenant":
+        """Returns the tenant with the CA of a `ROTATION` record, and without the retired CA's key."""
+        authority = Authority(AuthorityName.PEER, content_of(record, Rotation).ca, private_key)
+        return Tenant(self.cluster_id, authority, (*self.rotations, record), is_rotating=True)
 
     @property
     def ca(self) -> bytes:
@@ -128,7 +160,8 @@ def new_client(tenant: Tenant, name: str, *, entropy: Entropy, now: WallTime) ->
     """Generates a key and certificate for the officer's CLI or a region."""
     private_key = new_private_key(entropy)
     certificate = certify(tenant, name, public_key_of_private(private_key), entropy=entropy, now=now)
-    return TlsIdentity(certificate=certificate, private_key=private_key)
+    # With the links, a member that has missed a rotation completes the handshake, and can say so.
+    return TlsIdentity(certificate, private_key, tenant.chain.links(len(tenant.rotations)))
 
 
 def certified_name(certificate: bytes) -> str:
@@ -149,17 +182,23 @@ def write_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk,
         raise TenantMissing(f"{folder} has a tenant already: choose another directory")
     if disk.size(folder / MEMBERS_NAME) or disk.size(folder / CA_NAME):
         raise TenantMissing(f"{folder} has a {CA_NAME} or {MEMBERS_NAME} already: choose another directory")
+    update_tenant(folder, tenant, passphrase, disk=disk, entropy=entropy)
+
+
+def update_tenant(folder: Path, tenant: Tenant, passphrase: bytes, *, disk: Disk, entropy: Entropy) -> None:
+    """Replaces `officer.sealed` atomically, and then `ca.pem`. Raises `SealError` if the passphrase is unsuitable."""
     seal = new_passphrase_seal(passphrase, entropy=entropy)
-    content = _Sealed(tenant.cluster_id, tenant.ca, tenant.authority.private_key)
+    private_key = tenant.authority.private_key
+    content = _Sealed(tenant.cluster_id, tenant.ca, private_key, tenant.rotations, tenant.proposed, tenant.is_rotating)
     disk.make_folder(folder)
     disk.replace(folder / OFFICER_NAME, seal_bytes(msgspec.msgpack.encode(content), seal, entropy=entropy))
     write_ca(folder, tenant, disk=disk)
 
 
 def write_ca(folder: Path, tenant: Tenant, *, disk: Disk) -> None:
-    """Writes `ca.pem` unless it exists."""
-    if not disk.size(folder / CA_NAME):
-        disk.replace(folder / CA_NAME, to_pem(tenant.ca).encode())
+    """Writes `ca.pem` unless it is current."""
+    if disk.read(folder / CA_NAME) != (content := to_pem(tenant.ca).encode()):
+        disk.replace(folder / CA_NAME, content)
 
 
 def has_tenant(folder: Path, *, disk: Disk) -> bool:
@@ -175,7 +214,8 @@ def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
         sealed = msgspec.msgpack.decode(open_bytes(read_sealed(folder, disk, OFFICER_NAME), seal), type=_Sealed)
     except (SealError, msgspec.MsgspecError):
         raise TenantMissing(f"the passphrase doesn't open {folder / OFFICER_NAME}, or the file was changed") from None
-    return Tenant(sealed.cluster_id, Authority(AuthorityName.PEER, sealed.certificate, sealed.private_key))
+    authority = Authority(AuthorityName.PEER, sealed.certificate, sealed.private_key)
+    return Tenant(sealed.cluster_id, authority, sealed.rotations, sealed.proposed, sealed.is_rotating)
 
 
 def write_known(folder: Path, known: KnownCluster, *, disk: Disk) -> None:

@@ -246,6 +246,11 @@ class Users(PasswordLogins[UserFact]):
             raise HsmRefusal(HsmCode.USER_LOGGED_IN, f"another client is logged in as {name!r}")
         client.role = HsmRole.USER
 
+    def sessions(self) -> list[ClientSession]:
+        """Returns the clients that are logged in as a user, unless the officer has revoked their sessions."""
+        logged_in = ((client, self.find(client.user)) for client in self.clients if client.role is HsmRole.USER)
+        return [client for client, user in logged_in if user is not None and user.epoch == client.epoch]
+
     def logged_in(self, name: str, *, besides: ClientSession | None = None) -> bytes:
         """Returns the public key of the client that is logged in as this user on this member, or b""."""
         return next((c.public_key for c in self.clients if c.user == name and c is not besides), b"")

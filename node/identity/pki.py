@@ -244,6 +244,11 @@ def names_exactly(certificate: bytes, hosts: Iterable[str]) -> bool:
     return {_general_name(host) for host in hosts} == _alternative_names(certificate)
 
 
+def hosts_of(certificate: bytes) -> tuple[str, ...]:
+    """Returns the host names and addresses among the certificate's subject alternative names, sorted."""
+    return tuple(sorted(str(name.value) for name in _alternative_names(certificate)))
+
+
 def _alternative_names(certificate: bytes) -> set[x509.GeneralName]:
     return set(_load(certificate).extensions.get_extension_for_class(x509.SubjectAlternativeName).value)
 

@@ -54,6 +54,6 @@ def open_access(view: StateReader, keyring: Keyring, store: KeyStoreRecord) -> S
         cluster_id=store.cluster_id,
         members=tuple(HsmMember(one.node, one.az, one.address, one.identity_key) for one in cluster.members),
         identity=TlsIdentity(cluster.certificate, private_key),
-        tenant_ca=cluster.trust_anchor,
+        tenant_ca=cluster.tls_anchor,
         passwords=tuple(passwords),
     )

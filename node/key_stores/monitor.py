@@ -1,7 +1,8 @@
 """Keeps the region's view of connected custom key stores current: their members, and whether any is usable.
 
 The leader polls one HSM of each store at a time for the officer's member records. It accepts only records signed by the
-cluster's trust anchor, so an HSM can withhold a membership change but can't forge one.
+cluster's trust anchor, so an HSM can withhold a membership change but can't forge one. After a rotation it first
+adopts the new trust anchor, which the old one has certified.
 """
 
 from collections import defaultdict
@@ -13,7 +14,7 @@ import structlog
 import trio
 
 from keycluster.cluster.schema.commands import CommandBody, encode_command, region_caller
-from keycluster.cluster.schema.key_stores.hsm_clusters import UpdateHsmMembers
+from keycluster.cluster.schema.key_stores.hsm_clusters import ANCHOR_CHANGES_SINCE, UpdateHsmMembers
 from keycluster.cluster.schema.key_stores.records import (
     HSMS_MAX,
     ConnectionErrorCode,
@@ -31,6 +32,7 @@ from keycluster.cluster.wire.errors import KmsError
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import Members, ReadMembers
 from keycluster.node.consensus.interface import Consensus
+from keycluster.node.hsm.ca_chain import ca_id, succeeds
 from keycluster.node.hsm.facts import RecordRefused, check_record, content_of
 from keycluster.node.identity.pki import CertificateRefused, public_key_of
 from keycluster.node.key_stores.connected_stores import all_stores
@@ -147,17 +149,23 @@ class KeyStoreMonitor:
         try:
             _, [response] = await self._sessions.ask_all(
                 store.store_id,
-                [ReadMembers(known)],
+                [ReadMembers(known, ca_id(cluster.trust_anchor))],
                 request_ids=[NO_REQUEST],
                 deadline=trio.current_time() + RESPONSE_S_MAX,
                 avoided=[node for node in known if node != asked],
             )
         except (NoHsmReady, NoHsmResponse, KmsError):
             return
-        if isinstance(response, Members):  # An HSM with link version 1 rejects the request.
+        if not isinstance(response, Members):  # An HSM with link version 1 rejects the request.
+            return
+        if response.next_ca is None:
             members, removed = member_changes(cluster, response.records)
             if members or removed:
                 await self._propose(UpdateHsmMembers(store.store_id, members, removed))
+        elif region_version(self._consensus.view) >= ANCHOR_CHANGES_SINCE and succeeds(
+            response.next_ca, cluster.trust_anchor
+        ):
+            await self._propose(UpdateHsmMembers(store.store_id, (), (), cluster.trust_anchor, response.next_ca.ca))
 
     async def _propose(self, body: CommandBody) -> None:
         """Proposes a command. Gives up on a rejection or timeout, since the next poll retries."""

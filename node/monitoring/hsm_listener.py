@@ -6,7 +6,6 @@ from importlib.metadata import version
 from typing import Final
 
 import trio
-from cryptography import x509
 from prometheus_client.core import Metric as Family
 
 from keycluster.cluster.environment import Environment, ProcessUsage
@@ -16,7 +15,7 @@ from keycluster.node.config import MetricsConfig
 from keycluster.node.hsm.custody.recovery_key import last_backup_s, stored_recovery_key
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.durability import AZS_MIN
-from keycluster.node.hsm.state.secrets import HsmSecrets
+from keycluster.node.identity.pki import expiry_of
 from keycluster.node.monitoring.families import NO_CHILDREN, family
 from keycluster.node.monitoring.hsm_catalogue import HSM_METRICS, HsmSnapshot
 from keycluster.node.monitoring.listener import MetricsListener
@@ -25,12 +24,10 @@ from keycluster.node.seals.monitor import SealHealth
 DISK_S_MAX: Final = 1.0
 
 
-def add_monitoring(
-    node: HsmNode, *, environment: Environment, secrets: HsmSecrets, seals: Callable[[], SealHealth] = SealHealth
-) -> None:
+def add_monitoring(node: HsmNode, *, environment: Environment, seals: Callable[[], SealHealth] = SealHealth) -> None:
     """Gives the node its monitoring port, if its configuration has one."""
     if node.config.metrics is not None:
-        listener = HsmListener(node.config.metrics, node, environment=environment, secrets=secrets, seals=seals)
+        listener = HsmListener(node.config.metrics, node, environment=environment, seals=seals)
         node.extra_actors.append(ActorSpec("monitoring", listener.run, OnFailure.RESTART))
 
 
@@ -43,10 +40,9 @@ class HsmListener(MetricsListener):
         node: HsmNode,
         *,
         environment: Environment,
-        secrets: HsmSecrets,
         seals: Callable[[], SealHealth] = SealHealth,
     ) -> None:
-        super().__init__(config, network=environment.network, identity=secrets.identity)
+        super().__init__(config, network=environment.network, identity=node.tls.identity)
         self._seals = seals
         self._data = node.config.data
         self._cut_off_limit_s = node.config.cut_off_seconds or None
@@ -59,8 +55,12 @@ class HsmListener(MetricsListener):
         self._token = node.token
         self._log = node.log
         self._release = version("keycluster")
-        self._expiries_s = {"member": _expiry_s(secrets.certificate), "ca": _expiry_s(secrets.tenant_ca)}
+        self._tls = node.tls
         self._started_s = self._clock.wall() / SECOND
+
+    @property
+    def _expiries_s(self) -> dict[str, float]:
+        return {"member": expiry_of(self._tls.certificate), "ca": expiry_of(self._sharing.chain.ca)}
 
     async def _not_ready(self) -> str:
         if trouble := await self._members.public_trouble():
@@ -119,7 +119,3 @@ class HsmListener(MetricsListener):
                 self._disk.free, self._data, abandon_on_cancel=True, limiter=self._disk_threads
             )
         return None
-
-
-def _expiry_s(certificate: bytes) -> float:
-    return x509.load_der_x509_certificate(certificate).not_valid_after_utc.timestamp()

@@ -165,7 +165,7 @@ class RealNetwork:
         handler: StreamHandler,
         *,
         identity: Renewable[TlsIdentity] | None = None,
-        client_ca: bytes | None = None,
+        client_ca: Renewable[Trusted] | None = None,
         proxies: Sequence[str] | None = None,
         until: Callable[[], Awaitable[None]] | None = None,
         for_tests: bool = False,

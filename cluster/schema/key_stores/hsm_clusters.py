@@ -1,6 +1,6 @@
 """The commands and operations for the HSM clusters behind custom key stores."""
 
-from typing import Any, ClassVar, Final
+from typing import Annotated, Any, ClassVar, Final
 
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.declaration import (
@@ -17,6 +17,9 @@ from keycluster.cluster.schema.key_stores.records import SINCE, HsmRecord
 from keycluster.cluster.schema.key_stores.stores import STORE_ADVICE
 from keycluster.cluster.schema.operation import native_operation
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.versions import Since
+
+ANCHOR_CHANGES_SINCE: Final = 4
 
 
 class RegisterHsmCluster(Body, frozen=True, tag=90):
@@ -34,6 +37,8 @@ class RegisterHsmCluster(Body, frozen=True, tag=90):
     public_key: bytes
     private_key_sealed: bytes
     certificate: bytes
+    previous_anchor: Annotated[bytes, Since(ANCHOR_CHANGES_SINCE)] = b""
+    """The registered trust anchor, if the handler has verified that `trust_anchor` may replace it."""
 
     def __repr__(self) -> str:
         return f"RegisterHsmCluster({self.cluster_id})"
@@ -57,6 +62,9 @@ class UpdateHsmMembers(Body, frozen=True, tag=100):
     custom_key_store_id: str
     members: tuple[HsmRecord, ...]
     removed: tuple[NodeId, ...]
+    previous_anchor: Annotated[bytes, Since(ANCHOR_CHANGES_SINCE)] = b""
+    trust_anchor: Annotated[bytes, Since(ANCHOR_CHANGES_SINCE)] = b""
+    """The CA that `previous_anchor` has certified as its successor, or empty."""
 
 
 def _hsms_details(body: RegisterHsmCluster) -> dict[str, Any]:

@@ -77,6 +77,12 @@ class HsmClusterRecord(Record, frozen=True):
     private_key_sealed: bytes  # Purpose HSM_CLIENT, owner = the row's key.
     certificate: bytes = b""  # The tenant CA's certificate for `public_key`, DER. Empty until the tenant supplies it.
     removed: Annotated[tuple[NodeId, ...], Since(3)] = ()  # Keeps an HSM that lags from re-adding a removed member.
+    first_anchor: Annotated[bytes, Since(4)] = b""  # The trust anchor at registration, once a rotation has replaced it.
+
+    @property
+    def tls_anchor(self) -> bytes:
+        """The CA that verifies the members' chains. It may be a retired one, because their keys are pinned."""
+        return self.first_anchor or self.trust_anchor
 
     @property
     def azs(self) -> frozenset[str]:

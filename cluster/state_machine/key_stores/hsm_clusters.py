@@ -42,16 +42,23 @@ def register_hsm_cluster(transition: Transition, body: RegisterHsmCluster) -> hs
     known = load_hsm_cluster(transition.state, account, body.cluster_id)
     if known is None:
         cluster = _new_cluster(transition, body)
-    elif known.trust_anchor != body.trust_anchor:
+    elif known.trust_anchor not in (body.trust_anchor, body.previous_anchor):
         raise IncorrectTrustAnchorException("The HSM cluster is registered with another trust anchor certificate.")
     elif body.certificate and body.public_key != known.public_key:
         raise ConflictException("The certificate is not for the region's key for this HSM cluster.")
     else:
         cluster = replace(known, members=body.members, certificate=body.certificate or known.certificate)
+        cluster = _with_anchor(cluster, body.trust_anchor)
     store(transition.state, Table.HSM_CLUSTERS, hsm_cluster_row(account, body.cluster_id), cluster)
     return hsm_clusters.RegisterHsmClusterResponse(
         cluster_id=cluster.cluster_id, public_key=cluster.public_key, active=bool(cluster.certificate)
     )
+
+
+def _with_anchor(cluster: HsmClusterRecord, anchor: bytes) -> HsmClusterRecord:
+    if anchor == cluster.trust_anchor:
+        return cluster
+    return replace(cluster, trust_anchor=anchor, first_anchor=cluster.tls_anchor)
 
 
 def _new_cluster(transition: Transition, body: RegisterHsmCluster) -> HsmClusterRecord:
@@ -88,6 +95,7 @@ def deregister_hsm_cluster(
 def update_hsm_members(transition: Transition, body: UpdateHsmMembers) -> None:
     """Merges HSM members by version, so that a delayed or repeated command can't undo a newer one."""
     check_field(len(body.members) <= HSMS_MAX and len(body.removed) <= HSMS_MAX, "number of HSMs")
+    check_field(len(body.trust_anchor) <= CERTIFICATE_BYTES_MAX, "trust anchor certificate")
     _check_members(body.members)
     known = load_key_store(transition.state, body.custom_key_store_id)
     cluster = None if known is None else load_hsm_cluster(transition.state, known.account, known.cluster_id)
@@ -102,6 +110,8 @@ def update_hsm_members(transition: Transition, body: UpdateHsmMembers) -> None:
         if is_new or (old is not None and member.version > old.version):
             members[member.node] = member
     changed = replace(cluster, members=tuple(members.values()), removed=removed)
+    if body.trust_anchor and body.previous_anchor == cluster.trust_anchor:
+        changed = _with_anchor(changed, body.trust_anchor)
     store(transition.state, Table.HSM_CLUSTERS, hsm_cluster_row(cluster.account, cluster.cluster_id), changed)
 
 

@@ -2,11 +2,14 @@
 
 from base64 import b32encode
 from collections.abc import Sequence
+from functools import partial
 from typing import TYPE_CHECKING, Final
 
 from cryptography.hazmat.primitives.serialization import Encoding, NoEncryption, PrivateFormat, load_der_private_key
 
+from keycluster.cli.common.output import CommandFailed
 from keycluster.cluster.environment import Entropy, Environment, TlsIdentity
+from keycluster.cluster.wire.errors import IncorrectTrustAnchorException, ValidationException
 from keycluster.cluster.wire.hsm_clusters import Hsm
 from keycluster.node.hsm.tenant import (
     Tenant,
@@ -44,20 +47,45 @@ def client_files(identity: TlsIdentity, ca: bytes) -> dict[str, bytes]:
 
 CLIENT_NAME: Final = "kms"
 """The name in the region's client certificate. It appears in the HSM nodes' status and logs."""
+OTHER_ANCHOR: Final = "the region knows this cluster under a CA that the tenant directory doesn't have"
+ROLL_BACK_HINT: Final = (
+    "use the directory of the last rotation. If it is lost and you have restored an earlier backup, add --roll-back"
+)
 
 
 async def tell_region(
-    client: "KeyClient", tenant: Tenant, members: Sequence[HsmMember], environment: Environment, *, renew: bool = False
+    client: "KeyClient",
+    tenant: Tenant,
+    members: Sequence[HsmMember],
+    environment: Environment,
+    *,
+    renew: bool = False,
+    roll_back: bool = False,
 ) -> None:
-    """Registers the HSM cluster with the region, in the client's account, and certifies the region's key if needed."""
+    """Registers the HSM cluster with the region, in the client's account, and certifies the region's key if needed.
+
+    After a rotation the region may have a certificate that members don't accept, so it always gets a new one.
+    """
     hsms = [
         Hsm(node_id=member.node, az=member.az, address=member.address, identity_key=member.identity_key)
         for member in members
     ]
-    told = await client.register_hsm_cluster(cluster_id=tenant.cluster_id, trust_anchor=tenant.ca, hsms=hsms)
-    if renew or not told.active:
+    register = partial(client.register_hsm_cluster, cluster_id=tenant.cluster_id, hsms=hsms)
+    chain = tenant.chain
+    for generation in reversed(range(chain.generation + 1)):  # Finds the trust anchor that the region has.
+        try:
+            # A region of release 0.3.0 doesn't know the field, so it is sent only if it is needed.
+            told = await register(trust_anchor=chain.cas[generation], roll_back=roll_back or None)
+            break
+        except IncorrectTrustAnchorException:
+            if not generation:
+                raise CommandFailed(OTHER_ANCHOR, hint=ROLL_BACK_HINT) from None
+    for rotation in chain.rotations[generation:]:
+        try:
+            await register(trust_anchor=rotation.ca, link_certificate=rotation.link)
+        except (IncorrectTrustAnchorException, ValidationException):
+            raise CommandFailed("the region can't follow a rotation until it is upgraded to release 0.4.0") from None
+    if renew or roll_back or chain.generation or not told.active:
         now = environment.clock.wall()
         certificate = certify(tenant, CLIENT_NAME, told.public_key, entropy=environment.entropy, now=now)
-        await client.register_hsm_cluster(
-            cluster_id=tenant.cluster_id, trust_anchor=tenant.ca, hsms=hsms, client_certificate=certificate
-        )
+        await register(trust_anchor=tenant.ca, client_certificate=certificate)

@@ -24,12 +24,20 @@ from keycluster.cluster.wire.hsm import HsmRefusal, HsmRequest
 from keycluster.node.config import ConfigError
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
-from keycluster.node.hsm.officer.journal import JournalEntry, append_entry, entry_for
+from keycluster.node.hsm.officer.journal import Event, JournalEntry, append_entry, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks
-from keycluster.node.hsm.tenant import KnownCluster, Tenant, TenantMissing, open_tenant, read_known, write_known
+from keycluster.node.hsm.tenant import (
+    KnownCluster,
+    Tenant,
+    TenantMissing,
+    open_tenant,
+    read_known,
+    update_tenant,
+    write_known,
+)
 from keycluster.node.hsm.token.interface import TokenError
 from keycluster.node.hsm_link import LinkLost
-from keycluster.node.seals.sealing import PASSPHRASE_BYTES_MAX, SealError
+from keycluster.node.seals.sealing import PASSPHRASE_BYTES_MAX, SealError, new_passphrase_seal
 from keycluster.node.system.environment import real_environment
 
 EXPECTED: Final = (
@@ -159,8 +167,9 @@ class OfficerSession:
         self._environment = real_environment()
         self._hooks = OfficerHooks(partial(collect_approvals, getattr(options, "approvals", None)), self._note)
         passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION)
+        self._passphrase = self._next_passphrase = passphrases[0]
         try:
-            self._tenant = unlock_tenant(self._folder, passphrases, disk=self._environment.disk)
+            self.tenant = unlock_tenant(self._folder, passphrases, disk=self._environment.disk)
         except TenantMissing as error:
             raise CommandFailed(str(error)) from None
 
@@ -171,11 +180,11 @@ class OfficerSession:
         async def run() -> T:
             known = read_known(self._folder, disk=disk)
             before = replace(known, logs=dict(known.logs))
-            officer = Officer(self._tenant, known.members, environment=self._environment, hooks=self._hooks)
+            officer = Officer(self.tenant, known.members, environment=self._environment, hooks=self._hooks)
             try:
                 return await act(officer, known, self._environment)
             finally:
-                known.cluster_id, known.members = self._tenant.cluster_id, officer.members
+                known.cluster_id, known.members = self.tenant.cluster_id, officer.members
                 try:
                     if known != before:
                         write_known(self._folder, known, disk=disk)
@@ -183,6 +192,29 @@ class OfficerSession:
                     warn(f"the list of members in {self._folder} can't be updated: {reason(error)}")
 
         return run_officer(run)
+
+    def change_passphrase(self, passphrase: str) -> None:
+        """Sets the passphrase for `finish_rotation`, so that an interrupted command can be repeated unchanged."""
+        try:
+            new_passphrase_seal(passphrase.encode(), entropy=self._environment.entropy)
+        except SealError as error:
+            raise CommandFailed(str(error)) from None
+        self._next_passphrase = passphrase
+
+    def save(self, tenant: Tenant) -> None:
+        environment = self._environment
+        update_tenant(
+            self._folder, tenant, self._passphrase.encode(), disk=environment.disk, entropy=environment.entropy
+        )
+        self.tenant = tenant
+
+    def finish_rotation(self) -> None:
+        self._passphrase = self._next_passphrase
+        self.save(replace(self.tenant, is_rotating=False))
+
+    def note_backup(self, backup_id: bytes) -> None:
+        entry = JournalEntry(self._environment.clock.wall() // SECOND, Event.BACKUP, backup_id.hex())
+        note_in_journal(self._folder, entry, self._environment)
 
     def _note(self, request: HsmRequest) -> None:
         if (entry := entry_for(request, self._environment.clock.wall() // SECOND)) is not None:

@@ -3,17 +3,18 @@
 import argparse
 import os
 import sys
-from collections.abc import Sequence
+from collections.abc import Iterator, Sequence
+from contextlib import contextmanager
+from dataclasses import replace
 from pathlib import Path
-from typing import Any
+from typing import Any, Final
 
 from keycluster.cli.common.file_kinds import FileKind
-from keycluster.cli.common.files import open_source, written
+from keycluster.cli.common.files import Target, open_source, written
 from keycluster.cli.common.hsm_tenant import (
     NOT_REACHED,
     PASSPHRASE_QUESTION,
     OfficerSession,
-    note_in_journal,
     read_secret,
     read_secret_variants,
     report_change,
@@ -45,7 +46,7 @@ from keycluster.node.hsm.custody.backup_format import (
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key, last_backup_s, stored_recovery_key
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.backup_client import FetchedBackup, fetch_backup, read_custody, upgraded_link
-from keycluster.node.hsm.officer.journal import JOURNAL_NAME, Event, JournalEntry, entries_after, read_journal
+from keycluster.node.hsm.officer.journal import JOURNAL_NAME, JournalEntry, entries_after, read_journal
 from keycluster.node.hsm.officer.restore import (
     RestorePlan,
     RestoreReport,
@@ -53,13 +54,27 @@ from keycluster.node.hsm.officer.restore import (
     check_token_kind,
     restore_cluster,
 )
-from keycluster.node.hsm.tenant import KnownCluster, has_tenant, read_known, write_ca, write_known, write_tenant
+from keycluster.node.hsm.tenant import (
+    KnownCluster,
+    Tenant,
+    has_tenant,
+    read_known,
+    update_tenant,
+    write_ca,
+    write_known,
+    write_tenant,
+)
 from keycluster.node.hsm_link import LinkLost
 from keycluster.node.system.environment import real_environment
 
+REPLACED_TEXT: Final = (
+    "an earlier backup with the earlier shares still has the CA and the masking keys. If those shares may be in the "
+    "wrong hands, run `keycluster hsm rotate`"
+)
 
-def new_key(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 if a member hasn't acknowledged the new recovery key."""
+
+def check_shares_place(options: argparse.Namespace, output: Output) -> None:
+    """Raises CommandFailed unless new shares can be handed out."""
     if not can_hand_out(options, json=output.json):
         raise CommandFailed(
             "the shares can't be shown, because standard output is not a terminal or --json is given",
@@ -67,6 +82,11 @@ def new_key(options: argparse.Namespace, output: Output) -> int:
         )
     if options.shares_to is not None and os.path.lexists(options.shares_to):
         raise CommandFailed(f"{options.shares_to} exists", hint="shares are only written to a new directory")
+
+
+def new_key(options: argparse.Namespace, output: Output) -> int:
+    """Returns exit status 1 if a member hasn't acknowledged the new recovery key."""
+    check_shares_place(options, output)
     threshold, count = options.shares
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> tuple[str, Spread]:
@@ -95,28 +115,37 @@ def new_key(options: argparse.Namespace, output: Output) -> int:
     lines = [
         f"backups are encrypted to recovery key {name}",
         f"any {threshold} of its {count} shares, with a backup, give every key of the cluster",
+        *([REPLACED_TEXT] if options.replace else []),
     ]
     return report_change(output, {"RecoveryKey": name}, lines, spread.missing)
 
 
-def create(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 if the backup was written while a member didn't respond."""
+def write_backup_file(session: OfficerSession, file: Target, path: Path) -> tuple[BackupFile, FetchedBackup]:
+    """Fetches a backup, notes it in the journal, and writes it to `file`. Raises CommandFailed."""
 
-    async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> FetchedBackup:
-        def note(backup_id: bytes) -> None:
-            entry = JournalEntry(environment.clock.wall() // SECOND, Event.BACKUP, backup_id.hex())
-            note_in_journal(options.tenant, entry, environment)
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> FetchedBackup:
+        return await fetch_backup(officer, on_snapshot=session.note_backup)
 
-        return await fetch_backup(officer, on_snapshot=note)
+    fetched = session.run(act)
+    backup = _parse(fetched.content, path)
+    file.write(fetched.content)
+    return backup, fetched
 
-    with written(options.out, replaces=FileKind.EMPTY) as file:
+
+@contextmanager
+def new_backup_file(path: Path) -> Iterator[Target]:
+    with written(path, replaces=FileKind.EMPTY) as file:
         if file.is_standard_output:
             raise CommandFailed("a backup can't be written to standard output: name a file")
-        fetched = OfficerSession(options).run(act)
-        backup = _parse(fetched.content, options.out)
-        file.write(fetched.content)
-    value = {"File": str(options.out), **_backup_json(backup, fetched.content), "Missing": list(fetched.missing)}
-    output.result(value, lines=[f"{options.out} is written", *_backup_lines(backup, fetched.content)])
+        yield file
+
+
+def create(options: argparse.Namespace, output: Output) -> int:
+    """Returns exit status 1 if the backup was written while a member didn't respond."""
+    with new_backup_file(options.out) as file:
+        backup, fetched = write_backup_file(OfficerSession(options), file, options.out)
+    value = {"File": str(options.out), **backup_json(backup, fetched.content), "Missing": list(fetched.missing)}
+    output.result(value, lines=[f"{options.out} is written", *backup_lines(backup, fetched.content)])
     for node, why in fetched.missing.items():
         warn(f"updates that only {node} has aren't in the backup: {why}")
     return NOT_REACHED if fetched.missing else 0
@@ -144,8 +173,8 @@ def verify(options: argparse.Namespace, output: Output) -> None:
     if is_decrypted:
         _open(backup, options)
     result = "the shares decrypt it, and all its records are authentic" if is_decrypted else "its signature matches"
-    value = {**_backup_json(backup, content), "Decrypted": is_decrypted}
-    output.result(value, lines=[*_backup_lines(backup, content), result])
+    value = {**backup_json(backup, content), "Decrypted": is_decrypted}
+    output.result(value, lines=[*backup_lines(backup, content), result])
 
 
 def restore(options: argparse.Namespace, output: Output) -> None:
@@ -155,65 +184,83 @@ def restore(options: argparse.Namespace, output: Output) -> None:
     file = _parse(content, options.backup)
     header = file.header
 
-    async def check_tenant() -> str:
-        """Returns the passphrase for a new tenant directory, or "" if there is a directory."""
+    async def check_tenant() -> tuple[Tenant | None, str]:
+        """Returns the directory's tenant, if there is one, and the directory's passphrase."""
         check_token_kind(config, file)
         if not has_tenant(directory, disk=disk):
             if not options.new_tenant:
                 raise CommandFailed(f"{directory} has no tenant", hint="--new-tenant recreates it from the backup")
-            return read_secret(options.passphrase_file, f"New {PASSPHRASE_QUESTION.lower()}", confirm=True)
-        tenant = unlock_tenant(directory, read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION), disk=disk)
+            return None, read_secret(options.passphrase_file, f"New {PASSPHRASE_QUESTION.lower()}", confirm=True)
+        passphrases = read_secret_variants(options.passphrase_file, PASSPHRASE_QUESTION)
+        tenant = unlock_tenant(directory, passphrases, disk=disk)
         if tenant.cluster_id != header.cluster_id:
             raise CommandFailed(f"this is a backup of {header.cluster_id}, but {directory} is for {tenant.cluster_id}")
-        if tenant.ca != header.ca:
-            raise CommandFailed(f"{options.backup} wasn't signed under the CA in {directory}")
-        return ""
+        if header.ca not in tenant.chain.cas:
+            hint = "if the directory is a copy from before a rotation, give a new one and --new-tenant"
+            raise CommandFailed(f"{options.backup} wasn't signed under the CA in {directory}", hint=hint)
+        return tenant, passphrases[0]
 
     def progress(text: str) -> None:
         if not output.json:
             print(printable(text), file=sys.stderr, flush=True)
 
-    new_passphrase, journal = run_officer(check_tenant), _journal(directory)
-    for line in _backup_lines(file, content):
+    (tenant, passphrase), journal = run_officer(check_tenant), _journal(directory)
+    for line in backup_lines(file, content):
         progress(line)
     backup = _open(file, options)
     later = entries_after(journal, backup_id=header.backup_id, created_s=header.created_at // SECOND)
-    plan = RestorePlan(backup, later, keeps_quorum=not options.without_quorum)
+    plan = RestorePlan(backup, later, keeps_quorum=not options.without_quorum, tenant=tenant)
 
     async def act() -> RestoreReport:
         known = read_known(directory, disk=disk)
-        await check_cluster_is_lost(config, backup, known.members, environment=environment)
-        if new_passphrase:
-            write_tenant(
-                directory, backup.secrets.tenant, new_passphrase.encode(), disk=disk, entropy=environment.entropy
-            )
-        write_ca(directory, backup.secrets.tenant, disk=disk)
+        await check_cluster_is_lost(config, plan, known.members, environment=environment)
+        settled = replace(plan.current_tenant, proposed=None, is_rotating=False)  # A restore ends any rotation.
+        if settled != tenant:
+            write = write_tenant if tenant is None else update_tenant
+            write(directory, settled, passphrase.encode(), disk=disk, entropy=environment.entropy)
+        write_ca(directory, settled, disk=disk)
         report = await restore_cluster(config, plan, environment=environment, pins=pins, progress=progress)
         write_known(directory, KnownCluster(header.cluster_id, (report.member,), known.logs), disk=disk)
         return report
 
     report = run_officer(act)
     value = {
-        **_backup_json(file, content),
+        **backup_json(file, content),
         "Node": report.member.node,
         "Revoked": report.revoked,
         "Undeleted": report.undeleted,
         "DecryptOnlyKeys": report.decrypt_only,
         "Quorum": quorum_json(report.quorum),
+        "RecoveryKeyRetired": plan.retires_recovery_key,
+        "Shares": report.shares,
     }
-    output.result(value, lines=[printable(line) for line in _restore_lines(report, file, options)])
+    output.result(value, lines=[printable(line) for line in _restore_lines(report, plan, options)])
 
 
-def _restore_lines(report: RestoreReport, file: BackupFile, options: argparse.Namespace) -> Sequence[str]:
+def _restore_lines(report: RestoreReport, plan: RestorePlan, options: argparse.Namespace) -> Sequence[str]:
+    file = plan.backup.file
+    key = f"recovery key {file.recovery_key_id}"
     full = f"the token is full: {report.decrypt_only:,} key store keys can only decrypt"
     return [
         f"{file.header.cluster_id} is restored; its only member is {report.member.node}",
         quorum_text(report.quorum),
+        f"{key} stays retired: `keycluster hsm backup new-key` must create one before the next backup"
+        if plan.retires_recovery_key
+        else f"{key} is in force: if it had been replaced, run `keycluster hsm rotate`",
+        *(["the later rotation stays in force"] if plan.current_tenant.ca != file.header.ca else []),
         *(f"revoked again: {text}" for text in report.revoked),
         *(f"deleted after the backup, and restored: {name}" for name in report.undeleted),
         *([full] if report.decrypt_only else []),
-        f"everything else that changed after {when(file.header.created_at / SECOND)} is undone, including revocations "
-        f"that {options.tenant / JOURNAL_NAME} doesn't list. Next:",
+        f"everything else that changed after {when(file.header.created_at / SECOND)} is undone, including:",
+        f"  the officer's commands that {options.tenant / JOURNAL_NAME} doesn't list"
+        + (", which are all: the directory is new" if plan.tenant is None else ""),
+        "  passwords that users have changed, and keys that they have revoked, deleted or destroyed",
+        *(
+            [f"  revocations among the {report.shares:,} key shares, which `hsm user keys` lists"]
+            if report.shares
+            else []
+        ),
+        "Next:",
         f"  1. start the node: keycluster hsm run --config {options.config}",
         "  2. add a member in another AZ: keycluster hsm join",
         "  3. take a new backup: this one can't decrypt what key stores encrypt from now on",
@@ -250,7 +297,7 @@ def _journal(tenant: Path) -> list[JournalEntry]:
         raise CommandFailed(str(error)) from None
 
 
-def _backup_lines(backup: BackupFile, content: bytes) -> list[str]:
+def backup_lines(backup: BackupFile, content: bytes) -> list[str]:
     header, key = backup.header, backup.recovery_key
     lines = [
         f"backup of {header.cluster_id}, {when(header.created_at / SECOND)}, fingerprint {fingerprint(content)}",
@@ -260,7 +307,7 @@ def _backup_lines(backup: BackupFile, content: bytes) -> list[str]:
     return [printable(line) for line in lines]
 
 
-def _backup_json(backup: BackupFile, content: bytes) -> dict[str, Any]:
+def backup_json(backup: BackupFile, content: bytes) -> dict[str, Any]:
     header = backup.header
     return {
         "ClusterId": header.cluster_id,

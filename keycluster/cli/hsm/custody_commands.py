@@ -1,12 +1,14 @@
-"""The arguments of `keycluster hsm backup …`, `hsm restore` and `hsm quorum …`."""
+"""The arguments of `keycluster hsm backup …`, `hsm restore`, `hsm rotate` and `hsm quorum …`."""
 
 import argparse
 from pathlib import Path
 from typing import Final
 
+from keycluster.cli.common.arguments import whole_number
 from keycluster.cli.common.recovery_shares import add_asking_options, add_share_options
 from keycluster.cli.hsm.application_commands import AddOfficerCommand, Later
 
+RENEWAL_DAYS_DEFAULT, RENEWAL_DAYS_MAX = 30, 365
 BACKUP_DESCRIPTION: Final = (
     "A backup holds all of the cluster's keys, encrypted to its recovery key. M custodians with a backup have every "
     "key. Without both the shares and a backup, the keys of a lost cluster are irretrievable. See docs/hsm/backups.md."
@@ -22,6 +24,12 @@ VERIFY_DESCRIPTION: Final = (
 RESTORE_DESCRIPTION: Final = (
     "Creates the first member of a lost cluster from a backup and the custodians' shares. The cluster keeps its id and "
     "its CA, and all earlier members count as removed. If it is interrupted, run it again to resume."
+)
+ROTATE_DESCRIPTION: Final = (
+    "Replaces the tenant's CA, the masking keys and the recovery key while the cluster serves, and takes a backup. "
+    "Afterwards an earlier backup with its shares, a copy of the tenant directory or a removed member's disk gives no "
+    "later key and no officer's rights. Earlier keys stay exposed. If it is interrupted, run it again to resume. See "
+    "docs/hsm/rotation.md."
 )
 QUORUM_DESCRIPTION: Final = (
     "With a quorum, every command that changes the cluster needs the signatures of M of N officers, in addition to "
@@ -53,9 +61,44 @@ def add_to(
     restore.add_argument(
         "--without-quorum", action="store_true", help="turn quorum approval off, if too many officers' keys are lost"
     )
+    _add_rotate(group, officers, later)
     quorum = group.add_parser("quorum", help="require approval by M of N officers", description=QUORUM_DESCRIPTION)
     _add_quorum(quorum.add_subparsers(title="commands", metavar="COMMAND", required=True), officers, later)
     return restore
+
+
+def _add_rotate(
+    group: "argparse._SubParsersAction[argparse.ArgumentParser]", officers: AddOfficerCommand, later: Later
+) -> None:
+    help_text = "replace the CA and the masking keys after a compromise"
+    rotate = officers(group, "rotate", help_text, later("rotate", "rotate"), description=ROTATE_DESCRIPTION)
+    rotate.add_argument("--backup", type=Path, metavar="FILE", help="the backup to write, which must not exist")
+    add_share_options(rotate)
+    rotate.add_argument(
+        "--remove", action="append", default=[], metavar="NODE", help="remove this member instead (repeatable)"
+    )
+    rotate.add_argument(
+        "--renewal-days",
+        type=_renewal_days,
+        default=RENEWAL_DAYS_DEFAULT,
+        metavar="DAYS",
+        help=f"how long recorded client certificates stay valid (default: {RENEWAL_DAYS_DEFAULT})",
+    )
+    rotate.add_argument(
+        "--confirm", metavar="CODE", help="confirm the members and clients that an earlier run listed with this code"
+    )
+    rotate.add_argument(
+        "--new-passphrase-file", type=Path, metavar="FILE", help="give the tenant directory the passphrase in this file"
+    )
+    rotate.add_argument(
+        "--resume", action="store_true", help="begin no rotation, but bring the last one to the members that missed it"
+    )
+
+
+def _renewal_days(text: str) -> int:
+    if not 0 <= (days := whole_number(text)) <= RENEWAL_DAYS_MAX:
+        raise argparse.ArgumentTypeError(f"expected 0 to {RENEWAL_DAYS_MAX}, not {text[:40]!r}")
+    return days
 
 
 def _add_backup(

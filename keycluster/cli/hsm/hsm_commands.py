@@ -104,6 +104,11 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     )
     add_connection_options(register)
     register.add_argument("--renew", action="store_true", help="also give the region a new client certificate")
+    register.add_argument(
+        "--roll-back",
+        action="store_true",
+        help="make the region trust a retired CA again, after a restore without its successor",
+    )
     _add_certificates(group)
     log = _officers(
         group, "log", "print and verify a member's audit log", _later("log", "show_log"), needs_tenant=False

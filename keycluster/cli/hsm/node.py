@@ -83,7 +83,7 @@ def _run(config: HsmConfig, path: Path, environment: Environment) -> None:
         file = SealedContent(content, seal, data=config.data, disk=disk, entropy=environment.entropy)
         record = partial(_log_seal_change, node, environment.clock)
         node.extra_actors += SealServer(monitor, file, entropy=environment.entropy, record=record).actors()
-        add_monitoring(node, environment=environment, secrets=secrets, seals=lambda: monitor.health)
+        add_monitoring(node, environment=environment, seals=lambda: monitor.health)
         trio.run(_serve, node)
     except TokenError as error:
         raise CommandFailed(str(error)) from None

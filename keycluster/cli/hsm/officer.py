@@ -2,6 +2,7 @@
 
 import argparse
 import sys
+from typing import Final
 
 from keycluster.cli.common.hsm_setup import new_password
 from keycluster.cli.common.hsm_tenant import (
@@ -26,6 +27,11 @@ from keycluster.cluster.wire.hsm_officer import DeleteUser, HsmStatus, KeyDescri
 from keycluster.node.hsm.officer import Officer, Outcome, Responses, read_status
 from keycluster.node.hsm.tenant import KMIP_CLIENT, KnownCluster
 
+REMOVED_DISK_TEXT: Final = (
+    "its disk, or a copy of it, may still have the masking keys. If that may be in the wrong hands, run "
+    "`keycluster hsm rotate`"
+)
+
 
 def remove(options: argparse.Namespace, output: Output) -> int:
     """Removes a member from the HSM cluster. Returns exit status 1 if a member hasn't acknowledged that."""
@@ -39,7 +45,7 @@ def remove(options: argparse.Namespace, output: Output) -> int:
             print(text, file=sys.stderr, flush=True)
 
     spread = with_officer(options, act)
-    lines = [f"{options.node} is removed from the cluster", REGIONS_TEXT]
+    lines = [f"{options.node} is removed from the cluster", REGIONS_TEXT, REMOVED_DISK_TEXT]
     if options.node in spread.missing:
         lines.insert(1, "it didn't respond, so it counts as lost, together with anything that only it had")
     return report_change(output, {"Node": options.node}, lines, spread.missing)

@@ -31,7 +31,7 @@ def register(options: argparse.Namespace, output: Output) -> None:
     tenant, members = officer.tenant, officer.members
 
     async def tell(client: "KeyClient") -> None:
-        await tell_region(client, tenant, members, environment, renew=getattr(options, "renew", False))
+        await tell_region(client, tenant, members, environment, renew=options.renew, roll_back=options.roll_back)
 
     with_client(options, tell)
     anchor = options.tenant / CA_NAME

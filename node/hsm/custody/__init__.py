@@ -1,10 +1,11 @@
-"""Backups (docs/hsm/backups.md) and quorum approval (docs/hsm/quorum.md) of an HSM cluster.
+"""Backups, quorum approval and rotation of an HSM cluster (docs/hsm/).
 
 approvals.py        signs and verifies approvals
 descriptions.py     describes a request to the officers who approve it
 quorum.py           a member's gate for the officer's requests
 recovery_key.py     generates and opens the recovery key
 backup_format.py    the backup file
+rotation.py         the handlers for the requests of `cluster/wire/hsm_rotation.py`
 commands.py         the handlers for the requests of `cluster/wire/hsm_custody.py`
 
 The officer's side is in `node/hsm/officer/`.

@@ -10,7 +10,7 @@ signature lets anybody check the file without the shares.
 import hashlib
 from collections import Counter
 from collections.abc import Iterator, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import msgspec
@@ -26,9 +26,9 @@ from keycluster.cluster.environment import Entropy, WrapError
 from keycluster.cluster.schema.region.backups import recovery_key_id
 from keycluster.cluster.wire.hsm_custody import NONCE_BYTES, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
+from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.custody.recovery_key import RecoveredSecrets, open_recovery_key
 from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, is_kmip_object
-from keycluster.node.hsm.state.secrets import HsmSecrets
 from keycluster.node.identity.pki import CertificateRefused, public_key_of
 from keycluster.node.identity.recovery_key import OpenRecoveryKey
 
@@ -105,14 +105,14 @@ class OpenBackup:
 
 
 def new_header(
-    records: Sequence[Fact], *, member: Fact, recovery_key: Fact, secrets: HsmSecrets, now: int, entropy: Entropy
+    records: Sequence[Fact], *, member: Fact, recovery_key: Fact, cluster_id: str, ca: bytes, now: int, entropy: Entropy
 ) -> tuple[BackupHeader, bytes]:
     """Returns the header of a new backup, and its file key. Raises `WrapError`."""
     file_key = entropy.random_bytes(FILE_KEY_BYTES)
     wrapped = entropy.wrap(file_key, to=content_of(recovery_key, RecoveryKeyFact).file_public_key, info=LABEL)
     nouns = ("KMIP objects" if is_kmip_object(fact) else _COUNTED.get(fact.kind, "other records") for fact in records)
     backup_id, counts = entropy.random_bytes(NONCE_BYTES), dict(sorted(Counter(nouns).items()))
-    header = BackupHeader(secrets.cluster_id, secrets.tenant_ca, backup_id, now, member, recovery_key, wrapped, counts)
+    header = BackupHeader(cluster_id, ca, backup_id, now, member, recovery_key, wrapped, counts)
     return header, file_key
 
 
@@ -180,8 +180,11 @@ def open_backup(backup: BackupFile, key: OpenRecoveryKey, *, entropy: Entropy) -
         members = (fact for fact in records if fact.kind is FactKind.MEMBER)
         keys = {fact.name.decode(): content_of(fact, MemberFact).identity_key for fact in members}
         keys[OFFICER] = public_key_of(header.ca)
+        chain = CaChain.ending_in(header.ca, records, cluster_id=header.cluster_id)
         for fact in records:
-            check_record(fact, cluster_id=header.cluster_id, key_of=keys.get)
+            if fact not in chain.records:
+                check_record(fact, cluster_id=header.cluster_id, key_of=keys.get)
+        secrets = replace(secrets, tenant=replace(secrets.tenant, rotations=chain.records))
     except RecordRefused as error:
         raise BackupInvalid(f"the backup is forged: {error}") from None
     except (WrapError, InvalidTag, ValueError, msgspec.MsgspecError):

@@ -34,7 +34,6 @@ from keycluster.node.hsm.facts import content_of, supersedes
 from keycluster.node.hsm.state.member_reports import require_version
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm.state.secrets import HsmSecrets
 from keycluster.node.hsm.token.interface import Token
 
 BACKUPS_MAX: Final = 4
@@ -50,7 +49,7 @@ class CustodyCommands:
         others: PeerConnections,
         *,
         token: Token,
-        secrets: HsmSecrets,
+        private_key: bytes,
         clock: Clock,
         entropy: Entropy,
     ) -> None:
@@ -58,7 +57,7 @@ class CustodyCommands:
         self._state = state
         self._others = others
         self._token = token
-        self._secrets = secrets
+        self._private_key = private_key
         self._clock = clock
         self._entropy = entropy
         self._backups: dict[tuple[bytes, bytes], Iterator[bytes]] = {}
@@ -91,7 +90,7 @@ class CustodyCommands:
     async def _set_quorum(self, _client: ClientSession, request: SetQuorum, _request_id: bytes) -> Spread:
         await require_version(self._state, self._others, "quorum approval")
         # A member without the record would accept commands under the old rules.
-        reached = await self._others.ask(TakeFacts(()), Taken)
+        reached = await self._others.ask(TakeFacts((), self._state.chain.id), Taken)
         if silent := sorted(self._state.others().keys() - reached.keys()):
             text = f"every member must be running, but {', '.join(silent)} can't be reached: start or remove it"
             raise HsmRefusal(HsmCode.NOT_READY, text)
@@ -124,14 +123,17 @@ class CustodyCommands:
             raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
         # The snapshot comes first: masking keys are only ever added, so these can unwrap every key in it.
         records = [fact for _, fact in store.after(0) if not store.is_withheld(fact)]
+        (member, _), ca = self._state.members()[self._state.me.node], self._state.chain.ca
         masking_keys = await self._token.back_up_masking_keys(key.public_key)
-        member, _ = self._state.members()[self._state.me.node]
+        if ca != self._state.chain.ca:  # The token may have wrapped the new masking keys to the retired recovery key.
+            raise HsmRefusal(HsmCode.NOT_READY, "a rotation has interrupted the backup")
         try:
             header, file_key = new_header(
                 records,
                 member=member,
                 recovery_key=record,
-                secrets=self._secrets,
+                cluster_id=self._state.me.cluster_id,
+                ca=ca,
                 now=self._clock.wall(),
                 entropy=self._entropy,
             )
@@ -140,7 +142,7 @@ class CustodyCommands:
         if len(self._backups) >= BACKUPS_MAX:
             del self._backups[next(iter(self._backups))]
         self._backups[client.public_key, header.backup_id] = write_backup(
-            header, records, masking_keys=masking_keys, file_key=file_key, private_key=self._secrets.private_key
+            header, records, masking_keys=masking_keys, file_key=file_key, private_key=self._private_key
         )
         return BackupBegun(header.backup_id)
 

@@ -1,6 +1,7 @@
 """Describes a request to the officers who approve it. They sign the description, so it states every effect."""
 
 from contextlib import suppress
+from datetime import UTC, datetime
 
 from msgspec.structs import asdict
 
@@ -11,14 +12,16 @@ from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObj
 from keycluster.cluster.wire.hsm_custody import BeginBackup, Quorum, RecoveryKeyFact, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import Fact, MemberFact
 from keycluster.cluster.wire.hsm_officer import ChangeMember, DeleteUser, RecordCertificate, SetPassword
+from keycluster.cluster.wire.hsm_rotation import BeginRotation, Rotation
 from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.recovery_key import stored_recovery_key
+from keycluster.node.hsm.custody.rotation import check_rotation
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 
-def describe(request: HsmRequest, state: ReplicatedState) -> str:
+def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR0912  # A case for each request.
     """Returns one line without secrets. Raises `RecordRefused` if the request contains a malformed record."""
     match request:
         case ChangeMember(fact):
@@ -40,9 +43,11 @@ def describe(request: HsmRequest, state: ReplicatedState) -> str:
         case RecordCertificate(certificate):
             text = _certificate(certificate)
         case SetRecoveryKey(fact):
-            text = f"encrypt backups to {_recovery_key(content_of(fact, RecoveryKeyFact))}, whose holders get every key"
+            text = _new_recovery_key(fact)
         case BeginBackup():
             text = f"back up all keys to {_recovery_key(stored_recovery_key(state.store.get))}"
+        case BeginRotation():
+            text = _rotation(request, state)
         case SetQuorum(quorum):
             text = _quorum(quorum, stored_recovery_key(state.store.get))
         case _:
@@ -67,6 +72,27 @@ def _member_change(fact: Fact, state: ReplicatedState) -> str:
     return f"admit the member {place}, with the key fingerprint {keys}: it gets EVERY KEY"
 
 
+def _rotation(request: BeginRotation, state: ReplicatedState) -> str:
+    check_rotation(request, state)
+    rotation = content_of(request.rotation, Rotation)
+    members = {NodeId(fact.name.decode()): content_of(fact, MemberFact) for fact in request.members}
+    kept = ", ".join(f"{node} (key {fingerprint(m.identity_key)})" for node, m in members.items() if not m.is_removed)
+    removed = ", ".join(node for node in state.azs() if members[node].is_removed)
+    absent = ", ".join(node for node, m in members.items() if not m.is_removed and node not in rotation.present)
+    renew_by = datetime.fromtimestamp(rotation.renew_by_s, UTC)
+    parts = [
+        f"replace the CA by {fingerprint(rotation.ca)}, and give new masking keys to {kept}",
+        *([f"remove {removed}, and DESTROY their copies of all keys"] if removed else []),
+        *([f"discard the updates that only {absent} have"] if absent else []),
+        f"keep {len(rotation.regions)} regions connected",
+        f"accept earlier client certificates until {renew_by:%Y-%m-%d %H:%M} UTC"
+        if rotation.renew_by_s
+        else "accept no earlier client certificate",
+        _new_recovery_key(request.recovery_key),
+    ]
+    return "; ".join(parts)
+
+
 def _object(name: bytes, state: ReplicatedState) -> str:
     stored = state.objects.by_name.get(name)
     if stored is None or stored.content is None or stored.attributes is None:
@@ -86,6 +112,10 @@ def _recovery_key(key: RecoveryKeyFact | None) -> str:
     if key is None:
         return "a recovery key that isn't set yet"
     return f"the recovery key {recovery_key_id(key.file_public_key)} ({key.threshold} of {key.shares} shares)"
+
+
+def _new_recovery_key(fact: Fact) -> str:
+    return f"encrypt backups to {_recovery_key(content_of(fact, RecoveryKeyFact))}, whose holders get every key"
 
 
 def _quorum(quorum: Quorum, recovery_key: RecoveryKeyFact | None) -> str:

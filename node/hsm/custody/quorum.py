@@ -45,6 +45,7 @@ from keycluster.cluster.wire.hsm_officer import (
     RelayAccessRecords,
     WrapMaskingKey,
 )
+from keycluster.cluster.wire.hsm_rotation import ContinueRotation, ReadRotation
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.custody.approvals import ApprovalFailed, check_approval, check_quorum, shortfall, stored_quorum
 from keycluster.node.hsm.custody.descriptions import describe
@@ -54,10 +55,12 @@ from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 EXEMPT: Final = (
     ReadStatus, ReadLog, ReadFacts, DescribeKeys, ListKeys, ListObjects, ListCryptoUsers, ReadCustody, RequestChallenge,
-    SubmitApprovals, Introduce, ReadBackup, WrapMaskingKey, ReadAccessRecords, RelayAccessRecords,
+    SubmitApprovals, Introduce, ReadBackup, WrapMaskingKey, ReadAccessRecords, RelayAccessRecords, ReadRotation,
+    ContinueRotation,
 )  # fmt: skip
 """The requests that need no approval. `ReadBackup` continues an approved backup, and `WrapMaskingKey` wraps only to the
-transport key in an approved member record. `RelayAccessRecords` carries only what a member has approved and signed."""
+transport key in an approved member record. `RelayAccessRecords` carries only what a member has approved and signed.
+`ContinueRotation` sends masking keys only to the members that the approved rotation has kept."""
 PENDING_MAX: Final = 64
 """The number of challenges that a member remembers. A further one replaces the oldest."""
 DESCRIPTION_CHARS_MAX: Final = 8_192

@@ -26,6 +26,7 @@ from keycluster.node.hsm.state.certificates import (
 from keycluster.node.hsm.state.member_reports import upgrade_advice
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.retired_cas import check_issuer
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.users import Users
 
@@ -48,6 +49,7 @@ class ClientAccess:
         """
         certificate = client.certificate
         if certificate is not None and not self._sharing.is_removed:
+            check_issuer(certificate.der, self._sharing, now_s=self._clock.wall() // SECOND)
             check_certificate(certificate, self._store.get)
             with suppress(HsmRefusal):  # A full disk must not lock clients out of their keys.
                 await self._record(certificate)

@@ -63,8 +63,9 @@ class KmipHost:
     async def encrypt(self, content: bytes, aad: bytes) -> bytes:
         """Encrypts under the KMIP key, which all the cluster's tokens hold and no user of the HSM link may use.
 
-        If the key's encryption budget is exhausted, or was lost with other members, this member adds new material to
-        the key. Unlike a region's caller, a KMIP client can't switch to another key.
+        If the key's encryption budget is exhausted, or was lost with other members, and after a rotation, this member
+        adds new material to the key.
+        Unlike a region's caller, a KMIP client can't switch to another key.
         """
         try:
             return await self._use(Encrypt(KMIP_KEY, content, aad))

@@ -7,6 +7,7 @@ relay.py           carries revocations between members that are cut off from eac
 health.py          finds partitions between members
 ceremony.py        creates and renews members
 restore.py         the ceremony that creates a member from a backup
+rotation.py        replaces the CA and the masking keys
 backup_client.py   sets the recovery key, and fetches a backup
 journal.py         the tenant directory's list of deletions and revocations
 """

@@ -59,6 +59,8 @@ async def found_cluster(
     Can be repeated until the officer has recorded the member. Pass `pins` for a token that the tenant has initialised.
     Raises `OfficerFailed`, `SealError` or `TokenError`.
     """
+    if tenant.rotations:
+        raise OfficerFailed("the tenant directory has a cluster already: `keycluster hsm join` adds a member")
     with locked(config, environment):
         seal, secrets = await environment.disk.run(partial(begin_member, config, tenant, environment))
         secrets = await prepare_member_token(config, seal, secrets, pins, environment)
@@ -96,6 +98,7 @@ async def join_cluster(
                         deadline = trio.current_time() + WRAP_S_MAX
                         wrapped = await link.ask(WrapMaskingKey(config.node), Content, deadline=deadline)
                         await token.take_masking_key(wrapped.content)
+                        await sharing.adopt([*officer.tenant.rotations, *known, record])
                         # With the quorum, or the member would accept unapproved commands until it has caught up.
                         await sharing.learn([*known, record, *await custody_records(link)])
             except HsmRefusal as refusal:
@@ -143,7 +146,8 @@ async def renew_member(
             # The others may have moved too. Removals are left to the running node, which acts on them.
             living = [officer.member_records.get(member.node) for member in officer.members]
             news = [new for new in living if new is not None and supersedes(new, store.get(new.kind, new.name))]
-            await disk.run(partial(store.write, StoreUpdate(news)))
+            if sum(1 for _ in store.of(FactKind.ROTATION)) == len(officer.tenant.rotations):  # Else it fetches them.
+                await disk.run(partial(store.write, StoreUpdate(news)))
         finally:
             store.close()
         await disk.run(partial(finish_member, config, seal, secrets, environment))
@@ -154,7 +158,9 @@ async def renew_member(
 
 def _current_record(config: HsmConfig, secrets: HsmSecrets, officer: Officer) -> Fact:
     """Returns the member's record, or a new version of it if its address has changed. Raises `OfficerFailed`."""
-    known = officer.member_records[config.node]
+    known = officer.member_records.get(config.node)
+    if known is None:
+        raise OfficerFailed(f"{config.node} has missed a rotation: start another member first")
     member = content_of(known, MemberFact)
     if member.is_removed:
         raise OfficerFailed(f"{config.node} has been removed from the cluster")
@@ -234,7 +240,7 @@ def begin_member(config: HsmConfig, tenant: Tenant, environment: Environment) ->
         az=config.az,
         private_key=private_key,
         certificate=_certificate(config, tenant, private_key, environment),
-        tenant_ca=tenant.ca,
+        tenant_ca=tenant.chain.first,
         token_kind=config.token.kind,
         entropy=entropy,
     )

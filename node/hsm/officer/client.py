@@ -81,18 +81,24 @@ class Officer:
         hooks: OfficerHooks | None = None,
     ) -> None:
         self.hooks = hooks or OfficerHooks()
-        self.tenant = tenant
         self.members = tuple(members)
+        self._environment = environment
+        self.use_tenant(tenant)
+
+    def use_tenant(self, tenant: Tenant) -> None:
+        """Switches to another CA of the same cluster."""
+        self.tenant = tenant
         self.member_records: dict[NodeId, Fact] = {}
         """The newest record of each member, removed ones included, as of `learn_members`."""
-        self._environment = environment
-        self._identity = new_client(tenant, OFFICER, entropy=environment.entropy, now=environment.clock.wall())
+        self._identity = new_client(
+            tenant, OFFICER, entropy=self._environment.entropy, now=self._environment.clock.wall()
+        )
 
     @asynccontextmanager
     async def link(self, member: HsmMember) -> AsyncIterator[OfficerLink]:
         """Connects to a member as the officer. The link collects approvals when it needs them. Raises `LinkLost`."""
         new_link = partial(OfficerLink, cluster_id=self.tenant.cluster_id, hooks=self.hooks)
-        network, ca = self._environment.network, self.tenant.ca
+        network, ca = self._environment.network, self.tenant.chain.cas
         async with connected(member, network=network, identity=self._identity, tenant_ca=ca, new_link=new_link) as link:
             assert isinstance(link, OfficerLink)
             yield link

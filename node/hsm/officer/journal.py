@@ -2,20 +2,24 @@
 
 A restore would undo everything that followed the backup. From the journal it repeats the revocations, and reports the
 deleted keys. An entry can only take access away, so the file needs no signature.
+
+`EFFECTS` must list every request that the officer can send, so a new command can't be left out by mistake.
 """
 
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from enum import StrEnum
 from pathlib import Path
-from typing import Final
+from typing import Any, Final
 
 import msgspec
 from msgspec import Struct
 
 from keycluster.cluster.environment import Disk
-from keycluster.cluster.wire.hsm import DeleteKey, HsmRequest
-from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject, SetCryptoUser
-from keycluster.cluster.wire.hsm_officer import DeleteUser, RevokeCertificate, SetPassword
+from keycluster.cluster.invariant import require
+from keycluster.cluster.schema.region.backups import recovery_key_id
+from keycluster.cluster.wire import hsm, hsm_applications, hsm_custody, hsm_officer, hsm_rotation
+from keycluster.cluster.wire.hsm import HsmRequest, HsmRole
+from keycluster.node.hsm.facts import content_of
 
 JOURNAL_NAME: Final = "journal.jsonl"
 
@@ -29,6 +33,11 @@ class Event(StrEnum):
     CERTIFICATE_REVOKED = "certificate-revoked"
     KEY_DELETED = "key-deleted"
     OBJECT_DELETED = "object-deleted"
+    USER_OPTION_SET = "user-option-set"
+    """Its subject is `USER/OPTION on` or `USER/OPTION off`."""
+    RECOVERY_KEY_SET = "recovery-key-set"
+    QUORUM_SET = "quorum-set"
+    """Its subject is the `Quorum` in JSON."""
 
 
 class JournalEntry(Struct, frozen=True):
@@ -38,26 +47,58 @@ class JournalEntry(Struct, frozen=True):
     subject: str
 
 
+Effect = tuple[Event, Callable[[Any], str]]
+"""A request's event, and the function that returns its subject."""
+
+_READS: Final = (
+    hsm.ListKeys, hsm_applications.ListCryptoUsers, hsm_applications.ListObjects, hsm_custody.BeginBackup,
+    hsm_custody.ReadBackup, hsm_custody.ReadCustody, hsm_custody.RequestChallenge, hsm_custody.SubmitApprovals,
+    hsm_officer.DescribeKeys, hsm_officer.ReadAccessRecords, hsm_officer.ReadFacts, hsm_officer.ReadLog,
+    hsm_officer.ReadStatus, hsm_rotation.ReadRotation,
+)  # fmt: skip
+_GRANTS: Final = (hsm_applications.EnableApplications, hsm_officer.RecordCertificate, hsm_officer.WrapMaskingKey)
+"""Undoing these only takes access away."""
+_KNOWN_OTHERWISE: Final = (
+    hsm_officer.ChangeMember,  # A restore removes every member.
+    hsm_officer.RelayAccessRecords,  # The command that caused the records has its own entry.
+    hsm_rotation.BeginRotation,  # The tenant directory has the rotations themselves.
+    hsm_rotation.ContinueRotation,
+)
+
+EFFECTS: Final[dict[type[HsmRequest], Effect | None]] = {
+    **dict.fromkeys((*_READS, *_GRANTS, *_KNOWN_OTHERWISE)),
+    hsm.DeleteKey: (Event.KEY_DELETED, lambda request: request.key.hex()),
+    hsm_applications.DeleteCryptoUser: (Event.CRYPTO_USER_DELETED, lambda request: request.user),
+    hsm_applications.DeleteObject: (Event.OBJECT_DELETED, lambda request: request.name.hex()),
+    hsm_applications.SetCryptoUser: (Event.CRYPTO_USER_RESET, lambda request: request.user),
+    hsm_applications.SetUserOption: (
+        Event.USER_OPTION_SET,
+        lambda request: f"{request.user}/{request.option} {'on' if request.is_allowed else 'off'}",
+    ),
+    hsm_custody.SetQuorum: (Event.QUORUM_SET, lambda request: msgspec.json.encode(request.quorum).decode()),
+    hsm_custody.SetRecoveryKey: (
+        Event.RECOVERY_KEY_SET,
+        lambda request: recovery_key_id(content_of(request.fact, hsm_custody.RecoveryKeyFact).file_public_key),
+    ),
+    hsm_officer.DeleteUser: (Event.USER_DELETED, lambda request: request.user),
+    hsm_officer.RevokeCertificate: (Event.CERTIFICATE_REVOKED, lambda request: request.serial),
+    hsm_officer.SetPassword: (Event.USER_RESET, lambda request: request.user),
+}
+require(
+    EFFECTS.keys() == {kind for kind in hsm_officer.ALL_ANSWERS if HsmRole.OFFICER in kind.roles},
+    "the journal knows every request of the officer",
+)
+
+
 def entry_for(request: HsmRequest, now_s: int) -> JournalEntry | None:
-    """Returns the entry for a request that succeeded, or None if a restore may undo it."""
-    match request:
-        case SetPassword(user):
-            event, subject = Event.USER_RESET, user
-        case DeleteUser(user):
-            event, subject = Event.USER_DELETED, user
-        case SetCryptoUser(user):
-            event, subject = Event.CRYPTO_USER_RESET, user
-        case DeleteCryptoUser(user):
-            event, subject = Event.CRYPTO_USER_DELETED, user
-        case RevokeCertificate(serial):
-            event, subject = Event.CERTIFICATE_REVOKED, serial
-        case DeleteKey(key):
-            event, subject = Event.KEY_DELETED, key.hex()
-        case DeleteObject(name):
-            event, subject = Event.OBJECT_DELETED, name.hex()
-        case _:
-            return None
-    return JournalEntry(now_s, event, subject)
+    """Returns the entry for a request that may have taken effect, or None if it needs none."""
+    effect = EFFECTS.get(type(request))
+    return None if effect is None else JournalEntry(now_s, effect[0], effect[1](request))
+
+
+def quorums_in(entries: Sequence[JournalEntry]) -> list[hsm_custody.Quorum]:
+    subjects = (entry.subject for entry in entries if entry.event is Event.QUORUM_SET)
+    return [msgspec.json.decode(subject, type=hsm_custody.Quorum) for subject in subjects]
 
 
 def append_entry(tenant: Path, entry: JournalEntry, *, disk: Disk) -> None:
@@ -73,6 +114,7 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
     for number, line in enumerate((disk.read(path) or b"").splitlines(), start=1):
         try:
             entries += [msgspec.json.decode(line, type=JournalEntry)] if line.strip() else []
+            quorums_in(entries[-1:])
         except (msgspec.MsgspecError, UnicodeDecodeError):
             raise ValueError(f"line {number} of {path} is malformed: correct or delete it") from None
     return entries

@@ -17,7 +17,7 @@ from keycluster.cluster.wire.hsm_custody import (
     SubmitApprovals,
 )
 from keycluster.node.hsm.custody.approvals import ApprovalFailed, quorums_of, shortfall
-from keycluster.node.hsm_link import HsmLink, M
+from keycluster.node.hsm_link import HsmLink, LinkLost, M
 
 
 async def no_approvals(request: ApprovalRequest) -> Sequence[Approval]:
@@ -30,8 +30,8 @@ class OfficerHooks:
 
     collect_approvals: Callable[[ApprovalRequest], Awaitable[Sequence[Approval]]] = no_approvals
     """Waits until enough officers have signed. Raises `ApprovalFailed`."""
-    note_success: Callable[[HsmRequest], None] = lambda _request: None
-    """Is called after a member has executed a request."""
+    note_request: Callable[[HsmRequest], None] = lambda _request: None
+    """Is called after a member has executed a request, or may have."""
 
 
 class OfficerLink(HsmLink):
@@ -48,14 +48,21 @@ class OfficerLink(HsmLink):
         """Also raises `ApprovalFailed`. The wait for approvals doesn't count against the deadline."""
         started = trio.current_time()
         try:
-            response = await super().ask(request, response_type, deadline=deadline)
+            return await self._ask_and_note(request, response_type, deadline)
         except HsmRefusal as refusal:
             if refusal.code is not HsmCode.APPROVAL_REQUIRED or not self.collects_approvals:
                 raise
-            await self.have_approved(request)
-            later = None if deadline is None else deadline + trio.current_time() - started
-            response = await super().ask(request, response_type, deadline=later)
-        self._hooks.note_success(request)
+        await self.have_approved(request)
+        later = None if deadline is None else deadline + trio.current_time() - started
+        return await self._ask_and_note(request, response_type, later)
+
+    async def _ask_and_note(self, request: HsmRequest, response_type: type[M], deadline: float | None) -> M:
+        try:
+            response = await super().ask(request, response_type, deadline=deadline)
+        except LinkLost:
+            self._hooks.note_request(request)
+            raise
+        self._hooks.note_request(request)
         return response
 
     async def have_approved(self, request: HsmRequest) -> None:

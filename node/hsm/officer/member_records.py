@@ -8,7 +8,7 @@ import trio
 
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
-from keycluster.node.hsm.facts import RecordId, is_kmip_object, is_news, merge
+from keycluster.node.hsm.facts import RecordId, is_kmip_object, is_news, merge, without_key
 from keycluster.node.hsm.state import member_reports
 from keycluster.node.hsm_link import HsmLink
 
@@ -30,6 +30,8 @@ _NOUNS: Final = {
     FactKind.QUORUM: "quorum settings",
     FactKind.VERSION_3: "version records",
     FactKind.USER_OPTION: "options of crypto users",
+    FactKind.ROTATION: "rotations",
+    FactKind.MASKING_GENERATION: "rotations",
 }
 
 
@@ -46,7 +48,7 @@ class MemberRecords:
         while True:
             deadline = trio.current_time() + PAGE_S_MAX
             page = await link.ask(ReadFacts(self._place, without_objects), Facts, deadline=deadline)
-            merge(self.facts, (*page.members, *page.facts))
+            merge(self.facts, (*page.members, *map(without_key, page.facts)))  # Link version 2 sends the keys.
             if page.last == self._place:
                 return
             self._place = page.last

@@ -4,6 +4,9 @@ The cluster keeps its id and its CA, so certificates and custom key stores stay 
 as removed. Nobody knows how often they encrypted after the backup, so their key materials only decrypt from here on,
 and every key gets a new material with a full encryption budget.
 
+If the tenant directory has a later CA than the backup, the restored cluster gets that CA and new masking keys, so the
+rotation stays in force.
+
 An interrupted restore resumes when it is run again with the same backup.
 """
 
@@ -16,6 +19,7 @@ import msgspec
 from msgspec.structs import replace
 
 from keycluster.cluster.environment import Environment
+from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Quorum
 from keycluster.cluster.wire.hsm_facts import (
     CryptoUserFact,
@@ -25,8 +29,9 @@ from keycluster.cluster.wire.hsm_facts import (
     PasswordHash,
     RevocationFact,
     UserFact,
+    UserOptionFact,
 )
-from keycluster.cluster.wire.hsm_officer import FACTS_MAX
+from keycluster.cluster.wire.hsm_officer import FACTS_MAX, Counted
 from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.custody.approvals import stored_quorum
 from keycluster.node.hsm.custody.backup_format import BackupFile, OpenBackup
@@ -34,17 +39,21 @@ from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.officer import ceremony
 from keycluster.node.hsm.officer.client import REMOVAL_LEAP, Officer, OfficerFailed, living_members, read_status
-from keycluster.node.hsm.officer.journal import Event, JournalEntry
+from keycluster.node.hsm.officer.journal import Event, JournalEntry, quorums_in
+from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.state.certificates import SERIAL_PREFIX, revocation_of
+from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.state.secrets import TokenPins
 from keycluster.node.hsm.tenant import KMIP_CLIENT, Tenant
-from keycluster.node.hsm.token.interface import TokenFull
+from keycluster.node.hsm.token.interface import Token, TokenFull
+from keycluster.node.hsm.token.masking import in_generation
 from keycluster.node.hsm.token.recovery import rewrap_masking_keys
-from keycluster.node.hsm_link import HsmMember
+from keycluster.node.hsm_link import HsmLink, HsmMember
 
 RESTORED_FROM: Final = b"restored-from/"
 """The prefix of the member's name in the name of the `OBJECT` record that holds the backup's id."""
+_USER_EVENTS: Final = (Event.USER_RESET, Event.USER_DELETED, Event.CRYPTO_USER_RESET, Event.CRYPTO_USER_DELETED)
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,6 +62,37 @@ class RestorePlan:
     later: Sequence[JournalEntry] = ()
     """The officer's revocations and deletions that followed the backup."""
     keeps_quorum: bool = True
+    tenant: Tenant | None = None
+    """The tenant directory's CA, if there is a directory. It is the backup's, or a later one."""
+
+    @property
+    def current_tenant(self) -> Tenant:
+        return self.tenant or self.backup.secrets.tenant
+
+    @property
+    def retires_recovery_key(self) -> bool:
+        """Whether the officer has replaced the backup's recovery key since."""
+        later = (entry.subject for entry in self.later if entry.event is Event.RECOVERY_KEY_SET)
+        is_replaced = any(key_id != self.backup.file.recovery_key_id for key_id in later)
+        return is_replaced or self.current_tenant.ca != self.backup.file.header.ca
+
+    def quorum(self) -> Quorum:
+        """Returns a quorum that permits no more than the backup's or the journal's last. Raises `OfficerFailed`."""
+        stored, later = stored_quorum(MemberRecords(self.backup.records).get), quorums_in(self.later)
+        if not self.keeps_quorum:
+            return Quorum()
+        if not stored.threshold:
+            return later[-1] if later else stored
+        last = next((quorum for quorum in reversed(later) if quorum.threshold), stored)
+        # The journal isn't signed, so it can only remove officers.
+        officers = tuple(officer for officer in stored.officers if officer in last.officers)
+        if len(officers) < (threshold := max(stored.threshold, last.threshold)):
+            raise OfficerFailed(
+                f"the quorum has changed since the backup, and fewer than {threshold} of its officers remain: restore "
+                "with --without-quorum, and then run `keycluster hsm quorum set`"
+            )
+        is_unattended = stored.has_unattended_backups and last.has_unattended_backups
+        return Quorum(threshold, officers, min(stored.valid_s, last.valid_s), is_unattended)
 
 
 @dataclass(slots=True)
@@ -65,6 +105,8 @@ class RestoreReport:
     """The names of the keys and certificates that the officer had deleted after the backup."""
     decrypt_only: int = 0
     """The number of keys whose new material didn't fit into the token."""
+    shares: int = 0
+    """The number of key shares that are in force again. Their owners may have revoked some since the backup."""
 
 
 def check_token_kind(config: HsmConfig, backup: BackupFile) -> None:
@@ -74,23 +116,27 @@ def check_token_kind(config: HsmConfig, backup: BackupFile) -> None:
 
 
 async def check_cluster_is_lost(
-    config: HsmConfig, backup: OpenBackup, known: Sequence[HsmMember], *, environment: Environment
+    config: HsmConfig, plan: RestorePlan, known: Sequence[HsmMember], *, environment: Environment
 ) -> None:
     """Raises `OfficerFailed` if the node's name is taken, or a member in the backup or in `known` has its keys."""
-    records = [record for record in backup.records if record.kind is FactKind.MEMBER]
+    records = [record for record in plan.backup.records if record.kind is FactKind.MEMBER]
     if config.node in {*(record.name.decode() for record in records), *(member.node for member in known)}:
         raise OfficerFailed(f"the member name {config.node} has been used before: choose another name")
     members = {member.node: member for member in (*living_members(records), *known)}
-    officer = Officer(backup.secrets.tenant, list(members.values()), environment=environment)
-    statuses = (await officer.ask_each(read_status)).received
-    running = [
-        node for node, status in statuses.items() if not any(m.node == node and m.is_removed for m in status.members)
-    ]
-    if running:
+    officer = Officer(plan.current_tenant, list(members.values()), environment=environment)
+    if running := [node for node, has_keys in (await officer.ask_each(_has_keys)).received.items() if has_keys]:
         raise OfficerFailed(
             f"the cluster is still running on {', '.join(running)}: nothing was restored. Add members with "
             "`keycluster hsm join`, or stop the old ones permanently first"
         )
+
+
+async def _has_keys(link: HsmLink) -> bool:
+    try:
+        status = await read_status(link)
+    except HsmRefusal:  # It obeys another of the cluster's CAs.
+        return True
+    return not any(member.node == status.node and member.is_removed for member in status.members)
 
 
 async def restore_cluster(
@@ -103,14 +149,15 @@ async def restore_cluster(
 ) -> RestoreReport:
     """Creates a member that has everything in the backup. Raises `OfficerFailed`, `SealError` or `TokenError`."""
     backup, disk, now = plan.backup, environment.disk, environment.clock.wall()
-    tenant = backup.secrets.tenant
+    tenant, quorum = plan.current_tenant, plan.quorum()
     check_token_kind(config, backup.file)
     with ceremony.locked(config, environment):
         seal, secrets = await disk.run(partial(ceremony.begin_member, config, tenant, environment))
         secrets = await ceremony.prepare_member_token(config, seal, secrets, pins, environment)
         report = RestoreReport(ceremony.as_member(config, secrets))
         async with ceremony.member_parts(config, secrets, environment) as (token, state):
-            await _claim(state, config, backup, ceremony.member_record(config, secrets, tenant, b"", version=1))
+            own_record = ceremony.member_record(config, secrets, tenant, b"", version=1)
+            await _claim(state, config, backup, [*tenant.rotations, own_record])
             wrapped = rewrap_masking_keys(
                 backup.masking_keys,
                 backup.secrets.rsa_private_key,
@@ -120,42 +167,54 @@ async def restore_cluster(
             )
             await token.take_masking_key(wrapped)
             await state.begin()
-            await _import_records(state, backup.records, tenant, progress)
+            await _import_records(state, plan, progress)
+            await _renew_masking_keys(state, token)
             await _repeat_revocations(state, plan.later, report)
-            if not plan.keeps_quorum and stored_quorum(state.store.get).threshold:
-                await state.say(FactKind.QUORUM, RECORD_NAME, msgspec.msgpack.encode(Quorum()))
-            report.quorum = stored_quorum(state.store.get)
+            if quorum != stored_quorum(state.store.get):
+                await _say(state, FactKind.QUORUM, RECORD_NAME, quorum)
+            report.quorum, report.shares = quorum, ObjectCounts(state).current()[Counted.SHARES]
             progress(f"generating new material for {len(state.keys):,} keys")
             report.decrypt_only = await _add_materials(state, now)
         await disk.run(partial(ceremony.finish_member, config, seal, secrets, environment))
     return report
 
 
-async def _claim(state: ReplicatedState, config: HsmConfig, backup: OpenBackup, own_record: Fact) -> None:
+async def _claim(state: ReplicatedState, config: HsmConfig, backup: OpenBackup, first_records: Sequence[Fact]) -> None:
     """Marks an empty data directory with the backup's id, so that no other state is ever merged into it."""
     name, backup_id = RESTORED_FROM + config.node.encode(), backup.file.header.backup_id
     mark = state.store.get(FactKind.OBJECT, name)
-    if mark is None and state.store.last_place <= 1:
-        await state.learn([own_record])
+    if mark is None and state.store.last_place <= len(first_records) and not state.others():
+        await state.adopt(first_records)
+        await state.learn(first_records)
         await state.say(FactKind.OBJECT, name, backup_id)
-    elif mark is None or mark.content != backup_id or state.others():
+    elif (
+        mark is None or mark.content != backup_id or state.others() or state.chain.generation != len(first_records) - 1
+    ):
         raise OfficerFailed(f"{config.data} holds an HSM node already: choose another directory")
 
 
-async def _import_records(
-    state: ReplicatedState, records: Sequence[Fact], tenant: Tenant, progress: Callable[[str], None]
-) -> None:
+async def _import_records(state: ReplicatedState, plan: RestorePlan, progress: Callable[[str], None]) -> None:
+    records, tenant = plan.backup.records, plan.current_tenant
+    left_out = (FactKind.MEMBER, *([FactKind.RECOVERY_KEY] if plan.retires_recovery_key else []))
     lost = [_as_lost(record, tenant) for record in records if record.kind is FactKind.MEMBER]
     # Without the time of the last backup: that backup lacks the new materials.
     ordered = [
         *lost,
-        *(record for record in records if record.kind is not FactKind.MEMBER and record.name != LAST_BACKUP),
+        *(record for record in records if record.kind not in left_out and record.name != LAST_BACKUP),
     ]
     for start in range(0, len(ordered), FACTS_MAX):
         progress(f"restoring records: {start:,} of {len(ordered):,}")
         result = await state.learn(ordered[start : start + FACTS_MAX])
         if failures := result.refused + result.postponed:
             raise OfficerFailed(f"the restore is incomplete ({failures[0]}): run it again to resume")
+
+
+async def _renew_masking_keys(state: ReplicatedState, token: Token) -> None:
+    """Generates the masking keys of the last rotation, if the backup doesn't have them."""
+    if generation := state.chain.generation:
+        for id_ in sorted(in_generation(generation, await token.masking_keys())):
+            await token.make_masking_key(id_)
+        await state.use_masking_generation(generation)
 
 
 def _as_lost(record: Fact, tenant: Tenant) -> Fact:
@@ -185,14 +244,25 @@ async def _repeat_revocations(state: ReplicatedState, entries: Sequence[JournalE
         elif entry.event is Event.CERTIFICATE_REVOKED:
             await _say(state, FactKind.REVOCATION, SERIAL_PREFIX + name, RevocationFact(entry.time))
             text = f"certificate {entry.subject} is revoked"
+        elif entry.event is Event.USER_OPTION_SET:
+            text = await _turn_option_off(state, entry)
         elif entry.subject.startswith(KMIP_CLIENT):
             if entry.event is Event.USER_DELETED:
                 await _block_kmip_client(state, entry)
                 text = f"{entry.subject} is blocked, and its certificates are revoked"
-        elif entry.event is not Event.BACKUP:
+        elif entry.event in _USER_EVENTS:
             text = await _disable_user(state, entry)
         if text and text not in report.revoked:
             report.revoked.append(text)
+
+
+async def _turn_option_off(state: ReplicatedState, entry: JournalEntry) -> str:
+    name, _, value = entry.subject.partition(" ")
+    record = state.store.get(FactKind.USER_OPTION, name.encode())
+    if value != "off" or record is None:
+        return ""
+    await _say(state, record.kind, record.name, replace(content_of(record, UserOptionFact), is_allowed=False))
+    return f"the option {name} is off"
 
 
 async def _disable_user(state: ReplicatedState, entry: JournalEntry) -> str:

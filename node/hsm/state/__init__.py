@@ -3,6 +3,9 @@
 secrets.py           the sealed secrets, and the layout of the data directory
 record_store.py        the database of signed records
 replicated_state.py  verifies and merges records
+adoption.py          switches to a new CA after a rotation
+retired_cas.py       which certificates from earlier CAs stay valid
+member_tls.py        the member's own certificate
 peer_connections.py  exchanges records with the other members
 durability.py        when a revocation counts as done, and when a member may have missed one
 counts.py            the number of objects of each kind

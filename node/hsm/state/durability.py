@@ -45,3 +45,16 @@ def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> boo
     """
     heard = [node for node in azs if node not in unheard]
     return bool(unheard) and (len(heard) <= 1 or is_durable(azs, missing=heard))
+
+
+def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:
+    """Returns the reason why these members can't all miss a rotation, or "".
+
+    They will discard the updates that only they have, which is safe only if they can't make one durable on their own.
+    """
+    if len(set(absent_azs.values())) < AZS_MIN:
+        return ""
+    return (
+        f"only the members of one AZ may miss a rotation, but {', '.join(sorted(absent_azs))} aren't connected and "
+        "serving: start or remove them"
+    )

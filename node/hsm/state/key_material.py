@@ -6,9 +6,8 @@ own name in the token.
 
 from typing import Final
 
-from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import Fact, KeyFact
-from keycluster.node.hsm.facts import content_of, key_record_name, material_name, material_name_of
+from keycluster.node.hsm.facts import content_of, material_name, material_name_of
 from keycluster.node.hsm.token.interface import CiphertextRefused, KeyNotAccepted, Token, TokenError, Use
 
 CHECKED: Final = b"keycluster/hsm/check/1"
@@ -33,10 +32,10 @@ class KeyMaterialStore:
     def count(self) -> int:
         return len(self._present)
 
-    async def make(self, key: bytes, node: NodeId) -> tuple[bytes, bytes]:
+    async def make(self, record_name: bytes) -> tuple[bytes, bytes]:
         """Generates a material and imports it. Returns its wrapped form, and a check value for other members."""
         wrapped = await self._token.make_key()
-        material = material_name_of(key_record_name(key, node))
+        material = material_name_of(record_name)
         await self._put(material, wrapped)
         return wrapped, await self._use(Use(material, True, CHECKED, CHECKED))
 

@@ -20,6 +20,7 @@ from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId, P
 
 TRANSFER_S_MAX: Final = 120.0
 """Timeout for a member's token to generate a transport key or import the masking keys."""
+UNFINISHED_TEXT: Final = "a rotation is unfinished: run `keycluster hsm rotate --resume`"
 _FEATURES: Final = {Purpose.APPLICATIONS: ("application keys", 2), Purpose.HMAC: ("HMAC keys", 3)}
 """The name and the first link version of each feature that needs its own masking keys."""
 
@@ -43,6 +44,8 @@ class MaskingKeys:
 
     async def enable(self) -> Spread:
         """Gives all members the masking keys for every kind of application key that their releases support."""
+        if self._token.masking_generation < self._sharing.chain.generation:
+            raise HsmRefusal(HsmCode.NOT_ENABLED, UNFINISHED_TEXT)
         purposes = [Purpose.APPLICATIONS]
         if self._sharing.store.link_version >= 3 or not await upgrade_advice(3, self._sharing, self._others):
             purposes.append(Purpose.HMAC)
@@ -104,6 +107,7 @@ class MaskingKeys:
 
     async def take(self, request: TakeMaskingKeys) -> Done:
         await self._token.take_masking_key(request.wrapped)
+        self._others.poll_now()  # For the keys that the token couldn't unwrap.
         return Done()
 
 

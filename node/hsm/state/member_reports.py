@@ -41,7 +41,7 @@ async def upgrade_advice(version: int, sharing: ReplicatedState, others: PeerCon
 
     A member's live response takes precedence over its stored report, because it may have been downgraded since.
     """
-    responses = await others.ask(TakeFacts((await write_report(sharing),)), Taken)
+    responses = await others.ask(TakeFacts((await write_report(sharing),), sharing.chain.id), Taken)
     members = sharing.others()
     advice, release = [], FIRST_RELEASES[version]
     if outdated := [node for node in members if node in responses and responses[node].link_version < version]:

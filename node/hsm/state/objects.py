@@ -71,8 +71,15 @@ class ApplicationObjects:
         """Keys that the token may have. One whose import was cancelled has no record."""
         self._deleted_keys: set[bytes] = set()
         """Deleted keys that the token may still have."""
+        self.reindex()
+
+    def reindex(self) -> None:
+        """Rebuilds the index from the store, after records were erased there."""
+        for index in (self.by_name, self.owned, self.shared):
+            index.clear()
+        self.revision += 1
         for kind in OBJECT_KINDS:
-            for record in store.of(kind):
+            for record in self._store.of(kind):
                 self._index(record)
 
     def attributes_version(self, name: bytes) -> int:

@@ -11,7 +11,7 @@ A running member that loses its peers keeps serving, unless the tenant has limit
 """
 
 import math
-from collections.abc import Collection, Sequence
+from collections.abc import Callable, Collection, Sequence
 from typing import Final, TypeVar
 
 import structlog
@@ -33,6 +33,7 @@ from keycluster.cluster.wire.hsm_officer import (
     TakeFacts,
     Taken,
 )
+from keycluster.node.hsm.facts import RecordRefused
 from keycluster.node.hsm.state.durability import is_cut_off
 from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -45,6 +46,7 @@ POLLS_PER_CUT_OFF: Final = 3
 """Minimum number of polls within `cut_off_seconds`, so that one slow poll doesn't stop the member."""
 RESPONSE_S_MAX: Final = 5.0
 """Timeout for requests to a member. One that takes longer is disconnected, and skipped until it responds again."""
+ROTATION_S_MAX: Final = RESPONSE_S_MAX / 2
 DIAL_AGAIN_FIRST_S: Final = 0.05
 DIAL_AGAIN_LONGEST_S: Final = 2.0
 OUTDATED_TEXT: Final = "the cluster uses features that the member's release doesn't support: upgrade it"
@@ -62,8 +64,7 @@ class PeerConnections:
         sharing: ReplicatedState,
         *,
         network: Network,
-        identity: TlsIdentity,
-        tenant_ca: bytes,
+        identity: Callable[[], TlsIdentity],
         entropy: Entropy,
         cut_off_s: float = math.inf,
     ) -> None:
@@ -71,10 +72,11 @@ class PeerConnections:
         self._sharing = sharing
         self._network = network
         self._identity = identity
-        self._tenant_ca = tenant_ca
         self._jitter = entropy.jitter()
         self._links: dict[NodeId, HsmLink] = {}
         self._dial_now: dict[NodeId, trio.Event] = {}
+        self._pauses: dict[NodeId, trio.CancelScope] = {}
+        """The scope of the wait that follows the latest poll of each member."""
         self._tried: set[NodeId] = set()
         self._heard: set[NodeId] = set()
         self._lacking: dict[NodeId, str] = {}
@@ -139,11 +141,23 @@ class PeerConnections:
         if node in self._dial_now:
             self._dial_now[node].set()
 
+    def poll_now(self) -> None:
+        for pause in self._pauses.values():
+            pause.cancel()
+
+    async def until_ca(self, ca_id: bytes) -> None:
+        """Waits briefly for this node to fetch the rotation that another member's request has revealed."""
+        if ca_id not in self._sharing.chain.ids:
+            self.poll_now()
+        with trio.move_on_after(ROTATION_S_MAX):
+            while ca_id not in self._sharing.chain.ids:
+                await self._sharing.members_changed.wait()
+
     # Requests to the other members.
 
     async def tell(self, records: Sequence[Fact], *, only: Collection[NodeId] | None = None) -> set[NodeId]:
         """Sends the records to the other members, or to those in `only`. Returns the members that have them on disk."""
-        told = await self.ask(TakeFacts(tuple(records)), Taken, only=only)
+        told = await self.ask(TakeFacts(tuple(records), self._sharing.chain.id), Taken, only=only)
         return {node for node, taken in told.items() if not taken.refused}
 
     async def spread(self, record: Fact) -> Spread:
@@ -184,21 +198,26 @@ class PeerConnections:
         backoff = Backoff(first_s=DIAL_AGAIN_FIRST_S, longest_s=DIAL_AGAIN_LONGEST_S)
         with scope:
             while True:
-                try:
-                    async with connected(
-                        member, network=self._network, identity=self._identity, tenant_ca=self._tenant_ca
-                    ) as link:
-                        backoff.reset()
-                        await self._use(member.node, link)
-                except (LinkLost, HsmRefusal) as error:
-                    log.debug("no connection to another member", member=member.node, reason=str(error))
+                with self._sharing.adoption_lock.connection() as connection:
+                    await self._connect(member, backoff)
+                if connection.cancel_called:  # This node must read the member's records again before it serves.
+                    await trio.sleep(DIAL_AGAIN_FIRST_S)
+                    continue
                 self._tried.add(member.node)
                 self._judge()
                 dial_now = self._dial_now[member.node] = trio.Event()
                 with trio.move_on_after(backoff.take() * (0.5 + self._jitter.random())):
                     await dial_now.wait()
 
-    async def _use(self, node: NodeId, link: HsmLink) -> None:
+    async def _connect(self, member: HsmMember, backoff: Backoff) -> None:
+        identity, cas = self._identity(), self._sharing.chain.cas
+        try:
+            async with connected(member, network=self._network, identity=identity, tenant_ca=cas) as link:
+                await self._use(member.node, link, backoff)
+        except (LinkLost, HsmRefusal) as error:
+            log.debug("no connection to another member", member=member.node, reason=str(error))
+
+    async def _use(self, node: NodeId, link: HsmLink, backoff: Backoff) -> None:
         """Introduces this node to a member, then polls it for new records. Raises `LinkLost` or `HsmRefusal`."""
         own, _ = self._sharing.members()[self._sharing.me.node]
         try:
@@ -210,16 +229,18 @@ class PeerConnections:
         try:
             while True:
                 began = trio.current_time()
+                pause = self._pauses[node] = trio.CancelScope()
                 await self._catch_up(node, link)
                 self._polled_at[node] = began
                 # On every poll: an older key may arrive late, through a third member.
                 await self._get_encryptions(link)
+                backoff.reset()
                 self._links[node] = link
                 self._heard.add(node)
                 self._tried.add(node)
                 self._judge()
                 pause_s = LACKING_AGAIN_S if node in self._lacking else ASK_AGAIN_S
-                with trio.move_on_after(min(pause_s, self.cut_off_s / POLLS_PER_CUT_OFF)):
+                with pause, trio.move_on_after(min(pause_s, self.cut_off_s / POLLS_PER_CUT_OFF)):
                     await link.lost.wait()
         finally:
             if self._links.get(node) is link:
@@ -229,15 +250,21 @@ class PeerConnections:
         """Fetches all of a member's new records. Keys that the token can't import now are fetched again later."""
         after, lacking = self._sharing.store.places.get(node, 0), ""
         while True:
-            response = await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION), Facts)
+            chain = self._sharing.chain
+            response = await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION, ca_id=chain.id), Facts)
+            if response.rotations:
+                await self._adopt(link, response)
             with trio.CancelScope(shield=True):  # Learning of the member's removal cancels this task.
-                learnt = await self._sharing.learn([*response.members, *response.facts])
+                learnt = await self._sharing.learn([*response.members, *response.facts], sender=(node, response.ca_id))
             if node in (others := self._sharing.others()):
                 await self._sharing.note_copies(response.facts, others[node].az)
                 await self._sharing.release(response.facts)
             if learnt.postponed and not lacking:
                 lacking = learnt.postponed[0]
                 log.warning("the token can't import a key from another member", member=node, reason=lacking)
+            if self._sharing.chain is not chain:  # The adoption may have reset the cursor.
+                after = self._sharing.store.places.get(node, 0)
+                continue
             if response.last == after:
                 break
             after = response.last
@@ -248,6 +275,26 @@ class PeerConnections:
             self._lacking[node] = lacking
         else:
             self.synced_at[node] = trio.current_time()
+
+    async def _adopt(self, link: HsmLink, response: Facts) -> None:
+        """Switches to the CA that a member obeys.
+
+        If this node missed the rotation, the retired CA may have commanded it since. So it keeps only the records that
+        the member has too, and serves again only once it has caught up. Raises `LinkLost` or `HsmRefusal`.
+        """
+        sharing, records, vouched = self._sharing, [*response.rotations, *response.members], None
+        try:
+            chain = sharing.chain.extended(records, cluster_id=sharing.me.cluster_id)
+            if not chain.has_taken_part(sharing.me.node, since=sharing.chain.generation):
+                vouched = await _signatures(link)
+                if chain.id in sharing.chain.ids:  # Another connection was faster.
+                    return
+                log.warning("this member missed a rotation, and discards the updates that only it has")
+                self.has_caught_up, self._heard, self._tried = False, set(), set()
+            await sharing.adopt(records, vouched=vouched)
+        except RecordRefused as refusal:
+            log.warning("rejected an invalid rotation", reason=str(refusal))
+            raise HsmRefusal(HsmCode.INVALID, str(refusal)) from None
 
     async def _get_encryptions(self, link: HsmLink) -> None:
         """Asks a peer for part of its encryption budget for the keys that were created before this node joined."""
@@ -261,3 +308,13 @@ class PeerConnections:
                 return replace(state, left=state.left + shared[material])
 
             await self._sharing.change_keys(materials, add)
+
+
+async def _signatures(link: HsmLink) -> set[bytes]:
+    """Returns the signatures of all of a member's records."""
+    signatures: set[bytes] = set()
+    after = 0
+    while (page := await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION), Facts)).last != after:
+        signatures.update(record.signature for record in page.facts)
+        after = page.last
+    return signatures

@@ -10,7 +10,7 @@ A new KMIP object is *withheld* until a member in another AZ has it: clients can
 AZs. So any member may serve every object that it has and isn't withholding.
 """
 
-from collections.abc import Callable, Iterable, Sequence
+from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -24,7 +24,9 @@ from keycluster.cluster.environment import Disk
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME
 from keycluster.cluster.wire.hsm_facts import OFFICER, CryptoUserFact, Fact, FactKind, KeyFact, MemberFact
+from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.facts import (
     RecordRefused,
     RecordSigner,
@@ -34,6 +36,7 @@ from keycluster.node.hsm.facts import (
     key_record_name,
     material_name,
 )
+from keycluster.node.hsm.state.adoption import AdoptionLock, adoption
 from keycluster.node.hsm.state.key_material import KeyMaterialStore
 from keycluster.node.hsm.state.objects import OBJECT_KINDS, Account, ApplicationObjects
 from keycluster.node.hsm.state.record_store import LocalKeyState, RecordStore, StoreUpdate
@@ -42,6 +45,7 @@ from keycluster.node.hsm_link import HsmMember
 
 ENCRYPTIONS_MAX: Final = 2**32
 """Maximum encryptions per key with random nonces (NIST SP 800-38D, 8.3)."""
+UNTRUSTED_TEXT: Final = "one of the two members has yet to learn of a rotation"
 _KEYS: Final = (FactKind.KEY, FactKind.KEY_DELETED)
 
 log = structlog.get_logger(__name__)
@@ -49,13 +53,12 @@ log = structlog.get_logger(__name__)
 
 @dataclass(frozen=True, slots=True)
 class MemberIdentity:
-    """This node's identity and the officer's public key."""
+    """This node's identity, and the CA from which it verifies all others."""
 
     cluster_id: str
     node: NodeId
     az: str
-    officer_key: bytes
-    """The public key of the tenant's CA."""
+    first_ca: bytes
 
 
 @dataclass(slots=True)
@@ -83,11 +86,16 @@ class ReplicatedState:
     ) -> None:
         self.me = membership
         self.store = store
+        self.chain = CaChain(membership.first_ca).extended(
+            store.of(FactKind.ROTATION), cluster_id=membership.cluster_id
+        )
+        self.adoption_lock = AdoptionLock()
         self.members_changed = trio.Event()
         self.keys: dict[bytes, dict[bytes, Fact]] = {}
         """The `KEY` records, by key name and then by material name."""
         self.materials = KeyMaterialStore(token)
         self.objects = ApplicationObjects(store, token, self._write_in_turn)
+        self._token = token
         self._disk = disk
         self._signer = signer
         self._encryptions_max = encryptions_max
@@ -96,11 +104,16 @@ class ReplicatedState:
         self._members = self._read_members()
         self._decrypt_only: set[bytes] = set()
         """The names of the materials from a backup. No member has an encryption budget for them."""
-        for record in store.of(FactKind.KEY):
-            self._note_key(record)
-        kept = {material for materials in self.keys.values() for material in materials}
-        self._ended = set(store.keys) - kept
+        self._ended: set[bytes] = set()
         """Names of the key materials that belong to deleted keys but haven't been removed from the token yet."""
+        self._index_keys()
+
+    def _index_keys(self) -> None:
+        self.keys.clear()
+        self._ended = set(self.store.keys)
+        for record in self.store.of(FactKind.KEY):
+            self._note_key(record)
+        self._note_masking_generation()
 
     async def begin(self) -> None:
         """Reconciles the token's keys with the records on disk. Call it once the token is open. Raises `TokenError`."""
@@ -148,13 +161,55 @@ class ReplicatedState:
         user = None if record is None else content_of(record, CryptoUserFact)
         return None if user is None or user.is_deleted else Account(name, user.generation)
 
+    # Rotations.
+
+    async def adopt(self, records: Sequence[Fact], *, vouched: Container[bytes] | None = None) -> None:
+        """Switches to the CA of the newest `ROTATION` record. `records` must include all member records from that CA.
+
+        A member that missed the rotation passes the signatures of a peer's records as `vouched`, and discards all
+        others. Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
+        """
+        me = self.me
+        if self.chain.extended(records, cluster_id=me.cluster_id) is self.chain:
+            return
+        async with self.adoption_lock.adopting(is_discarding=vouched is not None), self._changing_keys:
+            chain = self.chain.extended(records, cluster_id=me.cluster_id)
+            if chain is self.chain:
+                return
+            async with self._writing:
+                await self._write(
+                    adoption(self.store, chain, records, cluster_id=me.cluster_id, me=me.node, vouched=vouched)
+                )
+                self.chain = chain
+                self._note_members()
+                self._index_keys()
+                self.objects.reindex()
+            if self.is_removed:
+                await self.materials.zeroise()
+
+    async def use_masking_generation(self, generation: int) -> Fact:
+        """Has this generation of masking keys wrap new keys, unless a later one does. Returns the record to send."""
+        record = self.sign(FactKind.MASKING_GENERATION, RECORD_NAME, version=generation)
+        known = self.store.get(record.kind, record.name)
+        if known is not None and known.version >= generation:
+            return known
+        await self.learn([record])
+        return record
+
     # Merging records.
 
-    async def learn(self, records: Sequence[Fact]) -> MergeResult:
+    async def learn(self, records: Sequence[Fact], *, sender: tuple[NodeId, bytes] | None = None) -> MergeResult:
         """Verifies and stores new records. Member records go first, because the others are verified against them.
 
-        A member that learns of its own removal destroys all its keys, or raises `TokenError` if it can't.
+        `sender` is the member that sent them, and the id of its CA. Raises `HsmRefusal` if a retired CA may have
+        commanded it. A member that learns of its own removal destroys all its keys, or raises `TokenError` if it can't.
         """
+        async with self.adoption_lock.merging():
+            if sender is not None and not self.chain.trusts(*sender):
+                raise HsmRefusal(HsmCode.NOT_READY, UNTRUSTED_TEXT)
+            return await self._learn(records)
+
+    async def _learn(self, records: Sequence[Fact]) -> MergeResult:
         learnt = MergeResult()
         await self._keep(self._checked([record for record in records if record.kind is FactKind.MEMBER], learnt))
         if self.is_removed:
@@ -218,7 +273,7 @@ class ReplicatedState:
     def _checked(self, records: Sequence[Fact], learnt: MergeResult) -> list[Fact]:
         checked = []
         for record in records:
-            if not self._is_news(record):
+            if record.kind is FactKind.ROTATION or not self._is_news(record):  # `adopt` stores rotations.
                 continue
             try:
                 check_record(record, cluster_id=self.me.cluster_id, key_of=self._key_of)
@@ -231,7 +286,7 @@ class ReplicatedState:
 
     def _key_of(self, origin: str) -> bytes | None:
         if origin == OFFICER:
-            return self.me.officer_key
+            return self.chain.officer_key
         known = self.store.get(FactKind.MEMBER, origin.encode())
         return None if known is None else content_of(known, MemberFact).identity_key
 
@@ -259,9 +314,17 @@ class ReplicatedState:
         for name in deleted:
             self._ended |= self.keys.pop(name, {}).keys()
         if any(record.kind is FactKind.MEMBER for record in news):
-            self._members = self._read_members()
-            self.members_changed.set()
-            self.members_changed = trio.Event()
+            self._note_members()
+        self._note_masking_generation()
+
+    def _note_members(self) -> None:
+        self._members = self._read_members()
+        self.members_changed.set()
+        self.members_changed = trio.Event()
+
+    def _note_masking_generation(self) -> None:
+        record = self.store.get(FactKind.MASKING_GENERATION, RECORD_NAME)
+        self._token.masking_generation = 0 if record is None else record.version
 
     async def note_place(self, node: NodeId, place: int) -> None:
         """Saves the replication cursor: this node has all of the member's records up to sequence number `place`."""
@@ -284,17 +347,19 @@ class ReplicatedState:
     async def new_key(self, key: bytes, *, request_id: bytes, made_at: int, is_additional: bool = False) -> None:
         """Creates a key, unless one with this name exists or was deleted. Raises `TokenError`.
 
-        With `is_additional`, adds this member's own material to an existing key, unless it already has one.
+        With `is_additional`, adds this member's own material to an existing key, unless it has one under the current
+        masking key.
         """
         async with self._changing_keys:
-            has_own = self.store.get(FactKind.KEY, key_record_name(key, self.me.node)) is not None
+            name = key_record_name(key, self.me.node, self._token.masking_generation)
+            has_own = self.store.get(FactKind.KEY, name) is not None
             if (has_own if is_additional else key in self.keys) or self.store.get(
                 FactKind.KEY_DELETED, key
             ) is not None:
                 return
-            wrapped, check = await self.materials.make(key, self.me.node)
+            wrapped, check = await self.materials.make(name)
             content = KeyFact(wrapped, check, made_at, request_id, tuple(sorted((self.me.node, *self.others()))))
-            await self._keep([self._signer.say(FactKind.KEY, key_record_name(key, self.me.node), content)])
+            await self._keep([self._signer.say(FactKind.KEY, name, content)])
 
     async def change_keys(
         self, materials: Iterable[bytes], change: Callable[[bytes, LocalKeyState], LocalKeyState]
@@ -326,6 +391,7 @@ class ReplicatedState:
     def _note_key(self, record: Fact) -> None:
         materials = self.keys.setdefault(record.name[:KEY_NAME_BYTES], {})
         materials[material_name(record)] = record
+        self._ended.discard(material_name(record))
         maker = self._members.get(NodeId(record.origin))
         if maker is not None and maker[1].is_lost:
             self._decrypt_only.add(material_name(record))

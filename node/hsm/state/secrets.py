@@ -19,7 +19,6 @@ from keycluster.node.hsm.config import HsmConfig
 from keycluster.node.hsm.state.record_store import STORE_KEY_BYTES, RecordStore
 from keycluster.node.hsm.state.replicated_state import MemberIdentity
 from keycluster.node.hsm.token.interface import TokenKind
-from keycluster.node.identity.pki import public_key_of
 from keycluster.node.seals.sealing import SEALED_NAME, Seal, SealError, open_bytes, read_sealed, seal_bytes
 
 TOKEN_SECRET_BYTES: Final = 32
@@ -50,6 +49,7 @@ class HsmSecrets(Struct, frozen=True, array_like=True, tag="hsm-1"):
     """The node's identity key: EC P-256, PKCS #8, DER."""
     certificate: bytes
     tenant_ca: bytes
+    """The tenant's first CA. The records of rotations lead from it to the current one."""
     token_kind: TokenKind
     token_secret: bytes
     """The secret from which the token's PINs are derived, or the key that seals the software token's files."""
@@ -71,7 +71,7 @@ class HsmSecrets(Struct, frozen=True, array_like=True, tag="hsm-1"):
 
     @property
     def membership(self) -> MemberIdentity:
-        return MemberIdentity(self.cluster_id, self.node, self.az, public_key_of(self.tenant_ca))
+        return MemberIdentity(self.cluster_id, self.node, self.az, self.tenant_ca)
 
 
 _decoder: Final[msgspec.msgpack.Decoder[HsmSecrets]] = msgspec.msgpack.Decoder(HsmSecrets)

@@ -4,7 +4,7 @@ Each rotation adds a *generation* of masking keys. A token wraps new keys under 
 ones to unwrap earlier keys: a stored key can't be extracted, so it can't be wrapped again.
 """
 
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterable, Mapping, Sequence
 from enum import StrEnum
 from typing import Final, NamedTuple, TypeAlias
 
@@ -45,6 +45,11 @@ Slot: TypeAlias = tuple[int, str]
 SOFTWARE_NAMES: Final = ("stores", "applications")
 PKCS11_NAMES: Final = ("stores", "rsa", "ec", "aes")
 """The keys of release 0.3.0, in the order in which it concatenates them."""
+
+
+def in_generation(generation: int, held: Iterable[MaskingKeyId]) -> set[MaskingKeyId]:
+    """Returns the masking keys that a generation needs, to serve every purpose that these do."""
+    return {MaskingKeyId(generation, id_.purpose) for id_ in held}
 
 
 def pack(keys: Mapping[Slot, bytes], names: Sequence[str]) -> bytes:

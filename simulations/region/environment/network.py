@@ -311,7 +311,7 @@ class HostNetwork:
         handler: StreamHandler,
         *,
         identity: Renewable[TlsIdentity] | None = None,
-        client_ca: bytes | None = None,
+        client_ca: Renewable[Trusted] | None = None,
         proxies: Sequence[str] | None = None,
         until: Callable[[], Awaitable[None]] | None = None,
         for_tests: bool = False,

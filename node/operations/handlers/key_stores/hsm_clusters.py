@@ -4,11 +4,23 @@ from typing import Final
 
 from keycluster.cluster.crypto.hierarchy import GenerationUnknown, Purpose
 from keycluster.cluster.crypto.token import NONCE_BYTES, seal_secret
-from keycluster.cluster.schema.key_stores.hsm_clusters import DeregisterHsmCluster, RegisterHsmCluster
-from keycluster.cluster.schema.key_stores.records import HsmRecord, hsm_cluster_row, hsm_clusters_of, key_stores_of
+from keycluster.cluster.schema.key_stores.hsm_clusters import (
+    ANCHOR_CHANGES_SINCE,
+    DeregisterHsmCluster,
+    RegisterHsmCluster,
+)
+from keycluster.cluster.schema.key_stores.records import (
+    HsmRecord,
+    hsm_cluster_row,
+    hsm_clusters_of,
+    key_stores_of,
+    load_hsm_cluster,
+)
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire import hsm_clusters
 from keycluster.cluster.wire.errors import IncorrectTrustAnchorException, KMSInternalException, ValidationException
+from keycluster.cluster.wire.hsm_rotation import NextCa
+from keycluster.node.hsm.ca_chain import succeeds
 from keycluster.node.identity.pki import (
     CertificateRefused,
     check_public_key,
@@ -44,7 +56,19 @@ def register_hsm_cluster(call: Invocation, request: hsm_clusters.RegisterHsmClus
         public_key=public_key,
         private_key_sealed=sealed,
         certificate=request.client_certificate or b"",
+        previous_anchor=_replaced_anchor(call, request),
     )
+
+
+def _replaced_anchor(call: Invocation, request: hsm_clusters.RegisterHsmClusterRequest) -> bytes:
+    """Returns the registered trust anchor if the request may replace it, and otherwise b""."""
+    known = load_hsm_cluster(call.node.view, call.caller.account, request.cluster_id)
+    if known is None or call.node.region_record.version < ANCHOR_CHANGES_SINCE:
+        return b""
+    link = request.link_certificate
+    is_next = link is not None and succeeds(NextCa(request.trust_anchor, link), known.trust_anchor)
+    is_first = bool(request.roll_back) and request.trust_anchor == known.first_anchor
+    return known.trust_anchor if is_next or is_first else b""
 
 
 def _member(hsm: hsm_clusters.Hsm) -> HsmRecord:

@@ -94,7 +94,7 @@ async def test_a_certificate_is_good_for_its_own_user_only(tmp_path: Path) -> No
         async with connected(
             hsm.members[0],
             network=hsm.environment.network,
-            identity=hsm.running[1]._secrets.identity,
+            identity=hsm.running[1].tls.identity(),
             tenant_ca=hsm.tenant_ca,
         ) as peer:
             assert await code_of(peer.ask(ReadFacts(link_version=1), Facts)) is HsmCode.NOT_ALLOWED

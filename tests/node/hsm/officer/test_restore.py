@@ -121,7 +121,9 @@ async def test_an_old_member_that_returns_stays_apart_and_keeps_its_keys(tmp_pat
         backup = open_backup(read_backup(content), SHARED_KEY, entropy=cluster.environment.entropy)
         for name, text in (("new", "still running on hsm-a"), ("hsm-a", "used before")):
             with pytest.raises(OfficerFailed, match=text):
-                await check_cluster_is_lost(cluster.config("a", name), backup, (), environment=cluster.environment)
+                await check_cluster_is_lost(
+                    cluster.config("a", name), RestorePlan(backup), (), environment=cluster.environment
+                )
         old = cluster.members[0], cluster.configs[0]
         assert (await lose_and_restore(cluster, content)).quorum.threshold == 2
         with pytest.raises(ApprovalFailed):
@@ -169,7 +171,7 @@ async def test_a_damaged_or_edited_backup_is_rejected(tmp_path, monkeypatch):
         node = cluster.running[0]
         secret = (
             node.users.find("kmsuser").password.hash,
-            node._secrets.private_key,
+            node.tls.identity().private_key,
             cluster.tenant.authority.private_key,
         )
     assert not any(each in content for each in secret)

@@ -26,6 +26,7 @@ from keycluster.node.hsm.facts import (
 )
 from keycluster.node.hsm.state.record_store import RecordStore
 from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
+from keycluster.node.hsm.tenant import new_tenant
 from keycluster.node.hsm.token.software import SoftwareToken
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 from keycluster.node.system.environment import RealDisk, RealEntropy
@@ -36,7 +37,8 @@ CLUSTER = "cluster-test"
 NAMES = 3
 ORIGINS = ("hsm-a", "hsm-b")
 ENTROPY = RealEntropy()
-KEYS = {name: new_private_key(ENTROPY) for name in (OFFICER, *ORIGINS, "stranger")}
+CA = new_tenant(entropy=ENTROPY, now=0).authority
+KEYS = {OFFICER: CA.private_key} | {name: new_private_key(ENTROPY) for name in (*ORIGINS, "stranger")}
 SIGNERS = {name: RecordSigner(CLUSTER, name, key) for name, key in KEYS.items()}
 PUBLIC = {name: public_key_of_private(key) for name, key in KEYS.items()}
 MEMBERS = [
@@ -77,7 +79,7 @@ def member(folder: Path, name: str) -> Iterator[tuple[ReplicatedState, SoftwareT
     disk = RealDisk()
     store = RecordStore.open(folder / name / "facts", key=bytes(32), disk=disk, entropy=ENTROPY)
     token = SoftwareToken(folder / name, secret=bytes(32), disk=disk, entropy=ENTROPY)
-    me = MemberIdentity(CLUSTER, NodeId(name), name[-1], PUBLIC[OFFICER])
+    me = MemberIdentity(CLUSTER, NodeId(name), name[-1], CA.certificate)
     try:
         yield ReplicatedState(me, store=store, token=token, disk=disk, signer=SIGNERS[name]), token
     finally:
@@ -126,7 +128,7 @@ async def key_facts(*members: ReplicatedState) -> list[Fact]:
     for sharing in members:
         for number in range(NAMES):
             name = number.to_bytes(16, "big")
-            wrapped, check = await sharing.materials.make(name, sharing.me.node)
+            wrapped, check = await sharing.materials.make(key_record_name(name, sharing.me.node))
             content = KeyFact(wrapped, check, 0, b"", tuple(map(NodeId, ORIGINS)))
             facts.append(SIGNERS[sharing.me.node].say(FactKind.KEY, key_record_name(name, sharing.me.node), content))
             await sharing.materials.remove(material_name(facts[-1]))

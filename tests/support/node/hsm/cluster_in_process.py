@@ -208,7 +208,7 @@ class HsmCluster:
         node = HsmNode(
             config, environment=environment, secrets=secrets, store=store, encryptions_max=self.encryptions_max
         )
-        add_monitoring(node, environment=environment, secrets=secrets)
+        add_monitoring(node, environment=environment)
         return Running(node, store.close)
 
 

@@ -1,9 +1,10 @@
 """Officers with their own keys, and backups, for an in-process HSM cluster."""
 
-from functools import cache
+from functools import cache, partial
 
 from cryptography.hazmat.primitives.asymmetric import ec
 
+from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import Spread
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Approver, Quorum, SetQuorum, SetRecoveryKey
 from keycluster.cluster.wire.hsm_facts import FactKind
@@ -14,10 +15,13 @@ from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
 from keycluster.node.hsm.officer import Officer
 from keycluster.node.hsm.officer.link import OfficerHooks
 from keycluster.node.hsm.officer.restore import RestorePlan, restore_cluster
+from keycluster.node.hsm.officer.rotation import begin_rotation, continue_rotation, plan_rotation
 from keycluster.node.identity.recovery_key import derive_recovery_key
 
 SHARED_KEY = derive_recovery_key(bytes(range(32)))
 """The key that the custodians' shares reconstruct."""
+NEXT_SHARED_KEY = derive_recovery_key(bytes(range(1, 33)))
+"""The same after a rotation."""
 
 
 @cache
@@ -60,11 +64,43 @@ async def set_recovery_key(officer, cluster):
     await send(officer, SetRecoveryKey(cluster.tenant.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, key)))
 
 
+async def begin(cluster, *, officer=None, remove=(), renewal_s=3_600, save=lambda _tenant: None):
+    """Replaces the CA and the recovery key. The cluster's later clients get the new CA. Returns the officer."""
+    officer, environment = officer or cluster.officer, cluster.environment
+    plan = await plan_rotation(officer, remove=remove, now_s=environment.clock.wall() // SECOND)
+    await begin_rotation(
+        officer,
+        plan,
+        renewal_s=renewal_s,
+        new_recovery_key=partial(
+            generate_recovery_key, shared=NEXT_SHARED_KEY.for_nodes, threshold=2, shares=3, entropy=environment.entropy
+        ),
+        hand_out_shares=lambda: None,
+        save=save,
+        environment=environment,
+    )
+    cluster.tenant = officer.tenant
+    return officer
+
+
+async def rotate(cluster, **how):
+    """Runs a whole rotation, without its backup. Returns the members that missed it."""
+    progress = await continue_rotation(await begin(cluster, **how), environment=cluster.environment)
+    assert progress.is_complete, progress.waiting
+    return list(progress.waiting)
+
+
+def opened_backup(cluster, content):
+    file = read_backup(content)
+    key = SHARED_KEY if file.recovery_key.file_public_key == SHARED_KEY.for_nodes.public_key else NEXT_SHARED_KEY
+    return open_backup(file, key, entropy=cluster.environment.entropy)
+
+
 async def lose_and_restore(cluster, content, name="restored", **plan):
     """Stops all members, and starts a restored one as member 0."""
     for place in list(cluster.running):
         await cluster.stop(place)
-    backup = open_backup(read_backup(content), SHARED_KEY, entropy=cluster.environment.entropy)
+    backup = opened_backup(cluster, content)
     config = cluster.config("a", name)
     report = await restore_cluster(config, RestorePlan(backup, **plan), environment=cluster.environment)
     cluster.members[:], cluster.configs[:] = [report.member], [config]

@@ -1,0 +1,97 @@
+"""The requests and records with which the officer replaces the tenant's CA and the masking keys. Link version 3."""
+
+from typing import Annotated, ClassVar, Final
+
+from msgspec import Meta
+
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm import Done, HsmMessage, HsmRequest, HsmRole
+from keycluster.cluster.wire.hsm_facts import MEMBERS_EVER_MAX, MEMBERS_MAX, Fact
+
+ROTATIONS_MAX: Final = 64
+"""Each rotation adds a certificate to the members' chains, and OpenSSL verifies at most 100."""
+REGIONS_MAX: Final = 256
+
+Der = Annotated[bytes, Meta(max_length=4_096)]
+Nodes = Annotated[tuple[NodeId, ...], Meta(max_length=MEMBERS_MAX)]
+
+
+class Rotation(HsmMessage, frozen=True, gc=False):
+    """The content of a `ROTATION` record, which the retired CA signs."""
+
+    retired_ca: Der
+    ca: Der
+    link: Der
+    """The new CA's key, certified by the retired CA. With it, clients that trust that CA can verify the members."""
+    present: Nodes
+    """The members that took part. The retired CA could still command any other, so those discard their own updates."""
+    regions: Annotated[tuple[Annotated[bytes, Meta(max_length=128)], ...], Meta(max_length=REGIONS_MAX)]
+    """The public keys of the regions that were logged in. Their certificates stay valid."""
+    renew_by_s: Annotated[int, Meta(ge=0, le=2**37)]
+    """Until this time, in seconds since 1970, recorded client certificates from earlier CAs stay valid."""
+
+
+class NextCa(HsmMessage, frozen=True, gc=False):
+    """The part of a `Rotation` from which a region learns its new trust anchor."""
+
+    ca: Der
+    link: Der
+
+
+class BeginRotation(HsmRequest, frozen=True, gc=False):
+    """Replaces the CA, the member records and the recovery key in one transaction. The response is a `Done`.
+
+    The other members learn of it from this one.
+    """
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
+
+    rotation: Fact
+    members: Annotated[tuple[Fact, ...], Meta(max_length=MEMBERS_EVER_MAX + MEMBERS_MAX)]
+    """The record of every member, removed ones included, signed by the new CA."""
+    recovery_key: Fact
+
+
+class ContinueRotation(HsmRequest, frozen=True, gc=False):
+    """Gives the member its certificate, and has it generate or pass on the new masking keys. Idempotent.
+
+    Once all members that took part have those, they wrap new keys. The response is a `Done`.
+    """
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
+
+    certificate: Der
+    """The member's certificate from the new CA."""
+
+
+class ReadRotation(HsmRequest, frozen=True, gc=False):
+    """The officer may send it with a certificate from any of the cluster's CAs. The response is a `RotationState`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
+
+
+class RegionSession(HsmMessage, frozen=True, gc=False):
+    user: str
+    address: str
+    public_key: bytes
+
+
+class RotationState(HsmMessage, frozen=True, gc=False):
+    ca: bytes
+    """The CA that the member obeys."""
+    certificate: bytes
+    """The member's own certificate."""
+    has_masking_keys: bool
+    """Whether the token has the masking keys of that CA's generation."""
+    uses_masking_keys: bool
+    """Whether that generation wraps new keys."""
+    regions: tuple[RegionSession, ...]
+    """The clients that are logged in as `kmsuser` or its like. Empty unless the caller has the member's CA."""
+
+
+ROTATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
+    BeginRotation: Done,
+    ContinueRotation: Done,
+    ReadRotation: RotationState,
+}
+"""Maps each of these requests to its response type."""

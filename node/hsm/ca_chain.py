@@ -1,0 +1,138 @@
+"""The tenant's CAs, from the first to the current one (docs/internals/decisions/hsm-rotation.md).
+
+Each rotation is a record in which the retired CA signs its successor. A CA's *generation* is the number of rotations
+before it.
+"""
+
+import hashlib
+from collections.abc import Iterable
+from dataclasses import dataclass
+from functools import cached_property, lru_cache
+from typing import Final
+
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind
+from keycluster.cluster.wire.hsm_rotation import ROTATIONS_MAX, NextCa, Rotation
+from keycluster.node.hsm.facts import RecordRefused, check_record, content_of
+from keycluster.node.identity.pki import CertificateRefused, check_public_key, is_issued_by, public_key_of
+
+VERIFIED_MAX: Final = 4_096
+"""Cached results of signature checks, because a client's certificate is checked for each request."""
+
+_is_issued_by: Final = lru_cache(VERIFIED_MAX)(is_issued_by)
+
+
+@dataclass(frozen=True)
+class CaChain:
+    """A verified sequence of CAs. It is immutable: `extended` returns a new one."""
+
+    first: bytes
+    records: tuple[Fact, ...] = ()
+
+    @classmethod
+    def ending_in(cls, ca: bytes, records: Iterable[Fact], *, cluster_id: str) -> "CaChain":
+        """Builds the chain from the `ROTATION` records among these. Raises `RecordRefused` unless it ends in `ca`."""
+        rotations = [record for record in records if record.kind is FactKind.ROTATION]
+        first = min(rotations, key=lambda record: record.version, default=None)
+        chain = cls(ca if first is None else content_of(first, Rotation).retired_ca)
+        chain = chain.extended(rotations, cluster_id=cluster_id)
+        if chain.ca != ca:
+            raise RecordRefused("the rotations don't lead to the tenant's CA")
+        return chain
+
+    @cached_property
+    def rotations(self) -> tuple[Rotation, ...]:
+        return tuple(content_of(record, Rotation) for record in self.records)
+
+    @cached_property
+    def cas(self) -> tuple[bytes, ...]:
+        """Each generation's certificate."""
+        return self.first, *(rotation.ca for rotation in self.rotations)
+
+    @property
+    def ca(self) -> bytes:
+        return self.cas[-1]
+
+    @property
+    def generation(self) -> int:
+        return len(self.records)
+
+    @cached_property
+    def officer_key(self) -> bytes:
+        return public_key_of(self.ca)
+
+    @cached_property
+    def ids(self) -> tuple[bytes, ...]:
+        """Each generation's id, by which members tell each other their CA. The first is empty, as in link version 2."""
+        return b"", *map(ca_id, self.cas[1:])
+
+    @property
+    def id(self) -> bytes:
+        return self.ids[-1]
+
+    def extended(self, records: Iterable[Fact], *, cluster_id: str) -> "CaChain":
+        """Adds the rotations that follow the current CA, and ignores other records. Raises `RecordRefused`."""
+        chain = self
+        for record in sorted((each for each in records if each.kind is FactKind.ROTATION), key=lambda r: r.version):
+            rotation = content_of(record, Rotation)
+            if rotation.retired_ca != chain.ca:
+                continue
+            try:
+                keys = {OFFICER: chain.officer_key}
+            except CertificateRefused as error:
+                raise RecordRefused(str(error)) from None
+            check_record(record, cluster_id=cluster_id, key_of=keys.get)
+            if (record.name, record.version) != (rotation_name(chain.generation + 1), chain.generation + 1):
+                raise RecordRefused("the rotation has the wrong number")
+            if rotation.ca in chain.cas or not succeeds(NextCa(rotation.ca, rotation.link), chain.ca):
+                raise RecordRefused("the rotation's new CA isn't certified by the retired one")
+            if chain.generation == ROTATIONS_MAX:
+                raise RecordRefused(f"a cluster can be rotated at most {ROTATIONS_MAX} times")
+            chain = CaChain(chain.first, (*chain.records, record))
+        return chain
+
+    def issuer_of(self, certificate: bytes) -> int | None:
+        """Returns the generation of the CA that signed a certificate, or None if none did."""
+        return next((n for n in reversed(range(len(self.cas))) if _is_issued_by(certificate, self.cas[n])), None)
+
+    def links(self, generation: int) -> tuple[bytes, ...]:
+        """Returns the certificates that lead from this generation's CA to the first one, in the order of TLS."""
+        return tuple(rotation.link for rotation in reversed(self.rotations[:generation]))
+
+    def renew_by_s(self, generation: int) -> int:
+        """Returns the time at which recorded certificates from a retired CA expire. A later rotation can shorten it."""
+        return min(rotation.renew_by_s for rotation in self.rotations[generation:])
+
+    def trusts(self, node: NodeId, node_ca_id: bytes) -> bool:
+        """Whether a member that obeys this CA may send records: it took part in every rotation that it doesn't know."""
+        return node_ca_id in self.ids and self.has_taken_part(node, since=self.ids.index(node_ca_id))
+
+    def has_taken_part(self, node: NodeId, *, since: int) -> bool:
+        return all(node in rotation.present for rotation in self.rotations[since:])
+
+    def after(self, known_id: bytes) -> tuple[Fact, ...]:
+        """Returns the rotations that a member with this CA lacks."""
+        return self.records[self.ids.index(known_id) :] if known_id in self.ids else ()
+
+    def successor(self, anchor_id: bytes) -> NextCa | None:
+        """Returns the CA that replaced a region's trust anchor, which `ca_id` identifies."""
+        retiring = (rotation for rotation in self.rotations if ca_id(rotation.retired_ca) == anchor_id)
+        return next((NextCa(rotation.ca, rotation.link) for rotation in retiring), None)
+
+
+def ca_id(ca: bytes) -> bytes:
+    return hashlib.sha256(ca).digest()
+
+
+def rotation_name(generation: int) -> bytes:
+    return b"%d" % generation
+
+
+def succeeds(next_ca: NextCa, ca: bytes) -> bool:
+    """Whether `ca` has certified the key of the next CA, and that key has signed the next CA's certificate."""
+    try:
+        check_public_key(public_key_of(next_ca.ca))
+        has_same_key = public_key_of(next_ca.link) == public_key_of(next_ca.ca)
+        return has_same_key and is_issued_by(next_ca.link, ca) and is_issued_by(next_ca.ca, next_ca.ca)
+    except CertificateRefused:
+        return False

@@ -1,0 +1,123 @@
+"""The handlers for the requests of `cluster/wire/hsm_rotation.py` (docs/internals/decisions/hsm-rotation.md)."""
+
+from collections.abc import Mapping
+
+from msgspec.structs import replace
+
+from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME
+from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
+from keycluster.cluster.wire.hsm_rotation import (
+    BeginRotation,
+    ContinueRotation,
+    ReadRotation,
+    RegionSession,
+    Rotation,
+    RotationState,
+)
+from keycluster.node.hsm.client_session import ClientSession, Handler
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.state.durability import absence_obstacle
+from keycluster.node.hsm.state.masking_keys import MaskingKeys
+from keycluster.node.hsm.state.member_reports import require_version
+from keycluster.node.hsm.state.member_tls import MemberTls
+from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.token.interface import Token
+from keycluster.node.hsm.token.masking import in_generation
+from keycluster.node.hsm.users import Users
+
+
+class RotationCommands:
+    """Replaces the CA and the masking keys. All handlers may raise `HsmRefusal`, `RecordRefused` or `TokenError`."""
+
+    def __init__(
+        self,
+        state: ReplicatedState,
+        others: PeerConnections,
+        masking: MaskingKeys,
+        *,
+        tls: MemberTls,
+        users: Users,
+        token: Token,
+    ) -> None:
+        self._state = state
+        self._others = others
+        self._masking = masking
+        self._tls = tls
+        self._users = users
+        self._token = token
+        self.handlers: dict[type[HsmRequest], Handler] = {
+            BeginRotation: self._begin,
+            ContinueRotation: self._continue,
+            ReadRotation: self._read,
+        }
+
+    async def _begin(self, _client: ClientSession, request: BeginRotation, _request_id: bytes) -> Done:
+        await require_version(self._state, self._others, "a rotation", version=3)
+        check_rotation(request, self._state)
+        await self._state.adopt([request.rotation, *request.members, request.recovery_key])
+        await self._others.tell([request.recovery_key])  # Its new CA makes each member fetch the rotation first.
+        return Done()
+
+    async def _continue(self, _client: ClientSession, request: ContinueRotation, _request_id: bytes) -> Done:
+        state, generation = self._state, self._state.chain.generation
+        if not generation:
+            raise HsmRefusal(HsmCode.INVALID, "the cluster has never been rotated")
+        await self._tls.install(request.certificate)
+        living = state.azs().keys()
+        present = living & {*state.chain.rotations[-1].present} or living
+        wanted = in_generation(generation, await self._token.masking_keys())
+        spread = await self._masking.spread(wanted, generators=present)
+        if set(spread.missing).isdisjoint(present):
+            await self._others.tell([await state.use_masking_generation(generation)])
+        return Done()
+
+    async def _read(self, client: ClientSession, _request: ReadRotation, _request_id: bytes) -> RotationState:
+        chain = self._state.chain
+        sessions = self._users.sessions() if chain.issuer_of(client.certificate) == chain.generation else []
+        regions = {each.public_key: RegionSession(each.user, each.address, each.public_key) for each in sessions}
+        held = await self._token.masking_keys()
+        return RotationState(
+            ca=chain.ca,
+            certificate=self._tls.certificate,
+            has_masking_keys=held >= in_generation(chain.generation, held),
+            uses_masking_keys=self._token.masking_generation == chain.generation,
+            regions=tuple(regions.values()),
+        )
+
+
+def check_rotation(request: BeginRotation, state: ReplicatedState) -> None:
+    """Raises `HsmRefusal` or `RecordRefused` unless this member may begin the rotation."""
+    chain = state.chain.extended([request.rotation], cluster_id=state.me.cluster_id)
+    key = request.recovery_key
+    if chain is state.chain or (key.kind, key.name) != (FactKind.RECOVERY_KEY, RECORD_NAME):
+        raise HsmRefusal(HsmCode.INVALID, "this is not a rotation of the current CA, with a recovery key")
+    if any(record.kind is not FactKind.MEMBER for record in request.members):
+        raise HsmRefusal(HsmCode.INVALID, "this is not a member record")
+    known = {node.encode(): (record.version, member) for node, (record, member) in state.members().items()}
+    if sorted(record.name for record in request.members) != sorted(known):
+        raise _members_changed()
+    members = {}
+    for record in request.members:
+        (version, old), new = known[record.name], content_of(record, MemberFact)
+        # A rotation may remove members, but must not admit any, nor name a key to which masking keys can be wrapped.
+        if record.version < version or new != replace(
+            old, transport_key=b"", is_removed=old.is_removed or new.is_removed
+        ):
+            raise _members_changed()
+        members[NodeId(record.name.decode())] = new
+    _check_absent(chain.rotations[-1], members, state.me.node)
+
+
+def _check_absent(rotation: Rotation, members: Mapping[NodeId, MemberFact], me: NodeId) -> None:
+    azs = {node: member.az for node, member in members.items() if not member.is_removed}
+    if me not in rotation.present or not azs.keys() >= {*rotation.present}:
+        raise HsmRefusal(HsmCode.INVALID, "the rotation lists the wrong members as present")
+    if obstacle := absence_obstacle({node: az for node, az in azs.items() if node not in rotation.present}):
+        raise HsmRefusal(HsmCode.INVALID, obstacle)
+
+
+def _members_changed() -> HsmRefusal:
+    return HsmRefusal(HsmCode.INVALID, "the members have changed since they were confirmed: nothing was rotated")

@@ -1,0 +1,229 @@
+"""The officer's side of a rotation (docs/internals/decisions/hsm-rotation.md). Each step can be interrupted.
+
+The functions raise `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
+"""
+
+from collections.abc import Callable, Collection, Mapping
+from dataclasses import dataclass, replace
+from typing import Final
+
+import msgspec
+import trio
+
+from keycluster.cluster.environment import Environment
+from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire.hsm import Done, HsmRefusal
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
+from keycluster.cluster.wire.hsm_rotation import (
+    REGIONS_MAX,
+    ROTATIONS_MAX,
+    BeginRotation,
+    ContinueRotation,
+    ReadRotation,
+    RegionSession,
+    Rotation,
+    RotationState,
+)
+from keycluster.node.hsm.ca_chain import rotation_name
+from keycluster.node.hsm.custody.approvals import fingerprint
+from keycluster.node.hsm.facts import content_of
+from keycluster.node.hsm.officer import client
+from keycluster.node.hsm.officer.client import REMOVAL_LEAP, Officer, OfficerFailed, read_status, unreached_by
+from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, recorded_certificate
+from keycluster.node.hsm.state.durability import absence_obstacle
+from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
+from keycluster.node.hsm.tenant import ProposedRotation, Tenant, certify
+from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost
+from keycluster.node.identity.pki import hosts_of, renew_authority
+
+CODE_CHARS: Final = 16
+BEGIN_S_MAX: Final = 60.0
+
+Save = Callable[[Tenant], None]
+"""Writes the tenant directory durably."""
+
+
+@dataclass(frozen=True, slots=True)
+class RotationPlan:
+    """Everything that keeps its access after a rotation. The officer must confirm it."""
+
+    generation: int
+    present: tuple[HsmMember, ...]
+    """The first of them begins the rotation."""
+    absent: tuple[HsmMember, ...]
+    removed: tuple[HsmMember, ...]
+    regions: tuple[RegionSession, ...]
+    certificates: tuple[ClientCertificate, ...]
+
+    @property
+    def code(self) -> str:
+        """A digest with which a script confirms this plan. It doesn't change when a member stops or starts."""
+        kept = sorted((each.node, each.az, each.address, each.identity_key) for each in (*self.present, *self.absent))
+        regions = sorted(region.public_key for region in self.regions)
+        certificates = [certificate.der for certificate in self.certificates]
+        return fingerprint(msgspec.msgpack.encode((self.generation, kept, regions, certificates)))[:CODE_CHARS]
+
+
+@dataclass(frozen=True, slots=True)
+class RotationProgress:
+    is_complete: bool
+    """Whether all members that took part wrap new keys under the new masking keys."""
+    waiting: Mapping[NodeId, str]
+    """The members that lack a part of the rotation, each with the reason."""
+
+
+async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int) -> RotationPlan:
+    """Reads the cluster's members and clients. `remove` names the members that must not get the new keys."""
+    generation = officer.tenant.chain.generation + 1
+    if generation > ROTATIONS_MAX:
+        raise OfficerFailed(f"a cluster can be rotated at most {ROTATIONS_MAX} times")
+    statuses = (await officer.ask_living(read_status)).received
+    if unknown := sorted({*remove} - {member.node for member in officer.members}):
+        raise OfficerFailed(f"{unknown[0]} is not a member")
+    if outdated := [node for node, status in statuses.items() if status.link_version < FactKind.ROTATION.link_version]:
+        raise OfficerFailed(f"{', '.join(outdated)} must first run release 0.4.0 or later, or be removed")
+    kept = [member for member in officer.members if member.node not in remove]
+    serving = [member for member in kept if member.node in statuses and not statuses[member.node].trouble]
+    if not serving:
+        raise OfficerFailed("no member that would remain is serving: see `keycluster hsm status`")
+    serving.sort(key=lambda member: len(unreached_by(statuses[member.node])))
+    present = [member for member in serving if member.node not in unreached_by(statuses[serving[0].node])]
+    absent = [member for member in kept if member not in present]
+    if obstacle := absence_obstacle({member.node: member.az for member in absent}):
+        raise OfficerFailed(obstacle)
+    states = await officer.ask_each(read_rotation, present)
+    if states.missing:
+        raise OfficerFailed("; ".join(f"{node}: {reason}" for node, reason in states.missing.items()))
+    regions = {region.public_key: region for state in states.received.values() for region in state.regions}
+    if len(regions) > REGIONS_MAX:
+        raise OfficerFailed(f"more than {REGIONS_MAX} regions are logged in")
+    removed = tuple(member for member in officer.members if member.node in remove)
+    certificates = await valid_certificates(officer, now_s=now_s)
+    return RotationPlan(generation, tuple(present), tuple(absent), removed, tuple(regions.values()), certificates)
+
+
+async def valid_certificates(officer: Officer, *, now_s: int) -> tuple[ClientCertificate, ...]:
+    """Returns the recorded client certificates that aren't revoked or expired, by name."""
+    (records, _), chain = await officer.records(), officer.tenant.chain
+
+    def is_valid(certificate: ClientCertificate) -> bool:
+        issuer = chain.issuer_of(certificate.der)
+        is_accepted = issuer == chain.generation or (issuer is not None and now_s < chain.renew_by_s(issuer))
+        return is_accepted and now_s <= certificate.expires_s and not is_revoked(certificate, records.get)
+
+    recorded = filter(None, map(recorded_certificate, records.facts.values()))
+    return tuple(sorted(filter(is_valid, recorded), key=lambda each: (each.name, each.serial)))
+
+
+async def begin_rotation(
+    officer: Officer,
+    plan: RotationPlan,
+    *,
+    renewal_s: int,
+    new_recovery_key: Callable[[Tenant], RecoveryKeyFact],
+    hand_out_shares: Callable[[], None],
+    save: Save,
+    environment: Environment,
+) -> None:
+    """Has the cluster switch to a new CA and recovery key. Afterwards `officer` has the new CA."""
+    old, now = officer.tenant, environment.clock.wall()
+    authority, link_certificate = renew_authority(old.authority, new_key=True, entropy=environment.entropy, now=now)
+    present, regions = tuple(each.node for each in plan.present), tuple(each.public_key for each in plan.regions)
+    renew_by_s = now // SECOND + renewal_s if renewal_s else 0
+    rotation = Rotation(old.ca, authority.certificate, link_certificate, present, regions, renew_by_s)
+    record = old.signer.say(FactKind.ROTATION, rotation_name(plan.generation), rotation, version=plan.generation)
+    new = old.rotated(record, authority.private_key)
+    request = BeginRotation(
+        record,
+        _member_records(officer, plan, new),
+        new.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, new_recovery_key(new), version=now // SECOND),
+    )
+    async with officer.link(plan.present[0]) as link:
+        await link.have_approved(request)
+        hand_out_shares()  # First: a cluster must never have a recovery key that nobody can reconstruct.
+        save(replace(old, proposed=ProposedRotation(record, authority.private_key, plan.present[0].node)))
+        # Even a refusal leaves the proposal in place: the member may have failed only to log its success.
+        await link.ask(request, Done, deadline=trio.current_time() + BEGIN_S_MAX)
+    save(new)
+    officer.use_tenant(new)
+    officer.note_members(request.members)
+
+
+def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tuple[Fact, ...]:
+    """Signs every member's record with the new CA. Only the members in the plan remain."""
+    kept, records = {*plan.present, *plan.absent}, []
+    for node, record in sorted(officer.member_records.items()):
+        old = content_of(record, MemberFact)
+        is_removed = old.is_removed or HsmMember(node, old.az, old.address, old.identity_key) not in kept
+        member = msgspec.structs.replace(old, transport_key=b"", is_removed=is_removed)
+        version = record.version + (REMOVAL_LEAP if is_removed and not old.is_removed else 0)
+        records.append(tenant.signer.say(FactKind.MEMBER, record.name, member, version=version))
+    return tuple(records)
+
+
+async def settle_proposal(officer: Officer, *, save: Save) -> None:
+    """Finds out whether the cluster has accepted an interrupted `begin_rotation`, and updates the tenant."""
+    tenant, proposed = officer.tenant, officer.tenant.proposed
+    if proposed is None:
+        return
+    states, new = await officer.ask_each(read_rotation), tenant.rotated(proposed.record, proposed.private_key)
+    if not any(state.ca == new.ca for state in states.received.values()):
+        if proposed.member in states.missing:
+            raise OfficerFailed(
+                f"only {proposed.member} knows whether the interrupted rotation has begun, but it doesn't respond "
+                f"({states.missing[proposed.member]}): start or remove it"
+            )
+        new = replace(tenant, proposed=None)
+    save(new)
+    officer.use_tenant(new)
+
+
+async def continue_rotation(
+    officer: Officer, *, environment: Environment, progress: Callable[[str], None] = lambda _: None
+) -> RotationProgress:
+    """Brings the last rotation's certificates and masking keys to every member that responds."""
+    await officer.learn_members()
+    tenant, reasons = officer.tenant, dict[NodeId, str]()
+    fewest, until = len(officer.members) + 1, 0.0
+    while True:
+        states = await officer.ask_each(read_rotation)
+        behind = [node for node, state in states.received.items() if not _has_rotated(state, tenant)]
+        if len(behind) < fewest:
+            fewest, until = len(behind), trio.current_time() + client.PATIENCE_S
+        living = {member.node for member in officer.members}
+        present = living & {*tenant.chain.rotations[-1].present} or living
+        # Without a member that took part, the others can't switch to the new masking keys.
+        is_stuck = bool(reasons) and not present.isdisjoint(states.missing)
+        if not behind or is_stuck or trio.current_time() >= until:
+            break
+        if reasons:
+            await trio.sleep(client.POLL_S)
+        for member in (member for member in officer.members if member.node in states.received):
+            if not reasons.get(member.node):
+                progress(f"distributing the certificate and masking keys: {member.node}")
+            reasons[member.node] = await _continue_at(officer, member, states.received[member.node], environment)
+    waiting = {node: reasons[node] or "it doesn't use the new masking keys yet" for node in behind} | states.missing
+    return RotationProgress(present.isdisjoint(waiting), dict(sorted(waiting.items())))
+
+
+def _has_rotated(state: RotationState, tenant: Tenant) -> bool:
+    has_certificate = state.ca == tenant.ca and tenant.chain.issuer_of(state.certificate) == tenant.chain.generation
+    return has_certificate and state.has_masking_keys and state.uses_masking_keys
+
+
+async def _continue_at(officer: Officer, member: HsmMember, state: RotationState, environment: Environment) -> str:
+    """Returns the reason for a failure, or ""."""
+    entropy, now, hosts = environment.entropy, environment.clock.wall(), hosts_of(state.certificate)
+    certificate = certify(officer.tenant, member.node, member.identity_key, hosts=hosts, entropy=entropy, now=now)
+    deadline = trio.current_time() + 3 * TRANSFER_S_MAX * len(officer.members)
+    try:
+        async with officer.link(member) as link:
+            await link.ask(ContinueRotation(certificate), Done, deadline=deadline)
+    except (LinkLost, HsmRefusal) as error:
+        return str(error)
+    return ""
+
+
+async def read_rotation(link: HsmLink) -> RotationState:
+    return await link.ask(ReadRotation(), RotationState, deadline=trio.current_time() + TRANSFER_S_MAX)

@@ -1,0 +1,53 @@
+"""The certificate that a member presents. A rotation replaces it while the member runs, without opening its seal."""
+
+from typing import Final
+
+from keycluster.cluster.environment import TlsIdentity
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.identity.pki import expiry_of, public_key_of
+
+PREFIX: Final = b"member-certificate/"
+"""The prefix of the member's name in the name of the `OBJECT` record that holds its certificate."""
+
+
+class MemberTls:
+    """Chooses the newer of the sealed certificate and the one from the last rotation."""
+
+    def __init__(self, state: ReplicatedState, sealed: TlsIdentity) -> None:
+        self._state = state
+        self._sealed = sealed
+        self._name = PREFIX + state.me.node.encode()
+
+    def identity(self) -> TlsIdentity:
+        """Returns the certificate with a chain that leads to every earlier CA."""
+        certificate = self.certificate
+        return TlsIdentity(certificate, self._sealed.private_key, self._state.chain.links(self._issuer(certificate)))
+
+    def kmip_identity(self, now_s: int) -> TlsIdentity:
+        """Leaves out the CAs whose clients are no longer accepted, because Java rejects chains of more than ten."""
+        identity, chain = self.identity(), self._state.chain
+        expired = sum(chain.renew_by_s(generation) <= now_s for generation in range(len(identity.chain)))
+        return TlsIdentity(identity.certificate, identity.private_key, identity.chain[: len(identity.chain) - expired])
+
+    @property
+    def certificate(self) -> bytes:
+        record, sealed = self._state.store.get(FactKind.OBJECT, self._name), self._sealed.certificate
+        if record is None:
+            return sealed
+        return max(sealed, record.content, key=lambda certificate: (self._issuer(certificate), expiry_of(certificate)))
+
+    def _issuer(self, certificate: bytes) -> int:
+        """An unknown CA is a later one: `hsm renew` ran while this member hadn't learnt of the rotation."""
+        issuer = self._state.chain.issuer_of(certificate)
+        return self._state.chain.generation + 1 if issuer is None else issuer
+
+    async def install(self, certificate: bytes) -> None:
+        """Stores a certificate from the current CA, unless the member has one. Raises `HsmRefusal`."""
+        chain = self._state.chain
+        is_current = chain.issuer_of(certificate) == chain.generation
+        if not is_current or public_key_of(certificate) != public_key_of(self._sealed.certificate):
+            raise HsmRefusal(HsmCode.INVALID, "this is not the member's certificate from the current CA")
+        if chain.issuer_of(self.certificate) != chain.generation:
+            await self._state.say(FactKind.OBJECT, self._name, certificate)

@@ -1,0 +1,52 @@
+"""Decides which client certificates from retired CAs a member still accepts.
+
+TLS trusts every CA that the cluster has had, so this check must precede each request. Whoever has a retired CA's key
+can issue any certificate, so only those count that the cluster knew at the rotation.
+"""
+
+from functools import lru_cache
+from typing import Final
+
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
+from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
+from keycluster.cluster.wire.hsm_facts import OFFICER, FactKind
+from keycluster.node.hsm.ca_chain import VERIFIED_MAX
+from keycluster.node.hsm.state.certificates import ClientCertificate
+from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.tenant import KMIP_CLIENT
+from keycluster.node.identity.pki import public_key_of
+
+MISSED_ROTATION: Final = "this member hasn't learnt of the last rotation, because it can't reach a member that has"
+RETIRED_OFFICER: Final = (
+    "a rotation has retired this tenant directory's CA: use the directory that ran it. If it was interrupted, run "
+    "`keycluster hsm rotate` again"
+)
+
+
+def check_issuer(certificate: bytes, state: ReplicatedState, *, now_s: int) -> None:
+    """Raises `HsmRefusal` unless a client may use this certificate, which TLS has verified."""
+    chain = state.chain
+    issuer = chain.issuer_of(certificate)
+    if issuer == chain.generation:
+        return
+    if issuer is None:
+        raise HsmRefusal(HsmCode.NOT_READY, MISSED_ROTATION)
+    client, public_key = _parse(certificate)
+    if client.name == OFFICER:
+        raise HsmRefusal(HsmCode.NOT_ALLOWED, RETIRED_OFFICER)
+    if client.name.startswith((KMIP_CLIENT, CRYPTO_USER)):
+        recorded = state.store.get(FactKind.OBJECT, client.record_name)
+        if recorded is None or recorded.content != certificate or now_s >= chain.renew_by_s(issuer):
+            text = f"certificate {client.serial} is from a retired CA: the officer must issue a new one"
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, text)
+    elif public_key not in chain.rotations[-1].regions:
+        text = "this certificate is from a retired CA: the officer must run `keycluster hsm register`"
+        raise HsmRefusal(HsmCode.NOT_ALLOWED, text)
+
+
+@lru_cache(VERIFIED_MAX)
+def _parse(certificate: bytes) -> tuple[ClientCertificate, bytes]:
+    try:
+        return ClientCertificate.read(certificate), public_key_of(certificate)
+    except ValueError:
+        raise HsmRefusal(HsmCode.NOT_ALLOWED, "the certificate can't be parsed") from None
