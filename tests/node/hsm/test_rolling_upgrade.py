@@ -1,8 +1,5 @@
 """An HSM cluster of release 0.2.0 is upgraded member by member, with real processes of both releases and PyKMIP."""
 
-import json
-import subprocess
-import sys
 from contextlib import ExitStack
 from pathlib import Path
 
@@ -10,65 +7,14 @@ import pytest
 from kmip.pie.exceptions import KmipOperationFailure
 
 from tests.support.full import FULL
-from tests.support.node.hsm.kmip.kmip_cluster import Files
 from tests.support.node.hsm.kmip.pykmip_client import Algorithm, client, create, get
+from tests.support.node.hsm.mixed_cluster import NEW, MixedCluster
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.ports import free_address
-from tests.support.processes import ServerProcess, start_node
 from tests.support.released import released_python
 from tests.support.waiting import wait_for
 
-NEW = Path(sys.executable)
 DENIED = "PERMISSION_DENIED"
-
-
-class Cluster:
-    def __init__(self, folder: Path, stack: ExitStack) -> None:
-        self.folder, self._stack = folder, stack
-        self.ports: dict[str, int] = {}
-        self.running: dict[str, ServerProcess] = {}
-        (folder / "passphrase").write_text("a long passphrase\n")
-        for name in "abc":
-            kmip = free_address()
-            self.ports[name] = int(kmip.rpartition(":")[2])
-            config = CONFIG.format(name=name, address=free_address())
-            (folder / f"{name}.toml").write_text(f'{config}[kmip]\nlisten = "{kmip}"\nadvertised = "{kmip}"\n')
-
-    def officer(self, python: Path, *words: str):
-        """The command's result or error, as JSON."""
-        options = ["--tenant", "tenant", "--passphrase-file", "passphrase", "--json"]
-        command = [python, "-m", "keycluster", "hsm", *words, *options]
-        done = subprocess.run(command, cwd=self.folder, capture_output=True, text=True, check=False)
-        return json.loads(done.stdout or done.stderr)
-
-    def certify(self, python: Path, name: str, out: str, *options: str) -> Files:
-        made = self.officer(python, "kmip-client", name, "--out", str(self.folder / out), *options)
-        return Files(made["Certificate"], made["Key"], made["Ca"])
-
-    def stop(self, name: str) -> None:
-        assert self.running.pop(name).stop() == 0
-        assert b"Traceback" not in (self.folder / f"{name}.out").read_bytes()
-
-    def start(self, python: Path, name: str) -> None:
-        if name in self.running:
-            self.stop(name)
-        log, program = self.folder / f"{name}.out", (python, "-m", "keycluster")
-        log.unlink(missing_ok=True)
-        process = start_node(
-            f"{name}.toml", "--log-level", "debug", is_hsm=True, log=log, program=program, cwd=self.folder
-        )
-        self.running[name] = self._stack.enter_context(process)
-        process.wait_for_line("is up")
-
-    def until_all_serve(self) -> None:
-        def serve() -> bool:
-            members = self.officer(NEW, "status")["Members"]
-            return all(not each["Trouble"] and len(each["Reaches"]) == len(members) - 1 for each in members)
-
-        wait_for(serve)
-
-    def refusals(self, files: Files, uid: str) -> set[str]:
-        return {get(files, self.ports[name], uid) for name in self.running}
 
 
 @pytest.mark.skipif(not FULL, reason="forty processes: KEYCLUSTER_TESTS=full")
@@ -76,7 +22,7 @@ class Cluster:
 def test_a_cluster_is_upgraded_member_by_member(tmp_path: Path) -> None:
     old = released_python("0.2.0")
     with ExitStack() as stack:
-        cluster = Cluster(tmp_path, stack)
+        cluster = MixedCluster(tmp_path, stack)
         cluster.officer(old, "init", "--config", "a.toml")
         cluster.start(old, "a")
         cluster.officer(old, "join", "--config", "b.toml")

@@ -114,8 +114,15 @@ class NodeRun:
 class DevRegion:
     """One `keycluster dev`, and nodes that join its region."""
 
-    def __init__(self, folder: Path, *options: str, program: Sequence[str] = ("-m", "keycluster")) -> None:
-        """`program` is the Python program that runs the `dev` command."""
+    def __init__(
+        self,
+        folder: Path,
+        *options: str,
+        program: Sequence[str] = ("-m", "keycluster"),
+        python: Path | str = sys.executable,
+    ) -> None:
+        """`program` is the Python program that runs the `dev` command, and `python` its interpreter."""
+        self._python = python
         self.folder = folder
         # Two regions that start together could otherwise choose the same port.
         self._options = ("--port-base", str(free_port(REGION_PORTS)), *options)
@@ -137,7 +144,7 @@ class DevRegion:
 
     def start(self) -> Self:
         """Returns once every node serves."""
-        log, program = self.folder.with_suffix(".log"), (sys.executable, *self._program)
+        log, program = self.folder.with_suffix(".log"), (self._python, *self._program)
         self._process = ServerProcess(
             "dev", "--dir", self.folder, *self._options, log=log, program=program, start_new_session=True
         )
