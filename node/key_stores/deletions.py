@@ -93,18 +93,24 @@ class HsmDeletions:
             return names
         if store.state is not ConnectionState.CONNECTED or not self._consensus.may_serve():
             return None
-        try:
-            _, answers = await self._sessions.ask_all(
-                store_id,
-                [DeleteKey(name) for name in names],
-                request_ids=[NO_REQUEST] * len(names),
-                deadline=trio.current_time() + DELETED_S_MAX,
-            )
-        except (NoHsmReady, NoHsmResponse, KmsError) as reason:
-            log.info("HSMs can't delete keys yet", store=store_id, reason=str(reason))
-            return None
-        found = zip(names, answers, strict=True)
-        return [name for name, answer in found if isinstance(answer, Spread) and not answer.missing]
+        deleted: set[bytes] = set()
+        asked: list[NodeId] = []
+        # An HSM that is cut off from its peers gets the deletion only if the region tells it.
+        while (left := [name for name in names if name not in deleted]) and self._sessions.is_ready(store_id, asked):
+            try:
+                member, answers = await self._sessions.ask_all(
+                    store_id,
+                    [DeleteKey(name) for name in left],
+                    request_ids=[NO_REQUEST] * len(left),
+                    deadline=trio.current_time() + DELETED_S_MAX,
+                    avoided=asked,
+                )
+            except (NoHsmReady, NoHsmResponse, KmsError) as reason:
+                log.info("HSMs can't delete keys yet", store=store_id, reason=str(reason))
+                break
+            asked.append(member)
+            deleted.update(name for name, answer in zip(left, answers, strict=True) if answer == Spread())
+        return [name for name in names if name in deleted] if asked else None
 
     async def _forget(self, store_id: str, names: list[bytes]) -> bool:
         """Removes the keys from the pending deletions. Returns whether that was committed."""

@@ -11,6 +11,7 @@ import trio
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, Spread
+from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject
 from keycluster.cluster.wire.hsm_custody import ApprovalRequest, Challenge, Custody, ReadCustody, SubmitApprovals
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import (
@@ -125,15 +126,38 @@ class Officer:
         reached = [member for member in self.members if member.node in statuses.received]
         if any(not unreached_by(status).isdisjoint(statuses.received) for status in statuses.received.values()):
             await self._relay(reached, reached)  # Otherwise the request could run against an outdated user.
-        first = min(reached, key=lambda member: _rank(statuses.received[member.node]))
-        async with self.link(first) as link:
-            spread = await link.ask(request, Spread, deadline=trio.current_time() + UPDATE_S_MAX)
-        # A member that missed a join doesn't list the new member as missing.
-        told = {each.node for each in statuses.received[first.node].members if not each.is_removed} - {*spread.missing}
-        told |= await self._relay([first], [member for member in reached if member.node not in told])
+        reached.sort(key=lambda member: _rank(statuses.received[member.node]))
+        runners = reached[:1]
+        if _names_objects(request):
+            runners += [member for member in reached if member.node in unreached_by(statuses.received[reached[0].node])]
+        if len(runners) > 1:
+            await self.have_approved(dict.fromkeys(runners, request))
+        told: set[NodeId] | None = None
+        refusals: dict[NodeId, HsmRefusal] = {}
+        for runner in runners:
+            try:
+                holders = await self._run_and_relay(request, runner, statuses.received[runner.node], reached)
+                told = holders if told is None else told & holders
+            except HsmRefusal as refusal:
+                if told is None and refusal.code is not HsmCode.KEY_NOT_FOUND:
+                    raise
+                refusals[runner.node] = refusal
+        if told is None:
+            raise refusals[runners[0].node]
+        told -= {node for node, refusal in refusals.items() if refusal.code is not HsmCode.KEY_NOT_FOUND}
         azs = {member.node: member.az for member in self.members}
         missing = tuple(sorted(azs.keys() - told))
         return Outcome(missing, is_durable(azs, missing=missing))
+
+    async def _run_and_relay(
+        self, request: HsmRequest, runner: HsmMember, status: HsmStatus, reached: Sequence[HsmMember]
+    ) -> set[NodeId]:
+        """Returns the members that have the request's result."""
+        async with self.link(runner) as link:
+            spread = await link.ask(request, Spread, deadline=trio.current_time() + UPDATE_S_MAX)
+        # A member that missed a join doesn't list the new member as missing.
+        told = {each.node for each in status.members if not each.is_removed} - {*spread.missing}
+        return told | await self._relay([runner], [member for member in reached if member.node not in told])
 
     async def _relay(self, sources: Sequence[HsmMember], targets: Sequence[HsmMember]) -> set[NodeId]:
         """Copies access records between members. Returns the targets that have all those of the responding sources."""
@@ -386,6 +410,11 @@ async def read_status(link: HsmLink) -> HsmStatus:
 def unreached_by(status: HsmStatus) -> set[NodeId]:
     """Returns the current members that this member has no connection to."""
     return {member.node for member in status.members if not member.is_removed and not member.is_reached}
+
+
+def _names_objects(request: HsmRequest) -> bool:
+    """Whether a request deletes application keys. Keys aren't relayed, so it must run on each side of a partition."""
+    return isinstance(request, DeleteObject | DeleteCryptoUser)
 
 
 def _rank(status: HsmStatus) -> tuple[bool, bool, int, int]:

@@ -1,13 +1,21 @@
 """Counts a member's objects of each kind, for `hsm status`, the metrics and the console."""
 
 from collections import Counter
+from typing import Final
 
+from keycluster.cluster.wire.hsm_applications import ContentType
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import Counted
 from keycluster.node.hsm.facts import KMIP_DESTRUCTION_STEP, KMIP_KEY, content_of, is_kmip_object
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
+
+_CONTENTS: Final = {
+    ContentType.CERTIFICATE: Counted.CERTIFICATES,
+    ContentType.PUBLIC_KEY: Counted.PUBLIC_KEYS,
+    ContentType.DATA: Counted.DATA_OBJECTS,
+}
 
 
 class ObjectCounts:
@@ -30,7 +38,7 @@ def _count(state: ReplicatedState) -> dict[str, int]:
     counts = Counter({Counted.KEY_STORE_KEYS: len(state.keys) - (KMIP_KEY in state.keys)})
     for stored in state.objects.by_name.values():
         if stored.content is not None and stored.attributes is not None:
-            counts[Counted.CERTIFICATES if stored.content.key_type is None else Counted.APPLICATION_KEYS] += 1
+            counts[Counted.APPLICATION_KEYS if stored.content.key_type else _CONTENTS[stored.content.content_type]] += 1
             counts[Counted.SHARES] += sum(share.is_shared for share in stored.shares.values())
     for record in store.of(FactKind.OBJECT):
         if is_kmip_object(record):

@@ -1,6 +1,7 @@
 """Revocations and deletions across partitions: when they succeed, where they take effect, and that they stay."""
 
 from dataclasses import replace
+from itertools import product
 
 import msgspec
 import pytest
@@ -175,6 +176,23 @@ async def test_the_officer_can_revoke_what_only_another_partition_knows(tmp_path
         await cluster.as_officer(SetCryptoUser("web", PASSWORD, is_new=True), 1)
         assert await cluster.hsm.officer.update(DeleteCryptoUser("web")) == Outcome()
         assert not any(node.crypto_users.names() for node in cluster.hsm.running.values())
+
+
+async def test_the_officer_deletes_keys_that_were_created_on_either_side_of_a_partition(tmp_path):
+    async with application_cluster(tmp_path, azs=("a", "b", "c", "d")) as cluster:
+        hsm, asked = cluster.hsm, []
+        await cluster.user("web")
+        await require_two_of_three(hsm)
+        for one, other in product((0, 1), (2, 3)):
+            await hsm.cut(one, other)
+        left, right = [await logged_in(cluster, "web", place) for place in (0, 2)]
+        keys = [await new_key(client) for client in (left, right, right)]
+        officer = officer_with(hsm, "alice", "bob", asked=asked)
+        assert await officer.update(DeleteObject(keys[1].name)) == Outcome()
+        assert await officer.update(DeleteCryptoUser("web", with_objects=True)) == Outcome()
+        assert len(asked) == 2
+        for node in hsm.running.values():
+            assert not await node.token.application_keys()
 
 
 async def test_the_officers_deletion_at_a_waiting_survivor_is_durable_once_the_lost_member_is_removed(tmp_path):

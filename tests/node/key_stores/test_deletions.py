@@ -14,6 +14,7 @@ from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire.hsm import Keys, ListKeys
 from keycluster.node.key_stores import deletions
 from keycluster.node.key_stores.deletions import HsmDeletions
+from keycluster.node.key_stores.member_link import LinkState
 from keycluster.node.key_stores.sessions import KeyStoreSessions
 from keycluster.node.operations.framework.key_store_request import KeyStoreRequest
 from keycluster.node.operations.handlers.key_stores.stores import create_key_in_store
@@ -38,6 +39,14 @@ async def create_key(region: TenantRegion, sessions: KeyStoreSessions, store: st
     return KeyId(body.key_id)
 
 
+def complete_deletion(region: TenantRegion, key: KeyId) -> None:
+    region.machine.ok(ScheduleKeyDeletion(key, 7))
+    region.machine.pass_time(7 * DAY / SECOND)
+    deletion_at = region.machine.key(key).deletion_at
+    assert deletion_at is not None
+    region.machine.ok(CompleteKeyDeletion(key, deletion_at), caller=region.machine.region_speaks)
+
+
 async def keys_of(region: TenantRegion, place: int) -> set[bytes]:
     async with region.cluster.officer.link(region.cluster.members[place]) as link:
         return set((await link.ask(ListKeys(), Keys)).keys)
@@ -54,11 +63,7 @@ async def test_deletion_reaches_an_hsm_that_was_away(tmp_path: Path, monkeypatch
         assert await region.connect(store) == ("CONNECTED", None)
         doomed, kept = [await create_key(region, sessions, store) for _ in range(2)]
         await region.cluster.stop(1)
-        region.machine.ok(ScheduleKeyDeletion(doomed, 7))
-        region.machine.pass_time(7 * DAY / SECOND)
-        deletion_at = region.machine.key(doomed).deletion_at
-        assert deletion_at is not None
-        region.machine.ok(CompleteKeyDeletion(doomed, deletion_at), caller=region.machine.region_speaks)
+        complete_deletion(region, doomed)
 
         def is_listed() -> bool:
             return bool(region.machine.state.count(Table.HSM_DELETIONS))
@@ -73,6 +78,23 @@ async def test_deletion_reaches_an_hsm_that_was_away(tmp_path: Path, monkeypatch
         assert await keys_of(region, 1) == {hsm_key_name(kept)}
         await work.look()
         assert not is_listed()
+        nursery.cancel_scope.cancel()
+
+
+@pytest.mark.slow
+async def test_deletion_takes_effect_on_both_sides_of_a_partition(tmp_path: Path) -> None:
+    async with tenant_region(tmp_path) as region, trio.open_nursery() as nursery:
+        sessions = region.new_sessions()
+        await nursery.start(sessions.run)
+        store = region.create_store()
+        await region.connect(store)
+        doomed = await create_key(region, sessions, store)
+        await region.cluster.until(lambda: all(hsm.state is LinkState.READY for hsm in sessions.statistics()))
+        await region.cluster.cut(0, 1)
+        complete_deletion(region, doomed)
+        await HsmDeletions(node=NODE, consensus=region.consensus, sessions=sessions).look()
+        assert [await keys_of(region, place) for place in (0, 1)] == [set(), set()]
+        assert region.machine.state.count(Table.HSM_DELETIONS) == 1
         nursery.cancel_scope.cancel()
 
 

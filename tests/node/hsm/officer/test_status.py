@@ -5,7 +5,7 @@ from contextlib import ExitStack
 import pytest
 
 from keycluster.cluster.wire.hsm import KeyMade, MakeKey
-from keycluster.cluster.wire.hsm_applications import Attributes, EnableApplications
+from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, EnableApplications
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import Counted
 from keycluster.node.hsm.kmip.spec import Operation
@@ -37,6 +37,8 @@ async def test_status_counts_every_kind_of_object(desk, tmp_path):
             key = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes())
             await web.share(key.name, "kmip/db")
             await web.store_certificate(hsm.tenant_ca, Attributes())
+            await web.store(ContentType.PUBLIC_KEY, key.public, Attributes())
+            await web.store(ContentType.DATA, b"data", Attributes())
         async with hsm.link(0) as region:
             await region.ask(MakeKey(bytes(16)), KeyMade)
         _, destroyed = [(await call(hsm.running[0], *create())).payload[-1].value for _ in range(2)]
