@@ -107,7 +107,13 @@ lock: $(INSTALLED)
 		--no-emit-index-url --no-emit-find-links --constraint requirements.lock --output-file deploy/extras.lock pyproject.toml
 
 # Installs the programs of `make test-integrations` from conda-forge. Needs micromamba.
-programs: .programs/.installed .programs/node_modules/.installed
+programs: .programs/.installed .programs/node_modules/.installed .programs/python-pkcs11/.installed
+
+# python-pkcs11, and its source distribution for its own test suite.
+.programs/python-pkcs11/.installed: .programs/.installed
+	python3 -m venv $(@D) && $(@D)/bin/pip install --quiet python-pkcs11==0.10.1 pytest parameterized cryptography
+	$(@D)/bin/pip download --quiet --no-deps --no-binary python-pkcs11 --dest $(@D) python-pkcs11==0.10.1
+	@touch $@
 
 # The console's browser tests need axe-core and an OpenID Connect provider. Needs npm.
 .programs/node_modules/.installed: .programs/.installed

@@ -2,6 +2,7 @@
 
 import ctypes
 import getpass
+import json
 import os
 import re
 import signal
@@ -97,6 +98,11 @@ def test_the_page_lists_the_mechanisms_of_each_version(shell, version, monkeypat
         call("C_GetMechanismList", 0, numbers, byref(count))
     shown = {CKM(number).name for number in numbers[: count.value]}
     assert shown == listed
+    setup = "keycluster hsm pkcs11 setup --credentials alice.toml --modules other"
+    setup += f" --client-library {client_library(version)}"
+    blocked = {f"CKM_{CKM(number).name}" for number in MECHANISMS if CKM(number).name not in shown}
+    assert set(json.loads(shell.run(f"{setup} --json"))["BlockedMechanisms"]) == blocked
+    assert ("can't pass on these mechanisms" in shell.run(setup)) is bool(blocked)
     assert version == "0.24" or listed == {CKM(number).name for number in MECHANISMS}
 
 

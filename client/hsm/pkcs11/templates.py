@@ -221,7 +221,7 @@ def local_object(template: Template, object_class: CKO) -> Pkcs11Object:
             raise Pkcs11Error(CKR.TEMPLATE_INCONSISTENT, "only keys in the HSMs can list their mechanisms")
         attributes |= {CKA.KEY_TYPE: key_type, CKA.VALUE: value, CKA.VALUE_LEN: len(value)}
         if key_type is CKK.GENERIC_SECRET:
-            attributes |= {function: template.get(function, False) for function in (CKA.SIGN, CKA.VERIFY)}
+            attributes |= {function: template.get(function, True) for function in (CKA.SIGN, CKA.VERIFY)}
         attributes[CKA.SENSITIVE] = template.get(CKA.SENSITIVE, False)
         attributes[CKA.EXTRACTABLE] = template.get(CKA.EXTRACTABLE, True)
     attributes.update(chosen(template, object_class))

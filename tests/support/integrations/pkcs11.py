@@ -22,6 +22,8 @@ P11_KITS = {
     "0.26": INSTALLED.parent / "p11-kit-0.26.5/lib",
 }
 """The library directory for each wire format: Debian 12's, and two that `make programs` installs."""
+PYTHON_PKCS11 = Path(os.environ.get("KEYCLUSTER_PYTHON_PKCS11", INSTALLED.parent / "python-pkcs11"))
+"""A venv with python-pkcs11, and its source distribution."""
 
 
 def section(heading):
@@ -39,9 +41,16 @@ def client_library(version):
     return str(path)
 
 
-def server_address(credentials):
+def python_pkcs11():
+    path = PYTHON_PKCS11 / "bin/python"
+    if not path.exists():
+        pytest.fail(f"{path} isn't installed: see 'Integrations' in tests/README.md", pytrace=False)
+    return path
+
+
+def server_address(credentials, *options):
     command = [sys.executable, "-m", "keycluster", "hsm", "pkcs11", "serve", "--credentials", str(credentials)]
-    return f"|{shlex.join(command)}"
+    return f"|{shlex.join([*command, *options])}"
 
 
 def softhsm_variables(directory, version):
@@ -73,7 +82,7 @@ def build_signer(directory):
 class Shell:
     """The reader's directory, with alice's files. Each script runs after the commands of the section "Setup"."""
 
-    def __init__(self, directory, members):
+    def __init__(self, directory, members, options=""):
         self.directory = directory
         (directory / "bin").mkdir()
         (directory / "bin/keycluster").symlink_to(Path(sys.executable).with_name("keycluster"))
@@ -81,7 +90,7 @@ class Shell:
         (directory / "alice.password").write_text(f"{PASSWORD}\n")
         self.variables = {"PATH": f"{directory}/bin:/usr/bin:/bin:/usr/sbin", "HOME": str(directory), "LANG": "C.UTF-8"}
         # As root, the default directory would be the system's.
-        setup = scripts("Setup")[0].replace(" --json", " --modules .config/pkcs11/modules --json")
+        setup = scripts("Setup")[0].replace(" --json", f" --modules .config/pkcs11/modules {options} --json")
         exported = self.run(f"{setup}\nenv -0")
         self.variables = dict(line.split("=", 1) for line in exported.split("\0") if line)
 
