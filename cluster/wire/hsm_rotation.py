@@ -23,8 +23,10 @@ class Rotation(HsmMessage, frozen=True, gc=False):
     ca: Der
     link: Der
     """The new CA's key, certified by the retired CA. With it, clients that trust that CA can verify the members."""
+    time: int
+    """When the officer signed it, in nanoseconds since 1970."""
     present: Nodes
-    """The members that took part. The retired CA could still command any other, so those discard their own updates."""
+    """The members that took part. The retired CA can still command any other, which must discard its later updates."""
     regions: Annotated[tuple[Annotated[bytes, Meta(max_length=128)], ...], Meta(max_length=REGIONS_MAX)]
     """The public keys of the regions that were logged in. Their certificates stay valid."""
     renew_by_s: Annotated[int, Meta(ge=0, le=2**37)]

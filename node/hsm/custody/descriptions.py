@@ -83,7 +83,7 @@ def _rotation(request: BeginRotation, state: ReplicatedState) -> str:
     parts = [
         f"replace the CA by {fingerprint(rotation.ca)}, and give new masking keys to {kept}",
         *([f"remove {removed}, and DESTROY their copies of all keys"] if removed else []),
-        *([f"discard the updates that only {absent} have"] if absent else []),
+        *([f"discard the updates that {absent} accept until they reconnect"] if absent else []),
         f"keep {len(rotation.regions)} regions connected",
         f"accept earlier client certificates until {renew_by:%Y-%m-%d %H:%M} UTC"
         if rotation.renew_by_s

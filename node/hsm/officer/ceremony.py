@@ -275,7 +275,12 @@ async def member_parts(
         async with trio.open_nursery() as nursery:
             try:
                 await nursery.start(token.run)
-                yield token, ReplicatedState(secrets.membership, store=store, token=token, disk=disk, signer=signer)
+                yield (
+                    token,
+                    ReplicatedState(
+                        secrets.membership, store=store, token=token, disk=disk, clock=environment.clock, signer=signer
+                    ),
+                )
             # Re-raised below, outside the nursery, which would wrap it in a group.
             except Exception as error:  # noqa: BLE001
                 failure = error

@@ -28,8 +28,15 @@ from keycluster.cluster.wire.hsm_rotation import (
 from keycluster.node.hsm.ca_chain import rotation_name
 from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.facts import content_of
-from keycluster.node.hsm.officer import client
-from keycluster.node.hsm.officer.client import REMOVAL_LEAP, Officer, OfficerFailed, read_status, unreached_by
+from keycluster.node.hsm.officer.client import (
+    PATIENCE_S,
+    POLL_S,
+    REMOVAL_LEAP,
+    Officer,
+    OfficerFailed,
+    read_status,
+    unreached_by,
+)
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, recorded_certificate
 from keycluster.node.hsm.state.durability import absence_obstacle
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
@@ -131,7 +138,7 @@ async def begin_rotation(
     authority, link_certificate = renew_authority(old.authority, new_key=True, entropy=environment.entropy, now=now)
     present, regions = tuple(each.node for each in plan.present), tuple(each.public_key for each in plan.regions)
     renew_by_s = now // SECOND + renewal_s if renewal_s else 0
-    rotation = Rotation(old.ca, authority.certificate, link_certificate, present, regions, renew_by_s)
+    rotation = Rotation(old.ca, authority.certificate, link_certificate, now, present, regions, renew_by_s)
     record = old.signer.say(FactKind.ROTATION, rotation_name(plan.generation), rotation, version=plan.generation)
     new = old.rotated(record, authority.private_key)
     request = BeginRotation(
@@ -180,7 +187,11 @@ async def settle_proposal(officer: Officer, *, save: Save) -> None:
 
 
 async def continue_rotation(
-    officer: Officer, *, environment: Environment, progress: Callable[[str], None] = lambda _: None
+    officer: Officer,
+    *,
+    environment: Environment,
+    patience_s: float = PATIENCE_S,
+    progress: Callable[[str], None] = lambda _: None,
 ) -> RotationProgress:
     """Brings the last rotation's certificates and masking keys to every member that responds."""
     await officer.learn_members()
@@ -190,7 +201,7 @@ async def continue_rotation(
         states = await officer.ask_each(read_rotation)
         behind = [node for node, state in states.received.items() if not _has_rotated(state, tenant)]
         if len(behind) < fewest:
-            fewest, until = len(behind), trio.current_time() + client.PATIENCE_S
+            fewest, until = len(behind), trio.current_time() + patience_s
         living = {member.node for member in officer.members}
         present = living & {*tenant.chain.rotations[-1].present} or living
         # Without a member that took part, the others can't switch to the new masking keys.
@@ -198,7 +209,7 @@ async def continue_rotation(
         if not behind or is_stuck or trio.current_time() >= until:
             break
         if reasons:
-            await trio.sleep(client.POLL_S)
+            await trio.sleep(POLL_S)
         for member in (member for member in officer.members if member.node in states.received):
             if not reasons.get(member.node):
                 progress(f"distributing the certificate and masking keys: {member.node}")

@@ -9,6 +9,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.facts import RecordId, RecordRefused, check_record, content_of, merge
+from keycluster.node.hsm.state.certificates import recorded_certificate
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 
 
@@ -23,8 +24,11 @@ def adoption(
 ) -> StoreUpdate:
     """Returns the update that stores a longer chain, with those of `records` that its CA has signed.
 
-    It erases the retired CA's other records, and those of members that the new CA doesn't know. With `vouched` it also
-    erases every record whose signature isn't in there. Raises `RecordRefused`.
+    It erases the retired CA's records, and those of members that the new CA doesn't know. Raises `RecordRefused`.
+
+    A member that missed the rotation passes the signatures of a rotated peer's records as `vouched`. It loses all other
+    records that it has stored since, because the retired CA may have caused them. It also loses earlier certificates
+    and quorum settings that only it has, because the officer couldn't see those when confirming the rotation.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
@@ -34,15 +38,19 @@ def adoption(
     before, after = _identity_keys(store.of(FactKind.MEMBER)), _identity_keys(signed)
     if me not in after:
         raise RecordRefused(f"the new CA doesn't know the member {me}")
+    began = chain.rotations[sum(1 for _ in store.of(FactKind.ROTATION))].time
+
+    def is_suspect(record: Fact) -> bool:
+        if vouched is None or record.signature in vouched:
+            return False
+        gives_control = record.kind is FactKind.QUORUM or recorded_certificate(record) is not None
+        return gives_control or store.stored_at[record.kind, record.name] >= began
+
     erased = [
         record
         for _, record in store.after(0)
         if (record.kind, record.name) not in written
-        and (
-            record.origin == OFFICER
-            or before.get(record.origin) != after.get(record.origin)
-            or (vouched is not None and record.signature not in vouched)
-        )
+        and (record.origin == OFFICER or before.get(record.origin) != after.get(record.origin) or is_suspect(record))
     ]
     # An erased record may have superseded one that the other members still have.
     must_reread = any(record.origin != OFFICER for record in erased)

@@ -50,7 +50,7 @@ def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> boo
 def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:
     """Returns the reason why these members can't all miss a rotation, or "".
 
-    They will discard the updates that only they have, which is safe only if they can't make one durable on their own.
+    They will discard their own later updates, which is safe only if they can't make one durable on their own.
     """
     if len(set(absent_azs.values())) < AZS_MIN:
         return ""

@@ -279,8 +279,9 @@ class PeerConnections:
     async def _adopt(self, link: HsmLink, response: Facts) -> None:
         """Switches to the CA that a member obeys.
 
-        If this node missed the rotation, the retired CA may have commanded it since. So it keeps only the records that
-        the member has too, and serves again only once it has caught up. Raises `LinkLost` or `HsmRefusal`.
+        If this node missed the rotation, the retired CA may have commanded it since. So it discards later records
+        unless the member has them too, and serves again only once it has caught up.
+        Raises `LinkLost` or `HsmRefusal`.
         """
         sharing, records, vouched = self._sharing, [*response.rotations, *response.members], None
         try:
@@ -289,7 +290,7 @@ class PeerConnections:
                 vouched = await _signatures(link)
                 if chain.id in sharing.chain.ids:  # Another connection was faster.
                     return
-                log.warning("this member missed a rotation, and discards the updates that only it has")
+                log.warning("this member missed a rotation, and discards its own later updates")
                 self.has_caught_up, self._heard, self._tried = False, set(), set()
             await sharing.adopt(records, vouched=vouched)
         except RecordRefused as refusal:

@@ -8,7 +8,7 @@ A record's *place* is its sequence number in this store. Other members use it as
 
     rows(tab, key, record)      record = nonce 12 ‖ AES-256-GCM of the row, AAD = tab u8 ‖ key
 
-    1  facts                    kind u8 ‖ name → [place, fact]
+    1  facts                    kind u8 ‖ name → [place, fact with the time at which it was stored]
     2  keys                     material name → `LocalKeyState`. Without a record, it awaits deletion from the token
     3  places                   another member's id → the last place read from that member
     4  withheld                 name of an object's record → 0, until a second AZ is known to have it
@@ -28,6 +28,7 @@ import msgspec
 from cryptography.exceptions import InvalidTag
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from msgspec import Struct
+from msgspec.structs import astuple
 
 from keycluster.cluster.environment import Disk, Entropy
 from keycluster.cluster.store.database import Database, Schema
@@ -66,6 +67,12 @@ class LocalKeyState(Struct, frozen=True, array_like=True):
     """Encryptions that this node has performed or reserved."""
 
 
+class _StoredFact(Fact, frozen=True, gc=False):
+    """A record in its row. Earlier releases ignore the last field."""
+
+    stored_at: int = 0
+
+
 @dataclass(frozen=True, slots=True)
 class StoreUpdate:
     """The updates of one synced transaction."""
@@ -80,6 +87,8 @@ class StoreUpdate:
     withheld: Sequence[bytes] = ()
     """Names of the new KMIP objects in `records` that clients must not see until another AZ has a copy. A later update
     that writes the record without listing it here makes it visible."""
+    time: int = 0
+    """Nanoseconds since 1970."""
 
 
 class RecordStore:
@@ -93,6 +102,8 @@ class RecordStore:
         self._order: list[tuple[int, RecordId]] = []
         """Each local sequence number assigned so far, with its record's id, in ascending order. A rewritten record gets
         a new number, and readers skip its old entry."""
+        self.stored_at: dict[RecordId, int] = {}
+        """The `StoreUpdate.time` of each record. 0 if an earlier release stored it."""
         self.keys: dict[bytes, LocalKeyState] = {}
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
@@ -147,7 +158,8 @@ class RecordStore:
         """Commits the change to disk. Blocking. Raises `StoreError`."""
         with self._database.transaction() as connection:
             for place, record in enumerate(change.records, self.last_place + 1):
-                self._put(connection, _Table.FACTS, _row_name((record.kind, record.name)), (place, record))
+                stored = _StoredFact(*astuple(record), change.time)  # type: ignore[call-arg]
+                self._put(connection, _Table.FACTS, _row_name((record.kind, record.name)), (place, stored))
             for name in change.erased:
                 _delete(connection, _Table.FACTS, _row_name(name))
             for material, state in change.keys.items():
@@ -166,10 +178,10 @@ class RecordStore:
     def remember(self, change: StoreUpdate) -> None:
         """Applies a change that `write` has committed to the in-memory copy."""
         for place, record in enumerate(change.records, self.last_place + 1):
-            self._records[record.kind, record.name] = place, record
-            self._order.append((place, (record.kind, record.name)))
+            self._index(place, record, change.time)
         for name in change.erased:
             self._records.pop(name, None)
+            self.stored_at.pop(name, None)
         self.keys.update(change.keys)
         for material in change.forgotten:
             self.keys.pop(material, None)
@@ -178,6 +190,11 @@ class RecordStore:
         self.withheld.update(change.withheld)
         self.has_revocations |= any(record.kind is FactKind.REVOCATION for record in change.records)
         self.link_version = max([self.link_version, *(record.kind.link_version for record in change.records)])
+
+    def _index(self, place: int, record: Fact, stored_at: int) -> None:
+        name = record.kind, record.name
+        self._records[name], self.stored_at[name] = (place, record), stored_at
+        self._order.append((place, name))
 
     def _released(self, change: StoreUpdate) -> list[bytes]:
         return [record.name for record in change.records if self.is_withheld(record)]
@@ -188,9 +205,8 @@ class RecordStore:
         for table, key, sealed in rows:
             content = self._open(table, key, sealed)
             if table == _Table.FACTS:
-                place, record = msgspec.msgpack.decode(content, type=tuple[int, Fact])
-                self._records[record.kind, record.name] = place, record
-                self._order.append((place, (record.kind, record.name)))
+                place, stored = msgspec.msgpack.decode(content, type=tuple[int, _StoredFact])
+                self._index(place, Fact(*astuple(stored)[:-1]), stored.stored_at)
             elif table == _Table.KEYS:
                 self.keys[key] = msgspec.msgpack.decode(content, type=LocalKeyState)
             elif table == _Table.WITHHELD:

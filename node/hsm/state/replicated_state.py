@@ -10,6 +10,7 @@ A new KMIP object is *withheld* until a member in another AZ has it: clients can
 AZs. So any member may serve every object that it has and isn't withholding.
 """
 
+import dataclasses
 from collections.abc import Callable, Container, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
@@ -20,7 +21,7 @@ import trio
 from msgspec import Struct
 from msgspec.structs import replace
 
-from keycluster.cluster.environment import Disk
+from keycluster.cluster.environment import Clock, Disk
 from keycluster.cluster.store.errors import DiskFull
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
@@ -81,6 +82,7 @@ class ReplicatedState:
         store: RecordStore,
         token: Token,
         disk: Disk,
+        clock: Clock,
         signer: RecordSigner,
         encryptions_max: int = ENCRYPTIONS_MAX,
     ) -> None:
@@ -97,6 +99,7 @@ class ReplicatedState:
         self.objects = ApplicationObjects(store, token, self._write_in_turn)
         self._token = token
         self._disk = disk
+        self._clock = clock
         self._signer = signer
         self._encryptions_max = encryptions_max
         self._writing = trio.Lock()
@@ -166,8 +169,8 @@ class ReplicatedState:
     async def adopt(self, records: Sequence[Fact], *, vouched: Container[bytes] | None = None) -> None:
         """Switches to the CA of the newest `ROTATION` record. `records` must include all member records from that CA.
 
-        A member that missed the rotation passes the signatures of a peer's records as `vouched`, and discards all
-        others. Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
+        A member that missed the rotation passes the signatures of a peer's records as `vouched` (see `adoption`).
+        Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
         """
         me = self.me
         if self.chain.extended(records, cluster_id=me.cluster_id) is self.chain:
@@ -336,6 +339,7 @@ class ReplicatedState:
 
     async def _write(self, change: StoreUpdate) -> None:
         """Commits a change. Raises `HsmRefusal` if the disk is full; any other failure stops the node."""
+        change = dataclasses.replace(change, time=self._clock.wall())
         try:
             await self._disk.run(partial(self.store.write, change))
         except DiskFull:

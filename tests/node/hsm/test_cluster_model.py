@@ -39,17 +39,18 @@ from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.ceremony import join_cluster
 from keycluster.node.hsm.officer.journal import JournalEntry, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks
+from keycluster.node.hsm.officer.rotation import continue_rotation
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.objects import Account
+from keycluster.node.hsm_link import LinkLost
 from tests.support.full import FULL
 from tests.support.node.hsm.applications import PASSWORD
 from tests.support.node.hsm.cluster_in_process import HsmCluster, hsm_cluster
-from tests.support.node.hsm.custody import lose_and_restore, send, set_recovery_key
+from tests.support.node.hsm.custody import begin, lose_and_restore, send, set_recovery_key
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, name, named
 from tests.support.node.hsm.model_items import (
     NONCE,
-    REGION,
     ApplicationKey,
     CryptoUser,
     Item,
@@ -57,6 +58,7 @@ from tests.support.node.hsm.model_items import (
     KmipObject,
     Share,
     State,
+    region_at,
     session_of,
     succeeds,
 )
@@ -83,6 +85,9 @@ class Model:
         """Members that are neither lost nor removed. A stopped member's node reflects its disk."""
         self.items: list[Item] = []
         self.backup: Backup | None = None
+        self.thieves: list[Officer] = []
+        """Holders of the retired CAs."""
+        self.attacked: list[Item] = []
         self.failed_names: list[str] = []
         self.failed_labels: set[str] = set()
         self.counts: Counter[str] = Counter()
@@ -92,13 +97,14 @@ class Model:
         await send(self.officer, EnableApplications())
         await set_recovery_key(self.officer, self.cluster)
         self.owner, self.guest = [session_of(await self._new_user(user)) for user in ("owner", "guest")]
+        await self.back_up()
 
     def _new_officer(self) -> Officer:
         def note(request: HsmRequest) -> None:
             if self.backup and (entry := entry_for(request, cluster.environment.clock.wall() // SECOND)):
                 self.backup.journal.append(entry)
 
-        cluster, hooks = self.cluster, OfficerHooks(note_success=note)
+        cluster, hooks = self.cluster, OfficerHooks(note_request=note)
         return Officer(cluster.tenant, cluster.members, environment=cluster.environment, hooks=hooks)
 
     def pick(self, places) -> int | None:
@@ -109,8 +115,15 @@ class Model:
         at = self.pick(at for at, item in enumerate(self.items) if condition(item))
         return None if at is None else self.items[at]
 
+    def has_rotated(self, node: HsmNode) -> bool:
+        return node.sharing.chain.ca == self.cluster.tenant.ca
+
+    def rotated(self) -> list[int]:
+        """Returns the running members that obey the current CA. Others will discard what they accept."""
+        return [place for place, node in self.cluster.running.items() if self.has_rotated(node)]
+
     def serving(self) -> HsmNode | None:
-        place = self.pick(place for place, node in self.cluster.running.items() if node.others.has_caught_up)
+        place = self.pick(place for place in self.rotated() if self.cluster.running[place].others.has_caught_up)
         return None if place is None else self.cluster.running[place]
 
     def keep(self, items) -> None:
@@ -134,8 +147,8 @@ class Model:
 
     async def make_key(self) -> None:
         key, node = Key(self.random.randbytes(16)), self.serving()
-        if node and await succeeds(node, REGION, MakeKey(key.name)):
-            [sealed] = await node.commands.use(REGION, [Encrypt(key.name, key.name, b"")], [b""])
+        if node and await succeeds(node, region_at(node), MakeKey(key.name)):
+            [sealed] = await node.commands.use(region_at(node), [Encrypt(key.name, key.name, b"")], [b""])
             key.ciphertext = sealed.content
             self.acknowledge(key)
 
@@ -159,7 +172,7 @@ class Model:
         request = GenerateKey(Creation(nonce), KeyType.AES_256, Usage.ENCRYPT | Usage.DECRYPT, Attributes(nonce.hex()))
         key = await node.commands.carry_out(replace(self.owner), request, b"")
         if isinstance(key, HsmRefusal):
-            assert key.code is HsmCode.TOO_FEW_COPIES, key
+            assert key.code is HsmCode.TOO_FEW_COPIES or await node.members.rotation_trouble(), key
             self.failed_labels.add(nonce.hex())
             return
         operation = KeyOperation(Mechanism.AES_GCM_ENCRYPT, key.name, nonce=NONCE)
@@ -221,9 +234,25 @@ class Model:
         self.living[place] = self.cluster.running[place]
 
     async def lose(self) -> None:
-        place = self.pick(self.living)
-        if len(self.living) == 1:
+        if len(self.living) > 1:
+            await self._lose(self.pick(self.living))
+            await self._drop_stranded()
+
+    async def _drop_stranded(self) -> None:
+        """A member that missed a rotation can learn of it only from one that it knows."""
+        rotated = {node.config.node for node in self.living.values() if self.has_rotated(node)}
+        if not rotated:
+            await self.restore()
             return
+        for place, node in list(self.living.items()):
+            if not self.has_rotated(node) and rotated.isdisjoint(node.sharing.others()):
+                await self._lose(place)
+        # Such a member discards certificates that only it has, and whatever a retired CA has done there.
+        trusted = [node for node in self.living.values() if self.has_rotated(node)]
+        fragile = [item for item in self.items if isinstance(item, CryptoUser) or item in self.attacked]
+        self.keep([item for item in self.items if item not in fragile or any(map(item.is_held_by, trusted))])
+
+    async def _lose(self, place: int) -> None:
         if place in self.cluster.running:
             await self.cluster.stop(place)
         gone = self.living.pop(place)
@@ -278,7 +307,7 @@ class Model:
 
     async def join(self) -> None:
         az, running = self.random.choice("abc"), self.cluster.running.values()
-        if len(self.living) < LIVING_MAX and running and all(node.others.has_caught_up for node in running):
+        if len(self.living) < LIVING_MAX and self.rotated() and all(node.others.has_caught_up for node in running):
             await self._join(az)
 
     async def _join(self, az: str) -> None:
@@ -292,7 +321,7 @@ class Model:
 
     async def remove(self) -> None:
         """Removes a member that runs. The model excuses nothing for it."""
-        place = self.pick(self.cluster.running)
+        place = self.pick(self.rotated())
         if place is None:
             return
         try:
@@ -305,6 +334,7 @@ class Model:
         assert not await token.application_keys()
         await self.cluster.stop(place)
         self.counts["removed"] += 1
+        await self._drop_stranded()
 
     async def remove_lost(self) -> None:
         """Removes all that `status` shows as missing. That includes a removed member if all who knew of it are lost."""
@@ -319,15 +349,52 @@ class Model:
         await self.heal()
         self.backup = Backup((await fetch_backup(self.officer)).content, deepcopy(self.items))
 
+    async def rotate(self) -> None:
+        """Rotates during the current faults. If the backup that ends it fails, an earlier one remains."""
+        if self.random.random() < 0.5:
+            await self.cut()
+        thief = Officer(self.cluster.tenant, self.cluster.members, environment=self.cluster.environment)
+        with suppress(OfficerFailed, HsmRefusal):
+            await begin(self.cluster, officer=self.officer)
+            self.thieves.append(thief)
+            self.counts["rotated"] += 1
+            self.counts["missed a rotation"] += sum(not self.has_rotated(node) for node in self.living.values())
+            await self._drop_stranded()
+            if self.random.random() < 0.7:
+                await self.resume_rotation()
+                await self.use_retired_ca()
+
+    async def resume_rotation(self) -> None:
+        if self.cluster.tenant.rotations:
+            with suppress(OfficerFailed):
+                await continue_rotation(self.officer, environment=self.cluster.environment, patience_s=0.3)
+
+    async def use_retired_ca(self) -> None:
+        """Revokes an item at the members that missed the rotation. That must not reach a member that has it."""
+        holders = [node for node in self.living.values() if self.has_rotated(node)]
+        item = self.pick_item(
+            lambda item: item.state is State.LIVE and item.officers_revocation() and any(map(item.is_at, holders))
+        )
+        if not (item and self.thieves):
+            return
+        missed = self.cluster.tenant.chain.rotations[-1]
+        for place, node in self.cluster.running.items():
+            if node.config.node in missed.present and not self.has_rotated(node):
+                continue  # The rotation isn't complete until this member knows of it.
+            with suppress(HsmRefusal, LinkLost):
+                async with self.thieves[-1].link(self.cluster.members[place]) as link:
+                    await link.ask(item.officers_revocation(), Spread)
+                    self.counts["commands of a retired CA"] += 1
+                    self.attacked.append(item)
+
     async def restore(self) -> None:
         """Loses all members. Everything in the backup returns, except the users that the officer revoked later."""
-        if (backup := self.backup) is None:
-            return
+        backup = self.backup
         self.counts["restored"] += 1
         self.cluster.cuts.clear()
-        await lose_and_restore(
-            self.cluster, backup.content, f"restored-{self.counts['restored']}", later=backup.journal
-        )
+        node = f"restored-{self.counts['restored']}"
+        await lose_and_restore(self.cluster, backup.content, node, later=backup.journal, tenant=self.cluster.tenant)
+        self.thieves.clear()
         self.officer, self.living, self.failed_names = self._new_officer(), dict(self.cluster.running), []
         for item in self.items:
             if isinstance(item, CryptoUser) and item.state is State.REVOKED:
@@ -342,6 +409,7 @@ class Model:
             ]
         )
         await self.heal()
+        await set_recovery_key(self.officer, self.cluster, version=2**40 + self.counts["restored"])
 
     # Checks.
 
@@ -359,7 +427,11 @@ class Model:
         for place in self.living.keys() - cluster.running.keys():
             await self._start(place)
         self.officer.member_records.clear()
+        await cluster.until(lambda: all(map(self.has_rotated, self.living.values())))
         await self.remove_lost()
+        await cluster.until_all_serve()
+        if cluster.tenant.rotations:
+            assert not (await continue_rotation(self.officer, environment=cluster.environment)).waiting
         await self._until_settled()
         for item in self.items:
             if item.state is State.REVOKING:
@@ -393,6 +465,7 @@ WEIGHTS = {
     Model.revoke: 8, Model.unshare: 5, Model.revoke_as_officer: 3, Model.revoke_user: 4, Model.reset_user: 3,
     Model.cut: 3, Model.partition: 3, Model.reconnect: 3, Model.stop: 2, Model.start: 3, Model.lose: 2,
     Model.join: 4, Model.remove: 3, Model.remove_lost: 1, Model.back_up: 3, Model.restore: 2, Model.heal: 2,
+    Model.rotate: 3, Model.resume_rotation: 1, Model.use_retired_ca: 2,
 }  # fmt: skip
 
 

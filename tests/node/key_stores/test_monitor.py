@@ -17,6 +17,7 @@ from keycluster.node.hsm.officer.ceremony import renew_member
 from keycluster.node.identity.pki import new_private_key
 from keycluster.node.key_stores.monitor import KeyStoreMonitor, member_changes
 from tests.support.applying_context import NODE
+from tests.support.node.hsm.custody import rotate
 from tests.support.node.key_stores.tenant_region import TenantRegion, tenant_region
 from tests.support.ports import free_address
 
@@ -89,6 +90,23 @@ async def test_the_region_follows_removals_joins_and_moves(tmp_path: Path) -> No
         signed = cluster.tenant.signer.say(FactKind.MEMBER, b"x", forged)
         assert member_changes(watched.record, [replace(signed, version=2)]) == ((), ())
         assert [member.node for member in member_changes(watched.record, [signed])[0]] == ["x"]
+
+
+@pytest.mark.slow
+async def test_the_region_follows_rotations_without_reconnecting(tmp_path: Path) -> None:
+    async with monitored(tmp_path) as watched:
+        cluster, retired = watched.cluster, watched.cluster.tenant
+        await watched.until(lambda: all(hsm.state == "ready" for hsm in watched.sessions.statistics()))
+        sessions = [id(each) for node in cluster.running.values() for each in node.users.sessions()]
+        await rotate(cluster)
+        await rotate(cluster)
+        await watched.until(lambda: watched.record.trust_anchor == cluster.tenant.ca)
+        assert sessions == [id(each) for node in cluster.running.values() for each in node.users.sessions()]
+        await cluster.add("c")
+        await watched.until_members(0, 1, 2)
+        await watched.until(lambda: [hsm.state for hsm in watched.sessions.statistics()] == ["ready"] * 3)
+        forged = retired.signer.say(FactKind.MEMBER, b"x", MemberFact("x", "127.0.0.1:1", b"key", "software"))
+        assert member_changes(watched.record, [forged]) == ((), ())
 
 
 @pytest.mark.slow

@@ -1,15 +1,21 @@
 """`hsm backup`, `hsm restore` and `hsm quorum`, with the mistakes that people make."""
 
 import json
+import re
 import shutil
 from pathlib import Path
 
 import pytest
 import trio
 
+from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.main import main
+from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact, SetQuorum, SetRecoveryKey
+from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.hsm.officer.journal import append_entry, entry_for
 from keycluster.node.hsm.tenant import KnownCluster, new_tenant, write_known, write_tenant
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.custody import quorum_of, require_two_of_three
 from tests.support.node.hsm.node_processes import CONFIG
 from tests.support.ports import free_address
 
@@ -95,6 +101,74 @@ async def test_backup_and_restore(tmp_path, hsm):
     await hsm(f"restore one --config again.toml {one} {two} --tenant lost --new-tenant --passphrase-file passphrase")
     assert read("lost/ca.pem") == read("tenant/ca.pem")
     assert [member["node"] for member in json.loads(read("lost/members.json"))["members"]] == ["again"]
+
+
+async def test_a_restore_keeps_a_retired_recovery_key_and_removed_officers_retired(tmp_path, hsm):
+    async with hsm_cluster(tmp_path / "members", azs=("a",)) as cluster:
+        create_tenant_directory(cluster)
+        await hsm(f"backup new-key --shares 1/1 --shares-to old {TENANT}")
+        await require_two_of_three(cluster, has_unattended_backups=True)
+        await hsm(f"backup create one {TENANT}")
+    with_carol, without_carol = quorum_of(2, "alice", "carol", "dave"), quorum_of(2, "alice", "bob", "dave")
+    key = SetRecoveryKey(cluster.tenant.signer.say(FactKind.RECOVERY_KEY, b"x", RecoveryKeyFact(*[b"new"] * 4, 1, 1)))
+    write("new.toml", CONFIG.format(name="new", address=free_address()))
+    restore = f"restore one --config new.toml --shares-file old/share-1.txt {TENANT}"
+    for request in (key, SetQuorum(with_carol), SetQuorum(quorum_of(2, "alice", "dave"))):
+        append_entry(Path("tenant"), entry_for(request, 0), disk=cluster.environment.disk)
+    assert "fewer than 2 of its officers remain" in await hsm(restore, 1)
+    append_entry(Path("tenant"), entry_for(SetQuorum(without_carol), 0), disk=cluster.environment.disk)
+    printed = await hsm(restore)
+    assert "stays retired" in printed
+    assert [name in printed for name in ("alice", "bob", "carol", "dave")] == [True, True, False, False]
+
+
+async def test_rotation_and_restores_around_it(tmp_path, hsm, monkeypatch):
+    async with hsm_cluster(tmp_path / "members", azs="abc") as cluster:
+        create_tenant_directory(cluster)
+        await hsm(f"backup new-key --shares 1/1 --shares-to old {TENANT}")
+        await hsm(f"backup create earlier {TENANT}")
+        await hsm(f"kmip-cert issue db --out db {TENANT}")
+        assert "hsm rotate" in await hsm(f"backup new-key --replace --shares 1/1 --shares-to unused {TENANT}")
+        shutil.copytree("tenant", "copy")
+        write("next", "another long passphrase\n")
+        rotate = f"rotate --backup later --shares 1/1 --shares-to new --new-passphrase-file next {TENANT}"
+        assert "no rotation to resume" in await hsm(f"rotate --resume {TENANT}", 1)
+        assert "--backup FILE" in await hsm(f"rotate {TENANT}", 2)
+        assert "exists" in await hsm(rotate.replace("later", "earlier"), 1)
+        assert "hsm-x is not a member" in await hsm(f"{rotate} --remove hsm-x", 1)
+        plan = await hsm(rotate, 1)
+        assert all(text in plan for text in ("hsm-c in AZ c", "kmip/db", "nothing was rotated"))
+        confirm = re.search(r"--confirm \w+", plan)[0]
+        assert "doesn't match" in await hsm(f"{rotate} {confirm} --remove hsm-c", 1)
+        assert (files("new"), read("tenant/ca.pem")) == ([], read("copy/ca.pem"))
+
+        await cluster.stop(2)
+        with monkeypatch.context() as patched:
+            patched.setattr("keycluster.cli.hsm.rotate.write_backup_file", fail)
+            await hsm(f"{rotate} {confirm}", 1)
+        printed = await hsm(f"{rotate} {confirm}", 1)
+        assert all(text in printed for text in ("rotation 1 is complete", "hsm-c lacks", "kmip/db", "stay exposed"))
+        assert "passphrase doesn't open" in await hsm(f"status {TENANT}", 1)
+        assert "retired this tenant" in await hsm("users list --tenant copy --passphrase-file passphrase", 1)
+        await cluster.start(2)
+        await cluster.until_all_serve()
+        current = "--tenant tenant --passphrase-file next"
+        assert "rotate --resume" in await hsm(f"status {current}", 1)
+        assert json.loads(await hsm(f"rotate --resume --json {current}"))["Missing"] == []
+        await hsm(f"status {current}")
+        for name in "xyz":
+            write(f"{name}.toml", CONFIG.format(name=name, address=free_address()))
+        earlier, later = "earlier --shares-file old/share-1.txt", "later --shares-file new/share-1.txt"
+        lost = "--tenant lost --new-tenant --passphrase-file next"
+        assert "still running" in await hsm(f"restore {earlier} --config x.toml {lost}", 1)
+    assert "--new-tenant" in await hsm(f"restore {later} --config x.toml --tenant copy --passphrase-file passphrase", 1)
+    await hsm(f"restore {later} --config y.toml {lost}")
+    assert read("lost/ca.pem") == read("tenant/ca.pem") != read("copy/ca.pem")
+    assert "the later rotation stays in force" in await hsm(f"restore {earlier} --config z.toml {current}")
+
+
+def fail(*_):
+    raise CommandFailed("the test has interrupted this command")
 
 
 async def test_officers_approve_through_files(tmp_path, hsm):

@@ -23,7 +23,14 @@ from keycluster.cluster.wire.hsm_applications import Attributes, DeleteCryptoUse
 from keycluster.cluster.wire.hsm_custody import BeginBackup
 from keycluster.cluster.wire.hsm_facts import FactKind, KeyFact, MemberFact, ObjectFact
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
-from keycluster.cluster.wire.hsm_officer import ChangeMember, Introduce, ReadFacts, ReadStatus, SetPassword
+from keycluster.cluster.wire.hsm_officer import (
+    ChangeMember,
+    Introduce,
+    ReadFacts,
+    ReadStatus,
+    RecordCertificate,
+    SetPassword,
+)
 from keycluster.cluster.wire.hsm_rotation import BeginRotation
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.facts import KMIP_KEY, content_of, has_key, masking_generation
@@ -32,7 +39,7 @@ from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status, rot
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.ceremony import join_cluster, renew_member
 from keycluster.node.hsm.officer.link import OfficerLink
-from keycluster.node.hsm.officer.rotation import continue_rotation, settle_proposal
+from keycluster.node.hsm.officer.rotation import continue_rotation, settle_proposal, valid_certificates
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenKind
 from keycluster.node.hsm.token.recovery import unwrap_each
 from keycluster.node.hsm_link import LinkLost
@@ -189,7 +196,7 @@ async def test_later_kmip_objects_are_encrypted_under_new_material(tmp_path):
         assert [each.code for each in await hsm.running[0].keys.use([request])] == [HsmCode.CIPHERTEXT_INVALID]
 
 
-async def test_a_member_that_missed_it_discards_what_the_retired_ca_commanded(tmp_path, monkeypatch):
+async def test_a_member_that_missed_it_discards_what_the_retired_ca_commanded(tmp_path):
     async with application_cluster(tmp_path, azs="abc") as cluster:
         hsm, web = cluster.hsm, await cluster.user("web")
         key = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
@@ -197,9 +204,7 @@ async def test_a_member_that_missed_it_discards_what_the_retired_ca_commanded(tm
         await hsm.cut(0, 2)
         await hsm.cut(1, 2)
         async with hsm.link(0):
-            with monkeypatch.context() as patched:
-                patched.setattr("keycluster.node.hsm.officer.client.PATIENCE_S", 1.0)
-                assert await rotate(hsm) == ["hsm-c"]
+            assert await rotate(hsm, patience_s=1) == ["hsm-c"]
         later = await make_key(hsm, LATER)
 
         thief.members = (absent,)
@@ -229,6 +234,23 @@ async def test_a_member_that_missed_it_discards_what_the_retired_ca_commanded(tm
         await returned.log_in("web", PASSWORD)
         await sign_and_verify(returned, key)
         assert (await as_officer(thief, absent, ReadStatus())).code is HsmCode.NOT_ALLOWED
+
+
+async def test_a_member_that_missed_it_keeps_earlier_keys_but_no_hidden_credentials(tmp_path):
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        await hsm.cut(0, 1)
+        await hsm.cut(0, 2)
+        ciphertext, hidden = await make_key(hsm, EARLIER, 2), hsm.new_client("kmip/thief").certificate
+        await as_officer(hsm.officer, hsm.members[2], RecordCertificate(hidden))
+        await hsm.stop(1)
+        await hsm.stop(2)
+        async with hsm.link(0):
+            assert await rotate(hsm, remove=["hsm-b"]) == ["hsm-c"]
+        hsm.cuts.clear()
+        await hsm.start(2)
+        await hsm.until(lambda: EARLIER in hsm.running[0].sharing.keys)
+        assert await decrypts(hsm, EARLIER, ciphertext)
+        assert await valid_certificates(hsm.officer, now_s=0) == ()
 
 
 @pytest.mark.parametrize("killed", [0, 1])

@@ -58,10 +58,12 @@ async def require_two_of_three(cluster, **settings):
     assert await send(officer_with(cluster, "alice", "bob"), request) == Spread()
 
 
-async def set_recovery_key(officer, cluster):
+async def set_recovery_key(officer, cluster, version=1):
     entropy = cluster.environment.entropy
     key = generate_recovery_key(cluster.tenant, SHARED_KEY.for_nodes, threshold=2, shares=3, entropy=entropy)
-    await send(officer, SetRecoveryKey(cluster.tenant.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, key)))
+    await send(
+        officer, SetRecoveryKey(cluster.tenant.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, key, version=version))
+    )
 
 
 async def begin(cluster, *, officer=None, remove=(), renewal_s=3_600, save=lambda _tenant: None):
@@ -83,9 +85,11 @@ async def begin(cluster, *, officer=None, remove=(), renewal_s=3_600, save=lambd
     return officer
 
 
-async def rotate(cluster, **how):
+async def rotate(cluster, patience_s=20, **how):
     """Runs a whole rotation, without its backup. Returns the members that missed it."""
-    progress = await continue_rotation(await begin(cluster, **how), environment=cluster.environment)
+    progress = await continue_rotation(
+        await begin(cluster, **how), environment=cluster.environment, patience_s=patience_s
+    )
     assert progress.is_complete, progress.waiting
     return list(progress.waiting)
 

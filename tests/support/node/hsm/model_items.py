@@ -19,8 +19,12 @@ from keycluster.node.hsm.state.certificates import SERIAL_PREFIX, ClientCertific
 from tests.support.node.hsm.applications import PASSWORD
 from tests.support.node.hsm.kmip.kmip_cluster import call, named
 
-REGION = ClientSession("region", b"", "", HsmRole.USER, KMS_USER, epoch=1)
 NONCE = bytes(12)
+
+
+def region_at(node: HsmNode) -> ClientSession:
+    """Returns a region's session. The CA's own certificate stands for one that this CA has issued."""
+    return ClientSession("region", b"", "", HsmRole.USER, KMS_USER, epoch=1, certificate=node.sharing.chain.ca)
 
 
 def session_of(certificate: ClientCertificate) -> ClientSession:
@@ -82,12 +86,12 @@ class Key(Item):
         return node.sharing.store.get(FactKind.KEY_DELETED, self.name) is not None
 
     async def is_served(self, node):
-        [answer] = await node.commands.use(REGION, [Decrypt(self.name, self.ciphertext, b"")], [b""])
+        [answer] = await node.commands.use(region_at(node), [Decrypt(self.name, self.ciphertext, b"")], [b""])
         assert answer == Content(self.name) or answer.code is HsmCode.KEY_NOT_FOUND, answer
         return answer == Content(self.name)
 
     async def revoke(self, node):
-        return await succeeds(node, REGION, DeleteKey(self.name))
+        return await succeeds(node, region_at(node), DeleteKey(self.name))
 
     def officers_revocation(self):
         return DeleteKey(self.name)
