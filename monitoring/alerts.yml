@@ -270,6 +270,11 @@ groups:
         for: 15m
         labels: {severity: warning}
         annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }}: the {{ $labels.certificate }} certificate has {{ $value | humanizeDuration }} left"}
+      - alert: KeyclusterHsmRotationUnfinished
+        expr: keycluster_hsm_rotation_unfinished == 1
+        for: 15m
+        labels: {severity: warning}
+        annotations: {summary: "{{ $labels.instance }} of {{ $labels.job }} doesn't use the masking keys of the last rotation"}
       - alert: KeyclusterHsmDiskFull
         expr: keycluster_hsm_disk_free_bytes < 2 * 1024^3
         for: 5m

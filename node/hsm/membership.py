@@ -1,7 +1,6 @@
 """Handlers for requests about the cluster itself: status, membership and replication."""
 
 from collections.abc import Callable
-from contextlib import suppress
 from typing import Final
 
 from keycluster.cluster.types import NodeId
@@ -41,8 +40,7 @@ from keycluster.node.hsm.state.masking_keys import UNFINISHED_TEXT
 from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
 from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.state.retired_cas import check_issuer
-from keycluster.node.hsm.token.interface import Token, TokenError
-from keycluster.node.hsm.token.masking import MaskingKeyId
+from keycluster.node.hsm.token.interface import Token
 
 FACT_OVERHEAD_BYTES: Final = 512
 """Size charged for each record in a page, in addition to its content."""
@@ -63,8 +61,6 @@ class MembershipCommands:
         self._others = others
         self._token = token
         self._log = log
-        self._held_generation = 0
-        """The newest generation of masking keys that the token is known to have, so that it is asked only once."""
 
     @property
     def is_removed(self) -> bool:
@@ -91,15 +87,13 @@ class MembershipCommands:
             return "the token is failing"
         return "the log can't be written" if self._log.trouble else ""
 
-    async def rotation_trouble(self) -> str:
+    def rotation_trouble(self) -> str:
         """Returns the reason why new keys aren't wrapped under the last rotation's masking keys here, or ""."""
         generation = self._sharing.chain.generation
         if self._token.masking_generation < generation:
             return UNFINISHED_TEXT
-        with suppress(TokenError):  # The token's status reports that.
-            if generation > self._held_generation and not await self._token.has_masking_key(MaskingKeyId(generation)):
-                return "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
-            self._held_generation = generation
+        if self._sharing.held_generation < generation:
+            return "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
         return ""
 
     def check_issuer(self, certificate: bytes, *, now_s: int) -> None:
@@ -130,7 +124,7 @@ class MembershipCommands:
             cluster_id=self.me.cluster_id,
             node=self.me.node,
             az=self.me.az,
-            trouble=self.trouble() or self._log.trouble or self._others.lacking or await self.rotation_trouble(),
+            trouble=self.trouble() or self._log.trouble or self._others.lacking or self.rotation_trouble(),
             token_kind=token.kind,
             token_label=token.label,
             token_model=token.model,

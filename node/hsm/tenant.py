@@ -53,6 +53,9 @@ OFFICER_NAME: Final = "officer.sealed"
 MEMBERS_NAME: Final = "members.json"
 CLIENTS_NAME: Final = "kmip-clients"
 KMIP_CLIENT: Final = "kmip/"
+CA_PATH_LENGTH: Final = None
+"""Go's TLS counts a rotation's link certificate against this limit, although it is self-issued. Members need no limit:
+they accept only certificates that one of the tenant's CAs has signed directly."""
 CLUSTER_ID_LETTERS: Final = "abcdefghijklmnopqrstuvwxyz234567"
 CLUSTER_ID_LENGTH: Final = 11
 """Cluster ids have CloudHSM's format: `cluster-` followed by 11 base32 characters."""
@@ -141,7 +144,8 @@ class KnownCluster:
 def new_tenant(*, entropy: Entropy, now: WallTime) -> Tenant:
     letters = (CLUSTER_ID_LETTERS[byte % 32] for byte in entropy.random_bytes(CLUSTER_ID_LENGTH))
     cluster_id = "cluster-" + "".join(letters)
-    return Tenant(cluster_id, new_authority(AuthorityName.PEER, cluster_id, entropy=entropy, now=now))
+    authority = new_authority(AuthorityName.PEER, cluster_id, entropy=entropy, now=now, path_length=CA_PATH_LENGTH)
+    return Tenant(cluster_id, authority)
 
 
 def certify(

@@ -119,7 +119,9 @@ def authority_name(name: AuthorityName, region: str) -> str:
     return f"keycluster {region} {name} CA"
 
 
-def new_authority(name: AuthorityName, region: str, *, entropy: Entropy, now: WallTime) -> Authority:
+def new_authority(
+    name: AuthorityName, region: str, *, entropy: Entropy, now: WallTime, path_length: int | None = 0
+) -> Authority:
     """Creates a self-signed CA for the region, with a new key."""
     private_key = new_private_key(entropy)
     subject = _name(authority_name(name, region))
@@ -132,10 +134,12 @@ def new_authority(name: AuthorityName, region: str, *, entropy: Entropy, now: Wa
         since=_moment(now) - BACKDATING,
         until=_moment(now) + AUTHORITY_VALIDITY,
     )
-    return Authority(name=name, certificate=_sign(_as_authority(builder), private_key), private_key=private_key)
+    return Authority(name, _sign(_as_authority(builder, path_length), private_key), private_key)
 
 
-def renew_authority(old: Authority, *, new_key: bool, entropy: Entropy, now: WallTime) -> tuple[Authority, bytes]:
+def renew_authority(
+    old: Authority, *, new_key: bool, entropy: Entropy, now: WallTime, path_length: int | None = 0
+) -> tuple[Authority, bytes]:
     """Renews a CA. Returns the CA with a later expiry, and a link certificate (empty unless `new_key` is set).
 
     In the link certificate the old key certifies the new one. The CA's name doesn't change, so the link is self-issued
@@ -155,13 +159,13 @@ def renew_authority(old: Authority, *, new_key: bool, entropy: Entropy, now: Wal
             until=max(_moment(now) + AUTHORITY_VALIDITY, before.not_valid_after_utc + timedelta(seconds=1)),
         )
         issuer = x509.AuthorityKeyIdentifier.from_issuer_public_key(_load_private(issuer_key).public_key())
-        return _sign(_as_authority(builder).add_extension(issuer, critical=False), issuer_key)
+        return _sign(_as_authority(builder, path_length).add_extension(issuer, critical=False), issuer_key)
 
     return Authority(old.name, signed_by(private_key), private_key), signed_by(old.private_key) if new_key else b""
 
 
-def _as_authority(builder: x509.CertificateBuilder) -> x509.CertificateBuilder:
-    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=0), critical=True)
+def _as_authority(builder: x509.CertificateBuilder, path_length: int | None) -> x509.CertificateBuilder:
+    builder = builder.add_extension(x509.BasicConstraints(ca=True, path_length=path_length), critical=True)
     return builder.add_extension(_key_usage(digital_signature=False, key_cert_sign=True), critical=True)
 
 

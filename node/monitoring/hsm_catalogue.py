@@ -23,6 +23,7 @@ class HsmSnapshot:
     is_token_failing: bool
     is_log_failing: bool
     lacks_keys: bool
+    is_rotation_unfinished: bool
     requests: Mapping[Labels, int]
     reachable: Mapping[NodeId, bool]
     unsynced_s: Mapping[NodeId, float]
@@ -86,6 +87,11 @@ HSM_METRICS: Final[tuple[Metric[HsmSnapshot], ...]] = (
         lambda now: now.unsynced_s,
     ),
     _gauge("keys_missing", "1 if the token couldn't import keys that other members have", lambda now: now.lacks_keys),
+    _gauge(
+        "rotation_unfinished",
+        "1 if this member doesn't yet wrap new keys under the masking keys of the last rotation",
+        lambda now: now.is_rotation_unfinished,
+    ),
     _gauge("azs", "AZs that have a member. Every member stores every key", lambda now: now.azs),
     _gauge(
         "azs_reachable",

@@ -86,6 +86,7 @@ class HsmListener(MetricsListener):
             is_token_failing=bool(token.trouble),
             is_log_failing=bool(self._log.trouble),
             lacks_keys=bool(self._others.lacking),
+            is_rotation_unfinished=bool(self._members.rotation_trouble()),
             requests=dict(self._log.counts),
             reachable={node: node in reached for node in peers},
             unsynced_s={node: trio.current_time() - synced[node] if node in synced else uptime_s for node in peers},

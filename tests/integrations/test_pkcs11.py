@@ -14,7 +14,6 @@ import zipfile
 from contextlib import closing, contextmanager
 from ctypes import byref, c_ulong
 
-import psutil
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
@@ -26,7 +25,16 @@ from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO
 from keycluster.node.hsm.token.pkcs11.structures import FunctionList
-from tests.support.integrations.pkcs11 import P11_KITS, PIN, Shell, build_signer, client_library, scripts, section
+from tests.support.integrations.pkcs11 import (
+    P11_KITS,
+    PIN,
+    Shell,
+    build_signer,
+    client_library,
+    nginx,
+    scripts,
+    section,
+)
 from tests.support.node.hsm.member_processes import member_processes
 from tests.support.ports import free_port
 from tests.support.programs import program
@@ -234,40 +242,6 @@ def test_keytool_generates_a_key_and_jarsigner_signs(shell, client):
     assert "jar verified." in output
     key, certificate = sorted(client.objects(), key=lambda each: each.key_type is None)
     assert (key.is_imported, key.attributes.id, certificate.attributes.id) == (False, b"code", b"code")
-
-
-@contextmanager
-def nginx(shell):
-    """Starts nginx as the page does. Yields a function that makes one request, with a full handshake."""
-    port = free_port()
-    # The workers run as this user, who can read the credentials, and nginx's temporary files stay in the directory.
-    paths = "".join(f"{name}_temp_path tmp; " for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
-    shell.save_files("OpenSSL as a CA")
-    shell.save_files(
-        "nginx", [("8443", str(port)), ("user alice", f"user {getpass.getuser()}"), ("http {", f"http {{ {paths}")]
-    )
-    generate, start = scripts("nginx")
-    shell.run(f"{generate}{start.strip()} > nginx.out 2>&1 || {{ cat nginx.out; exit 1; }}")
-    pid_file = shell.directory / "nginx.pid"
-    wait_for(lambda: pid_file.exists() and pid_file.read_text())
-    master = psutil.Process(int(pid_file.read_text()))
-
-    def request(version):
-        tls = ssl.create_default_context(cafile=shell.directory / "www.crt")
-        tls.minimum_version = tls.maximum_version = version
-        with (
-            socket.create_connection(("127.0.0.1", port), 60) as plain,
-            tls.wrap_socket(plain, server_hostname="localhost") as stream,
-            stream.makefile("rb") as response,
-        ):
-            stream.sendall(b"GET / HTTP/1.0\r\n\r\n")
-            assert response.read().endswith(b"hello\n")
-
-    try:
-        yield request, master
-    finally:
-        master.terminate()
-        wait_for(lambda: not pid_file.exists())
 
 
 def test_nginx_serves_tls_before_and_after_a_reload(shell):

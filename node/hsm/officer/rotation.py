@@ -40,7 +40,7 @@ from keycluster.node.hsm.officer.client import (
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, recorded_certificate
 from keycluster.node.hsm.state.durability import absence_obstacle
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
-from keycluster.node.hsm.tenant import ProposedRotation, Tenant, certify
+from keycluster.node.hsm.tenant import CA_PATH_LENGTH, ProposedRotation, Tenant, certify
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost
 from keycluster.node.identity.pki import hosts_of, renew_authority
 
@@ -135,7 +135,9 @@ async def begin_rotation(
 ) -> None:
     """Has the cluster switch to a new CA and recovery key. Afterwards `officer` has the new CA."""
     old, now = officer.tenant, environment.clock.wall()
-    authority, link_certificate = renew_authority(old.authority, new_key=True, entropy=environment.entropy, now=now)
+    authority, link_certificate = renew_authority(
+        old.authority, new_key=True, entropy=environment.entropy, now=now, path_length=CA_PATH_LENGTH
+    )
     present, regions = tuple(each.node for each in plan.present), tuple(each.public_key for each in plan.regions)
     renew_by_s = now // SECOND + renewal_s if renewal_s else 0
     rotation = Rotation(old.ca, authority.certificate, link_certificate, now, present, regions, renew_by_s)

@@ -68,6 +68,7 @@ class MaskingKeys:
                 for id_ in sorted(wanted - own):
                     await self._token.make_masking_key(id_)
                 own = own | wanted
+                await self._sharing.note_masking_keys()
             complete = {
                 node
                 for node, state in states.items()
@@ -107,6 +108,7 @@ class MaskingKeys:
 
     async def take(self, request: TakeMaskingKeys) -> Done:
         await self._token.take_masking_key(request.wrapped)
+        await self._sharing.note_masking_keys()
         self._others.poll_now()  # For the keys that the token couldn't unwrap.
         return Done()
 

@@ -92,6 +92,8 @@ class ReplicatedState:
             store.of(FactKind.ROTATION), cluster_id=membership.cluster_id
         )
         self.adoption_lock = AdoptionLock()
+        self.held_generation = 0
+        """The newest generation of masking keys in the token, as of `note_masking_keys`."""
         self.members_changed = trio.Event()
         self.keys: dict[bytes, dict[bytes, Fact]] = {}
         """The `KEY` records, by key name and then by material name."""
@@ -130,6 +132,8 @@ class ReplicatedState:
                     await self.materials.take(record)
             await self._take_out_deleted()
         await self.objects.begin()
+        if self.chain.generation:
+            await self.note_masking_keys()
 
     # Members.
 
@@ -189,6 +193,9 @@ class ReplicatedState:
                 self.objects.reindex()
             if self.is_removed:
                 await self.materials.zeroise()
+
+    async def note_masking_keys(self) -> None:
+        self.held_generation = max((id_.generation for id_ in await self._token.masking_keys()), default=0)
 
     async def use_masking_generation(self, generation: int) -> Fact:
         """Has this generation of masking keys wrap new keys, unless a later one does. Returns the record to send."""

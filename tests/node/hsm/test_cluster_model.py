@@ -172,7 +172,7 @@ class Model:
         request = GenerateKey(Creation(nonce), KeyType.AES_256, Usage.ENCRYPT | Usage.DECRYPT, Attributes(nonce.hex()))
         key = await node.commands.carry_out(replace(self.owner), request, b"")
         if isinstance(key, HsmRefusal):
-            assert key.code is HsmCode.TOO_FEW_COPIES or await node.members.rotation_trouble(), key
+            assert key.code is HsmCode.TOO_FEW_COPIES or node.members.rotation_trouble(), key
             self.failed_labels.add(nonce.hex())
             return
         operation = KeyOperation(Mechanism.AES_GCM_ENCRYPT, key.name, nonce=NONCE)

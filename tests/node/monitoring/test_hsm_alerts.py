@@ -42,6 +42,7 @@ CASES = [
     ({'member_unsynced_seconds{member="peer"}': 900}, {"MemberBehind"}),
     ({'certificate_remaining_seconds{certificate="member"}': 29 * DAY_S}, {"CertificateExpires"}),
     ({"disk_free_bytes": 1 << 30}, {"DiskFull"}),
+    ({"rotation_unfinished": 1}, {"RotationUnfinished"}),
     ({"keys_scarce": 1}, {"KeysScarce"}),
     ({"backup_age_seconds": 2 * DAY_S}, {"BackupOld"}),
     ({"backup_age_seconds": None}, {"NoBackup"}),

@@ -1,18 +1,25 @@
 """Runs the recipes of docs/hsm/pkcs11.md, and finds p11-kit's versions and SoftHSM2 behind them."""
 
+import getpass
 import os
 import re
 import shlex
+import socket
+import ssl
 import subprocess
 import sys
+from contextlib import contextmanager
 from pathlib import Path
 
+import psutil
 import pytest
 
 from keycluster.node.hsm.token.pkcs11 import softhsm
 from tests.support.node.hsm.applications import PASSWORD
 from tests.support.paths import TESTS
+from tests.support.ports import free_port
 from tests.support.programs import INSTALLED, program
+from tests.support.waiting import wait_for
 
 PAGE = TESTS.parent / "docs/hsm/pkcs11.md"
 PIN = f"alice:{PASSWORD}"
@@ -120,3 +127,37 @@ class Shell:
         )
         assert done.returncode == status, done.stdout
         return done.stdout
+
+
+@contextmanager
+def nginx(shell):
+    """Starts nginx as the page does. Yields a function that makes one request, with a full handshake."""
+    port = free_port()
+    # The workers run as this user, who can read the credentials, and nginx's temporary files stay in the directory.
+    paths = "".join(f"{name}_temp_path tmp; " for name in ("client_body", "proxy", "fastcgi", "uwsgi", "scgi"))
+    shell.save_files("OpenSSL as a CA")
+    shell.save_files(
+        "nginx", [("8443", str(port)), ("user alice", f"user {getpass.getuser()}"), ("http {", f"http {{ {paths}")]
+    )
+    generate, start = scripts("nginx")
+    shell.run(f"{generate}{start.strip()} > nginx.out 2>&1 || {{ cat nginx.out; exit 1; }}")
+    pid_file = shell.directory / "nginx.pid"
+    wait_for(lambda: pid_file.exists() and pid_file.read_text())
+    master = psutil.Process(int(pid_file.read_text()))
+
+    def request(version):
+        tls = ssl.create_default_context(cafile=shell.directory / "www.crt")
+        tls.minimum_version = tls.maximum_version = version
+        with (
+            socket.create_connection(("127.0.0.1", port), 60) as plain,
+            tls.wrap_socket(plain, server_hostname="localhost") as stream,
+            stream.makefile("rb") as response,
+        ):
+            stream.sendall(b"GET / HTTP/1.0\r\n\r\n")
+            assert response.read().endswith(b"hello\n")
+
+    try:
+        yield request, master
+    finally:
+        master.terminate()
+        wait_for(lambda: not pid_file.exists())

@@ -219,7 +219,7 @@ async def test_a_member_that_missed_it_discards_what_the_retired_ca_commanded(tm
         hsm.cuts.clear()
         await hsm.until(lambda: hsm.running[2].sharing.chain.generation == 1)
         await hsm.until_all_serve()
-        assert "rotate --resume" in await hsm.running[2].members.rotation_trouble()
+        assert "rotate --resume" in hsm.running[2].members.rotation_trouble()
         assert (await continue_rotation(hsm.officer, environment=hsm.environment)).waiting == {}
         await hsm.until(lambda: LATER in hsm.running[2].sharing.keys)
         await hsm.stop(2)
@@ -286,7 +286,7 @@ async def test_members_of_two_azs_must_not_miss_it(tmp_path):
             await begin(hsm)
         assert await rotate(hsm, remove=["hsm-b"]) == ["hsm-c"]
         await hsm.start(1)
-        await hsm.until(lambda: hsm.running[1].sharing.is_removed)
+        await hsm.until(lambda: hsm.running[1].sharing.materials._is_zeroised)
         assert not await hsm.running[1].token.masking_keys()
 
 
