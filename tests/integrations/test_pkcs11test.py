@@ -12,7 +12,7 @@ from tests.support.node.hsm.member_processes import member_processes
 from tests.support.programs import program
 
 DIFFERENCES = {
-    "unsupported mechanisms": (
+    "unsupported mechanisms, or a secret key without a login": (
         r"^(Ciphers|Duals|HMACs)/|\.(DigestKey|Tookan|SetLatchingAttribute|\w+TestVectors|CreateSecretKeyAttributes)"
         r"|\.(WrapUnwrap|WrapInvalid|UnwrapInvalid|GenerateKeyInvalid)$"
     ),

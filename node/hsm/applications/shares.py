@@ -31,7 +31,7 @@ HANDLE_BYTES: Final = 7
 """The PKCS #11 library derives an object's handle from the end of its name."""
 
 Selector = tuple[int, bytes]
-"""CKA_LABEL or CKA_ID, with a value."""
+"""CKA_LABEL or CKA_ID, with a value as `_selector` normalises it."""
 
 
 class SharedObject(NamedTuple):
@@ -101,17 +101,17 @@ def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes
         (held if shared.key == name else taken).update(_selectors(shared.attributes))
 
     def is_free(attribute: int, value: bytes) -> bool:
-        return (attribute, value) in held or not (
-            (attribute, value) in taken or claims.is_own(attribute, value, content)
-        )
+        selector = _selector(attribute, value)
+        return selector in held or not (selector in taken or claims.is_own(selector, content))
 
     label = attributes.label if is_free(CKA.LABEL, attributes.label.encode()) else name.hex()
     id_ = attributes.id if is_free(CKA.ID, attributes.id) else name
     certificates = _certificates(objects, owner_of(content))[attributes.id]
     beside = {each for _, _, certificate in certificates for each in _selectors(certificate)} | _selectors(attributes)
     others = sorted(value for kind, value in beside if kind == CKA.LABEL and is_free(kind, value))
-    names = SharedNames(now, label, id_, tuple(each for each in others if each != label.encode())[:OTHER_LABELS_MAX])
-    if {(CKA.LABEL, label.encode()), (CKA.ID, id_), *((CKA.LABEL, each) for each in names.other_labels)} <= held:
+    own_label = _selector(CKA.LABEL, label.encode())
+    names = SharedNames(now, label, id_, tuple(each for each in others if each != own_label[1])[:OTHER_LABELS_MAX])
+    if {own_label, (CKA.ID, id_), *((CKA.LABEL, each) for each in names.other_labels)} <= held:
         return replace(names, since=_since(objects, name, recipient))
     return names
 
@@ -129,9 +129,9 @@ class _Claims:
                 for selector in _selectors(stored.attributes):
                     self._own[selector].append(stored.content.public)
 
-    def is_own(self, attribute: int, value: bytes, key: ObjectFact) -> bool:
+    def is_own(self, selector: Selector, key: ObjectFact) -> bool:
         """The recipient's certificate for the shared key itself doesn't count: it must have that key's id."""
-        return not all(key.public and key.public in each for each in self._own.get((attribute, value), ()))
+        return not all(key.public and key.public in each for each in self._own.get(selector, ()))
 
     def reserve_name(self, offer: _Offer) -> None:
         for selector in ((CKA.LABEL, offer.key.hex().encode()), (CKA.ID, offer.key)):
@@ -139,9 +139,8 @@ class _Claims:
 
     def claim(self, attribute: int, value: bytes, key: ObjectFact) -> bool:
         """Returns whether a shared key, or its certificate, may show this value."""
-        if self.is_own(attribute, value, key):
-            return False
-        return self._sharers.setdefault((attribute, value), owner_of(key)) == owner_of(key)
+        selector = _selector(attribute, value)
+        return not self.is_own(selector, key) and self._sharers.setdefault(selector, owner_of(key)) == owner_of(key)
 
 
 def _shown(offer: _Offer, shown_key: Attributes | None, claims: _Claims, key: ObjectFact) -> Attributes:
@@ -149,8 +148,10 @@ def _shown(offer: _Offer, shown_key: Attributes | None, claims: _Claims, key: Ob
     names, stored = offer.names, offer.attributes
 
     def may_show(label: object) -> bool:
-        is_recorded = names is None or label in names.other_labels
-        return isinstance(label, bytes) and is_recorded and claims.claim(CKA.LABEL, label, key)
+        if not isinstance(label, bytes):
+            return False
+        is_recorded = names is None or _selector(CKA.LABEL, label)[1] in names.other_labels
+        return is_recorded and claims.claim(CKA.LABEL, label, key)
 
     if shown_key is not None:
         label, id_ = stored.label if may_show(stored.label.encode()) else shown_key.label, shown_key.id
@@ -204,7 +205,12 @@ def _selectors(attributes: Attributes) -> set[Selector]:
     extra = read_extra(attributes)
     chosen = [*extra.attributes.items(), *(extra.public_key or {}).items()]
     more = {(kind, value) for kind, value in chosen if kind in (CKA.LABEL, CKA.ID) and isinstance(value, bytes)}
-    return {(CKA.LABEL, attributes.label.encode()), (CKA.ID, attributes.id), *more}
+    return {_selector(*each) for each in ((CKA.LABEL, attributes.label.encode()), (CKA.ID, attributes.id), *more)}
+
+
+def _selector(attribute: int, value: bytes) -> Selector:
+    """A program in C ends a label at its first NUL, and some strip trailing spaces."""
+    return attribute, value.partition(b"\0")[0].rstrip(b" ") if attribute == CKA.LABEL else value
 
 
 def _without_names(chosen: Chosen) -> Chosen:

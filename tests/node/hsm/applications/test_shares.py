@@ -61,6 +61,10 @@ async def test_no_route_gives_another_user_a_label_or_id(tmp_path: Path, holder:
         for attributes in (CA, Attributes("ca", b"\3"), Attributes("x", b"\1"), Attributes("y", b"\4", hidden)):
             await share(mallory, await generate(mallory, attributes))
             assert await selected(web) == expected
+        for label in ("ca\0x", "ca "):  # A program in C ends a label at a NUL, or strips its padding.
+            await mallory.store_certificate(certificate_of(early), Attributes(label, b"\2"))
+            await share(mallory, await generate(mallory, Attributes(label, b"\5")))
+            assert await selected(web, label.encode()) == expected
         for attributes in (Attributes("ca", b"\2"), Attributes("z", b"\2", hidden), CA):
             await mallory.store_certificate(certificate_of(early), attributes)
             assert await selected(web) == expected
