@@ -13,7 +13,7 @@ from typing import Final
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind
 from keycluster.cluster.wire.hsm_rotation import ROTATIONS_MAX, NextCa, Rotation
-from keycluster.node.hsm.facts import RecordRefused, check_record, content_of
+from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, masking_generation
 from keycluster.node.identity.pki import CertificateRefused, check_public_key, is_issued_by, public_key_of
 
 VERIFIED_MAX: Final = 4_096
@@ -90,6 +90,12 @@ class CaChain:
                 raise RecordRefused(f"a cluster can be rotated at most {ROTATIONS_MAX} times")
             chain = CaChain(chain.first, (*chain.records, record))
         return chain
+
+    def check_generation(self, record: Fact) -> None:
+        """Raises `RecordRefused` for a record that anticipates a rotation, to outlast it."""
+        claimed = {FactKind.KEY: masking_generation(record), FactKind.MASKING_GENERATION: record.version}
+        if claimed.get(record.kind, 0) > self.generation:
+            raise RecordRefused("the record is for a rotation that hasn't happened")
 
     def issuer_of(self, certificate: bytes) -> int | None:
         """Returns the generation of the CA that signed a certificate, or None if none did."""

@@ -39,6 +39,8 @@ SIGNED_LABEL: Final = b"keycluster/hsm/fact/1"
 MATERIAL_LABEL: Final = b"keycluster/hsm/material/1"
 KMIP_OBJECT: Final = b"kmip/"
 """The prefix of a KMIP object's record name, before its identifier."""
+MEMBER_CERTIFICATE: Final = b"member-certificate/"
+"""The prefix of a member's name in the name of the `OBJECT` record that holds its certificate."""
 KMIP_DESTRUCTION_STEP: Final = 1 << 44
 """The amount by which destroying a KMIP object raises its record's version. No other updates add up to this."""
 KMIP_KEY: Final = b"keycluster/kmip\x01"
@@ -115,6 +117,12 @@ def check_record(fact: Fact, *, cluster_id: str, key_of: Callable[[str], bytes |
         fact.name[:KEY_NAME_BYTES], NodeId(fact.origin), masking_generation(fact)
     ):
         raise RecordRefused("a key record's name must end with the member that signed it")
+    if (
+        fact.kind is FactKind.OBJECT
+        and fact.name.startswith(MEMBER_CERTIFICATE)
+        and fact.name != MEMBER_CERTIFICATE + fact.origin.encode()
+    ):
+        raise RecordRefused("only a member may sign the record of its own certificate")
     if fact.kind is FactKind.KEY_DELETED and len(fact.name) != KEY_NAME_BYTES:
         raise RecordRefused("a key deletion record has a name of the wrong length")
     if fact.kind in _NAMED_BY_OBJECT and len(fact.name) != KEY_NAME_BYTES:

@@ -50,7 +50,7 @@ from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_officer import RecordCertificate, RevokeCertificate
 from keycluster.node.hsm.officer import Officer, Outcome, Responses, read_status
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, issue, recorded_certificate
-from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
+from keycluster.node.hsm.state.masking_keys import OTHER_SOURCE, TRANSFER_S_MAX
 from keycluster.node.hsm.tenant import KnownCluster
 from keycluster.node.hsm_link import HsmLink
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
@@ -69,10 +69,16 @@ def enable(options: argparse.Namespace, output: Output) -> int:
             raise CommandFailed(f"every member must be serving ({reasons})")
         if not output.json:
             print("copying the masking keys between the tokens", file=sys.stderr, flush=True)
-        source = min(holders or lists.received)
-        async with officer.link(next(member for member in officer.members if member.node == source)) as link:
-            deadline = trio.current_time() + 2 * TRANSFER_S_MAX * len(officer.members)
-            return await link.ask(EnableApplications(), Spread, deadline=deadline)
+        deadline_s, refusals = 2 * TRANSFER_S_MAX * len(officer.members), []
+        for member in (member for member in officer.members if member.node in (holders or lists.received)):
+            try:
+                async with officer.link(member) as link:
+                    return await link.ask(EnableApplications(), Spread, deadline=trio.current_time() + deadline_s)
+            except HsmRefusal as refusal:
+                if refusal.code is not HsmCode.NOT_ENABLED or not refusal.message.startswith(OTHER_SOURCE):
+                    raise
+                refusals.append(refusal)
+        raise refusals[0]
 
     missing = with_officer(options, act).missing
     line = f"not yet enabled at {', '.join(missing)}: run this again once they are serving"

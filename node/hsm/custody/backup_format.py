@@ -184,6 +184,7 @@ def open_backup(backup: BackupFile, key: OpenRecoveryKey, *, entropy: Entropy) -
         for fact in records:
             if fact not in chain.records:
                 check_record(fact, cluster_id=header.cluster_id, key_of=keys.get)
+                chain.check_generation(fact)
         secrets = replace(secrets, tenant=replace(secrets.tenant, rotations=chain.records))
     except RecordRefused as error:
         raise BackupInvalid(f"the backup is forged: {error}") from None

@@ -97,7 +97,7 @@ async def join_cluster(
                         await link.ask(ChangeMember(record), Spread)
                         deadline = trio.current_time() + WRAP_S_MAX
                         wrapped = await link.ask(WrapMaskingKey(config.node), Content, deadline=deadline)
-                        await token.take_masking_key(wrapped.content)
+                        await token.take_masking_key(wrapped.content, generation_max=len(officer.tenant.rotations))
                         await sharing.adopt([*officer.tenant.rotations, *known, record])
                         # With the quorum, or the member would accept unapproved commands until it has caught up.
                         await sharing.learn([*known, record, *await custody_records(link)])

@@ -165,7 +165,7 @@ async def restore_cluster(
                 transport_key=await token.make_transport_key(),
                 entropy=environment.entropy,
             )
-            await token.take_masking_key(wrapped)
+            await token.take_masking_key(wrapped, generation_max=len(backup.secrets.tenant.rotations))
             await state.begin()
             await _import_records(state, plan, progress)
             await _renew_masking_keys(state, token)

@@ -20,6 +20,7 @@ from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId, P
 
 TRANSFER_S_MAX: Final = 120.0
 """Timeout for a member's token to generate a transport key or import the masking keys."""
+OTHER_SOURCE: Final = "the masking keys must come from"
 UNFINISHED_TEXT: Final = "a rotation is unfinished: run `keycluster hsm rotate --resume`"
 _FEATURES: Final = {Purpose.APPLICATIONS: ("application keys", 2), Purpose.HMAC: ("HMAC keys", 3)}
 """The name and the first link version of each feature that needs its own masking keys."""
@@ -87,7 +88,7 @@ class MaskingKeys:
             if silent := sorted(set(generators) - held.keys()):
                 return f"every member must be running, but {', '.join(silent)} can't be reached"
             source = min(generators, key=lambda node: (-len(held[node]), node))
-        return "" if source == self._sharing.me.node else f"the masking keys must come from {source}"
+        return "" if source == self._sharing.me.node else f"{OTHER_SOURCE} {source}"
 
     async def _push(self, node: NodeId) -> bool:
         offered = await self._others.ask(OfferMaskingKeys(), Content, only=[node], timeout_s=TRANSFER_S_MAX)
@@ -107,7 +108,7 @@ class MaskingKeys:
         return Content(await self._token.make_transport_key())
 
     async def take(self, request: TakeMaskingKeys) -> Done:
-        await self._token.take_masking_key(request.wrapped)
+        await self._token.take_masking_key(request.wrapped, generation_max=self._sharing.chain.generation)
         await self._sharing.note_masking_keys()
         self._others.poll_now()  # For the keys that the token couldn't unwrap.
         return Done()

@@ -1,15 +1,11 @@
 """The certificate that a member presents. A rotation replaces it while the member runs, without opening its seal."""
 
-from typing import Final
-
 from keycluster.cluster.environment import TlsIdentity
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_facts import FactKind
+from keycluster.node.hsm.facts import MEMBER_CERTIFICATE
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.identity.pki import expiry_of, public_key_of
-
-PREFIX: Final = b"member-certificate/"
-"""The prefix of the member's name in the name of the `OBJECT` record that holds its certificate."""
 
 
 class MemberTls:
@@ -18,7 +14,7 @@ class MemberTls:
     def __init__(self, state: ReplicatedState, sealed: TlsIdentity) -> None:
         self._state = state
         self._sealed = sealed
-        self._name = PREFIX + state.me.node.encode()
+        self._name = MEMBER_CERTIFICATE + state.me.node.encode()
 
     def identity(self) -> TlsIdentity:
         """Returns the certificate with a chain that leads to every earlier CA."""

@@ -287,6 +287,7 @@ class ReplicatedState:
                 continue
             try:
                 check_record(record, cluster_id=self.me.cluster_id, key_of=self._key_of)
+                self.chain.check_generation(record)
             except RecordRefused as refusal:
                 log.warning("rejected an invalid signed record", fact=repr(record), reason=str(refusal))
                 learnt.refused.append(str(refusal))

@@ -188,10 +188,12 @@ class Token(Protocol):
         """
         ...
 
-    async def take_masking_key(self, wrapped: bytes) -> None:
+    async def take_masking_key(self, wrapped: bytes, *, generation_max: int = 0) -> None:
         """Imports the wrapped masking keys that the token lacks. Destroys the transport key pair, even on failure.
 
-        Raises `KeyNotAccepted` if they can't be unwrapped, or the token has a different key with the same id.
+        `generation_max` is the generation of the CA that vouches for the sender. Otherwise a member could plant the
+        keys of the rotation that removes it. Raises `KeyNotAccepted` if a key is of a later generation, if they can't
+        be unwrapped, or the token has a different key with the same id.
         """
         ...
 

@@ -39,6 +39,7 @@ NOT_ENABLED: Final = {
     Purpose.APPLICATIONS: "the token has no masking keys for application keys yet",
     Purpose.HMAC: "the token has no masking key for HMAC keys yet",
 }
+PREMATURE: Final = "these masking keys are for a rotation that hasn't happened"
 
 Slot: TypeAlias = tuple[int, str]
 """One masking key's generation, and its name in that kind of token."""
@@ -73,6 +74,10 @@ def unpack(content: bytes, names: Sequence[str], *, size: int) -> dict[Slot, byt
     if not entries or any(generation < 0 or name not in known or len(key) != size for generation, name, key in entries):
         raise ValueError("these are not masking keys for this kind of token")
     return {(generation, name): key for generation, name, key in entries}
+
+
+def is_premature(keys: Iterable[Slot], generation_max: int) -> bool:
+    return any(generation > generation_max for generation, _ in keys)
 
 
 def _plain_layouts(names: Sequence[str]) -> list[list[Slot]]:

@@ -46,10 +46,12 @@ from keycluster.node.hsm.token.interface import (
 from keycluster.node.hsm.token.masking import (
     FIRST_MASKING_KEY,
     NOT_ENABLED,
+    PREMATURE,
     SOFTWARE_NAMES,
     MaskingKeyId,
     Purpose,
     Slot,
+    is_premature,
     pack,
     unpack,
 )
@@ -172,7 +174,7 @@ class SoftwareToken:
         except WrapError as error:
             raise KeyNotAccepted(str(error)) from None
 
-    async def take_masking_key(self, wrapped: bytes) -> None:
+    async def take_masking_key(self, wrapped: bytes, *, generation_max: int = 0) -> None:
         async with self._changing:
             pair, self._transport_pair = self._transport_pair, None
             if pair is None:
@@ -182,6 +184,8 @@ class SoftwareToken:
                 keys = unpack(packed, SOFTWARE_NAMES, size=KEY_BYTES)
             except (WrapError, ValueError):
                 raise KeyNotAccepted("the masking key wasn't wrapped for this token") from None
+            if is_premature(keys, generation_max):
+                raise KeyNotAccepted(PREMATURE)
             if not all(hmac.compare_digest(key, self._masking_keys.get(slot, key)) for slot, key in keys.items()):
                 raise KeyNotAccepted("the token has a different masking key")
             if keys.keys() - self._masking_keys.keys():

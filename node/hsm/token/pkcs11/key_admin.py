@@ -17,9 +17,11 @@ from keycluster.node.hsm.token.masking import (
     FIRST_MASKING_KEY,
     NOT_ENABLED,
     PKCS11_NAMES,
+    PREMATURE,
     MaskingKeyId,
     Purpose,
     Slot,
+    is_premature,
     pack,
     unpack,
 )
@@ -167,6 +169,8 @@ class KeyAdmin:
                 blocks = unpack(call.wrapped, PKCS11_NAMES, size=TRANSPORT_KEY_BYTES)
             except ValueError as error:
                 raise KeyNotAccepted(str(error)) from None
+            if is_premature(blocks, call.generation_max):
+                raise KeyNotAccepted(PREMATURE)
             sets: dict[MaskingKeyId, dict[Family, Unwrap]] = {}
             for (generation, name), block in sorted(blocks.items()):
                 unwrap = partial(self._unwrap, block, under=pair[1], mechanism=Mechanisms.RSA_OAEP)

@@ -229,6 +229,7 @@ class TakeMaskingKey(Call, frozen=True):
     seconds: ClassVar[float] = 120.0
 
     wrapped: bytes
+    generation_max: int = 0
 
 
 class MakeKey(Call, frozen=True):

@@ -236,8 +236,8 @@ class Pkcs11Token:
         modulus = load_recovery_key(recovery_key).public_numbers().n
         return await self.wrap_masking_key(modulus.to_bytes(TRANSPORT_KEY_BYTES))
 
-    async def take_masking_key(self, wrapped: bytes) -> None:
-        await self.keeper.ask(TakeMaskingKey(wrapped))
+    async def take_masking_key(self, wrapped: bytes, *, generation_max: int = 0) -> None:
+        await self.keeper.ask(TakeMaskingKey(wrapped, generation_max))
 
     # Tenant keys.
 

@@ -33,14 +33,23 @@ from keycluster.cluster.wire.hsm_officer import (
 )
 from keycluster.cluster.wire.hsm_rotation import BeginRotation
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
-from keycluster.node.hsm.facts import KMIP_KEY, content_of, has_key, masking_generation
+from keycluster.node.hsm.facts import (
+    KMIP_KEY,
+    MEMBER_CERTIFICATE,
+    content_of,
+    has_key,
+    key_record_name,
+    masking_generation,
+)
 from keycluster.node.hsm.kmip.objects import SEALED, ManagedObject
 from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status, rotation
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.ceremony import join_cluster, renew_member
 from keycluster.node.hsm.officer.link import OfficerLink
 from keycluster.node.hsm.officer.rotation import continue_rotation, settle_proposal, valid_certificates
+from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenKind
+from keycluster.node.hsm.token.masking import MaskingKeyId
 from keycluster.node.hsm.token.recovery import unwrap_each
 from keycluster.node.hsm_link import LinkLost
 from keycluster.node.identity.pki import public_key_of
@@ -146,6 +155,25 @@ async def test_the_retired_ca_has_no_rights(tmp_path):
         async with hsm.link(0, identity=identity, log_in=False) as link:
             assert await code_of(link.ask(Introduce(record), Done)) is HsmCode.NOT_ALLOWED
         assert (await as_officer(hsm.officer, hsm.members[0], ChangeMember(record))).code is HsmCode.INVALID
+
+
+async def test_a_member_cannot_plant_anything_for_the_rotation_that_removes_it(tmp_path):
+    async with hsm_cluster(tmp_path, azs="abx") as hsm:
+        honest, rogue = hsm.running[0], hsm.running[2]
+        await make_key(hsm, EARLIER, 2)
+        [material] = rogue.sharing.keys[EARLIER].values()
+        planted = [
+            rogue.sharing.sign(FactKind.KEY, key_record_name(LATER, "hsm-x", 1), material.content),
+            rogue.sharing.sign(FactKind.MASKING_GENERATION, b"cluster", version=1),
+            rogue.sharing.sign(FactKind.OBJECT, MEMBER_CERTIFICATE + b"hsm-a", b"junk"),
+        ]
+        for record in planted:
+            assert not await rogue.others.tell([record])
+        await rogue.token.make_masking_key(MaskingKeyId(1))
+        spread = await MaskingKeys(rogue.sharing, rogue.others, token=rogue.token).spread(set(), generators=[])
+        assert spread.missing == ("hsm-a", "hsm-b")
+        assert await honest.token.masking_keys() == {MaskingKeyId(0)}
+        assert await rotate(hsm, remove=["hsm-x"]) == []
 
 
 async def test_recorded_certificates_and_connected_regions_outlast_rotations(tmp_path):

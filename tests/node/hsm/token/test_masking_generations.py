@@ -22,8 +22,9 @@ EARLIER, LATER = bytes(16), bytes(15) + b"1"
 SECOND_GENERATION = {MaskingKeyId(2, purpose) for purpose in Purpose}
 
 
-async def send(source, target):
-    await target.take_masking_key(await source.wrap_masking_key(await target.make_transport_key()))
+async def send(source, target, generation_max=2):
+    wrapped = await source.wrap_masking_key(await target.make_transport_key())
+    await target.take_masking_key(wrapped, generation_max=generation_max)
 
 
 @pytest.mark.slow
@@ -44,6 +45,8 @@ async def test_a_later_key_needs_the_later_generation(kind, members, tmp_path):
             await second.take_key(LATER, keys[LATER][0])
         with pytest.raises(KeyNotAccepted):
             await second.take_application_key(LATER, keys[LATER][1])
+        with pytest.raises(KeyNotAccepted, match="hasn't happened"):
+            await send(first, second, generation_max=1)
         await send(first, second)
         recovery_key = rsa.generate_private_key(65_537, 3_072)
         backup = await second.back_up_masking_keys(public_der(recovery_key.public_key()))
@@ -51,7 +54,8 @@ async def test_a_later_key_needs_the_later_generation(kind, members, tmp_path):
     async with opened(reopened, restored):
         transport_key = await restored.make_transport_key()
         await restored.take_masking_key(
-            rewrap_masking_keys(backup, recovery_key, kind=kind, transport_key=transport_key, entropy=RealEntropy())
+            rewrap_masking_keys(backup, recovery_key, kind=kind, transport_key=transport_key, entropy=RealEntropy()),
+            generation_max=2,
         )
         for token in (reopened, restored):
             assert await token.masking_keys() == {MaskingKeyId(), FOR_APPLICATIONS, *SECOND_GENERATION}
