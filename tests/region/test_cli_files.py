@@ -103,7 +103,9 @@ OTHERS = {
         "console --tls-certificate", "console --tls-key", "console --oidc-ca",
     },
     "a benchmark's report (tests/region/test_bench_load.py)": {"test bench --report"},
-    "a library, which a worker process loads (tests/node/hsm/token/test_probe.py)": {"hsm probe --module", "hsm pkcs11 setup --client-library"},
+    "a library, which a worker process loads (tests/node/hsm/token/test_probe.py)": {
+        "hsm probe --module", "hsm pkcs11 setup --client-library",
+    },
     "a directory in which Keycluster names the files": {
         "--tenant", "dev --objects", "backup create --to", "test simulate --out", "test torture --dir",
         "hsm pkcs11 setup --modules",
