@@ -107,7 +107,10 @@ def _confirm(plan: RotationPlan, options: argparse.Namespace, output: Output) ->
     """Shows who keeps access, and raises CommandFailed unless the officer confirms exactly that."""
     if options.confirm == plan.code:
         return
-    print("\n".join(map(printable, _plan_lines(plan, options.renewal_days))), file=sys.stderr, flush=True)
+    if output.json:
+        output.result(_plan_json(plan), lines=[])
+    for line in _plan_lines(plan, options.renewal_days):
+        _say(output, line)
     again = f"if this is right, run the command with --confirm {plan.code}"
     if options.confirm is not None:
         raise CommandFailed("--confirm doesn't match the members and clients above: nothing was rotated", hint=again)
@@ -117,6 +120,20 @@ def _confirm(plan: RotationPlan, options: argparse.Namespace, output: Output) ->
     if sys.stdin.readline().strip().lower() != "yes":
         hint = "--remove NODE leaves a member out. Revoke unknown certificates, and reset the users of unknown regions"
         raise CommandFailed("nothing was rotated", hint=hint)
+
+
+def _plan_json(plan: RotationPlan) -> dict[str, object]:
+    def members(listed: Sequence[HsmMember]) -> list[dict[str, str]]:
+        return [{"Node": m.node, "Az": m.az, "Address": m.address, "Key": fingerprint(m.identity_key)} for m in listed]
+
+    return {
+        "Confirm": plan.code,
+        "Present": members(plan.present),
+        "Absent": members(plan.absent),
+        "Removed": members(plan.removed),
+        "Regions": [{"User": r.user, "Address": r.address, "Key": fingerprint(r.public_key)} for r in plan.regions],
+        "Certificates": [{"Name": each.name, "Serial": each.serial} for each in plan.certificates],
+    }
 
 
 def _plan_lines(plan: RotationPlan, renewal_days: int) -> list[str]:

@@ -1,4 +1,4 @@
-"""An HSM cluster of release 0.3.0 is upgraded member by member, while its clients and its region keep their release."""
+"""An HSM cluster of 0.3.0 is upgraded member by member, and rotated. Its clients and region keep their release."""
 
 import subprocess
 import threading
@@ -171,12 +171,20 @@ def test_no_call_fails_while_a_cluster_is_upgraded_member_by_member(tmp_path: Pa
             for python in (old, NEW):  # Either release's commands work on a mixed cluster.
                 assert cluster.officer(python, "user", "reset", "web", "--password-file", "password")["Missing"] == []
         wait_for_rounds()
+        rotate = "rotate", "--backup", "rotated.backup", "--shares-to", "shares"
+        assert cluster.officer(NEW, *rotate, "--confirm", cluster.officer(NEW, *rotate)["Confirm"])["Missing"] == []
+        cluster.start(NEW, "a")  # The old clients must also be able to connect again.
+        cluster.until_all_serve()
+        cluster.stop("b")
+        wait_for_rounds()
+        cluster.start(NEW, "b")
+        cluster.until_all_serve()
         stop_loads()
         print({name: load.rounds for name, load in loads.items()}, "rounds")
         assert not {name: load.failure for name, load in loads.items() if load.failure}
         assert link_versions(cluster) == [3, 3, 3]
 
-        assert cluster.officer(old, "user", "revoke", serial)["Missing"] == []
+        assert cluster.officer(NEW, "user", "revoke", serial)["Missing"] == []
         refused = ApplicationLoad(old, "refused", tmp_path)
         refused.join()
         assert "has revoked these credentials" in refused.failure
