@@ -97,7 +97,12 @@ OTHERS = {
     "files of HSM backups and approvals (tests/node/hsm/custody/test_custody_commands.py)": {
         "--approvals", "hsm backup new-key --shares-to", "hsm backup create FILE", "hsm backup verify FILE",
         "hsm restore FILE", "hsm quorum new-key FILE", "hsm quorum set --officer", "hsm quorum approve REQUEST",
-        "hsm quorum approve --key-file", "hsm quorum approve --out",
+        "hsm quorum approve --key-file", "hsm quorum approve --out", "hsm rotate --backup", "hsm rotate --shares-to",
+        "hsm rotate --new-passphrase-file",
+    },
+    "custodians' public keys (tests/cli/test_custodians.py)": {
+        "region init --custodian", "recovery-key create --custodian", "hsm backup new-key --custodian",
+        "hsm rotate --custodian",
     },
     "PEM files that OpenSSL reads (tests/console/test_command.py)": {
         "console --tls-certificate", "console --tls-key", "console --oidc-ca",
