@@ -268,5 +268,5 @@ async def test_a_member_that_may_have_missed_something_makes_no_other(tmp_path: 
             await join_cluster(cluster.config("c", "hsm-c"), cluster.officer, environment=cluster.environment)
 
 
-async def _refuse(_token: object, _wrapped: bytes) -> None:
+async def _refuse(_token: object, _wrapped: bytes, **_: object) -> None:
     raise OfficerFailed("the disk is full")
