@@ -1,8 +1,9 @@
 """The signed records ("facts") that an HSM cluster's members replicate (formats.md, "Facts of an HSM cluster").
 
 A record has a kind, a name, a version and an origin. It is signed by its origin: a member, or the officer, who signs
-with the tenant's CA key. Of two records with the same kind and name the higher version wins; for equal versions, the
-origin that sorts later wins. Key records are immutable, so that no key can replace another.
+with the tenant's CA key. Of two records with the same kind and name the higher version wins; for equal versions, a
+member's removal wins, and otherwise the origin that sorts later. Key records are immutable, so that no key can replace
+another.
 """
 
 from enum import IntEnum
@@ -24,6 +25,7 @@ MEMBERS_EVER_MAX: Final = 1_000
 REVOCATIONS_SINCE: Final = 2
 """The first link version that enforces revocations."""
 FACT_BYTES_MAX: Final = 65_536
+FACT_VERSION_MAX: Final = 2**63 - 1
 
 
 class FactKind(IntEnum):
@@ -76,7 +78,7 @@ class FactKind(IntEnum):
 class Fact(HsmMessage, frozen=True, gc=False):
     kind: FactKind
     name: Annotated[bytes, Meta(min_length=1, max_length=256)]
-    version: Annotated[int, Meta(ge=1, le=2**63 - 1)]
+    version: Annotated[int, Meta(ge=1, le=FACT_VERSION_MAX)]
     origin: Annotated[str, Meta(min_length=1, max_length=64)]
     content: Annotated[bytes, Meta(max_length=FACT_BYTES_MAX)]
     """One of the structs below, encoded as msgpack."""

@@ -160,8 +160,18 @@ def supersedes(new: Fact, old: Fact | None) -> bool:
         return True
     if new.kind in _IMMUTABLE:
         return False
+    if new.kind is FactKind.MEMBER and new.version == old.version and _finality(new) != _finality(old):
+        return _finality(new) > _finality(old)  # A removal can't exceed the highest version.
     # The content breaks the tie only if an origin reused a version after its disk was rolled back.
     return (new.version, new.origin, new.content) > (old.version, old.origin, old.content)
+
+
+def _finality(record: Fact) -> tuple[bool, bool]:
+    try:
+        member = content_of(record, MemberFact)
+    except RecordRefused:  # Records are compared before they are verified.
+        return False, False
+    return member.is_removed, member.is_lost
 
 
 def is_news(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> bool:

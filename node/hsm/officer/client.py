@@ -13,7 +13,7 @@ from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest, Spread
 from keycluster.cluster.wire.hsm_applications import DeleteCryptoUser, DeleteObject
 from keycluster.cluster.wire.hsm_custody import ApprovalRequest, Challenge, Custody, ReadCustody, SubmitApprovals
-from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
+from keycluster.cluster.wire.hsm_facts import FACT_VERSION_MAX, OFFICER, Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_officer import (
     FACTS_MAX,
     ChangeMember,
@@ -389,7 +389,7 @@ class Officer:
         known = self.member_records.get(member.node)
         token = "" if known is None else content_of(known, MemberFact).token
         removed = MemberFact(member.az, member.address, member.identity_key, token, is_removed=True)
-        version = REMOVAL_LEAP + (0 if known is None else known.version)
+        version = removal_version(0 if known is None else known.version)
         return self.tenant.signer.say(FactKind.MEMBER, member.node.encode(), removed, version=version)
 
     async def _tell_removed(self, member: HsmMember, record: Fact) -> bool:
@@ -401,6 +401,11 @@ class Officer:
         except (LinkLost, HsmRefusal):
             return False
         return True
+
+
+def removal_version(version: int) -> int:
+    """Returns the version of the record that removes a member whose record has `version`. A removal wins a tie."""
+    return min(version + REMOVAL_LEAP, FACT_VERSION_MAX)
 
 
 async def read_status(link: HsmLink) -> HsmStatus:

@@ -38,7 +38,7 @@ from keycluster.node.hsm.custody.backup_format import BackupFile, OpenBackup
 from keycluster.node.hsm.custody.recovery_key import LAST_BACKUP
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.officer import ceremony
-from keycluster.node.hsm.officer.client import REMOVAL_LEAP, Officer, OfficerFailed, living_members, read_status
+from keycluster.node.hsm.officer.client import Officer, OfficerFailed, living_members, read_status, removal_version
 from keycluster.node.hsm.officer.journal import Event, JournalEntry, quorums_in
 from keycluster.node.hsm.officer.member_records import MemberRecords
 from keycluster.node.hsm.state.certificates import SERIAL_PREFIX, revocation_of
@@ -219,7 +219,7 @@ async def _renew_masking_keys(state: ReplicatedState, token: Token) -> None:
 
 def _as_lost(record: Fact, tenant: Tenant) -> Fact:
     member = replace(content_of(record, MemberFact), transport_key=b"", is_removed=True, is_lost=True)
-    return tenant.signer.say(FactKind.MEMBER, record.name, member, version=record.version + REMOVAL_LEAP)
+    return tenant.signer.say(FactKind.MEMBER, record.name, member, version=removal_version(record.version))
 
 
 async def _add_materials(state: ReplicatedState, now: int) -> int:

@@ -130,3 +130,16 @@ async def test_all_members_move_at_once_and_get_certificates_for_their_new_addre
         await cluster.until_all_serve()
         assert (await call(cluster.running[1], Operation.GET, [uid])).refusal is None
         assert (await call(cluster.running[1], *create())).refusal is None
+
+
+async def test_a_member_whose_record_has_the_highest_version_can_be_removed(tmp_path: Path) -> None:
+    async with hsm_cluster(tmp_path) as cluster:
+        b = cluster.members[1]
+        member = MemberFact(b.az, b.address, b.identity_key, "software", transport_key=b"sorts later")
+        record = cluster.tenant.signer.say(FactKind.MEMBER, b"hsm-b", member, version=2**63 - 1)
+        async with cluster.officer.link(cluster.members[0]) as link:
+            await link.ask(ChangeMember(record), Spread)
+            assert (await cluster.officer.remove("hsm-b")).missing == ()
+            await link.ask(ChangeMember(record), Spread)
+        assert list(cluster.running[0].sharing.azs()) == ["hsm-a"]
+        assert cluster.running[1].sharing.is_removed
