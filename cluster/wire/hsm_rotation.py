@@ -10,7 +10,11 @@ from keycluster.cluster.wire.hsm_facts import MEMBERS_EVER_MAX, MEMBERS_MAX, Fac
 
 ROTATIONS_MAX: Final = 64
 """Each rotation adds a certificate to the members' chains, and OpenSSL verifies at most 100."""
-REGIONS_MAX: Final = 256
+REGIONS_MAX: Final = 64
+CERTIFICATES_MAX: Final = 3_000
+"""The client certificates that one rotation can keep valid. Their digests must fit into its record."""
+DIGEST_BYTES: Final = 16
+SET_ASIDE_LISTED_MAX: Final = 100
 
 Der = Annotated[bytes, Meta(max_length=4_096)]
 Nodes = Annotated[tuple[NodeId, ...], Meta(max_length=MEMBERS_MAX)]
@@ -30,7 +34,9 @@ class Rotation(HsmMessage, frozen=True, gc=False):
     regions: Annotated[tuple[Annotated[bytes, Meta(max_length=128)], ...], Meta(max_length=REGIONS_MAX)]
     """The public keys of the regions that were logged in. Their certificates stay valid."""
     renew_by_s: Annotated[int, Meta(ge=0, le=2**37)]
-    """Until this time, in seconds since 1970, recorded client certificates from earlier CAs stay valid."""
+    """Until this time, in seconds since 1970, the listed client certificates from earlier CAs stay valid."""
+    certificates: Annotated[bytes, Meta(max_length=CERTIFICATES_MAX * DIGEST_BYTES)]
+    """The truncated SHA-256 digests of the client certificates that the officer has confirmed, concatenated."""
 
 
 class NextCa(HsmMessage, frozen=True, gc=False):
@@ -66,6 +72,14 @@ class ContinueRotation(HsmRequest, frozen=True, gc=False):
     """The member's certificate from the new CA."""
 
 
+class SettleSetAsideKeys(HsmRequest, frozen=True, gc=False):
+    """Keeps or destroys the keys that the member set aside because it missed a rotation. The response is a `Done`."""
+
+    roles: ClassVar[tuple[HsmRole, ...]] = (HsmRole.OFFICER,)
+
+    keep: bool
+
+
 class ReadRotation(HsmRequest, frozen=True, gc=False):
     """The officer may send it with a certificate from any of the cluster's CAs. The response is a `RotationState`."""
 
@@ -89,11 +103,16 @@ class RotationState(HsmMessage, frozen=True, gc=False):
     """Whether that generation wraps new keys."""
     regions: tuple[RegionSession, ...]
     """The clients that are logged in as `kmsuser` or its like. Empty unless the caller has the member's CA."""
+    set_aside: int = 0
+    """The number of keys that await `SettleSetAsideKeys`. 0 unless the caller has the member's CA."""
+    set_aside_listed: tuple[str, ...] = ()
+    """Descriptions of the first of them."""
 
 
 ROTATION_ANSWERS: Final[dict[type[HsmRequest], type[HsmMessage]]] = {
     BeginRotation: Done,
     ContinueRotation: Done,
+    SettleSetAsideKeys: Done,
     ReadRotation: RotationState,
 }
 """Maps each of these requests to its response type."""

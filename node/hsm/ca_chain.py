@@ -12,7 +12,7 @@ from typing import Final
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind
-from keycluster.cluster.wire.hsm_rotation import ROTATIONS_MAX, NextCa, Rotation
+from keycluster.cluster.wire.hsm_rotation import DIGEST_BYTES, ROTATIONS_MAX, NextCa, Rotation
 from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, masking_generation
 from keycluster.node.identity.pki import CertificateRefused, check_public_key, is_issued_by, public_key_of
 
@@ -109,6 +109,15 @@ class CaChain:
         """Returns the time at which recorded certificates from a retired CA expire. A later rotation can shorten it."""
         return min(rotation.renew_by_s for rotation in self.rotations[generation:])
 
+    def has_confirmed(self, certificate: bytes) -> bool:
+        """Whether the officer confirmed this client certificate in the last rotation."""
+        return certificate_digest(certificate) in self._confirmed
+
+    @cached_property
+    def _confirmed(self) -> frozenset[bytes]:
+        digests = self.rotations[-1].certificates if self.records else b""
+        return frozenset(digests[start : start + DIGEST_BYTES] for start in range(0, len(digests), DIGEST_BYTES))
+
     def trusts(self, node: NodeId, node_ca_id: bytes) -> bool:
         """Whether a member that obeys this CA may send records: it took part in every rotation that it doesn't know."""
         return node_ca_id in self.ids and self.has_taken_part(node, since=self.ids.index(node_ca_id))
@@ -128,6 +137,10 @@ class CaChain:
 
 def ca_id(ca: bytes) -> bytes:
     return hashlib.sha256(ca).digest()
+
+
+def certificate_digest(certificate: bytes) -> bytes:
+    return hashlib.sha256(certificate).digest()[:DIGEST_BYTES]
 
 
 def rotation_name(generation: int) -> bytes:

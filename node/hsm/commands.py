@@ -66,7 +66,7 @@ from keycluster.cluster.wire.hsm_officer import (
     WhoIsLoggedIn,
     WrapMaskingKey,
 )
-from keycluster.cluster.wire.hsm_rotation import BeginRotation, ReadRotation
+from keycluster.cluster.wire.hsm_rotation import BeginRotation, ReadRotation, SettleSetAsideKeys
 from keycluster.node.hsm.applications.commands import ApplicationCommands, subject_of
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.custody.commands import CustodyCommands
@@ -368,6 +368,8 @@ def _subject(request: HsmRequest) -> str:
             subject = request.fact.name.decode(errors="replace")
         case BeginRotation():
             subject = f"rotation {request.rotation.version}"
+        case SettleSetAsideKeys():
+            subject = "keep" if request.keep else "discard"
         case WrapMaskingKey():
             subject = request.node
     return subject

@@ -40,8 +40,10 @@ from keycluster.node.hsm.state.masking_keys import UNFINISHED_TEXT
 from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
 from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.state.retired_cas import check_issuer
+from keycluster.node.hsm.state.set_aside import undecided_keys
 from keycluster.node.hsm.token.interface import Token
 
+LACKS_MASKING_KEYS: Final = "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
 FACT_OVERHEAD_BYTES: Final = 512
 """Size charged for each record in a page, in addition to its content."""
 ACCESS_KINDS: Final = (
@@ -85,15 +87,19 @@ class MembershipCommands:
             return trouble
         if (await self._token.status()).trouble:
             return "the token is failing"
+        if self._sharing.held_generation < self._token.masking_generation:  # It can neither create nor get new keys.
+            return LACKS_MASKING_KEYS
         return "the log can't be written" if self._log.trouble else ""
 
     def rotation_trouble(self) -> str:
-        """Returns the reason why new keys aren't wrapped under the last rotation's masking keys here, or ""."""
+        """Returns the reason why the last rotation isn't finished at this member, or ""."""
         generation = self._sharing.chain.generation
         if self._token.masking_generation < generation:
             return UNFINISHED_TEXT
         if self._sharing.held_generation < generation:
-            return "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
+            return LACKS_MASKING_KEYS
+        if count := len(undecided_keys(self._sharing)):
+            return f"it has set aside {count:,} keys that no other member has: run `keycluster hsm rotate --resume`"
         return ""
 
     def check_issuer(self, certificate: bytes, *, now_s: int) -> None:

@@ -209,7 +209,7 @@ def restore(options: argparse.Namespace, output: Output) -> None:
         progress(line)
     backup = _open(file, options)
     later = entries_after(journal, backup_id=header.backup_id, created_s=header.created_at // SECOND)
-    plan = RestorePlan(backup, later, keeps_quorum=not options.without_quorum, tenant=tenant)
+    plan = RestorePlan(backup, later, keeps_quorum=not options.without_quorum, tenant=tenant, journal=journal)
 
     async def act() -> RestoreReport:
         known = read_known(directory, disk=disk)

@@ -80,7 +80,6 @@ def _add_rotate(
     rotate.add_argument(
         "--renewal-days",
         type=_renewal_days,
-        default=RENEWAL_DAYS_DEFAULT,
         metavar="DAYS",
         help=f"how long recorded client certificates stay valid (default: {RENEWAL_DAYS_DEFAULT})",
     )
@@ -93,6 +92,9 @@ def _add_rotate(
     rotate.add_argument(
         "--resume", action="store_true", help="begin no rotation, but bring the last one to the members that missed it"
     )
+    for flag, verb in (("--keep-keys", "return to the cluster"), ("--discard-keys", "destroy")):
+        help_text = f"with --resume: {verb} the keys that this member has set aside (repeatable)"
+        rotate.add_argument(flag, action="append", default=[], metavar="NODE", help=help_text)
 
 
 def _renewal_days(text: str) -> int:

@@ -3,7 +3,7 @@
 import argparse
 import os
 import sys
-from collections.abc import Mapping, Sequence
+from collections.abc import Iterator, Mapping, Sequence
 from functools import partial
 from typing import Final
 
@@ -11,6 +11,7 @@ from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession, read_s
 from keycluster.cli.common.output import CommandFailed, Output, printable, when
 from keycluster.cli.common.recovery_shares import new_recovery_key
 from keycluster.cli.hsm.backups import backup_json, backup_lines, check_shares_place, new_backup_file, write_backup_file
+from keycluster.cli.hsm.custody_commands import RENEWAL_DAYS_DEFAULT
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire.hsm import HsmRefusal
@@ -24,6 +25,7 @@ from keycluster.node.hsm.officer.rotation import (
     continue_rotation,
     plan_rotation,
     settle_proposal,
+    settle_set_aside_keys,
     valid_certificates,
 )
 from keycluster.node.hsm.state.certificates import ClientCertificate
@@ -39,18 +41,23 @@ UNCERTAIN_HINT: Final = "keep the new shares, and run the command again: it find
 
 
 def rotate(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 while a member lacks a part of the rotation."""
+    """Returns exit status 1 while a member lacks a part of the rotation, or has keys set aside."""
+    if (options.keep_keys or options.discard_keys) and not options.resume:
+        raise CommandFailed("--keep-keys and --discard-keys need --resume", status=2)
+    if both := sorted({*options.keep_keys} & {*options.discard_keys}):
+        raise CommandFailed(f"the keys of {both[0]} can't be both kept and discarded", status=2)
     session = OfficerSession(options)
-    had_proposal = session.tenant.proposed is not None
     if options.new_passphrase_file is not None:
         session.change_passphrase(read_secret(options.new_passphrase_file, "New passphrase"))
     session.run(lambda officer, _known, _environment: settle_proposal(officer, save=session.save))
-    if had_proposal and not session.tenant.is_rotating:
-        _say(output, "the interrupted rotation had not begun, so any shares from it are useless: destroy them")
+    if session.tenant.proposed is not None:
+        _say(output, "the interrupted rotation has not begun: destroy its shares once another one is complete")
+    if options.resume and not session.tenant.rotations:
+        raise CommandFailed("there is no rotation to resume")
+    if options.resume or session.tenant.is_rotating:
+        _check_resumable(options, session)
     if options.resume and not session.tenant.is_rotating:
-        if not session.tenant.rotations:
-            raise CommandFailed("there is no rotation to resume")
-        return _report(output, session, session.run(partial(_continue, output)), {}, [])
+        return _report(output, session, session.run(partial(_continue, options, output)), {}, [])
     if options.backup is None:
         raise CommandFailed("a rotation ends with a backup: give --backup FILE", status=2)
     with new_backup_file(options.backup) as file:
@@ -58,7 +65,7 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
             _say(output, f"resuming rotation {len(session.tenant.rotations)}, with the shares that it has handed out")
         else:
             _begin(options, output, session)
-        progress = session.run(partial(_continue, output))
+        progress = session.run(partial(_continue, options, output))
         if not progress.is_complete:
             reasons = "; ".join(f"{node}: {reason}" for node, reason in progress.waiting.items())
             hint = "start or remove those members, and run the command again. Until then new keys are still exposed"
@@ -69,22 +76,49 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
     lines = [f"{options.backup} is written", *backup_lines(backup, fetched.content)]
     lines.append(f"other copies of {options.tenant} are now useless: back it up again")
     value = {"Backup": {"File": str(options.backup), **backup_json(backup, fetched.content)}}
-    return _report(output, session, progress, value, lines)
+    return _report(output, session, progress, value, lines, exposed_to=progress.removed)
+
+
+def _check_resumable(options: argparse.Namespace, session: OfficerSession) -> None:
+    """Refuses the options that ask for more than the last rotation has done, because they would have no effect."""
+
+    async def read_members(officer: Officer, _known: KnownCluster, _environment: Environment) -> set[str]:
+        await officer.learn_members()
+        return {member.node for member in officer.members}
+
+    tenant, living = session.tenant, session.run(read_members)
+    rotation = tenant.chain.rotations[-1]
+    renewal_days = max(rotation.renew_by_s - rotation.time // SECOND, 0) // DAY_S
+    ineffective = {
+        "--remove": not living.isdisjoint(options.remove),
+        "--renewal-days": options.renewal_days not in (None, renewal_days),
+        "--shares-to": options.shares_to is not None and not os.path.lexists(options.shares_to),
+        "--backup": options.backup is not None and not tenant.is_rotating,
+        "--new-passphrase-file": options.new_passphrase_file is not None and not tenant.is_rotating,
+    }
+    if flag := next((flag for flag, applies in ineffective.items() if applies), None):
+        hint = "a new rotation, without --resume, applies it"
+        if tenant.is_rotating:
+            hint = "finish this one with `keycluster hsm rotate --resume --backup FILE`, and then rotate again"
+        if flag == "--remove":
+            hint = f"run `keycluster hsm remove NODE` first, or the member gets the new masking keys. Otherwise {hint}"
+        raise CommandFailed(f"{flag} can't change rotation {tenant.chain.generation}, which has begun", hint=hint)
 
 
 def _begin(options: argparse.Namespace, output: Output, session: OfficerSession) -> None:
     check_shares_place(options, output)
+    renewal_days = RENEWAL_DAYS_DEFAULT if options.renewal_days is None else options.renewal_days
 
     async def act(officer: Officer, _known: KnownCluster, environment: Environment) -> None:
         shared = new_recovery_key(options, officer.tenant.cluster_id, environment.entropy, kind="HSM cluster")
         plan = await plan_rotation(officer, remove=options.remove, now_s=environment.clock.wall() // SECOND)
-        _confirm(plan, options, output)
+        _confirm(plan, renewal_days, options, output)
         threshold, count = options.shares
         try:
             await begin_rotation(
                 officer,
                 plan,
-                renewal_s=options.renewal_days * DAY_S,
+                renewal_s=renewal_days * DAY_S,
                 new_recovery_key=partial(
                     generate_recovery_key,
                     shared=shared.key,
@@ -103,13 +137,13 @@ def _begin(options: argparse.Namespace, output: Output, session: OfficerSession)
     session.run(act)
 
 
-def _confirm(plan: RotationPlan, options: argparse.Namespace, output: Output) -> None:
+def _confirm(plan: RotationPlan, renewal_days: int, options: argparse.Namespace, output: Output) -> None:
     """Shows who keeps access, and raises CommandFailed unless the officer confirms exactly that."""
     if options.confirm == plan.code:
         return
     if output.json:
         output.result(_plan_json(plan), lines=[])
-    for line in _plan_lines(plan, options.renewal_days):
+    for line in _plan_lines(plan, renewal_days):
         _say(output, line)
     again = f"if this is right, run the command with --confirm {plan.code}"
     if options.confirm is not None:
@@ -159,13 +193,21 @@ def _certificate_lines(certificates: Sequence[ClientCertificate]) -> list[str]:
 
 
 async def _continue(
-    output: Output, officer: Officer, _known: KnownCluster, environment: Environment
+    options: argparse.Namespace, output: Output, officer: Officer, _known: KnownCluster, environment: Environment
 ) -> RotationProgress:
+    for node in (*options.keep_keys, *options.discard_keys):
+        await settle_set_aside_keys(officer, node, keep=node in options.keep_keys)
     return await continue_rotation(officer, environment=environment, progress=partial(_say, output))
 
 
 def _report(
-    output: Output, session: OfficerSession, progress: RotationProgress, value: Mapping[str, object], lines: list[str]
+    output: Output,
+    session: OfficerSession,
+    progress: RotationProgress,
+    value: Mapping[str, object],
+    lines: list[str],
+    *,
+    exposed_to: Sequence[str] = (),
 ) -> int:
     chain = session.tenant.chain
     valid = session.run(
@@ -176,19 +218,38 @@ def _report(
         for each in valid
         if (issuer := chain.issuer_of(each.der)) is not None and issuer < chain.generation
     }
+    headline = f"rotation {chain.generation} is complete" if progress.is_complete else "the rotation isn't complete"
+    if exposed_to:
+        headline = (
+            f"rotation {chain.generation} has ended, but {', '.join(exposed_to)} may have got the new masking keys "
+            "before being removed: rotate again, unless you have destroyed the disk and token"
+        )
     lines = [
-        f"rotation {chain.generation} is complete" if progress.is_complete else "the rotation isn't complete",
+        headline,
         *lines,
         *(f"{node} lacks the new keys ({reason})" for node, reason in progress.waiting.items()),
         *(["once it serves, run `keycluster hsm rotate --resume`; or remove it"] if progress.waiting else []),
+        *_set_aside_lines(progress),
         *([f"replace and revoke these certificates by {when(min(expiring.values()))}:"] if expiring else []),
         *_certificate_lines(list(expiring)),
         EXPOSED_TEXT,
     ]
     renewals = [{"Name": each.name, "Serial": each.serial, "RenewBy": time} for each, time in expiring.items()]
     value = {"Generation": chain.generation, **value, "Renew": renewals, "Missing": list(progress.waiting)}
+    set_aside = [
+        {"Node": node, "Count": state.set_aside, "Keys": list(state.set_aside_listed)}
+        for node, state in progress.set_aside.items()
+    ]
+    value |= {"SetAside": set_aside, "ExposedTo": list(exposed_to)}
     output.result(value, lines=[printable(line) for line in lines])
-    return NOT_REACHED if progress.waiting else 0
+    return NOT_REACHED if progress.waiting or set_aside or exposed_to else 0
+
+
+def _set_aside_lines(progress: RotationProgress) -> Iterator[str]:
+    for node, state in progress.set_aside.items():
+        yield f"{node} has set aside {state.set_aside:,} keys from its absence. The retired CA may have planted them:"
+        yield from (f"  {each}" for each in state.set_aside_listed)
+        yield f"run `keycluster hsm rotate --resume` with --keep-keys {node} or --discard-keys {node}"
 
 
 def _say(output: Output, text: str) -> None:

@@ -9,12 +9,14 @@ from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal, HsmRequest
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME
 from keycluster.cluster.wire.hsm_facts import FactKind, MemberFact
 from keycluster.cluster.wire.hsm_rotation import (
+    SET_ASIDE_LISTED_MAX,
     BeginRotation,
     ContinueRotation,
     ReadRotation,
     RegionSession,
     Rotation,
     RotationState,
+    SettleSetAsideKeys,
 )
 from keycluster.node.hsm.client_session import ClientSession, Handler
 from keycluster.node.hsm.facts import content_of
@@ -24,6 +26,7 @@ from keycluster.node.hsm.state.member_reports import require_version
 from keycluster.node.hsm.state.member_tls import MemberTls
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.set_aside import settle_keys, undecided_keys
 from keycluster.node.hsm.token.interface import Token
 from keycluster.node.hsm.token.masking import in_generation
 from keycluster.node.hsm.users import Users
@@ -51,6 +54,7 @@ class RotationCommands:
         self.handlers: dict[type[HsmRequest], Handler] = {
             BeginRotation: self._begin,
             ContinueRotation: self._continue,
+            SettleSetAsideKeys: self._settle,
             ReadRotation: self._read,
         }
 
@@ -74,9 +78,14 @@ class RotationCommands:
             await self._others.tell([await state.use_masking_generation(generation)])
         return Done()
 
+    async def _settle(self, _client: ClientSession, request: SettleSetAsideKeys, _request_id: bytes) -> Done:
+        await settle_keys(self._state, keep=request.keep)
+        return Done()
+
     async def _read(self, client: ClientSession, _request: ReadRotation, _request_id: bytes) -> RotationState:
         chain = self._state.chain
-        sessions = self._users.sessions() if chain.issuer_of(client.certificate) == chain.generation else []
+        is_current = chain.issuer_of(client.certificate) == chain.generation
+        sessions, set_aside = (self._users.sessions(), undecided_keys(self._state)) if is_current else ([], [])
         regions = {each.public_key: RegionSession(each.user, each.address, each.public_key) for each in sessions}
         held = await self._token.masking_keys()
         return RotationState(
@@ -85,6 +94,8 @@ class RotationCommands:
             has_masking_keys=held >= in_generation(chain.generation, held),
             uses_masking_keys=self._token.masking_generation == chain.generation,
             regions=tuple(regions.values()),
+            set_aside=len(set_aside),
+            set_aside_listed=tuple(set_aside[:SET_ASIDE_LISTED_MAX]),
         )
 
 

@@ -25,6 +25,7 @@ from keycluster.cluster.wire.hsm_officer import (
     ReadFacts,
     ReadStatus,
 )
+from keycluster.cluster.wire.hsm_rotation import ReadRotation, RotationState
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, supersedes
 from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink, request_challenge
@@ -370,6 +371,11 @@ class Officer:
             progress(f"reading the records of {removed.node}")
             async with self.link(removed) as link:
                 await source.read(link)
+                if self.tenant.rotations and (await link.ask(ReadRotation(), RotationState)).set_aside:
+                    raise OfficerFailed(
+                        f"{removed.node} has set aside keys that no other member has: nothing was removed. See "
+                        "`keycluster hsm rotate --resume`"
+                    )
             for reading in survivors:
                 progress(f"checking that {reading.node} has all {len(source.facts):,} of them")
                 async with self.link(reading) as link:

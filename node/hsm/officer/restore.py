@@ -64,6 +64,8 @@ class RestorePlan:
     keeps_quorum: bool = True
     tenant: Tenant | None = None
     """The tenant directory's CA, if there is a directory. It is the backup's, or a later one."""
+    journal: Sequence[JournalEntry] = ()
+    """All entries, including those before the backup, whose member may have missed them."""
 
     @property
     def current_tenant(self) -> Tenant:
@@ -71,9 +73,13 @@ class RestorePlan:
 
     @property
     def retires_recovery_key(self) -> bool:
-        """Whether the officer has replaced the backup's recovery key since."""
-        later = (entry.subject for entry in self.later if entry.event is Event.RECOVERY_KEY_SET)
-        is_replaced = any(key_id != self.backup.file.recovery_key_id for key_id in later)
+        """Whether the officer has replaced the backup's recovery key."""
+        own = self.backup.file.recovery_key_id
+        later, every = (
+            [entry.subject for entry in entries if entry.event is Event.RECOVERY_KEY_SET]
+            for entries in (self.later, self.journal)
+        )
+        is_replaced = any(key_id != own for key_id in later) or own in every[:-1]
         return is_replaced or self.current_tenant.ca != self.backup.file.header.ca
 
     def quorum(self) -> Quorum:

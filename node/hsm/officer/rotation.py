@@ -16,6 +16,7 @@ from keycluster.cluster.wire.hsm import Done, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_rotation import (
+    CERTIFICATES_MAX,
     REGIONS_MAX,
     ROTATIONS_MAX,
     BeginRotation,
@@ -24,17 +25,18 @@ from keycluster.cluster.wire.hsm_rotation import (
     RegionSession,
     Rotation,
     RotationState,
+    SettleSetAsideKeys,
 )
-from keycluster.node.hsm.ca_chain import rotation_name
+from keycluster.node.hsm.ca_chain import certificate_digest, rotation_name
 from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.officer.client import (
     PATIENCE_S,
     POLL_S,
-    REMOVAL_LEAP,
     Officer,
     OfficerFailed,
     read_status,
+    removal_version,
     unreached_by,
 )
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, recorded_certificate
@@ -46,6 +48,7 @@ from keycluster.node.identity.pki import hosts_of, renew_authority
 
 CODE_CHARS: Final = 16
 BEGIN_S_MAX: Final = 60.0
+SETTLE_S_MAX: Final = 600.0
 
 Save = Callable[[Tenant], None]
 """Writes the tenant directory durably."""
@@ -78,6 +81,10 @@ class RotationProgress:
     """Whether all members that took part wrap new keys under the new masking keys."""
     waiting: Mapping[NodeId, str]
     """The members that lack a part of the rotation, each with the reason."""
+    set_aside: Mapping[NodeId, RotationState]
+    """The members that have set keys aside."""
+    removed: tuple[NodeId, ...]
+    """The members that took part, and have been removed since. They may have the new masking keys."""
 
 
 async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int) -> RotationPlan:
@@ -116,7 +123,9 @@ async def valid_certificates(officer: Officer, *, now_s: int) -> tuple[ClientCer
 
     def is_valid(certificate: ClientCertificate) -> bool:
         issuer = chain.issuer_of(certificate.der)
-        is_accepted = issuer == chain.generation or (issuer is not None and now_s < chain.renew_by_s(issuer))
+        is_accepted = issuer == chain.generation or (
+            issuer is not None and chain.has_confirmed(certificate.der) and now_s < chain.renew_by_s(issuer)
+        )
         return is_accepted and now_s <= certificate.expires_s and not is_revoked(certificate, records.get)
 
     recorded = filter(None, map(recorded_certificate, records.facts.values()))
@@ -140,7 +149,14 @@ async def begin_rotation(
     )
     present, regions = tuple(each.node for each in plan.present), tuple(each.public_key for each in plan.regions)
     renew_by_s = now // SECOND + renewal_s if renewal_s else 0
-    rotation = Rotation(old.ca, authority.certificate, link_certificate, now, present, regions, renew_by_s)
+    kept = plan.certificates if renewal_s else ()
+    if len(kept) > CERTIFICATES_MAX:
+        raise OfficerFailed(
+            f"a rotation can keep at most {CERTIFICATES_MAX:,} client certificates valid, not {len(kept):,}: revoke "
+            "unused ones, or give --renewal-days 0"
+        )
+    digests = b"".join(certificate_digest(each.der) for each in kept)
+    rotation = Rotation(old.ca, authority.certificate, link_certificate, now, present, regions, renew_by_s, digests)
     record = old.signer.say(FactKind.ROTATION, rotation_name(plan.generation), rotation, version=plan.generation)
     new = old.rotated(record, authority.private_key)
     request = BeginRotation(
@@ -166,26 +182,28 @@ def _member_records(officer: Officer, plan: RotationPlan, tenant: Tenant) -> tup
         old = content_of(record, MemberFact)
         is_removed = old.is_removed or HsmMember(node, old.az, old.address, old.identity_key) not in kept
         member = msgspec.structs.replace(old, transport_key=b"", is_removed=is_removed)
-        version = record.version + (REMOVAL_LEAP if is_removed and not old.is_removed else 0)
+        version = removal_version(record.version) if is_removed and not old.is_removed else record.version
         records.append(tenant.signer.say(FactKind.MEMBER, record.name, member, version=version))
     return tuple(records)
 
 
 async def settle_proposal(officer: Officer, *, save: Save) -> None:
-    """Finds out whether the cluster has accepted an interrupted `begin_rotation`, and updates the tenant."""
+    """Finds out whether the cluster has accepted an interrupted `begin_rotation`, and if so updates the tenant.
+
+    Otherwise the proposal stays until the next one replaces it, since the request may still be in transit.
+    """
     tenant, proposed = officer.tenant, officer.tenant.proposed
     if proposed is None:
         return
     states, new = await officer.ask_each(read_rotation), tenant.rotated(proposed.record, proposed.private_key)
-    if not any(state.ca == new.ca for state in states.received.values()):
-        if proposed.member in states.missing:
-            raise OfficerFailed(
-                f"only {proposed.member} knows whether the interrupted rotation has begun, but it doesn't respond "
-                f"({states.missing[proposed.member]}): start or remove it"
-            )
-        new = replace(tenant, proposed=None)
-    save(new)
-    officer.use_tenant(new)
+    if any(state.ca == new.ca for state in states.received.values()):
+        save(new)
+        officer.use_tenant(new)
+    elif proposed.member not in states.received and states.missing:  # It may have passed the rotation on.
+        silent = "; ".join(f"{node}: {reason}" for node, reason in states.missing.items())
+        raise OfficerFailed(
+            f"the interrupted rotation may have begun at members that don't respond ({silent}): start or remove them"
+        )
 
 
 async def continue_rotation(
@@ -217,7 +235,23 @@ async def continue_rotation(
                 progress(f"distributing the certificate and masking keys: {member.node}")
             reasons[member.node] = await _continue_at(officer, member, states.received[member.node], environment)
     waiting = {node: reasons[node] or "it doesn't use the new masking keys yet" for node in behind} | states.missing
-    return RotationProgress(present.isdisjoint(waiting), dict(sorted(waiting.items())))
+    return RotationProgress(
+        present.isdisjoint(waiting),
+        dict(sorted(waiting.items())),
+        {node: state for node, state in states.received.items() if state.set_aside},
+        tuple(node for node in tenant.chain.rotations[-1].present if node not in living),
+    )
+
+
+async def settle_set_aside_keys(officer: Officer, node: str, *, keep: bool) -> None:
+    """Has a member that missed a rotation keep or destroy the keys that it has set aside."""
+    member = next((member for member in officer.members if member.node == node), None)
+    if member is None:
+        raise OfficerFailed(f"{node} is not a member")
+    async with officer.link(member) as link:
+        if (await read_rotation(link)).set_aside:
+            await link.have_approved(request := SettleSetAsideKeys(keep))
+            await link.ask(request, Done, deadline=trio.current_time() + SETTLE_S_MAX)
 
 
 def _has_rotated(state: RotationState, tenant: Tenant) -> bool:

@@ -1,6 +1,6 @@
 """The transaction with which a member switches to a new CA (docs/internals/decisions/hsm-rotation.md)."""
 
-from collections.abc import AsyncIterator, Container, Iterable, Iterator, Sequence
+from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
 from contextlib import asynccontextmanager, contextmanager
 
 import trio
@@ -8,8 +8,7 @@ import trio
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.node.hsm.ca_chain import CaChain
-from keycluster.node.hsm.facts import RecordId, RecordRefused, check_record, content_of, merge
-from keycluster.node.hsm.state.certificates import recorded_certificate
+from keycluster.node.hsm.facts import RecordId, RecordRefused, check_record, content_of, has_key, merge
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 
 
@@ -20,15 +19,15 @@ def adoption(
     *,
     cluster_id: str,
     me: NodeId,
-    vouched: Container[bytes] | None,
+    vouched: Mapping[RecordId, bytes] | None,
 ) -> StoreUpdate:
     """Returns the update that stores a longer chain, with those of `records` that its CA has signed.
 
     It erases the retired CA's records, and those of members that the new CA doesn't know. Raises `RecordRefused`.
 
     A member that missed the rotation passes the signatures of a rotated peer's records as `vouched`. It loses all other
-    records that it has stored since, because the retired CA may have caused them. It also loses earlier certificates
-    and quorum settings that only it has, because the officer couldn't see those when confirming the rotation.
+    records that it has stored since, because the retired CA may have caused them, but sets the keys among them aside.
+    It also loses earlier quorum settings that only it has, because the officers didn't see those.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
@@ -41,16 +40,22 @@ def adoption(
     began = chain.rotations[sum(1 for _ in store.of(FactKind.ROTATION))].time
 
     def is_suspect(record: Fact) -> bool:
-        if vouched is None or record.signature in vouched:
+        name = record.kind, record.name
+        if vouched is None or vouched.get(name) == record.signature:
             return False
-        gives_control = record.kind is FactKind.QUORUM or recorded_certificate(record) is not None
-        return gives_control or store.stored_at[record.kind, record.name] >= began
+        return record.kind is FactKind.QUORUM or store.stored_at[name] >= began
+
+    def is_foreign(record: Fact) -> bool:
+        return record.origin == OFFICER or before.get(record.origin) != after.get(record.origin)
+
+    def may_be_only_copy(record: Fact) -> bool:
+        is_key = has_key(record) or record.kind is FactKind.OBJECT_ATTRIBUTES
+        return is_key and (record.kind, record.name) not in (vouched or {}) and not store.is_withheld(record)
 
     erased = [
         record
         for _, record in store.after(0)
-        if (record.kind, record.name) not in written
-        and (record.origin == OFFICER or before.get(record.origin) != after.get(record.origin) or is_suspect(record))
+        if (record.kind, record.name) not in written and (is_foreign(record) or is_suspect(record))
     ]
     # An erased record may have superseded one that the other members still have.
     must_reread = any(record.origin != OFFICER for record in erased)
@@ -58,7 +63,21 @@ def adoption(
         list(written.values()),
         erased=[(record.kind, record.name) for record in erased],
         places=dict.fromkeys(store.places, 0) if must_reread else {},
+        set_aside=[record for record in erased if not is_foreign(record) and may_be_only_copy(record)],
     )
+
+
+def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:
+    """Raises `RecordRefused` unless the new CA has kept the peer that has sent `records`.
+
+    A removed member is told of the rotation too. If it could pass that on, it would choose which records survive.
+    """
+    for record in (each for each in records if each.kind is FactKind.MEMBER):
+        check_record(record, cluster_id=cluster_id, key_of={OFFICER: chain.officer_key}.get)
+        member = content_of(record, MemberFact)
+        if member.identity_key == identity_key and not member.is_removed:
+            return
+    raise RecordRefused("the member that has sent the rotation doesn't belong to the cluster after it")
 
 
 def _identity_keys(records: Iterable[Fact]) -> dict[str, bytes]:

@@ -33,7 +33,8 @@ from keycluster.cluster.wire.hsm_officer import (
     TakeFacts,
     Taken,
 )
-from keycluster.node.hsm.facts import RecordRefused
+from keycluster.node.hsm.facts import RecordId, RecordRefused
+from keycluster.node.hsm.state.adoption import check_source
 from keycluster.node.hsm.state.durability import is_cut_off
 from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -213,13 +214,13 @@ class PeerConnections:
         identity, cas = self._identity(), self._sharing.chain.cas
         try:
             async with connected(member, network=self._network, identity=identity, tenant_ca=cas) as link:
-                await self._use(member.node, link, backoff)
+                await self._use(member, link, backoff)
         except (LinkLost, HsmRefusal) as error:
             log.debug("no connection to another member", member=member.node, reason=str(error))
 
-    async def _use(self, node: NodeId, link: HsmLink, backoff: Backoff) -> None:
+    async def _use(self, member: HsmMember, link: HsmLink, backoff: Backoff) -> None:
         """Introduces this node to a member, then polls it for new records. Raises `LinkLost` or `HsmRefusal`."""
-        own, _ = self._sharing.members()[self._sharing.me.node]
+        node, (own, _) = member.node, self._sharing.members()[self._sharing.me.node]
         try:
             await link.ask(Introduce(own), Done)
         except HsmRefusal as refusal:  # If this member was removed, the first poll will show that.
@@ -230,7 +231,7 @@ class PeerConnections:
             while True:
                 began = trio.current_time()
                 pause = self._pauses[node] = trio.CancelScope()
-                await self._catch_up(node, link)
+                await self._catch_up(member, link)
                 self._polled_at[node] = began
                 # On every poll: an older key may arrive late, through a third member.
                 await self._get_encryptions(link)
@@ -246,14 +247,15 @@ class PeerConnections:
             if self._links.get(node) is link:
                 del self._links[node]
 
-    async def _catch_up(self, node: NodeId, link: HsmLink) -> None:
+    async def _catch_up(self, member: HsmMember, link: HsmLink) -> None:
         """Fetches all of a member's new records. Keys that the token can't import now are fetched again later."""
+        node = member.node
         after, lacking = self._sharing.store.places.get(node, 0), ""
         while True:
             chain = self._sharing.chain
             response = await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION, ca_id=chain.id), Facts)
             if response.rotations:
-                await self._adopt(link, response)
+                await self._adopt(member, link, response)
             with trio.CancelScope(shield=True):  # Learning of the member's removal cancels this task.
                 learnt = await self._sharing.learn([*response.members, *response.facts], sender=(node, response.ca_id))
             if node in (others := self._sharing.others()):
@@ -276,7 +278,7 @@ class PeerConnections:
         else:
             self.synced_at[node] = trio.current_time()
 
-    async def _adopt(self, link: HsmLink, response: Facts) -> None:
+    async def _adopt(self, member: HsmMember, link: HsmLink, response: Facts) -> None:
         """Switches to the CA that a member obeys.
 
         If this node missed the rotation, the retired CA may have commanded it since. So it discards later records
@@ -286,6 +288,7 @@ class PeerConnections:
         sharing, records, vouched = self._sharing, [*response.rotations, *response.members], None
         try:
             chain = sharing.chain.extended(records, cluster_id=sharing.me.cluster_id)
+            check_source(chain, response.members, cluster_id=sharing.me.cluster_id, identity_key=member.identity_key)
             if not chain.has_taken_part(sharing.me.node, since=sharing.chain.generation):
                 vouched = await _signatures(link)
                 if chain.id in sharing.chain.ids:  # Another connection was faster.
@@ -311,11 +314,11 @@ class PeerConnections:
             await self._sharing.change_keys(materials, add)
 
 
-async def _signatures(link: HsmLink) -> set[bytes]:
+async def _signatures(link: HsmLink) -> dict[RecordId, bytes]:
     """Returns the signatures of all of a member's records."""
-    signatures: set[bytes] = set()
+    signatures: dict[RecordId, bytes] = {}
     after = 0
     while (page := await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION), Facts)).last != after:
-        signatures.update(record.signature for record in page.facts)
+        signatures.update({(record.kind, record.name): record.signature for record in page.facts})
         after = page.last
     return signatures

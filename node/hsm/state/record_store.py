@@ -12,6 +12,7 @@ A record's *place* is its sequence number in this store. Other members use it as
     2  keys                     material name → `LocalKeyState`. Without a record, it awaits deletion from the token
     3  places                   another member's id → the last place read from that member
     4  withheld                 name of an object's record → 0, until a second AZ is known to have it
+    5  set aside                kind u8 ‖ name → a fact that awaits the officer's decision (`set_aside.py`)
 
 `write` runs in a worker thread, one call at a time. `remember` then updates the in-memory copy on the event loop.
 """
@@ -54,6 +55,7 @@ class _Table(IntEnum):
     KEYS = 2
     PLACES = 3
     WITHHELD = 4
+    SET_ASIDE = 5
 
 
 class LocalKeyState(Struct, frozen=True, array_like=True):
@@ -87,6 +89,9 @@ class StoreUpdate:
     withheld: Sequence[bytes] = ()
     """Names of the new KMIP objects in `records` that clients must not see until another AZ has a copy. A later update
     that writes the record without listing it here makes it visible."""
+    set_aside: Sequence[Fact] = ()
+    settled: Sequence[RecordId] = ()
+    """The records that are no longer set aside."""
     time: int = 0
     """Nanoseconds since 1970."""
 
@@ -107,6 +112,7 @@ class RecordStore:
         self.keys: dict[bytes, LocalKeyState] = {}
         self.places: dict[NodeId, int] = {}
         self.withheld: set[bytes] = set()
+        self.set_aside: dict[RecordId, Fact] = {}
         self._load()
         self.has_revocations = any(self.of(FactKind.REVOCATION))
         self.link_version = max((kind.link_version for kind, _ in self._records), default=1)
@@ -172,6 +178,10 @@ class RecordStore:
                 _delete(connection, _Table.WITHHELD, released)
             for withheld in change.withheld:
                 self._put(connection, _Table.WITHHELD, withheld, 0)
+            for record in change.set_aside:
+                self._put(connection, _Table.SET_ASIDE, _row_name((record.kind, record.name)), record)
+            for name in change.settled:
+                _delete(connection, _Table.SET_ASIDE, _row_name(name))
         if self._database.wal_is_large:
             self._database.checkpoint()
 
@@ -188,6 +198,9 @@ class RecordStore:
         self.places.update(change.places)
         self.withheld.difference_update(self._released(change))
         self.withheld.update(change.withheld)
+        self.set_aside.update({(record.kind, record.name): record for record in change.set_aside})
+        for name in change.settled:
+            self.set_aside.pop(name, None)
         self.has_revocations |= any(record.kind is FactKind.REVOCATION for record in change.records)
         self.link_version = max([self.link_version, *(record.kind.link_version for record in change.records)])
 
@@ -211,6 +224,9 @@ class RecordStore:
                 self.keys[key] = msgspec.msgpack.decode(content, type=LocalKeyState)
             elif table == _Table.WITHHELD:
                 self.withheld.add(key)
+            elif table == _Table.SET_ASIDE:
+                record = msgspec.msgpack.decode(content, type=Fact)
+                self.set_aside[record.kind, record.name] = record
             else:
                 self.places[NodeId(key.decode())] = msgspec.msgpack.decode(content, type=int)
         self._order.sort()

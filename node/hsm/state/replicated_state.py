@@ -11,7 +11,7 @@ AZs. So any member may serve every object that it has and isn't withholding.
 """
 
 import dataclasses
-from collections.abc import Callable, Container, Iterable, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -29,6 +29,7 @@ from keycluster.cluster.wire.hsm_custody import RECORD_NAME
 from keycluster.cluster.wire.hsm_facts import OFFICER, CryptoUserFact, Fact, FactKind, KeyFact, MemberFact
 from keycluster.node.hsm.ca_chain import CaChain
 from keycluster.node.hsm.facts import (
+    RecordId,
     RecordRefused,
     RecordSigner,
     check_record,
@@ -170,7 +171,7 @@ class ReplicatedState:
 
     # Rotations.
 
-    async def adopt(self, records: Sequence[Fact], *, vouched: Container[bytes] | None = None) -> None:
+    async def adopt(self, records: Sequence[Fact], *, vouched: Mapping[RecordId, bytes] | None = None) -> None:
         """Switches to the CA of the newest `ROTATION` record. `records` must include all member records from that CA.
 
         A member that missed the rotation passes the signatures of a peer's records as `vouched` (see `adoption`).
@@ -193,6 +194,9 @@ class ReplicatedState:
                 self.objects.reindex()
             if self.is_removed:
                 await self.materials.zeroise()
+
+    async def forget_set_aside(self, names: Sequence[RecordId]) -> None:
+        await self._write_in_turn(StoreUpdate(settled=names))
 
     async def note_masking_keys(self) -> None:
         self.held_generation = max((id_.generation for id_ in await self._token.masking_keys()), default=0)

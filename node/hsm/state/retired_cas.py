@@ -1,7 +1,7 @@
 """Decides which client certificates from retired CAs a member still accepts.
 
 TLS trusts every CA that the cluster has had, so this check must precede each request. Whoever has a retired CA's key
-can issue any certificate, so only those count that the cluster knew at the rotation.
+can issue any certificate, so only those count that the officer confirmed in the rotation.
 """
 
 from functools import lru_cache
@@ -9,7 +9,7 @@ from typing import Final
 
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
-from keycluster.cluster.wire.hsm_facts import OFFICER, FactKind
+from keycluster.cluster.wire.hsm_facts import OFFICER
 from keycluster.node.hsm.ca_chain import VERIFIED_MAX
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -35,8 +35,7 @@ def check_issuer(certificate: bytes, state: ReplicatedState, *, now_s: int) -> N
     if client.name == OFFICER:
         raise HsmRefusal(HsmCode.NOT_ALLOWED, RETIRED_OFFICER)
     if client.name.startswith((KMIP_CLIENT, CRYPTO_USER)):
-        recorded = state.store.get(FactKind.OBJECT, client.record_name)
-        if recorded is None or recorded.content != certificate or now_s >= chain.renew_by_s(issuer):
+        if not chain.has_confirmed(certificate) or now_s >= chain.renew_by_s(issuer):
             text = f"certificate {client.serial} is from a retired CA: the officer must issue a new one"
             raise HsmRefusal(HsmCode.NOT_ALLOWED, text)
     elif public_key not in chain.rotations[-1].regions:

@@ -39,7 +39,7 @@ from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.ceremony import join_cluster
 from keycluster.node.hsm.officer.journal import JournalEntry, entry_for
 from keycluster.node.hsm.officer.link import OfficerHooks
-from keycluster.node.hsm.officer.rotation import continue_rotation
+from keycluster.node.hsm.officer.rotation import continue_rotation, settle_set_aside_keys
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.objects import Account
@@ -247,10 +247,15 @@ class Model:
         for place, node in list(self.living.items()):
             if not self.has_rotated(node) and rotated.isdisjoint(node.sharing.others()):
                 await self._lose(place)
-        # Such a member discards certificates that only it has, and whatever a retired CA has done there.
+        # Such a member discards whatever a retired CA has done there. The officer confirms no certificate that only
+        # it has.
         trusted = [node for node in self.living.values() if self.has_rotated(node)]
-        fragile = [item for item in self.items if isinstance(item, CryptoUser) or item in self.attacked]
-        self.keep([item for item in self.items if item not in fragile or any(map(item.is_held_by, trusted))])
+        self.keep([item for item in self.items if item not in self.attacked or any(map(item.is_held_by, trusted))])
+        self.keep([item for item in self.items if not isinstance(item, CryptoUser) or self._is_accepted(item)])
+
+    def _is_accepted(self, user: CryptoUser) -> bool:
+        chain, certificate = self.cluster.tenant.chain, user.certificate.der
+        return chain.issuer_of(certificate) == chain.generation or chain.has_confirmed(certificate)
 
     async def _lose(self, place: int) -> None:
         if place in self.cluster.running:
@@ -431,7 +436,10 @@ class Model:
         await self.remove_lost()
         await cluster.until_all_serve()
         if cluster.tenant.rotations:
-            assert not (await continue_rotation(self.officer, environment=cluster.environment)).waiting
+            progress = await continue_rotation(self.officer, environment=cluster.environment)
+            assert not progress.waiting
+            for member in progress.set_aside:  # None was acknowledged: the model stops a member when it removes it.
+                await settle_set_aside_keys(self.officer, member, keep=False)
         await self._until_settled()
         for item in self.items:
             if item.state is State.REVOKING:

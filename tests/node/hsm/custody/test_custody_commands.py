@@ -146,7 +146,9 @@ async def test_rotation_and_restores_around_it(tmp_path, hsm, monkeypatch):
         with monkeypatch.context() as patched:
             patched.setattr("keycluster.cli.hsm.rotate.write_backup_file", fail)
             await hsm(f"{rotate} {confirm}", 1)
-        printed = await hsm(f"{rotate} {confirm}", 1)
+        for flag in ("--remove hsm-c", "--renewal-days 0", "--shares-to elsewhere"):
+            assert f"{flag.split()[0]} can't change rotation 1" in await hsm(f"{rotate} {confirm} {flag}", 1)
+        printed = await hsm(f"{rotate} {confirm} --renewal-days 30", 1)
         assert all(text in printed for text in ("rotation 1 is complete", "hsm-c lacks", "kmip/db", "stay exposed"))
         assert "passphrase doesn't open" in await hsm(f"status {TENANT}", 1)
         assert "retired this tenant" in await hsm("users list --tenant copy --passphrase-file passphrase", 1)
@@ -154,7 +156,12 @@ async def test_rotation_and_restores_around_it(tmp_path, hsm, monkeypatch):
         await cluster.until_all_serve()
         current = "--tenant tenant --passphrase-file next"
         assert "rotate --resume" in await hsm(f"status {current}", 1)
-        assert json.loads(await hsm(f"rotate --resume --json {current}"))["Missing"] == []
+        for flag in ("--remove hsm-c", "--backup another", "--new-passphrase-file next"):
+            assert f"{flag.split()[0]} can't change rotation 1" in await hsm(f"rotate --resume {flag} {current}", 1)
+        assert "need --resume" in await hsm(f"rotate --keep-keys hsm-c {current}", 2)
+        assert "both kept" in await hsm(f"rotate --resume --keep-keys hsm-c --discard-keys hsm-c {current}", 2)
+        assert "hsm-x is not a member" in await hsm(f"rotate --resume --keep-keys hsm-x {current}", 1)
+        assert json.loads(await hsm(f"rotate --resume --discard-keys hsm-c --json {current}"))["Missing"] == []
         await hsm(f"status {current}")
         for name in "xyz":
             write(f"{name}.toml", CONFIG.format(name=name, address=free_address()))
@@ -165,6 +172,20 @@ async def test_rotation_and_restores_around_it(tmp_path, hsm, monkeypatch):
     await hsm(f"restore {later} --config y.toml {lost}")
     assert read("lost/ca.pem") == read("tenant/ca.pem") != read("copy/ca.pem")
     assert "the later rotation stays in force" in await hsm(f"restore {earlier} --config z.toml {current}")
+
+
+async def test_a_rotation_says_that_a_member_removed_during_it_may_have_the_new_keys(tmp_path, hsm, monkeypatch):
+    async with hsm_cluster(tmp_path / "members", azs="abc") as cluster:
+        create_tenant_directory(cluster)
+        rotate = f"rotate --backup later --shares 1/1 --shares-to new {TENANT}"
+        rotate += " " + re.search(r"--confirm \w+", await hsm(rotate, 1))[0]
+        with monkeypatch.context() as patched:
+            patched.setattr("keycluster.cli.hsm.rotate.write_backup_file", fail)
+            await hsm(rotate, 1)
+        await hsm(f"remove hsm-c {TENANT}")
+        printed = await hsm(rotate, 1)
+        assert "hsm-c may have got the new masking keys" in printed
+        assert "is complete" not in printed
 
 
 def fail(*_):

@@ -3,6 +3,7 @@
 import copy
 from contextlib import suppress
 from dataclasses import replace
+from itertools import product
 
 import msgspec
 import pytest
@@ -21,17 +22,26 @@ from keycluster.cluster.wire.hsm import (
 )
 from keycluster.cluster.wire.hsm_applications import Attributes, DeleteCryptoUser, SetCryptoUser
 from keycluster.cluster.wire.hsm_custody import BeginBackup
-from keycluster.cluster.wire.hsm_facts import FactKind, KeyFact, MemberFact, ObjectFact
+from keycluster.cluster.wire.hsm_facts import (
+    FACT_BYTES_MAX,
+    FACT_VERSION_MAX,
+    MEMBERS_MAX,
+    FactKind,
+    KeyFact,
+    MemberFact,
+    ObjectFact,
+)
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import (
     ChangeMember,
+    Facts,
     Introduce,
     ReadFacts,
     ReadStatus,
     RecordCertificate,
     SetPassword,
 )
-from keycluster.cluster.wire.hsm_rotation import BeginRotation
+from keycluster.cluster.wire.hsm_rotation import CERTIFICATES_MAX, DIGEST_BYTES, REGIONS_MAX, BeginRotation, Rotation
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.facts import (
     KMIP_KEY,
@@ -46,7 +56,12 @@ from keycluster.node.hsm.officer import Officer, OfficerFailed, read_status, rot
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.ceremony import join_cluster, renew_member
 from keycluster.node.hsm.officer.link import OfficerLink
-from keycluster.node.hsm.officer.rotation import continue_rotation, settle_proposal, valid_certificates
+from keycluster.node.hsm.officer.rotation import (
+    continue_rotation,
+    settle_proposal,
+    settle_set_aside_keys,
+    valid_certificates,
+)
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.token.interface import KeyNotAccepted, TokenKind
 from keycluster.node.hsm.token.masking import MaskingKeyId
@@ -173,6 +188,9 @@ async def test_a_member_cannot_plant_anything_for_the_rotation_that_removes_it(t
         spread = await MaskingKeys(rogue.sharing, rogue.others, token=rogue.token).spread(set(), generators=[])
         assert spread.missing == ("hsm-a", "hsm-b")
         assert await honest.token.masking_keys() == {MaskingKeyId(0)}
+        record, member = honest.sharing.members()["hsm-x"]
+        last = hsm.tenant.signer.say(record.kind, record.name, member, version=FACT_VERSION_MAX)
+        await send(hsm.officer, ChangeMember(last))
         assert await rotate(hsm, remove=["hsm-x"]) == []
 
 
@@ -264,6 +282,107 @@ async def test_a_member_that_missed_it_discards_what_the_retired_ca_commanded(tm
         assert (await as_officer(thief, absent, ReadStatus())).code is HsmCode.NOT_ALLOWED
 
 
+async def test_a_removed_member_cannot_pass_the_rotation_on(tmp_path):
+    """Otherwise it would vouch for what the retired CA has commanded at an absent member."""
+    async with hsm_cluster(tmp_path, azs="abcx") as hsm:
+        await partition(hsm, [0, 1], [2, 3])
+        await rotate(hsm, remove=["hsm-x"], patience_s=1)
+        absent, rogue = hsm.running[2], hsm.running[3]
+        async with hsm.link(0, identity=rogue.others._identity(), log_in=False) as link:
+            told = await link.ask(ReadFacts(link_version=3), Facts)
+        honest, polls = rogue.members.read_facts, []
+
+        async def passing_on(public_key, request):
+            polls.append(request)
+            page = await honest(public_key, request)
+            return msgspec.structs.replace(page, members=told.members, rotations=told.rotations)
+
+        rogue.members.read_facts = passing_on
+        await hsm.until(lambda: len(polls) >= 3 or absent.sharing.chain.generation)
+        assert absent.sharing.chain.generation == 0
+        await hsm.stop(3)
+        hsm.cuts.clear()
+        await hsm.until(lambda: absent.sharing.chain.generation == 1)
+
+
+async def partition(hsm, side, other_side):
+    for one, other in product(side, other_side):
+        await hsm.cut(one, other)
+    await hsm.until(lambda: all(len(hsm.running[place].others.reached) < len(side) for place in side))
+
+
+async def test_only_the_confirmed_certificates_stay_valid(tmp_path, monkeypatch):
+    have_approved = OfficerLink.have_approved
+    async with kmip_cluster(tmp_path) as cluster:
+        owner, stolen = cluster.certify("kmip/db"), cluster.certify("kmip/db/thief")
+        uid = await in_thread(pykmip_client.create, owner, cluster.port(0))
+
+        async def record_another(link, request):
+            if type(request) is BeginRotation:
+                assert await in_thread(pykmip_client.get, stolen, cluster.port(0), uid) == ""
+            await have_approved(link, request)
+
+        with monkeypatch.context() as patched:
+            patched.setattr(rotation, "CERTIFICATES_MAX", 0)
+            with pytest.raises(OfficerFailed, match="at most 0 client certificates valid, not 1"):
+                await begin(cluster.hsm)
+        monkeypatch.setattr(OfficerLink, "have_approved", record_another)
+        await rotate(cluster.hsm)
+        assert await in_thread(pykmip_client.get, owner, cluster.port(0), uid) == ""
+        assert await in_thread(pykmip_client.get, stolen, cluster.port(0), uid) == "PERMISSION_DENIED"
+        assert [each.name for each in await valid_certificates(cluster.hsm.officer, now_s=0)] == ["kmip/db"]
+
+
+def test_the_largest_rotation_fits_into_a_record():
+    der, present = bytes(1_024), tuple(f"{number:064}" for number in range(MEMBERS_MAX))
+    largest = Rotation(
+        der, der, der, 2**62, present, (bytes(128),) * REGIONS_MAX, 2**37, bytes(CERTIFICATES_MAX * DIGEST_BYTES)
+    )
+    assert len(msgspec.msgpack.encode(largest)) <= FACT_BYTES_MAX
+
+
+@pytest.mark.parametrize("keep", [True, False])
+async def test_keys_that_an_absent_and_a_removed_member_acknowledged_await_the_officer(tmp_path, keep):
+    async with application_cluster(tmp_path, azs="abcd") as cluster:
+        hsm, web = cluster.hsm, await cluster.user("web", places=[2])
+        await partition(hsm, [0, 1], [2, 3])
+        async with hsm.link(0):
+            await rotate(hsm, remove=["hsm-d"], patience_s=1)
+        ciphertext = await make_key(hsm, EARLIER, 2)
+        key = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
+        for place in (0, 2):  # The absent member's material for this key is exposed, so it must never be kept.
+            await make_key(hsm, LATER, place)
+        hsm.cuts.clear()
+        await hsm.until(lambda: hsm.running[2].sharing.chain.generation == 1)
+        for place in (3, 2):
+            await hsm.stop(place)
+        await hsm.start(2)
+        await hsm.until(lambda: hsm.running[2].others.has_caught_up)
+        assert "masking keys" in await hsm.running[2].members.public_trouble()
+        await continue_rotation(hsm.officer, environment=hsm.environment)
+        await hsm.until(lambda: LATER in hsm.running[2].sharing.keys)
+        progress = await continue_rotation(hsm.officer, environment=hsm.environment)
+        assert sorted(progress.set_aside["hsm-c"].set_aside_listed) == [
+            f"application object {key.name.hex()}, 'tls' of 'web'",
+            f"key {EARLIER.hex()}",
+        ]
+        assert "set aside 2 keys" in (await hsm.officer.statuses())["hsm-c"].trouble
+        assert await code_of(decrypts(hsm, EARLIER, ciphertext, 2)) is not None
+        with pytest.raises(OfficerFailed, match="set aside"):
+            await hsm.officer.remove("hsm-c")
+
+        await settle_set_aside_keys(hsm.officer, "hsm-c", keep=keep)
+        assert (hsm.running[2].sharing.store.set_aside, hsm.running[2].members.rotation_trouble()) == ({}, "")
+        assert [*map(masking_generation, hsm.running[2].sharing.keys[LATER].values())] == [1]
+        assert (EARLIER in hsm.running[2].sharing.keys) is keep
+        if keep:
+            await hsm.until(lambda: key.name in hsm.running[0].sharing.objects.by_name)
+            assert await decrypts(hsm, EARLIER, ciphertext)
+            elsewhere = cluster.client("web", places=[0])
+            await elsewhere.log_in("web", PASSWORD)
+            await sign_and_verify(elsewhere, key)
+
+
 async def test_a_member_that_missed_it_keeps_earlier_keys_but_no_hidden_credentials(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await hsm.cut(0, 1)
@@ -339,11 +458,16 @@ async def test_an_officer_that_is_interrupted_keeps_the_ca_that_the_cluster_obey
         officer = Officer(saved[-1], hsm.members, environment=hsm.environment)
         if not arrives:
             await hsm.stop(0)
-            with pytest.raises(OfficerFailed, match="only hsm-a knows"):
+            with pytest.raises(OfficerFailed, match=r"may have begun at members that don't respond \(hsm-a"):
                 await settle_proposal(officer, save=saved.append)
             await hsm.start(0)
+            await hsm.stop(1)
+            # If the first member was removed instead, it may have passed the rotation on before.
+            without_first = Officer(saved[-1], hsm.members[1:], environment=hsm.environment)
+            with pytest.raises(OfficerFailed, match=r"may have begun at members that don't respond \(hsm-b"):
+                await settle_proposal(without_first, save=saved.append)
         await settle_proposal(officer, save=saved.append)
-        assert (saved[-1].proposed, saved[-1].is_rotating) == (None, arrives)
+        assert (saved[-1].proposed is None, saved[-1].is_rotating) == (arrives, arrives)
         assert saved[-1].ca == hsm.running[0].sharing.chain.ca
 
 

@@ -40,6 +40,7 @@ from tests.support.node.hsm.custody import (
     SHARED_KEY,
     lose_and_restore,
     officer_with,
+    opened_backup,
     require_two_of_three,
     send,
     set_recovery_key,
@@ -196,3 +197,14 @@ def test_the_journal_orders_by_position_and_otherwise_by_time():
     entries = [before, JournalEntry(2, Event.BACKUP, "01"), after]
     assert entries_after(entries, backup_id=b"\1", created_s=5) == [after]
     assert entries_after(entries, backup_id=b"\2", created_s=5) == [before]
+
+
+async def test_a_recovery_key_that_was_replaced_before_the_backup_stays_retired(tmp_path):
+    """The member that made the backup may have missed the replacement."""
+    async with hsm_cluster(tmp_path) as hsm:
+        await set_recovery_key(hsm.officer, hsm)
+        backup = opened_backup(hsm, (await fetch_backup(hsm.officer)).content)
+    own, other = (JournalEntry(0, Event.RECOVERY_KEY_SET, key) for key in (backup.file.recovery_key_id, "another"))
+    assert RestorePlan(backup, journal=[own, other]).retires_recovery_key
+    assert not RestorePlan(backup, journal=[other, own]).retires_recovery_key
+    assert not RestorePlan(backup, journal=[other]).retires_recovery_key  # A rotation's key has no entry.
