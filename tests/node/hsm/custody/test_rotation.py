@@ -298,7 +298,7 @@ async def test_a_removed_member_cannot_pass_the_rotation_on(tmp_path):
             return msgspec.structs.replace(page, members=told.members, rotations=told.rotations)
 
         rogue.members.read_facts = passing_on
-        await hsm.until(lambda: len(polls) >= 3 or absent.sharing.chain.generation)
+        await hsm.until(lambda: len(polls) >= 5 or absent.sharing.chain.generation)  # An adoption needs three.
         assert absent.sharing.chain.generation == 0
         await hsm.stop(3)
         hsm.cuts.clear()
