@@ -5,6 +5,7 @@ from dataclasses import dataclass
 from typing import Any
 
 from keycluster.cluster.wire.hsm import HsmMessage, HsmRole
+from keycluster.cluster.wire.hsm_facts import PasswordHash
 
 
 @dataclass(slots=True)
@@ -23,6 +24,8 @@ class ClientSession:
     """The serial number of an application's certificate, in hexadecimal. Empty for other clients."""
     certificate: bytes = b""
     """The client's certificate, in DER."""
+    password: PasswordHash | None = None
+    """The password that this client logged in with as a crypto user, or has set since."""
 
     @property
     def is_application(self) -> bool:

@@ -136,6 +136,8 @@ class KnownCluster:
     cluster_id: str = ""
     members: tuple[HsmMember, ...] = ()
     logs: dict[str, LogPosition] = field(default_factory=dict)
+    unconfirmed: tuple[HsmMember, ...] = ()
+    """The removed members that aren't known to have destroyed their keys."""
 
 
 # The CA.
@@ -225,15 +227,8 @@ def open_tenant(folder: Path, passphrase: bytes, *, disk: Disk) -> Tenant:
 def write_known(folder: Path, known: KnownCluster, *, disk: Disk) -> None:
     content = {
         "cluster_id": known.cluster_id,
-        "members": [
-            {
-                "node": member.node,
-                "az": member.az,
-                "address": member.address,
-                "identity_key": b64encode(member.identity_key).decode(),
-            }
-            for member in known.members
-        ],
+        "members": [_member_json(member) for member in known.members],
+        "unconfirmed": [_member_json(member) for member in known.unconfirmed],
         "logs": {node: {"entries": log.entries, "head": log.head.hex()} for node, log in known.logs.items()},
     }
     disk.replace(folder / MEMBERS_NAME, json.dumps(content, indent=2).encode() + b"\n")
@@ -246,13 +241,22 @@ def read_known(folder: Path, *, disk: Disk) -> KnownCluster:
         return KnownCluster()
     try:
         found = json.loads(read_text(content))
-        members = tuple(
-            HsmMember(NodeId(m["node"]), m["az"], m["address"], b64decode(m["identity_key"], validate=True))
-            for m in found["members"]
-        )
+        members = tuple(map(_member_of, found["members"]))
         logs = {
             node: LogPosition(int(log["entries"]), bytes.fromhex(log["head"])) for node, log in found["logs"].items()
         }
-        return KnownCluster(str(found["cluster_id"]), members, logs)
+        return KnownCluster(
+            str(found["cluster_id"]), members, logs, tuple(map(_member_of, found.get("unconfirmed", ())))
+        )
     except (ValueError, KeyError, TypeError, AttributeError):
         raise TenantMissing(f"{folder / MEMBERS_NAME} is malformed") from None
+
+
+def _member_json(member: HsmMember) -> dict[str, str]:
+    identity_key = b64encode(member.identity_key).decode()
+    return {"node": member.node, "az": member.az, "address": member.address, "identity_key": identity_key}
+
+
+def _member_of(found: dict[str, str]) -> HsmMember:
+    identity_key = b64decode(found["identity_key"], validate=True)
+    return HsmMember(NodeId(found["node"]), found["az"], found["address"], identity_key)

@@ -145,12 +145,17 @@ class PasswordLogins(ABC, Generic[U]):
         """Changes the logged-in user's own password. Its sessions continue. Raises `HsmRefusal`."""
         async with self._login_turn(client.user):  # So that one user can't fill the queue of password hashes.
             new = await self._passwords.hash(password)
-            self.check(client)
+            await self._authorise_change(client)
+            client.password = new
             user = msgspec.structs.replace(self._existing(client.user), password=new)
             # The later of two concurrent changes wins, because the version counts the seconds since the officer's.
             officer_s = self._version(client.user) // OFFICER_LEAP
             by_time = officer_s * OFFICER_LEAP + self._version_time_s(user) - officer_s
             return await self._change(client.user, user, leap=max(1, by_time - self._version(client.user)))
+
+    async def _authorise_change(self, client: ClientSession) -> None:
+        """Raises `HsmRefusal` unless the client may replace the password that this member has when this returns."""
+        self.check(client)
 
     async def delete(self, name: str) -> Spread:
         """Deletes a user. Repeating that sends the deletion again, in case it wasn't durable. Raises `HsmRefusal`."""

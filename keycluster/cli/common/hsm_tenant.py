@@ -135,6 +135,9 @@ def report_change(output: Output, value: Mapping[str, Any], lines: Sequence[str]
 
 def report_outcome(output: Output, value: Mapping[str, Any], lines: Sequence[str], outcome: Outcome) -> int:
     """Prints the result of `Officer.update`. Returns the exit status."""
+    if outcome.refusals:
+        value = {**value, "Refusals": dict(outcome.refusals)}
+        lines = [*lines, *(f"REFUSED by {node}: {why}" for node, why in outcome.refusals.items())]
     if not outcome.is_durable:
         lines = [*lines, NOT_DURABLE_TEXT]
     return report_change(output, {**value, "Durable": outcome.is_durable}, lines, outcome.missing)
@@ -180,11 +183,18 @@ class OfficerSession:
         async def run() -> T:
             known = read_known(self._folder, disk=disk)
             before = replace(known, logs=dict(known.logs))
-            officer = Officer(self.tenant, known.members, environment=self._environment, hooks=self._hooks)
+            officer = Officer(
+                self.tenant,
+                known.members,
+                environment=self._environment,
+                hooks=self._hooks,
+                unconfirmed=known.unconfirmed,
+            )
             try:
                 return await act(officer, known, self._environment)
             finally:
                 known.cluster_id, known.members = self.tenant.cluster_id, officer.members
+                known.unconfirmed = tuple(officer.unconfirmed.values())
                 try:
                     if known != before:
                         write_known(self._folder, known, disk=disk)

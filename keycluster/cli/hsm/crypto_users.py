@@ -51,7 +51,7 @@ from keycluster.cluster.wire.hsm_officer import RecordCertificate, RevokeCertifi
 from keycluster.node.hsm.officer import Officer, Outcome, Responses, read_status
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, issue, recorded_certificate
 from keycluster.node.hsm.state.masking_keys import OTHER_SOURCE, TRANSFER_S_MAX
-from keycluster.node.hsm.tenant import KnownCluster
+from keycluster.node.hsm.tenant import KMIP_CLIENT, KnownCluster
 from keycluster.node.hsm_link import HsmLink
 from keycluster.node.identity.pki import new_private_key, public_key_of_private
 
@@ -239,7 +239,11 @@ def revoke(options: argparse.Namespace, output: Output) -> int:
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Outcome:
         records, missing = await officer.records()
         certificates = filter(None, map(recorded_certificate, records.facts.values()))
-        if not any(each.serial == serial and each.name.startswith(CRYPTO_USER) for each in certificates):
+        name = next((each.name for each in certificates if each.serial == serial), "")
+        if name.startswith(KMIP_CLIENT):
+            hint = "`keycluster hsm kmip-cert revoke` revokes it"
+            raise CommandFailed(f"nothing was revoked: {serial} belongs to a KMIP client's certificate", hint=hint)
+        if not name.startswith(CRYPTO_USER):
             raise CommandFailed(f"no credentials have the serial number {serial}{unless_at(missing)}", hint=LIST_HINT)
         return await _update(officer, RevokeCertificate(serial))
 

@@ -40,7 +40,7 @@ JOIN_DESCRIPTION: Final = (
 REMOVE_DESCRIPTION: Final = (
     "Removes a member permanently, once the other members have all its keys, KMIP objects, deletions and "
     "revocations. The member destroys its keys now, or when it next reaches another member. An unreachable member is "
-    "treated as lost."
+    "treated as lost. Repeat the command to reach a member that hasn't confirmed its removal."
 )
 RENEW_DESCRIPTION: Final = (
     "Gives a stopped member a new certificate for the addresses in its configuration, and announces a changed address "
@@ -88,6 +88,9 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
         "--force",
         action="store_true",
         help="skip the comparison of records: anything that only this member has is destroyed",
+    )
+    remove.add_argument(
+        "--forget", action="store_true", help="don't list the member in `hsm status`, even if it doesn't confirm"
     )
     _officers(group, "status", "show every member's health and objects, and any partition", _later("status", "status"))
     _add_users(group)

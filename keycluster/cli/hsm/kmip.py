@@ -16,6 +16,7 @@ from keycluster.cluster.environment import Environment, TlsIdentity
 from keycluster.cluster.text import read_text
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.wire.hsm_applications import CRYPTO_USER
 from keycluster.cluster.wire.hsm_facts import REVOCATIONS_SINCE, FactKind, UserFact
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RecordCertificate, RevokeCertificate
 from keycluster.node.hsm.custody.approvals import stored_quorum
@@ -132,7 +133,11 @@ def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Outcome:
         records, missing = await officer.records()
-        if not options.force and serial not in {each.serial for each in _certificates(records, options.tenant)}:
+        names = {each.serial: each.name for each in _certificates(records, options.tenant)}
+        if names.get(serial, "").startswith(CRYPTO_USER):
+            hint = "`keycluster hsm user revoke` revokes them"
+            raise CommandFailed(f"nothing was revoked: {serial} belongs to a crypto user's credentials", hint=hint)
+        if not options.force and serial not in names:
             raise CommandFailed(f"there is no certificate {serial}{unless_at(missing)}", hint=UNLISTED_HINT)
         async with officer.any_link() as link:
             if (await read_status(link)).link_version < REVOCATIONS_SINCE:

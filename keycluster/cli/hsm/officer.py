@@ -31,14 +31,21 @@ REMOVED_DISK_TEXT: Final = (
     "its disk, or a copy of it, may still have the masking keys. If that may be in the wrong hands, run "
     "`keycluster hsm rotate`"
 )
+UNCONFIRMED_TEXT: Final = (
+    "it may still be serving: run this again when it can be reached, or with --forget if it is gone"
+)
 
 
 def remove(options: argparse.Namespace, output: Output) -> int:
     """Removes a member from the HSM cluster. Returns exit status 1 if a member hasn't acknowledged that."""
+    forget = getattr(options, "forget", False)
 
     async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> Spread:
         force = getattr(options, "force", False)
-        return await officer.remove(NodeId(options.node), force=force, progress=progress)
+        spread = await officer.remove(NodeId(options.node), force=force, progress=progress)
+        if forget:
+            officer.unconfirmed.pop(NodeId(options.node), None)
+        return spread
 
     def progress(text: str) -> None:
         if not output.json:
@@ -48,6 +55,8 @@ def remove(options: argparse.Namespace, output: Output) -> int:
     lines = [f"{options.node} is removed from the cluster", REGIONS_TEXT, REMOVED_DISK_TEXT]
     if options.node in spread.missing:
         lines.insert(1, "it didn't respond, so it counts as lost, together with anything that only it had")
+        if not forget:
+            lines.insert(2, UNCONFIRMED_TEXT)
     return report_change(output, {"Node": options.node}, lines, spread.missing)
 
 

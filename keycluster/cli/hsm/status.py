@@ -10,20 +10,22 @@ from keycluster.cli.common.output import Output, printable
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_officer import HsmStatus
-from keycluster.node.hsm.officer import Officer, OfficerFailed
+from keycluster.node.hsm.officer import Officer, OfficerFailed, Responses
 from keycluster.node.hsm.officer.health import find_partitions, settled_statuses
 from keycluster.node.hsm.tenant import KnownCluster
 
 
 def status(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member isn't serving, or if two members that respond aren't connected."""
+    """Returns 1 if a member isn't serving, two that respond aren't connected, or a removed one still has its keys."""
 
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> dict[NodeId, HsmStatus | str]:
+    async def act(
+        officer: Officer, _known: KnownCluster, _environment: Environment
+    ) -> tuple[dict[NodeId, HsmStatus | str], Responses[HsmStatus]]:
         with suppress(OfficerFailed):  # The table shows the reason.
             await officer.learn_members()
-        return await settled_statuses(officer)
+        return await settled_statuses(officer), await officer.check_unconfirmed()
 
-    responses = with_officer(options, act)
+    responses, removed = with_officer(options, act)
     partitions = find_partitions(responses)
     rows, members = [], []
     for node, response in responses.items():
@@ -37,13 +39,27 @@ def status(options: argparse.Namespace, output: Output) -> int:
         log = f"{response.log_entries:,} {response.log_head.hex()[:16]}"
         rows.append([node, response.az, state, token, f"{response.keys:,}", f"{response.scarce:,}", log])
         members.append(_member_json(response, trouble) | {"CutOffFrom": list(cut_off)})
-    value = {"Members": members, "Partitioned": bool(partitions)}
+    unconfirmed = [
+        {"Node": node, "Responds": node in removed.received} for node in (*removed.received, *removed.missing)
+    ]
+    value = {"Members": members, "Partitioned": bool(partitions), "UnconfirmedRemovals": unconfirmed}
     output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value=value)
     if not output.json:
         _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
         if partitions:
             print("\nthe cluster is partitioned: a member that is cut off may serve users and keys that were revoked")
-    return NOT_REACHED if partitions or any(member["Trouble"] for member in members) else 0
+        _print_unconfirmed(removed)
+    return NOT_REACHED if partitions or removed.received or any(member["Trouble"] for member in members) else 0
+
+
+def _print_unconfirmed(removed: Responses[HsmStatus]) -> None:
+    if removed.received or removed.missing:
+        print()
+    for node in removed.received:
+        print(printable(f"{node} was removed, but STILL HAS ITS KEYS: run `keycluster hsm remove {node}` again"))
+    for node, reason in removed.missing.items():
+        advice = f"run `keycluster hsm remove {node}` when it can be reached, or with --forget if it is gone"
+        print(printable(f"{node} hasn't confirmed its removal, and may still be serving ({reason}): {advice}"))
 
 
 def _print_counts(statuses: Mapping[NodeId, HsmStatus], output: Output) -> None:

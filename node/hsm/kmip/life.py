@@ -174,7 +174,10 @@ async def revoke(call: Call, fields: Fields) -> Payload:
     changes = [(Name.REVOCATION_REASON, reason_item)]
     async with call.keeper.changes(call.client.owner):
         kept = call.keeper.load(call.client.owner, uid)
+        weight = VersionStep.REVOCATION
         if reason in COMPROMISES:
+            if kept.value(Name.COMPROMISE_DATE) is None:
+                weight = VersionStep.COMPROMISE
             changes.append((Name.COMPROMISE_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s)))
             occurred_s = kept.initial_s if occurred_s is None else occurred_s
             changes.append((Name.COMPROMISE_OCCURRENCE_DATE, date(Tag.ATTRIBUTE_VALUE, occurred_s)))
@@ -187,7 +190,7 @@ async def revoke(call: Call, fields: Fields) -> Payload:
             raise KmipRefusal(
                 ResultReason.ILLEGAL_OPERATION, f"the object is {state}: it can only be revoked as compromised"
             )
-        await _change(call, kept, *changes, weight=VersionStep.REVOCATION)
+        await _change(call, kept, *changes, weight=weight)
     return (call.identifier(),)
 
 

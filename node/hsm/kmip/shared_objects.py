@@ -1,7 +1,7 @@
 """Stores and indexes KMIP objects as signed records that the cluster replicates (`node/hsm/state/replicated_state.py`).
 
-The record with the highest version wins, whichever member wrote it. Revocation and destruction raise the version by far
-more than other updates do, so they win over concurrent updates on other members.
+The record with the highest version wins, whichever member wrote it. Deactivation, compromise and destruction each raise
+the version by far more than the one before, so they win over lesser concurrent updates on other members.
 
 A write takes two round trips. The first stores an unrelated record in another AZ, so that a member that is down, hung
 or out of space fails the request before anything has changed. If the second fails, a new object stays withheld (hidden
@@ -42,6 +42,8 @@ class VersionStep(IntEnum):
 
     CHANGE = 1
     REVOCATION = 1 << 24
+    COMPROMISE = 1 << 34
+    """Only for an object's first compromise, so that repetitions don't add up to a destruction."""
     DESTRUCTION = KMIP_DESTRUCTION_STEP
 
 

@@ -4,6 +4,7 @@ client.py          `Officer`: operations on a running cluster
 link.py            a connection that collects approvals, and sends them to the members
 member_records.py  copies of the members' signed records, and comparisons between them
 relay.py           carries revocations between members that are cut off from each other
+deletions.py       checks a deletion of application keys against each side of a partition
 health.py          finds partitions between members
 ceremony.py        creates and renews members
 restore.py         the ceremony that creates a member from a backup

@@ -2,7 +2,7 @@
 
 from collections.abc import AsyncIterator, Awaitable, Callable, Mapping, Sequence
 from contextlib import asynccontextmanager, suppress
-from dataclasses import dataclass
+from dataclasses import dataclass, field
 from functools import partial
 from typing import Final, Generic, TypeVar
 
@@ -28,6 +28,7 @@ from keycluster.cluster.wire.hsm_officer import (
 from keycluster.cluster.wire.hsm_rotation import ReadRotation, RotationState
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.facts import RecordRefused, check_record, content_of, supersedes
+from keycluster.node.hsm.officer.deletions import check_deletable
 from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink, request_challenge
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
 from keycluster.node.hsm.officer.relay import read_access_records, relay
@@ -69,6 +70,8 @@ class Outcome:
 
     missing: tuple[NodeId, ...] = ()
     is_durable: bool = True
+    refusals: Mapping[NodeId, str] = field(default_factory=dict)
+    """The missing members that refused the update after others had run it, each with the reason."""
 
 
 class Officer:
@@ -81,9 +84,12 @@ class Officer:
         *,
         environment: Environment,
         hooks: OfficerHooks | None = None,
+        unconfirmed: Sequence[HsmMember] = (),
     ) -> None:
         self.hooks = hooks or OfficerHooks()
         self.members = tuple(members)
+        self.unconfirmed = {member.node: member for member in unconfirmed}
+        """The removed members that aren't known to have destroyed their keys. They may still be serving."""
         self._environment = environment
         self.use_tenant(tenant)
 
@@ -129,10 +135,13 @@ class Officer:
             await self._relay(reached, reached)  # Otherwise the request could run against an outdated user.
         reached.sort(key=lambda member: _rank(statuses.received[member.node]))
         runners = reached[:1]
-        if _names_objects(request):
+        if isinstance(request, DeleteObject | DeleteCryptoUser):  # Keys aren't relayed, so each side must run these.
             runners += [member for member in reached if member.node in unreached_by(statuses.received[reached[0].node])]
-        if len(runners) > 1:
-            await self.have_approved(dict.fromkeys(runners, request))
+            if len(runners) > 1:
+                for runner in runners:
+                    async with self.link(runner) as link:
+                        check_deletable(request, await _read_records(link))
+                await self.have_approved(dict.fromkeys(runners, request))
         told: set[NodeId] | None = None
         refusals: dict[NodeId, HsmRefusal] = {}
         for runner in runners:
@@ -145,10 +154,12 @@ class Officer:
                 refusals[runner.node] = refusal
         if told is None:
             raise refusals[runners[0].node]
-        told -= {node for node, refusal in refusals.items() if refusal.code is not HsmCode.KEY_NOT_FOUND}
+        reasons = {
+            node: str(refusal) for node, refusal in refusals.items() if refusal.code is not HsmCode.KEY_NOT_FOUND
+        }
         azs = {member.node: member.az for member in self.members}
-        missing = tuple(sorted(azs.keys() - told))
-        return Outcome(missing, is_durable(azs, missing=missing))
+        missing = tuple(sorted(azs.keys() - (told - reasons.keys())))
+        return Outcome(missing, is_durable(azs, missing=missing), reasons)
 
     async def _run_and_relay(
         self, request: HsmRequest, runner: HsmMember, status: HsmStatus, reached: Sequence[HsmMember]
@@ -237,13 +248,7 @@ class Officer:
 
         Raises `OfficerFailed` if none responds.
         """
-
-        async def read(link: HsmLink) -> MemberRecords:
-            replica = MemberRecords()
-            await replica.read(link, without_objects=True)
-            return replica
-
-        responses = await self.ask_living(read)
+        responses = await self.ask_living(_read_records)
         records = (record for replica in responses.received.values() for record in replica.facts.values())
         return MemberRecords(records), responses.missing
 
@@ -286,9 +291,19 @@ class Officer:
         unrecorded = [member for member in self.members if member.node not in self.member_records]
         living = [*living_members(list(self.member_records.values())), *unrecorded]
         # After `zeroise` all members are removed. Keep the last list, so that `status` can still show them.
-        self.members = tuple(sorted(living, key=lambda member: member.node)) or self.members
+        before, self.members = self.members, tuple(sorted(living, key=lambda member: member.node)) or self.members
+        current = {member.node for member in self.members}
+        self.unconfirmed |= {member.node: member for member in before if member.node not in current}
 
     # Removal.
+
+    async def check_unconfirmed(self) -> Responses[HsmStatus]:
+        """Asks the `unconfirmed` members for their status, and returns the results of those that stay unconfirmed."""
+        responses = await self.ask_each(read_status, list(self.unconfirmed.values()))
+        for node, status in list(responses.received.items()):
+            if knows_own_removal(status) and not status.token_trouble:
+                del self.unconfirmed[node], responses.received[node]
+        return responses
 
     async def remove(
         self,
@@ -300,12 +315,18 @@ class Officer:
     ) -> Spread:
         """Removes a member permanently. If it responds, it destroys its keys. Raises `OfficerFailed` or `LinkLost`.
 
-        Unless `force` is set, first waits until every other responding member has all of its records.
+        Unless `force` is set, first waits until every other responding member has all of its records. For a member that
+        is already removed, sends the same record again.
         """
         silent = await self.learn_members()
         removed = next((member for member in self.members if member.node == node), None)
         if removed is None:
-            raise OfficerFailed(f"{node} is not a member")
+            if (record := self.member_records.get(node)) is None:
+                raise OfficerFailed(f"{node} is not a member")
+            known = content_of(record, MemberFact)
+            return await self._send_removal(
+                HsmMember(node, known.az, known.address, known.identity_key), record, silent
+            )
         if len(self.members) == 1:
             raise OfficerFailed(f"{node} is the last member: `keycluster hsm zeroise` destroys the cluster's keys")
         survivors = [member for member in self.members if member.node != node and member.node not in silent]
@@ -313,15 +334,20 @@ class Officer:
             raise _no_member_responds({other: reason for other, reason in silent.items() if other != node})
         if not force and (node not in silent or await self._comes_back(removed, survivors, patience_s)):
             await self._until_copied(removed, survivors, patience_s, progress)
-        record = self._removal(removed)
-        await self.have_approved({member: ChangeMember(record) for member in self.members if member.node not in silent})
+        return await self._send_removal(removed, self._removal(removed), silent)
+
+    async def _send_removal(self, removed: HsmMember, record: Fact, silent: Mapping[NodeId, str]) -> Spread:
+        """Sends a removal to the members that aren't `silent`, and then to the member that it removes."""
+        responding = [member for member in dict.fromkeys((*self.members, removed)) if member.node not in silent]
+        survivors = [member for member in responding if member.node != removed.node]
+        await self.have_approved(dict.fromkeys(responding, ChangeMember(record)))
         told = await self.ask_each(lambda link: link.ask(ChangeMember(record), Spread), survivors)
         if not told.received:
             raise _no_member_responds(told.missing)
         self.note_members([record])
         missing = set.intersection(*(set(spread.missing) for spread in told.received.values())) - told.received.keys()
         if not await self._tell_removed(removed, record):
-            missing.add(node)
+            missing.add(removed.node)
         return Spread(tuple(sorted(missing)))
 
     async def zeroise(self) -> dict[NodeId, bool]:
@@ -406,6 +432,7 @@ class Officer:
                 await link.ask(ChangeMember(record), Spread)
         except (LinkLost, HsmRefusal):
             return False
+        self.unconfirmed.pop(member.node, None)
         return True
 
 
@@ -423,15 +450,20 @@ def unreached_by(status: HsmStatus) -> set[NodeId]:
     return {member.node for member in status.members if not member.is_removed and not member.is_reached}
 
 
-def _names_objects(request: HsmRequest) -> bool:
-    """Whether a request deletes application keys. Keys aren't relayed, so it must run on each side of a partition."""
-    return isinstance(request, DeleteObject | DeleteCryptoUser)
+async def _read_records(link: HsmLink) -> MemberRecords:
+    replica = MemberRecords()
+    await replica.read(link, without_objects=True)
+    return replica
+
+
+def knows_own_removal(status: HsmStatus) -> bool:
+    return any(each.node == status.node and each.is_removed for each in status.members)
 
 
 def _rank(status: HsmStatus) -> tuple[bool, bool, int, int]:
     """Orders members by how well they can run a command, best first."""
-    is_removed = any(each.node == status.node and each.is_removed for each in status.members)
-    return is_removed, bool(status.trouble), -status.link_version, -sum(each.is_reached for each in status.members)
+    reached = sum(each.is_reached for each in status.members)
+    return knows_own_removal(status), bool(status.trouble), -status.link_version, -reached
 
 
 async def custody_records(link: HsmLink) -> tuple[Fact, ...]:

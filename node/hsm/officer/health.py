@@ -7,7 +7,7 @@ import trio
 
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_officer import HsmStatus
-from keycluster.node.hsm.officer.client import Officer
+from keycluster.node.hsm.officer.client import Officer, knows_own_removal
 
 SETTLE_S_MAX: Final = 3.0
 """The time within which two running members connect, unless they can't. It covers their longest pause between dials."""
@@ -22,7 +22,7 @@ def find_partitions(responses: Mapping[NodeId, HsmStatus | str]) -> dict[NodeId,
     running = {
         node: status
         for node, status in responses.items()
-        if isinstance(status, HsmStatus) and not any(each.node == node and each.is_removed for each in status.members)
+        if isinstance(status, HsmStatus) and not knows_own_removal(status)
     }
     unreached = {
         node: running.keys() - {each.node for each in status.members if each.is_reached}

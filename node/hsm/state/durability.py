@@ -40,11 +40,11 @@ def not_durable_text(azs: Mapping[NodeId, str], *, missing: Collection[NodeId]) 
 def is_cut_off(azs: Mapping[NodeId, str], *, unheard: Collection[NodeId]) -> bool:
     """Whether the members that one member hasn't heard from could have acknowledged a revocation that it lacks.
 
-    They could if they make an update durable on their own. If it hears from nobody, the officer may also have removed
-    it, after which the others no longer need it.
+    They could if they make an update durable on their own. If it hears only from its own AZ, the officer may also have
+    removed that AZ's members as lost, after which the others no longer need them.
     """
     heard = [node for node in azs if node not in unheard]
-    return bool(unheard) and (len(heard) <= 1 or is_durable(azs, missing=heard))
+    return bool(unheard) and (not is_durable(azs, missing=unheard) or is_durable(azs, missing=heard))
 
 
 def absence_obstacle(absent_azs: Mapping[NodeId, str]) -> str:

@@ -7,15 +7,17 @@ import msgspec
 import pytest
 
 from keycluster.client.hsm.client import HsmUnavailable
-from keycluster.cluster.wire.hsm import ChangePassword, DeleteKey, HsmCode, KeyMade, MakeKey, Spread
+from keycluster.cluster.wire.hsm import ChangePassword, DeleteKey, HsmCode, HsmRefusal, KeyMade, MakeKey, Spread
 from keycluster.cluster.wire.hsm_applications import Attributes, DeleteCryptoUser, DeleteObject, SetCryptoUser
+from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Quorum
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RelayAccessRecords, RevokeCertificate, SetPassword
+from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.custody.approvals import stored_quorum
-from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason, Tag
-from keycluster.node.hsm.kmip.ttlv import enumeration, structure
+from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason, State, Tag
+from keycluster.node.hsm.kmip.ttlv import enumeration, structure, text
 from keycluster.node.hsm.officer import Outcome
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
@@ -30,6 +32,8 @@ KEY = bytes(range(16))
 CESSATION = structure(
     Tag.REVOCATION_REASON, enumeration(Tag.REVOCATION_REASON_CODE, RevocationReason.CESSATION_OF_OPERATION)
 )
+COMPROMISE = structure(Tag.REVOCATION_REASON, enumeration(Tag.REVOCATION_REASON_CODE, RevocationReason.KEY_COMPROMISE))
+PROTECTED = Attributes(extra=msgspec.msgpack.encode(Extra({int(CKA.DESTROYABLE): False})))
 
 
 async def isolate(hsm, place):
@@ -40,6 +44,11 @@ async def isolate(hsm, place):
 async def heal(hsm):
     hsm.cuts.clear()
     await hsm.until_all_serve()
+
+
+async def split_in_pairs(hsm):
+    for one, other in product((0, 1), (2, 3)):
+        await hsm.cut(one, other)
 
 
 async def logged_in(cluster, user, place, **how):
@@ -61,7 +70,6 @@ async def test_a_crypto_users_revocations_take_effect_but_fail_until_two_azs_hav
         revocations = (
             lambda: alice.share(shared.name, "bob", is_shared=False),
             lambda: alice.delete(deleted.name),
-            lambda: alice.change_password("a new password"),
         )
         for revoke in revocations:
             assert await code_of(revoke()) is HsmCode.TOO_FEW_COPIES
@@ -70,11 +78,45 @@ async def test_a_crypto_users_revocations_take_effect_but_fail_until_two_azs_hav
 
         await cluster.hsm.start(1)
         await cluster.hsm.until_all_serve()
-        await cluster.hsm.stop(0)  # The client needs its new password here.
+        await cluster.hsm.stop(0)
         await sign_and_verify(alice, shared)
         await cluster.hsm.officer.remove("hsm-a")
         for revoke in revocations:
             assert await revoke() == Spread()
+
+
+@pytest.mark.parametrize("member", ["cut off", "lagging", "current"])
+async def test_a_session_from_before_a_password_change_cannot_bring_the_old_password_back(
+    tmp_path, monkeypatch, member
+):
+    async with application_cluster(tmp_path, azs=THREE) as cluster:
+        hsm = cluster.hsm
+        alice, old_session = await cluster.user("alice", places=[0]), await logged_in(cluster, "alice", 2)
+        if member == "cut off":
+            await isolate(hsm, 2)
+        elif member == "lagging":  # hsm-c misses the push from hsm-a, and doesn't poll hsm-b in time.
+            await hsm.cut(0, 2)
+            monkeypatch.setattr("keycluster.node.hsm.state.peer_connections.ASK_AGAIN_S", 60)
+            await hsm.until(lambda: hsm.running[2].others.unpolled_s("hsm-b") > 0.5)
+        await alice.change_password("a new password")
+        changed = hsm.running[0].crypto_users.find("alice")
+        assert await code_of(old_session.change_password(PASSWORD)) is HsmCode.WRONG_PASSWORD
+        await heal(hsm)
+        await hsm.until(lambda: all(node.crypto_users.find("alice") == changed for node in hsm.running.values()))
+        for password in ("a third password", "a fourth password"):
+            await alice.change_password(password)
+
+
+@pytest.mark.parametrize("azs", ["ab", "abcd"])
+async def test_a_password_stays_unchanged_at_a_member_that_may_have_missed_a_change(tmp_path, azs):
+    async with application_cluster(tmp_path, azs=tuple(azs)) as cluster:
+        hsm = cluster.hsm
+        await cluster.user("alice")
+        alice, before = await logged_in(cluster, "alice", 0, timeout_s=0), hsm.running[0].crypto_users.find("alice")
+        await (hsm.cut(0, 1) if azs == "ab" else split_in_pairs(hsm))
+        with pytest.raises(HsmUnavailable, match="the password wasn't changed"):
+            await alice.change_password("a new password")
+        assert all(node.crypto_users.find("alice") == before for node in hsm.running.values())
 
 
 async def test_a_revocation_fails_over_from_a_member_that_is_cut_off(tmp_path):
@@ -115,6 +157,24 @@ async def test_kmip_says_revoked_or_destroyed_only_once_that_is_durable(tmp_path
         await hsm.officer.remove("hsm-b")
         assert await reasons(node) == [None, None]
         assert await reasons(node) == [ResultReason.ILLEGAL_OPERATION, ResultReason.PERMISSION_DENIED]
+
+
+async def test_a_kmip_compromise_outlasts_a_deactivation_at_a_member_that_missed_it(tmp_path):
+    async with kmip_cluster(tmp_path, azs=THREE) as cluster:
+        hsm, (a, _, c) = cluster.hsm, cluster.hsm.running.values()
+        uid = (await call(a, *create())).payload[-1].value
+        key, name = named(uid), b"kmip/" + uid.encode()
+        await call(a, Operation.ACTIVATE, [key])
+        await isolate(hsm, 2)
+        assert (await call(a, Operation.REVOKE, [key, COMPROMISE])).refusal is None
+        assert (await call(c, Operation.REVOKE, [key, CESSATION])).refusal is not None
+        await heal(hsm)
+        await hsm.until(lambda: len({n.sharing.store.get(FactKind.OBJECT, name) for n in hsm.running.values()}) == 1)
+        attributes = await call(c, Operation.GET_ATTRIBUTES, [key, text(Tag.ATTRIBUTE_NAME, "State")])
+        assert attributes.payload[-1].value[-1].value == State.COMPROMISED
+        version = a.sharing.store.get(FactKind.OBJECT, name).version
+        await call(a, Operation.REVOKE, [key, COMPROMISE])  # Repetitions must not add up to a destruction.
+        assert a.sharing.store.get(FactKind.OBJECT, name).version - version <= 1 << 24
 
 
 @pytest.mark.parametrize("revocation", ["user", "credentials", "key", "share"])
@@ -183,8 +243,7 @@ async def test_the_officer_deletes_keys_that_were_created_on_either_side_of_a_pa
         hsm, asked = cluster.hsm, []
         await cluster.user("web")
         await require_two_of_three(hsm)
-        for one, other in product((0, 1), (2, 3)):
-            await hsm.cut(one, other)
+        await split_in_pairs(hsm)
         left, right = [await logged_in(cluster, "web", place) for place in (0, 2)]
         keys = [await new_key(client) for client in (left, right, right)]
         officer = officer_with(hsm, "alice", "bob", asked=asked)
@@ -193,6 +252,43 @@ async def test_the_officer_deletes_keys_that_were_created_on_either_side_of_a_pa
         assert len(asked) == 2
         for node in hsm.running.values():
             assert not await node.token.application_keys()
+
+
+async def test_a_deletion_that_one_side_of_a_partition_refuses_changes_nothing(tmp_path):
+    async with application_cluster(tmp_path, azs=("a", "b", "c", "d")) as cluster:
+        hsm = cluster.hsm
+        older = await new_key(await cluster.user("db"))
+        await cluster.user("web")
+        await split_in_pairs(hsm)
+        await (await logged_in(cluster, "web", 2)).generate_key(KeyType.P256, Usage.SIGN, PROTECTED)
+        await (await logged_in(cluster, "db", 2)).set_attributes(older.name, PROTECTED)
+        for request, reason in (
+            (DeleteCryptoUser("web", with_objects=True), "CKA_DESTROYABLE"),
+            (DeleteCryptoUser("web", force=True), "still owns"),
+            (DeleteObject(older.name), "CKA_DESTROYABLE"),
+        ):
+            with pytest.raises(HsmRefusal, match=reason):
+                await hsm.officer.update(request)
+        for node in hsm.running.values():
+            assert node.crypto_users.names() == ["db", "web"]
+            assert older.name in node.sharing.objects.by_name
+        for request in (DeleteCryptoUser("web", with_objects=True, force=True), DeleteObject(older.name, force=True)):
+            assert await hsm.officer.update(request) == Outcome()
+        assert not any(node.sharing.objects.by_name for node in hsm.running.values())
+
+
+async def test_the_officer_is_told_why_the_second_side_of_a_partition_refused(tmp_path):
+    async with application_cluster(tmp_path) as cluster:
+        hsm = cluster.hsm
+        await cluster.user("web")
+        await hsm.cut(0, 1)
+
+        async def refuse(_name):
+            raise HsmRefusal(HsmCode.NOT_READY, "the disk is full")
+
+        hsm.running[1].crypto_users.delete = refuse
+        outcome = await hsm.officer.update(DeleteCryptoUser("web", with_objects=True))
+        assert (outcome.missing, outcome.refusals) == (("hsm-b",), {"hsm-b": "the disk is full"})
 
 
 async def test_the_officers_deletion_at_a_waiting_survivor_is_durable_once_the_lost_member_is_removed(tmp_path):
@@ -265,6 +361,19 @@ async def test_a_member_stops_serving_while_it_is_cut_off_for_longer_than_its_li
         await heal(hsm)
         await hsm.until(lambda: not limited.members.trouble())
         await sign_and_verify(pinned, key)
+
+
+async def test_the_members_of_one_az_stop_serving_although_they_hear_each_other(tmp_path):
+    """The officer may have removed both, after which hsm-b acknowledges revocations alone."""
+    async with hsm_cluster(tmp_path, azs=()) as hsm:
+        for name in ("a", "a2", "b"):
+            await hsm.add(name[0], name=f"hsm-{name}", cut_off_seconds=1)
+        await hsm.until_all_serve()
+        await isolate(hsm, 2)
+        await hsm.until(lambda: hsm.running[0].others.unpolled_s("hsm-b") > 1)
+        assert "cut off" in hsm.running[0].members.trouble()
+        await hsm.officer.remove("hsm-b", force=True)
+        await hsm.until(lambda: not hsm.running[0].members.trouble())
 
 
 async def test_members_accept_only_the_recorded_certificate(tmp_path):

@@ -9,7 +9,9 @@ from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, En
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import Counted
 from keycluster.node.hsm.kmip.spec import Operation
-from tests.support.node.hsm.applications import ApplicationCluster
+from keycluster.node.hsm.state.certificates import ClientCertificate
+from tests.support.node.hsm.applications import PASSWORD, ApplicationCluster
+from tests.support.node.hsm.custody import officer_with, require_two_of_three
 from tests.support.node.hsm.kmip.kmip_cluster import call, create, named
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
@@ -60,3 +62,63 @@ async def test_a_command_says_whether_it_is_durable_and_can_be_repeated(desk):
         await officer.run("remove", "hsm-b", status=1)
         for command in commands:
             assert (await officer.run(*command))["Durable"]
+
+
+async def test_status_names_a_removed_member_until_a_repeated_removal_reaches_it(desk):
+    async with desk() as officer:
+        hsm = officer.cluster.hsm
+        await hsm.cut(0, 1)
+        await hsm.stop(1)
+        for _ in range(2):
+            assert (await officer.run("remove", "hsm-b", status=1))["Missing"] == ["hsm-b"]
+        [silent] = (await officer.run("status"))["UnconfirmedRemovals"]
+        assert (silent["Node"], silent["Responds"]) == ("hsm-b", False)
+        await hsm.start(1)
+        [running] = (await officer.run("status", status=1))["UnconfirmedRemovals"]
+        assert running["Responds"]
+        assert (await officer.run("remove", "hsm-b"))["Missing"] == []
+        assert hsm.running[1].sharing.is_removed
+        assert (await officer.run("status"))["UnconfirmedRemovals"] == []
+
+
+@pytest.mark.parametrize("end", ["returns", "forgotten"])
+async def test_status_stops_naming_a_removed_member(desk, end):
+    async with desk() as officer:
+        hsm = officer.cluster.hsm
+        await hsm.stop(1)
+        await officer.run("remove", "hsm-b", status=1)
+        if end == "returns":
+            await hsm.start(1)
+            await hsm.until(lambda: hsm.running[1].sharing.is_removed)
+            assert (await officer.run("status"))["UnconfirmedRemovals"] == []
+            await hsm.stop(1)
+        else:
+            await officer.run("remove", "hsm-b", "--forget", status=1)
+        assert (await officer.run("status"))["UnconfirmedRemovals"] == []
+
+
+async def test_a_removal_can_be_repeated_under_a_quorum(desk):
+    async with desk() as officer:
+        hsm = officer.cluster.hsm
+        await require_two_of_three(hsm)
+        await hsm.cut(0, 1)
+        await hsm.stop(1)
+        assert (await officer_with(hsm, "alice", "bob").remove("hsm-b")).missing == ("hsm-b",)
+        await hsm.start(1)
+        assert (await officer_with(hsm, "alice", "bob").remove("hsm-b")).missing == ()
+        assert hsm.running[1].sharing.is_removed
+
+
+async def test_a_certificate_of_the_other_kind_is_not_revoked(desk, tmp_path):
+    async with desk() as officer:
+        with ExitStack() as stack:
+            cluster = ApplicationCluster(officer.cluster.hsm, tmp_path, stack)
+            await cluster.as_officer(EnableApplications())
+            await cluster.user("web")
+            serial = ClientCertificate.read(cluster.identity("web").certificate).serial
+            for force in ((), ("--force",)):
+                assert "crypto user" in str(await officer.run("kmip-cert", "revoke", serial, *force, status=1))
+            await cluster.client("web").log_in("web", PASSWORD)
+        _, serial = await officer.certify("db", "db")
+        assert "KMIP client" in str(await officer.run("user", "revoke", serial, status=1))
+        assert await officer.states() == {serial: "valid"}
