@@ -21,6 +21,7 @@ from keycluster.client.hsm.pkcs11 import templates
 from keycluster.client.hsm.pkcs11.attributes import USAGE_ATTRIBUTES, Pkcs11Object, number, present
 from keycluster.client.hsm.pkcs11.types import Pkcs11Error, Template
 from keycluster.client.hsm.wrapping import wrap_key
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import Attributes, ContentType, ObjectInfo
 from keycluster.cluster.wire.hsm_attributes import Chosen, read_extra
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
@@ -155,17 +156,23 @@ class ObjectTable:
 
     def _copy_key(self, session: int, source: Pkcs11Object, stored: ObjectInfo, changes: Template) -> int:
         extra, attributes = read_extra(stored.attributes), source.attributes | changes
-        own = _own(stored) | templates.chosen(changes, source.object_class)
+        # Changes to a session key are only in this process.
+        own = _own(stored) | templates.chosen(attributes if extra.is_session_key else changes, source.object_class)
         is_narrowed = CKA.ALLOWED_MECHANISMS in changes or not changes.keys().isdisjoint(USAGE_ATTRIBUTES)
-        if extra.is_session_key and attributes[CKA.TOKEN] and not is_narrowed:
-            # Java stores every key in this way. Keeping the object works with members of any release.
-            source.stored = self._write(stored, own, extra.public_key)
-            return _handle(source.stored)
+        is_persisting = extra.is_session_key and bool(attributes[CKA.TOKEN]) and not is_narrowed
         usage = Usage(sum(usage for flag, usage in USAGE_ATTRIBUTES.items() if attributes.get(flag)))
         assert stored.key_type is not None
         mechanisms = templates.mechanisms_of(changes, stored.key_type)
-        wanted = templates.stored_attributes(own, None, is_session_key=not attributes[CKA.TOKEN])
-        return self._add(session, self._client.copy_key(stored.name, usage, wanted, mechanisms=mechanisms))
+        public_key = extra.public_key if is_persisting else None
+        wanted = templates.stored_attributes(own, public_key, is_session_key=not attributes[CKA.TOKEN])
+        try:
+            return self._add(session, self._client.copy_key(stored.name, usage, wanted, mechanisms=mechanisms))
+        except HsmRefusal as refusal:
+            if refusal.code is not HsmCode.NOT_ENABLED or not is_persisting:
+                raise
+        # Java stores every key in this way. Members of release 0.3.0 can't copy, so the key moves to the token.
+        source.stored = self._write(stored, own, public_key)
+        return _handle(source.stored)
 
     def _attach(self, created: Pkcs11Object, own: Chosen) -> int | None:
         """Stores a public key as part of its private key, if the user has that. Returns its handle."""

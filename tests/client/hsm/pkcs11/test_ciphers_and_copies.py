@@ -203,3 +203,13 @@ def test_a_pair_is_made_immutable_by_copying_it(app):
     assert app.code("copy_object", session, last, {}) is CKR.ACTION_PROHIBITED
     for loosened in (CKA.MODIFIABLE, CKA.DECRYPT, CKA.EXTRACTABLE):
         assert app.code("copy_object", session, private, {loosened: True}) is CKR.ATTRIBUTE_READ_ONLY
+
+
+def test_a_session_keys_copy_on_the_token_is_another_object(app):
+    session = app.log_in()
+    _, original = app.generate_pair(session, TOKEN=False, LABEL=b"old")
+    app.set_attribute_value(session, original, {CKA.LABEL: b"relabelled"})
+    copy = app.copy_object(session, original, {CKA.TOKEN: True})
+    assert read(app, session, copy, CKA.LABEL, CKA.TOKEN) == [b"relabelled", True]
+    app.destroy_object(session, copy)
+    assert len(app.signature(session, original)) == 64
