@@ -17,12 +17,19 @@ from ctypes import byref, c_ulong
 import pytest
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
-from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat, load_der_public_key
+from cryptography.hazmat.primitives.serialization import (
+    Encoding,
+    PublicFormat,
+    load_der_public_key,
+    load_ssh_public_key,
+)
 
 from keycluster.client.hsm.client import HsmClient
 from keycluster.client.hsm.credentials import read_credentials
 from keycluster.client.hsm.pkcs11.mechanisms import MECHANISMS
 from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.wire.hsm_applications import Attributes
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKA, CKK, CKM, CKO
 from keycluster.node.hsm.token.pkcs11.structures import FunctionList
 from tests.support.integrations.pkcs11 import (
@@ -35,6 +42,7 @@ from tests.support.integrations.pkcs11 import (
     scripts,
     section,
 )
+from tests.support.node.hsm.applications import PASSWORD
 from tests.support.node.hsm.member_processes import member_processes
 from tests.support.ports import free_port
 from tests.support.programs import program
@@ -195,6 +203,21 @@ def test_the_module_file_registers_the_token_with_the_proxy(shell):
 
 def test_openssl_issues_a_certificate(shell):
     assert "host.crt: OK" in shell.follow("OpenSSL as a CA")
+
+
+def test_the_ssh_recipe_selects_no_shared_key(tmp_path):
+    with member_processes(tmp_path) as members:
+        (tmp_path / "shell").mkdir()
+        shell = Shell(tmp_path / "shell", members)
+        members.set_user("mallory")
+        with HsmClient(read_credentials(members.cluster.credentials("mallory"))) as mallory:
+            mallory.log_in("mallory", PASSWORD)
+            for label in ("backup ssh", "x\nssh"):
+                mallory.share(mallory.generate_key(KeyType.P256, Usage.SIGN, Attributes(label)).name, "alice")
+            planted = [load_der_public_key(each.public) for each in mallory.objects()]
+        shell.run(scripts("SSH")[0])
+        [line] = (shell.directory / "ssh.pub").read_bytes().splitlines()
+        assert load_ssh_public_key(line) not in planted
 
 
 def test_ssh_logs_in(shell):
