@@ -297,8 +297,31 @@ class HsmClient:
         return self._run(lambda connection, timeout_s: connection.call(request, timeout_s=timeout_s))
 
     def _write(self, request: HsmRequest) -> Spread:
-        spread: Spread = self._run(lambda connection, _timeout_s: connection.call(request, timeout_s=WRITE_S_MAX))
-        return spread
+        """An attempt may have had an effect although a later member refuses. The error then says so."""
+        effects: list[HsmRefusal] = []
+        unanswered: set[str] = set()
+
+        def send(connection: Connection, _timeout_s: float) -> Spread:
+            try:
+                spread: Spread = connection.call(request, timeout_s=WRITE_S_MAX)
+            except ConnectionLost:
+                unanswered.add(connection.member.node)
+                raise
+            except HsmRefusal as refusal:
+                if refusal.code is HsmCode.TOO_FEW_COPIES:
+                    effects.append(refusal)
+                raise
+            return spread
+
+        try:
+            return self._run(send)
+        except (HsmRefusal, HsmUnavailable) as error:
+            if effects and error not in effects:
+                raise HsmRefusal(HsmCode.TOO_FEW_COPIES, f"{effects[0]} (another attempt failed: {error})") from None
+            if unanswered and isinstance(error, HsmRefusal):
+                text = f"{error} (it may be in effect at {', '.join(sorted(unanswered))}, which didn't respond)"
+                raise HsmRefusal(error.code, text, is_revoked=error.is_revoked) from None
+            raise
 
     def _create(self, build: Callable[[Connection, Creation], HsmRequest], *, link_version: int = 2) -> ObjectInfo:
         abandoned: list[Attempt] = []

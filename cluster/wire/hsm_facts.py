@@ -165,15 +165,27 @@ class UserOptionFact(Struct, frozen=True, array_like=True):
     is_allowed: bool
 
 
+class SharedCertificate(Struct, frozen=True, array_like=True):
+    """A certificate that comes with a shared key under a label of its own. Link version 3."""
+
+    name: bytes
+    since: int
+    label: str
+
+
 class SharedNames(Struct, frozen=True, array_like=True):
-    """The labels and the id under which one user sees a shared key. Link version 3."""
+    """The labels and the id under which one user sees a shared key. A share can lose these, but gains no others.
+
+    Link version 3.
+    """
 
     since: int
     """When the key got them, in milliseconds since the Unix epoch. Of two claims to a name, the earlier wins."""
     label: str
     id: bytes
-    other_labels: tuple[bytes, ...]
-    """Further labels that the key's public key and certificates may show."""
+    public_label: bytes | None
+    """The public key's label, if it has its own."""
+    certificates: tuple[SharedCertificate, ...]
 
 
 class ShareFact(Struct, frozen=True, array_like=True, omit_defaults=True):

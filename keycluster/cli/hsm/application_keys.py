@@ -6,7 +6,7 @@ import ipaddress
 import os
 import re
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Any, Final
@@ -26,8 +26,8 @@ from keycluster.client.hsm.credentials import CredentialsError, read_credentials
 from keycluster.client.hsm.signing import sign_digest, sign_request
 from keycluster.client.hsm.wrapping import wrap_key
 from keycluster.cluster.text import read_text
-from keycluster.cluster.types import SECOND
-from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.types import SECOND, NodeId
+from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal, Spread
 from keycluster.cluster.wire.hsm_allowed_mechanisms import allowed_mechanisms, mechanism_name, possible_mechanisms
 from keycluster.cluster.wire.hsm_applications import (
     ID_BYTES_MAX,
@@ -162,15 +162,12 @@ def _mechanisms(options: argparse.Namespace, key_type: KeyType) -> list[int]:
 
 def _check_unique(client: HsmClient, attributes: Attributes) -> None:
     """PKCS #11 allows duplicates, but programs that look a key up by label or id would then pick either."""
-    for each in client.objects():
-        is_own = each.owner == client.credentials.user
-        hint = (
-            LIST_HINT if is_own else f"{each.owner} shares it: `keycluster hsm key unshare {each.name.hex()}` ends that"
-        )
+    own = [each for each in client.objects() if each.owner == client.credentials.user]  # A shared key yields its names.
+    for each in own:
         if each.key_type is not None and each.attributes.label == attributes.label:
-            raise CommandFailed(f"a key labelled {attributes.label!r} exists already", hint=hint)
+            raise CommandFailed(f"a key labelled {attributes.label!r} exists already", hint=LIST_HINT)
         if each.key_type is not None and each.attributes.id == attributes.id:
-            raise CommandFailed(f"a key with the id {attributes.id.hex()} exists already", hint=hint)
+            raise CommandFailed(f"a key with the id {attributes.id.hex()} exists already", hint=LIST_HINT)
 
 
 def _print_created(key: ObjectInfo, output: Output) -> None:
@@ -269,21 +266,51 @@ def _share(options: argparse.Namespace, output: Output, *, is_shared: bool) -> i
     if options.user is not None and not re.match(SHARED_WITH_PATTERN, options.user):
         raise CommandFailed(f"{options.user!r} is neither a crypto user's name nor kmip/GROUP")
     with _client(options) as client:
-        key, user = _find(client.objects(), options.key), options.user or client.credentials.user
-        spread = client.share(key.name, user, is_shared=is_shared)
+        objects, user = client.objects(), options.user or client.credentials.user
+        if is_shared:
+            name = _find(objects, options.key).name
+            missing = list(client.share(name, user).missing)
+        else:
+            name = _unlisted_name(objects, options.key) or _find(objects, options.key).name
+            command = f"unshare {{}} {options.user or ''}".rstrip()
+            missing = _revoke(partial(client.share, user=user, is_shared=False), [name], command)
     line = f"{user} {'can' if is_shared else 'cannot'} use {options.key}"
-    value = {"Name": key.name.hex(), "User": user, "Shared": is_shared}
-    return report_change(output, value, [line], spread.missing)
+    return report_change(output, {"Name": name.hex(), "User": user, "Shared": is_shared}, [line], missing)
 
 
 def run_delete(options: argparse.Namespace, output: Output) -> int:
     with _client(options) as client:
         objects = client.objects()
-        key = _find(objects, options.key, or_certificate=True)
-        deleted = [key, *_destroyable(_certificates_of(key, objects))]
-        missing = {node for each in deleted for node in client.delete(each.name).missing}
-    value = {"Deleted": [each.name.hex() for each in deleted]}
-    return report_change(output, value, [f"{options.key} is deleted"], sorted(missing))
+        if name := _unlisted_name(objects, options.key):
+            names = [name]
+        else:
+            key = _find(objects, options.key, or_certificate=True)
+            names = [each.name for each in (key, *_destroyable(_certificates_of(key, objects)))]
+        missing = _revoke(client.delete, names, "delete {}")
+    return report_change(output, {"Deleted": [name.hex() for name in names]}, [f"{options.key} is deleted"], missing)
+
+
+def _unlisted_name(objects: Sequence[ObjectInfo], wanted: str) -> bytes | None:
+    """Returns the name of an object that may be gone from the list because its revocation is being repeated."""
+    is_listed = any(wanted.lower() == each.name.hex() or wanted == each.attributes.label for each in objects)
+    return bytes.fromhex(wanted) if not is_listed and re.fullmatch("[0-9a-fA-F]{32}", wanted) else None
+
+
+def _revoke(revoke: Callable[[bytes], Spread], names: Sequence[bytes], command: str) -> list[NodeId]:
+    """Returns the members that lack any of the revocations. `command` repeats one, with `{}` for the object's name."""
+    missing, pending = set[NodeId](), dict[bytes, HsmRefusal]()
+    for name in names:
+        try:
+            missing.update(revoke(name).missing)
+        except HsmRefusal as refusal:
+            if refusal.code is not HsmCode.TOO_FEW_COPIES and not pending:
+                raise
+            pending[name] = refusal
+    if pending:
+        first = next(iter(pending.values()))
+        commands = " and ".join(f"`keycluster hsm key {command.format(name.hex())}`" for name in pending)
+        raise CommandFailed(first.message, code=first.code, hint=f"repeat it by name, not by label: {commands}")
+    return sorted(missing)
 
 
 # Using keys.
@@ -371,10 +398,10 @@ def _store_certificate(options: argparse.Namespace, output: Output) -> int:
         attributes = Attributes(key.attributes.label, key.attributes.id)
         stored = client.store_certificate(chain[0].public_bytes(Encoding.DER), attributes)
         replaced = _destroyable(_certificates_of(key, objects))
-        missing = {node for old in replaced for node in client.delete(old.name).missing}
+        missing = _revoke(client.delete, [old.name for old in replaced], "delete {}")
     if len(chain) > 1:
         warn(f"only the first certificate in {options.source} was stored")
-    return report_change(output, _as_json(stored), [f"{options.key} has a new certificate"], sorted(missing))
+    return report_change(output, _as_json(stored), [f"{options.key} has a new certificate"], missing)
 
 
 def _print_pem(field: str, pem: bytes, output: Output) -> None:

@@ -1,6 +1,7 @@
 """The operations on application keys and certificates, with their ownership checks and per-account limits.
 
 An object that an account may not see doesn't exist for it. The caller authenticates the account and writes the log.
+An account's deletions, revocations and updates raise `TOO_FEW_COPIES` here until they are durable, for every interface.
 """
 
 import hashlib
@@ -32,7 +33,7 @@ from keycluster.cluster.wire.hsm_applications import (
     UseKey,
     UserOption,
 )
-from keycluster.cluster.wire.hsm_attributes import is_destroyable, is_private
+from keycluster.cluster.wire.hsm_attributes import is_destroyable, is_private, read_extra
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, ShareFact, UserOptionFact
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey, Mechanism
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX
@@ -43,13 +44,14 @@ from keycluster.node.hsm.applications.checks import (
     check_operation,
     check_usage,
 )
-from keycluster.node.hsm.applications.restrictions import check_copy, check_deletion, check_update
-from keycluster.node.hsm.applications.shares import SharedViews, names_for_share
+from keycluster.node.hsm.applications.restrictions import check_copy, check_deletion, check_update, protections
+from keycluster.node.hsm.applications.shares import SharedViews, has_free_handle, names_for_share, names_to_record
 from keycluster.node.hsm.applications.user_options import has_option, new_key_mechanisms, option_record_name
 from keycluster.node.hsm.keys import refusal_of
+from keycluster.node.hsm.state.durability import require_durable
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import require_version
-from keycluster.node.hsm.state.objects import Account, owner_of
+from keycluster.node.hsm.state.objects import RESTRICTION_STEP, Account, owner_of
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
@@ -67,6 +69,8 @@ RSA_COST: Final = 16
 QUEUED_MAX: Final = 4_096
 """Operations of one account that may be waiting or running."""
 ROLLBACK_S_MAX: Final = 2.0
+SHARE_VERSION_GAP: Final = 16
+"""Keeps a revocation above the versions that `_record_names` adds concurrently: one for each name that a share has."""
 
 
 @dataclass(slots=True)
@@ -127,6 +131,10 @@ class ApplicationKeys:
         else:  # If `after` has just been unshared, this repeats some objects, but omits none.
             names = sorted(name for name in own if name > after) + shared
         return [self._describe(account, name) for name in islice(filter(is_listed, names), limit)]
+
+    def was_shared(self, account: Account, name: bytes) -> bool:
+        """Whether a key is shared with the account, or was until a revocation."""
+        return name in self._objects.shared[account.name]
 
     def count(self, account: Account) -> int:
         return sum(self._objects.by_name[name].attributes is not None for name in self._objects.owned[account])
@@ -252,8 +260,10 @@ class ApplicationKeys:
             try:
                 record = await self._store(FactKind.APPLICATION_OBJECT, name, content)
                 self._require_other_az(await self._others.tell([record]))
+                self._require_not_deleted(account)
                 confirmation = await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes)
                 self._require_other_az(await self._others.tell([record, confirmation]))
+                self._require_not_deleted(account)
                 return self.visible(account, name)
             except (HsmRefusal, TokenError, trio.Cancelled):
                 with trio.move_on_after(ROLLBACK_S_MAX, shield=True), suppress(HsmRefusal):
@@ -293,20 +303,27 @@ class ApplicationKeys:
             text = f"the cluster has reached its limit of {OBJECTS_MAX:,} application keys and certificates"
             raise HsmRefusal(HsmCode.LIMIT_EXCEEDED, text)
 
+    def _require_not_deleted(self, account: Account) -> None:
+        """A user's deletion covers only the objects that are stored by then."""
+        is_crypto_user = self._sharing.store.get(FactKind.CRYPTO_USER, account.name.encode()) is not None
+        if is_crypto_user and self._sharing.crypto_account(account.name) != account:
+            raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"the user {account.name!r} was deleted", is_revoked=True)
+
     def _require_other_az(self, nodes: Iterable[NodeId]) -> None:
         members, az = self._sharing.others(), self._sharing.me.az
         if not any(members[node].az != az for node in nodes if node in members):
             text = f"nothing was created: no member outside AZ {az} can store a second copy"
             raise HsmRefusal(HsmCode.TOO_FEW_COPIES, text)
 
-    def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
+    def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct, *, steps: int = 0) -> Fact:
         """Signs a record. Its version is the time, so the later update wins even if this member lags."""
         known = self._sharing.store.get(kind, name)
-        version = max(self._now_ms(), 1 if known is None else known.version + 2)  # See `_record_names` for the gap.
-        return self._sharing.sign(kind, name, content, version=version)
+        earlier_steps, time = (0, 0) if known is None else divmod(known.version, RESTRICTION_STEP)
+        time = max(self._now_ms(), time + (SHARE_VERSION_GAP if kind is FactKind.KEY_SHARE else 1))
+        return self._sharing.sign(kind, name, content, version=(earlier_steps + steps) * RESTRICTION_STEP + time)
 
-    async def _store(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
-        fact = self._sign(kind, name, content)
+    async def _store(self, kind: FactKind, name: bytes, content: msgspec.Struct, *, steps: int = 0) -> Fact:
+        fact = self._sign(kind, name, content, steps=steps)
         errors = await self._objects.merge([fact])
         if errors and self._sharing.store.get(kind, name) is None:
             raise errors[0]
@@ -318,30 +335,63 @@ class ApplicationKeys:
     # Updates.
 
     async def set_attributes(self, account: Account, name: bytes, attributes: Attributes) -> Spread:
+        """A member enforces only the restrictions that it has, so a new one succeeds only once all members have it."""
         async with self._queues[account].updates:
             self._find(account, name, must_own=True)
-            await self._record_names(name)
-            check_update(self.visible(account, name).attributes, attributes)
-            record = await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes)
-        return await self._others.spread(record)
+            await self._record_names(self._viewers([name]))
+            old, known = (
+                self.visible(account, name).attributes,
+                self._sharing.store.get(FactKind.OBJECT_ATTRIBUTES, name),
+            )
+            assert known is not None
+            check_update(old, attributes)
+            is_restricting = bool(protections(attributes) - protections(old))
+            if is_restricting and (absent := sorted(self._sharing.others().keys() - self._others.reached)):
+                text = f"nothing was changed: for a new restriction, {', '.join(absent)} must be reachable or removed"
+                raise HsmRefusal(HsmCode.NOT_ENABLED, text)
+            is_repetition = attributes == old and known.version >= RESTRICTION_STEP and bool(protections(old))
+            is_stepping = is_restricting or read_extra(old).is_session_key != read_extra(attributes).is_session_key
+            record = await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes, steps=int(is_stepping))
+        spread = await self._others.spread(record)
+        if spread.missing and (is_restricting or is_repetition):
+            text = f"the restriction isn't in effect at {', '.join(spread.missing)}: repeat it when all can be reached"
+            raise HsmRefusal(HsmCode.TOO_FEW_COPIES, text)
+        return self._durable(spread)
 
-    async def _record_names(self, name: bytes) -> None:
-        """Adds the current names to a key's shares that have none, before the owner changes them."""
+    def _durable(self, spread: Spread) -> Spread:
+        require_durable(self._sharing.azs(), missing=spread.missing)
+        return spread
 
-        def bare() -> dict[str, ShareFact]:
-            shares = self._objects.by_name[name].shares if name in self._objects.by_name else {}
-            return {user: share for user, share in shares.items() if share.is_shared and share.names is None}
+    def _viewers(self, names: Iterable[bytes]) -> set[Account]:
+        """Returns the owners of these objects, and the users that they, or a certificate's key, are shared with."""
+        by_name, viewers = self._objects.by_name, set[Account]()
+        affected = [by_name[name] for name in names if name in by_name]
+        for owner in {owner_of(each.content) for each in affected if each.content}:
+            viewers.add(owner)
+            ids = {each.attributes.id for each in affected if each.attributes}
+            for stored in (by_name[name] for name in self._objects.owned[owner]):
+                if stored.attributes and stored.attributes.id in ids:
+                    viewers |= {
+                        Account(user, each.generation) for user, each in stored.shares.items() if each.is_shared
+                    }
+        return viewers
 
-        if not bare() or not await self._may_record_names():
-            return
-        records = []
-        for user, share in bare().items():
-            names = names_for_share(self._objects, Account(user, share.generation), name, now=self._now_ms())
-            version = self._objects.share_version(name, user) + 1  # Lower than that of any concurrent revocation.
-            content = ShareFact(share.generation, True, names)
-            records.append(self._sharing.sign(FactKind.KEY_SHARE, name + user.encode(), content, version=version))
-        await self._objects.merge(records)
-        await self._others.tell(records)
+    async def _record_names(self, recipients: Iterable[Account]) -> None:
+        """Records the names that these users' shares show now. Call it before an update that may free a name."""
+        for recipient in sorted(recipients):
+            await trio.lowlevel.checkpoint()
+            if not names_to_record(self._objects, recipient, self._shared.of(recipient)):
+                continue
+            if not await self._may_record_names():
+                return
+            records = []
+            for name, names in names_to_record(self._objects, recipient, self._shared.of(recipient)).items():
+                version = self._objects.share_version(name, recipient.name) + 1  # Below any concurrent revocation's.
+                share, record_name = ShareFact(recipient.generation, True, names), name + recipient.name.encode()
+                records.append(self._sharing.sign(FactKind.KEY_SHARE, record_name, share, version=version))
+            await self._objects.merge(records)
+            for start in range(0, len(records), FACTS_MAX):
+                await self._others.tell(records[start:][:FACTS_MAX])
 
     async def _may_record_names(self) -> bool:
         try:
@@ -352,21 +402,40 @@ class ApplicationKeys:
 
     async def share(self, account: Account, name: bytes, other: Account, *, is_shared: bool) -> Spread:
         """Shares a key or revokes that, as its owner. A recipient may revoke its own share."""
-        has_names = is_shared and await self._may_record_names()
-        is_leaving = other == account and not is_shared and name in self._objects.shared[account.name]
-        if not is_leaving:
+        if is_shared or other != account or not self.was_shared(account, name):
             if self._find(account, name, must_own=True).key_type is None:
                 raise HsmRefusal(HsmCode.INVALID, "only keys are shared: a certificate comes with the key of its id")
             if other == account:
                 raise HsmRefusal(HsmCode.INVALID, f"{account.name} owns the key")
-        if is_shared and len({other.name, *self._describe(account, name).shared_with}) > SHARES_MAX:
+        await self._record_names([other])
+        if is_shared:  # A share that is in effect must not look as if it had failed, so it needn't be durable.
+            return await self._others.spread(await self._grant(account, name, other))
+        record = await self._store(FactKind.KEY_SHARE, name + other.name.encode(), ShareFact(other.generation, False))
+        return self._durable(await self._others.spread(record))
+
+    async def _grant(self, account: Account, name: bytes, other: Account) -> Fact:
+        """Stores a share. One that is in force stays as it is: a new version could revive it with its old names."""
+        has_names, record_name = await self._may_record_names(), name + other.name.encode()
+        key = self.visible(account, name)
+        if read_extra(key.attributes).is_session_key:
+            raise HsmRefusal(HsmCode.INVALID, "a session key can't be shared: copy it to the token first")
+        known = self._sharing.store.get(FactKind.KEY_SHARE, record_name)
+        if known is not None and self._objects.by_name[name].is_shared_with(other):
+            return known
+        if len(key.shared_with) >= SHARES_MAX:
             raise HsmRefusal(HsmCode.LIMIT_EXCEEDED, f"a key can be shared with at most {SHARES_MAX} users")
+        if not has_free_handle(self._objects, other, name):
+            raise HsmRefusal(HsmCode.INVALID, f"{other.name} has another object with this key's PKCS #11 handle")
         names = names_for_share(self._objects, other, name, now=self._now_ms()) if has_names else None
-        share = ShareFact(other.generation, is_shared, names)
-        return await self._others.spread(await self._store(FactKind.KEY_SHARE, name + other.name.encode(), share))
+        return await self._store(FactKind.KEY_SHARE, record_name, ShareFact(other.generation, True, names))
 
     async def delete(self, account: Account | None, name: bytes, *, force: bool = False) -> Spread:
-        """Deletes an object as its owner, or as the officer if `account` is None. Only the officer can force it."""
+        """Deletes an object as its owner, or as the officer if `account` is None. Only the officer can force it.
+
+        The officer relays a deletion to more members, and checks its durability then.
+        """
+        if account is None or name in self._objects.owned[account]:
+            await self._record_names(self._viewers([name]))
         if self._sharing.store.get(FactKind.OBJECT_DELETED, name) is None:
             if account is not None:
                 self._find(account, name, must_own=True)
@@ -377,7 +446,8 @@ class ApplicationKeys:
                 raise _not_found(name)
             if account is not None or not force:
                 check_deletion(name, self._objects.by_name[name].attributes)
-        return await self._delete_all([name])
+        spread = await self._delete_all([name])
+        return spread if account is None else self._durable(spread)
 
     def check_destroyable(self, account: Account) -> None:
         """Raises `HsmRefusal` if the account owns an object that only a forced deletion removes."""
@@ -385,6 +455,7 @@ class ApplicationKeys:
             check_deletion(name, self._objects.by_name[name].attributes)
 
     async def delete_owned(self, account: Account) -> Spread:
+        await self._record_names(self._viewers(self._objects.owned[account]) - {account})
         return await self._delete_all(sorted(self._objects.owned[account]))
 
     async def _delete_all(self, names: Sequence[bytes]) -> Spread:

@@ -24,7 +24,7 @@ def check_update(old: Attributes, new: Attributes) -> None:
         _check_not_loosened(before.public_key, after.public_key)
     elif CKA.DESTROYABLE in public:
         raise _prohibited("the public key has CKA_DESTROYABLE false")
-    if before.is_session_key and not after.is_session_key:  # The library copies a key to the token in this way.
+    if before.is_session_key and not after.is_session_key:  # Release 0.3.0 copies a key to the token in this way.
         if CKA.COPYABLE in own:
             raise _prohibited("the key has CKA_COPYABLE false")
         return
@@ -33,6 +33,15 @@ def check_update(old: Attributes, new: Attributes) -> None:
     is_public_fixed = CKA.MODIFIABLE in public and after.public_key is not None
     if is_public_fixed and _with_names(old, before.public_key) != _with_names(new, after.public_key):
         raise _prohibited("the public key has CKA_MODIFIABLE false")
+
+
+def protections(attributes: Attributes) -> set[tuple[str, int]]:
+    """Returns the restrictions that are in force on an object. An update that adds one must reach every member."""
+    extra = read_extra(attributes)
+    found = {("own", flag) for flag in restrictions(extra.attributes)}
+    found |= {("public key", flag) for flag in restrictions(extra.public_key)}
+    # A session key may be deleted, and relabelled on its way to the token.
+    return {each for each in found if not (extra.is_session_key and each[1] in (CKA.DESTROYABLE, CKA.MODIFIABLE))}
 
 
 def check_copy(original: ObjectInfo, copy: CopyKey) -> None:

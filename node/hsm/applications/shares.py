@@ -3,11 +3,12 @@
 Programs select a key by label or id, or take the first that they find. Anybody can share a key, so a share must not
 affect either choice:
 
-- A shared key shows its label only if no object of the recipient, and no earlier share from another user, has it.
-  Otherwise its name takes the label's place. The same goes for the id.
-- A share records the label and id that it got. Later changes by the owner don't reach the recipient.
-- A certificate gets its key's id, and its key's label unless the share has recorded its own.
-- Shared objects are listed after the recipient's own, the oldest share first.
+- A share's names are fixed when it is created, to those that are free then. The key's name replaces a label or id that
+  one of the recipient's objects or another share has.
+- The owner can't hide a recorded name and show it again: it is visible until its object is deleted or unshared.
+- An object that the recipient creates later takes a name from a share, permanently (`names_to_record`).
+- A certificate gets its key's id, and its key's label unless the share has recorded one for that very certificate.
+- Shared objects are listed after the recipient's own, in the order in which they became visible.
 
 A share from release 0.3.0 has no recorded names. It counts from the last change to the object's attributes, so that
 relabelling gains no precedence.
@@ -21,12 +22,12 @@ from msgspec.structs import replace
 
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_attributes import Chosen, read_extra
-from keycluster.cluster.wire.hsm_facts import ObjectFact, SharedNames
+from keycluster.cluster.wire.hsm_facts import ObjectFact, SharedCertificate, SharedNames
 from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.state.objects import Account, ApplicationObjects, owner_of
 
-OTHER_LABELS_MAX: Final = 8
-"""The labels that a share records for the key's public key and certificates."""
+CERTIFICATES_MAX: Final = 8
+"""The number of certificates for which a share records a label."""
 HANDLE_BYTES: Final = 7
 """The PKCS #11 library derives an object's handle from the end of its name."""
 
@@ -39,6 +40,7 @@ class SharedObject(NamedTuple):
     """The name of the shared key: this object, or the one that this certificate belongs to."""
     attributes: Attributes
     """As the recipient sees them."""
+    since: int
 
 
 class _Offer(NamedTuple):
@@ -50,7 +52,9 @@ class _Offer(NamedTuple):
     key: bytes
     content: ObjectFact
     attributes: Attributes
-    names: SharedNames | None
+    """With the labels and the id that the share asks for."""
+    has_label: bool = True
+    """False for a certificate that takes its key's label."""
 
 
 class SharedViews:
@@ -86,34 +90,60 @@ def shared_view(objects: ApplicationObjects, recipient: Account) -> dict[bytes, 
         key = objects.by_name[offer.key].content
         assert key is not None
         shown_key = view[offer.key].attributes if offer.is_certificate else None
-        view[offer.name] = SharedObject(offer.key, _shown(offer, shown_key, claims, key))
+        view[offer.name] = SharedObject(offer.key, _shown(offer, shown_key, claims, key), offer.since)
     return view
 
 
 def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes, *, now: int) -> SharedNames:
-    """Returns the names to record in a share: those of the key's that select nothing else for the recipient."""
-    stored = objects.by_name[name]
-    content, attributes = stored.content, stored.attributes
+    """Returns the names to record in a new share: those of the key's that select nothing else for the recipient."""
+    content, attributes = objects.by_name[name].content, objects.by_name[name].attributes
     assert content is not None
     assert attributes is not None
-    claims, held, taken = _Claims(objects, recipient), set[Selector](), set[Selector]()
-    for shared in shared_view(objects, recipient).values():
-        (held if shared.key == name else taken).update(_selectors(shared.attributes))
+    claims, view = _Claims(objects, recipient), shared_view(objects, recipient)
+    taken = {selector for shared in view.values() for selector in _selectors(shared.attributes)}
+    since = max([now, *(shared.since + 1 for shared in view.values())])  # Another member's clock may be ahead.
 
     def is_free(attribute: int, value: bytes) -> bool:
         selector = _selector(attribute, value)
-        return selector in held or not (selector in taken or claims.is_own(selector, content))
+        return selector not in taken and not claims.is_own(selector, content)
 
     label = attributes.label if is_free(CKA.LABEL, attributes.label.encode()) else name.hex()
     id_ = attributes.id if is_free(CKA.ID, attributes.id) else name
-    certificates = _certificates(objects, owner_of(content))[attributes.id]
-    beside = {each for _, _, certificate in certificates for each in _selectors(certificate)} | _selectors(attributes)
-    others = sorted(value for kind, value in beside if kind == CKA.LABEL and is_free(kind, value))
-    own_label = _selector(CKA.LABEL, label.encode())
-    names = SharedNames(now, label, id_, tuple(each for each in others if each != own_label[1])[:OTHER_LABELS_MAX])
-    if {own_label, (CKA.ID, id_), *((CKA.LABEL, each) for each in names.other_labels)} <= held:
-        return replace(names, since=_since(objects, name, recipient))
-    return names
+    public_label = _public_label(attributes)
+    if public_label is not None and not is_free(CKA.LABEL, public_label):
+        public_label = None
+    certificates = [
+        SharedCertificate(each, since, stored.label)
+        for each, (_, stored) in _certificates(objects, owner_of(content)).items()
+        if stored.id and stored.id == attributes.id and each not in view
+        if stored.label != label and is_free(CKA.LABEL, stored.label.encode())
+    ]
+    return SharedNames(since, label, id_, public_label, tuple(certificates[:CERTIFICATES_MAX]))
+
+
+def names_to_record(
+    objects: ApplicationObjects, recipient: Account, view: dict[bytes, SharedObject]
+) -> dict[bytes, SharedNames]:
+    """Returns the names that each shared key shows, unless its share has recorded exactly these.
+
+    Record them before an update frees a name. Otherwise a share that had lost that name would get it back.
+    """
+    certificates = defaultdict(list)
+    for name, (key, attributes, since) in view.items():
+        if name != key and attributes.label != view[key].attributes.label:
+            certificates[key].append(SharedCertificate(name, since, attributes.label))
+    shown = {
+        name: SharedNames(since, each.label, each.id, _public_label(each), tuple(certificates[name][:CERTIFICATES_MAX]))
+        for name, (key, each, since) in view.items()
+        if name == key
+    }
+    return {name: names for name, names in shown.items() if names != objects.by_name[name].shares[recipient.name].names}
+
+
+def has_free_handle(objects: ApplicationObjects, recipient: Account, name: bytes) -> bool:
+    """Whether the recipient would see this key if it were shared now."""
+    others = (*objects.owned[recipient], *shared_view(objects, recipient))
+    return all(other == name or other[-HANDLE_BYTES:] != name[-HANDLE_BYTES:] for other in others)
 
 
 class _Claims:
@@ -145,59 +175,79 @@ class _Claims:
 
 def _shown(offer: _Offer, shown_key: Attributes | None, claims: _Claims, key: ObjectFact) -> Attributes:
     """`shown_key` is given for a certificate."""
-    names, stored = offer.names, offer.attributes
+    wanted, public_label = offer.attributes, None
+    label, id_ = (offer.name.hex(), offer.name) if shown_key is None else (shown_key.label, shown_key.id)
+    if offer.has_label and claims.claim(CKA.LABEL, wanted.label.encode(), key):
+        label = wanted.label
+    if shown_key is None:
+        id_ = wanted.id if claims.claim(CKA.ID, wanted.id, key) else id_
+        public_label = _public_label(wanted)
+    if public_label is not None and not claims.claim(CKA.LABEL, public_label, key):
+        public_label = None
+    return _with_names(wanted, label, id_, public_label)
 
-    def may_show(label: object) -> bool:
-        if not isinstance(label, bytes):
-            return False
-        is_recorded = names is None or _selector(CKA.LABEL, label)[1] in names.other_labels
-        return is_recorded and claims.claim(CKA.LABEL, label, key)
 
-    if shown_key is not None:
-        label, id_ = stored.label if may_show(stored.label.encode()) else shown_key.label, shown_key.id
-    else:
-        label, id_ = (stored.label, stored.id) if names is None else (names.label, names.id)
-        label = label if claims.claim(CKA.LABEL, label.encode(), key) else offer.name.hex()
-        id_ = id_ if claims.claim(CKA.ID, id_, key) else offer.name
-    # The library prefers a label or id in `extra` to the stored one.
+def _with_names(stored: Attributes, label: str, id_: bytes, public_label: bytes | None) -> Attributes:
+    """Removes all other names from `extra`, which the library would prefer. A destroyed public key stays visible."""
     extra = read_extra(stored)
-    public_key = extra.public_key and _without_names(extra.public_key)
-    if shown_key is None and extra.public_key and public_key is not None and may_show(extra.public_key.get(CKA.LABEL)):
-        public_key[int(CKA.LABEL)] = extra.public_key[CKA.LABEL]
+    public_key = _without_names(extra.public_key or {})
+    if public_label is not None:
+        public_key[int(CKA.LABEL)] = public_label
     cleaned = replace(extra, attributes=_without_names(extra.attributes), public_key=public_key)
     return Attributes(label, id_, stored.extra if cleaned == extra else msgpack.encode(cleaned))
+
+
+def _public_label(attributes: Attributes) -> bytes | None:
+    label = (read_extra(attributes).public_key or {}).get(CKA.LABEL)
+    return label if isinstance(label, bytes) else None
 
 
 def _offers(objects: ApplicationObjects, recipient: Account) -> list[_Offer]:
     keys = []
     for name in objects.shared[recipient.name]:
         stored = objects.by_name[name]
-        if stored.content and stored.attributes and stored.is_shared_with(recipient):
-            since, names = _since(objects, name, recipient), stored.shares[recipient.name].names
-            keys.append(_Offer(since, False, name, name, stored.content, stored.attributes, names))
+        content, attributes = stored.content, stored.attributes
+        if content and attributes and stored.is_shared_with(recipient) and not read_extra(attributes).is_session_key:
+            since = max(objects.share_version(name, recipient.name), objects.attributes_version(name))
+            if names := stored.shares[recipient.name].names:
+                since, attributes = names.since, _with_names(attributes, names.label, names.id, names.public_label)
+            keys.append(_Offer(since, False, name, name, content, attributes))
+    keys.sort(key=lambda offer: offer[:3])
     offers = keys.copy()
-    certificates = {owner: _certificates(objects, owner) for owner in {owner_of(key.content) for key in keys}}
-    for key in sorted(keys, key=lambda offer: offer[:3]):
-        for name, content, attributes in certificates[owner_of(key.content)].pop(key.attributes.id, ()):
-            since = key.since if key.names else max(key.since, objects.attributes_version(name))
-            offers.append(_Offer(since, True, name, key.name, content, attributes, key.names))
+    for owner in {owner_of(key.content) for key in keys}:
+        offers += _certificate_offers(objects, recipient, [key for key in keys if owner_of(key.content) == owner])
     return offers
 
 
-def _since(objects: ApplicationObjects, name: bytes, recipient: Account) -> int:
-    names = objects.by_name[name].shares[recipient.name].names
-    return names.since if names else max(objects.share_version(name, recipient.name), objects.attributes_version(name))
+def _certificate_offers(objects: ApplicationObjects, recipient: Account, keys: list[_Offer]) -> list[_Offer]:
+    """`keys` have one owner, and are sorted by precedence."""
+    offers, certificates = [], _certificates(objects, owner_of(keys[0].content))
+    by_id: dict[bytes, tuple[_Offer, bool]] = {}
+    for key in keys:
+        stored = objects.by_name[key.name]
+        names = stored.shares[recipient.name].names
+        if stored.attributes and stored.attributes.id:  # A certificate without an id belongs to no key.
+            by_id.setdefault(stored.attributes.id, (key, names is None))
+        for each in names.certificates if names else ():
+            if each.name in certificates:
+                content, attributes = certificates.pop(each.name)
+                labelled = replace(attributes, label=each.label)
+                offers.append(_Offer(each.since, True, each.name, key.name, content, labelled))
+    for name, (content, attributes) in certificates.items():
+        if attributes.id in by_id:
+            key, is_of_0_3_0 = by_id[attributes.id]
+            since = max(key.since, objects.attributes_version(name))
+            offers.append(_Offer(since, True, name, key.name, content, attributes, has_label=is_of_0_3_0))
+    return offers
 
 
-def _certificates(
-    objects: ApplicationObjects, owner: Account
-) -> defaultdict[bytes, list[tuple[bytes, ObjectFact, Attributes]]]:
-    """Returns an account's certificates by id. One without an id belongs to no key."""
-    found = defaultdict(list)
-    for name in objects.owned[owner]:
+def _certificates(objects: ApplicationObjects, owner: Account) -> dict[bytes, tuple[ObjectFact, Attributes]]:
+    """Returns an account's certificates by name, without any that the library would hide."""
+    found = {}
+    for name in sorted(objects.owned[owner]):
         content, attributes = objects.by_name[name].content, objects.by_name[name].attributes
-        if content and attributes and attributes.id and content.is_certificate:
-            found[attributes.id].append((name, content, attributes))
+        if content and attributes and content.is_certificate and not read_extra(attributes).is_session_key:
+            found[name] = content, attributes
     return found
 
 

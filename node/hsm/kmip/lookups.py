@@ -168,9 +168,8 @@ async def delete_attribute(call: Call, fields: Fields) -> Payload:
     uid, name = call.about(fields), needed(fields.text(Tag.ATTRIBUTE_NAME), Tag.ATTRIBUTE_NAME)
     index = fields.integer(Tag.ATTRIBUTE_INDEX) or 0
     fields.end()
-    if name == Name.OBJECT_GROUP and (shared := call.keeper.token_keys.find_shared(call.client.owner, uid)):
-        group = needed(find(shared.attributes, name, index), Tag.ATTRIBUTE)
-        await call.keeper.token_keys.remove_share(call.client.owner, shared.token_key)
+    is_group = name == Name.OBJECT_GROUP and index == 0
+    if is_group and (group := await call.keeper.token_keys.remove_share(call.client.owner, uid)):
         return call.identifier(), write_attribute(group)
     async with call.keeper.changes(call.client.owner):
         kept = call.keeper.load(call.client.owner, uid)

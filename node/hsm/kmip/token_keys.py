@@ -91,9 +91,17 @@ class TokenKeys:
         with self._translated():
             await self._keys.delete(_account(owner), name)
 
-    async def remove_share(self, owner: str, name: bytes) -> None:
+    async def remove_share(self, owner: str, uid: str) -> Attribute | None:
+        """Revokes a share, or repeats that. Returns the key's Object Group, or None if `uid` is no shared key."""
+        try:
+            account, name = _account(owner), bytes.fromhex(uid.removesuffix(PUBLIC_SUFFIX))
+        except ValueError:
+            return None
+        if not self._keys.was_shared(account, name):
+            return None
         with self._translated():
-            await self._keys.share(_account(owner), name, _account(owner), is_shared=False)
+            await self._keys.share(account, name, account, is_shared=False)
+        return attribute(Name.OBJECT_GROUP, text(VALUE, SHARED_GROUP))
 
     def shared(self, owner: str) -> list[ManagedObject]:
         return [each for info in self._keys.objects(_account(owner)) for each in _as_objects(owner, info)]

@@ -26,6 +26,9 @@ OBJECT_KINDS: Final = (
     FactKind.KEY_SHARE,
     FactKind.OBJECT_DELETED,
 )
+RESTRICTION_STEP: Final = 1 << 44
+"""Added to the version of an object's attributes by an update that restricts it. No time in milliseconds reaches this,
+so the update supersedes every concurrent one that doesn't restrict."""
 
 
 class Account(NamedTuple):
@@ -85,7 +88,7 @@ class ApplicationObjects:
     def attributes_version(self, name: bytes) -> int:
         """Returns the time of the last change to an object's attributes, in milliseconds."""
         record = self._store.get(FactKind.OBJECT_ATTRIBUTES, name)
-        return 0 if record is None else record.version
+        return 0 if record is None else record.version % RESTRICTION_STEP
 
     def share_version(self, name: bytes, user: str) -> int:
         """Returns the time of the last change to a share, in milliseconds."""

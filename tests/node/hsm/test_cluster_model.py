@@ -183,8 +183,11 @@ class Model:
         """Shares a key, perhaps again, at a member that may have missed the previous update."""
         key = self.pick_item(lambda item: isinstance(item, ApplicationKey) and item.state is State.LIVE)
         node = self.serving()
-        if key and node and await succeeds(node, self.owner, ShareKey(key.name, self.guest.user, True)):
-            share = Share(key, self.guest)
+        if not key or not node:
+            return
+        share = Share(key, self.guest)
+        is_repetition = share.is_at(node)  # It writes nothing, so a revocation that the member has missed stands.
+        if await succeeds(node, self.owner, ShareKey(key.name, self.guest.user, True)) and not is_repetition:
             share.version = share.record_at(node).version
             assert await share.is_served(node)
             self.keep([*(item for item in self.items if not (isinstance(item, Share) and item.key is key)), share])

@@ -216,12 +216,12 @@ async def test_the_later_update_wins_after_a_partition(tmp_path: Path) -> None:
             for _ in range(2)
         ]
         await hsm.cut(0, 1)
-        await other.delete(ALICE, deleted.name)
+        assert await code_of(other.delete(ALICE, deleted.name)) is HsmCode.TOO_FEW_COPIES
         for key in (kept, kept, deleted):
             assert await one.share(ALICE, key.name, guest, is_shared=True) == Spread(("hsm-b",))
-        await one.set_attributes(ALICE, deleted.name, Attributes("renamed"))
+        assert await code_of(one.set_attributes(ALICE, deleted.name, Attributes("renamed"))) is HsmCode.TOO_FEW_COPIES
         await trio.sleep(0.01)
-        await other.share(ALICE, kept.name, guest, is_shared=False)
+        assert await code_of(other.share(ALICE, kept.name, guest, is_shared=False)) is HsmCode.TOO_FEW_COPIES
         hsm.cuts.clear()
         await hsm.until_all_serve()
         assert one.objects(None) == other.objects(None) == [kept]

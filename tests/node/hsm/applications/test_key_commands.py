@@ -114,8 +114,10 @@ async def test_a_key_is_generated_certified_shared_and_deleted(tmp_path: Path, c
         assert (await shell.user("ci", "key list"))["Objects"] == []
 
         await shell.user("web", "key share tls ci")
-        assert "exists already" in await shell.user("ci", "key generate tls --type p-256", 1)
-        assert (await shell.user("ci", "key unshare tls"))["User"] == "ci"
+        await shell.user("ci", "key generate tls --type p-256")
+        await shell.user("ci", "key delete tls")
+        assert "there is no key" in await shell.user("ci", "key unshare tls", 1)
+        assert (await shell.user("ci", f"key unshare {key['Name']}"))["User"] == "ci"
         assert (await shell.user("ci", "key list"))["Objects"] == []
 
         assert "still owns" in await shell.officer("user delete web", 1)

@@ -19,7 +19,7 @@ from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.pkcs11 import CKA
 from keycluster.node.hsm.applications.restrictions import check_update
 from keycluster.node.hsm.state.objects import Account
-from tests.support.node.hsm.applications import application_cluster, code_of, sign_and_verify
+from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
 
 ALICE = Account("alice", 1)
 
@@ -123,3 +123,42 @@ async def test_an_abandoned_attempt_deletes_no_undestroyable_key(tmp_path: Path)
         await hsm.until_all_serve()
         for keys in (first, second, third):
             assert {each.name for each in keys.objects(ALICE)} == {tightened.name, key.name, new.name}
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_polls")
+async def test_a_new_restriction_is_acknowledged_only_once_every_member_has_it(tmp_path: Path, monkeypatch) -> None:
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        hsm, alice = cluster.hsm, await cluster.user("alice")
+        first, _, third = hsm.running.values()
+        key = await alice.generate_key(KeyType.P256, Usage.SIGN, attributes())
+        await hsm.cut(0, 2)
+        await hsm.cut(1, 2)
+        assert await code_of(alice.set_attributes(key.name, PROTECTED)) is HsmCode.NOT_ENABLED
+        assert await alice.objects() == [key]
+
+        with monkeypatch.context() as patch:  # The first member hasn't noticed the partition yet.
+            patch.setattr(type(first.others), "reached", {"hsm-b", "hsm-c"}, raising=False)
+            for _ in range(2):
+                protection = first.application_keys.set_attributes(ALICE, key.name, PROTECTED)
+                assert await code_of(protection) is HsmCode.TOO_FEW_COPIES
+        relabelling = third.application_keys.set_attributes(ALICE, key.name, attributes("renamed"))
+        assert await code_of(relabelling) is HsmCode.TOO_FEW_COPIES
+        hsm.cuts.clear()
+        await hsm.until_all_serve()
+        await hsm.until(lambda: third.application_keys.visible(ALICE, key.name).attributes == PROTECTED)
+        assert (await alice.set_attributes(key.name, PROTECTED)).missing == ()
+
+
+@pytest.mark.slow
+@pytest.mark.usefixtures("quick_polls")
+async def test_the_client_reports_a_refusal_that_had_an_effect(tmp_path: Path) -> None:
+    """The cut-off member relabels the key. The others refuse to, because they know that it is deleted."""
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        alice, cut_off = await cluster.user("alice", places=[0]), cluster.client("alice", places=[2])
+        key = await alice.generate_key(KeyType.P256, Usage.SIGN, attributes())
+        await cut_off.log_in("alice", PASSWORD)
+        await cluster.hsm.cut(0, 2)
+        await cluster.hsm.cut(1, 2)
+        await alice.delete(key.name)
+        assert await code_of(cut_off.set_attributes(key.name, attributes("renamed"))) is HsmCode.TOO_FEW_COPIES

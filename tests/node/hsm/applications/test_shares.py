@@ -121,3 +121,77 @@ async def test_the_recipient_removes_its_own_share_and_no_other(tmp_path: Path) 
         assert await code_of(web.share(key.name, "web")) is not None
         assert [each.shared_with for each in await alice.objects()] == [("ci",)]
         await sign_and_verify(ci, key)
+
+
+@pytest.mark.parametrize("hiding", ["delete", "relabel", "change id", "destroy public key"])
+async def test_a_hidden_label_takes_nothing_from_a_later_share(tmp_path: Path, hiding: str) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        web, alice, mallory = [await cluster.user(name) for name in ("web", "alice", "mallory")]
+        labelled = Attributes("ca", b"m")
+        if hiding == "destroy public key":
+            labelled = Attributes("misc", b"m", msgpack.encode(Extra(public_key={int(CKA.LABEL): b"ca"})))
+            early = holder = await generate(mallory, labelled)
+        else:
+            early = await generate(mallory, Attributes("misc", b"m"))
+            holder = await mallory.store_certificate(certificate_of(early), labelled)
+        await mallory.share(early.name, "web")
+        assert await selected(web) == {holder.name}
+        if hiding == "delete":
+            await mallory.delete(holder.name)
+        else:
+            hidden = {"relabel": Attributes("misc", b"m"), "change id": Attributes("ca", b"other")}
+            without_public_key = Attributes("misc", b"m", msgpack.encode(Extra(public_key=None)))
+            await mallory.set_attributes(holder.name, hidden.get(hiding, without_public_key))
+        key = await generate(alice, Attributes("ca", b"a"))
+        await alice.share(key.name, "web")
+        expected = {key.name if hiding == "delete" else holder.name}
+        assert await selected(web) == expected
+
+        if hiding != "delete":
+            await mallory.set_attributes(holder.name, labelled)
+        await mallory.store_certificate(certificate_of(early), Attributes("ca", b"m"))
+        await mallory.set_attributes(early.name, Attributes("ca", b"m", labelled.extra))
+        await mallory.share(early.name, "web")
+        assert await selected(web) == expected
+
+
+async def test_a_session_key_or_a_new_certificate_gains_no_place_in_a_search(tmp_path: Path) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        web, alice, mallory = [await cluster.user(name) for name in ("web", "alice", "mallory")]
+        early = await generate(mallory, Attributes("misc", b"m", msgpack.encode(Extra(is_session_key=True))))
+        assert await code_of(mallory.share(early.name, "web")) is HsmCode.INVALID
+        await share_as_0_3_0(cluster, early, "web")
+        key = await generate(alice)
+        await alice.share(key.name, "web")
+        await mallory.set_attributes(early.name, Attributes("misc", b"m"))
+        certificates = [
+            (await owner.store_certificate(certificate_of(each), Attributes("x", each.attributes.id))).name
+            for owner, each in ((mallory, early), (alice, key))
+        ]
+        assert [each.name for each in await web.objects()] == [key.name, early.name, *certificates]
+
+
+@pytest.mark.parametrize("release", ["0.3.0", "current"])
+@pytest.mark.parametrize("freeing", ["delete", "relabel"])
+async def test_a_displaced_name_never_comes_back(tmp_path: Path, release: str, freeing: str) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        web, mallory = await cluster.user("web"), await cluster.user("mallory")
+        early = await generate(mallory)
+        await mallory.store_certificate(certificate_of(early), CA)
+        await (share_as_0_3_0(cluster, early, "web") if release == "0.3.0" else mallory.share(early.name, "web"))
+        own = await generate(web)
+        await (web.delete(own.name) if freeing == "delete" else web.set_attributes(own.name, Attributes("old")))
+        assert await selected(web) == set()
+        await mallory.share(early.name, "web")
+        assert await selected(web) == set()
+        await sign_and_verify(web, early)
+
+
+async def test_revoking_a_share_passes_its_names_to_no_share_of_0_3_0(tmp_path: Path) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        web, alice, mallory = [await cluster.user(name) for name in ("web", "alice", "mallory")]
+        key = await generate(alice)
+        for each in (key, await generate(mallory)):
+            await share_as_0_3_0(cluster, each, "web")
+        await alice.share(key.name, "web", is_shared=False)
+        assert await selected(web) == set()

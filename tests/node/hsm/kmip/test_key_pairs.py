@@ -199,6 +199,11 @@ async def test_a_new_share_never_comes_first_and_a_client_can_remove_it(tmp_path
             await alice.share(key.name, "kmip/db")
         assert (await located(name("crypto-user/alice/data")), await located(group)) == (uids[:1], uids)
         removal = [named(uids[0]), text(Tag.ATTRIBUTE_NAME, "Object Group")]
+        await cluster.hsm.cut(0, 1)
+        for _ in range(2):
+            assert "TooFewCopies" in str((await call(node, Operation.DELETE_ATTRIBUTE, removal)).refusal)
+        cluster.hsm.cuts.clear()
+        await cluster.hsm.until_all_serve()
         assert (await call(node, Operation.DELETE_ATTRIBUTE, removal)).refusal is None
         assert await located(group) == uids[1:]
 
