@@ -33,8 +33,9 @@ async def selected(user, label=b"ca", id_=b"\1"):
 
 async def share_as_0_3_0(cluster, key, user):
     await trio.sleep(0.005)  # Versions are times in milliseconds.
-    for node in cluster.hsm.running.values():
-        await node.application_keys._store(FactKind.KEY_SHARE, key.name + user.encode(), ShareFact(1, True))
+    node = cluster.hsm.running[0]
+    record = await node.application_keys._store(FactKind.KEY_SHARE, key.name + user.encode(), ShareFact(1, True))
+    assert (await node.others.spread(record)).missing == ()
 
 
 @pytest.mark.parametrize("release", ["0.3.0", "current"])
