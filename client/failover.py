@@ -3,7 +3,8 @@
 - A call leaves a region only if that region is unavailable. These calls write nothing, so repeating them is safe.
 - Once a region has refused a call, the regions after it don't get such a call until it accepts one again. Otherwise an
   outage would undo a revocation that this client has already seen.
-- A restored region that may have lost the key or alias counts as unavailable for that call.
+- A restored region that may have lost a call's only key counts as unavailable for that call. A missing alias or a
+  denial never does: the key behind it may be disabled, or another account's.
 - Aliases are regional. Another region's response counts only if its alias names a multi-Region key, and the same one as
   in the client's own region, if the client has seen that.
 - Only a failed health check marks a region as down. A failed call merely starts one, because its cause may be a short
@@ -67,7 +68,6 @@ KEY_FIELDS: Final[Mapping[str, Mapping[str, str]]] = {
 _HEALTH_CHECK: Final = reading("sts:GetCallerIdentity", GetCallerIdentityResponse)  # Needs a lease, but no permission.
 _CONTEXT_FIELDS: Final = ("encryption_context", "source_encryption_context", "destination_encryption_context")
 _KEY_ID: Final = re.compile(r"mrk-[0-9a-f]{32}")
-_LOST: Final = re.compile(re.escape(MAY_BE_LOST).replace(re.escape("{account}"), "([0-9]{12})") + r"\Z")
 _LOGIN: Final = "login"
 
 log = logging.getLogger(__name__)
@@ -83,14 +83,6 @@ def is_unavailability(error: errors.KeyclusterError) -> bool:
     return isinstance(error, errors.DeadlineExceeded | errors.NodesUnreachable | errors.NodeNotTrusted)
 
 
-def _account_with_loss(error: errors.KeyclusterError) -> str | None:
-    """Returns the caller's account, if the error says that a restore may have lost the key or alias from it."""
-    if not isinstance(error, errors.NotFoundException | errors.AccessDeniedException):
-        return None
-    found = _LOST.search(error.message)
-    return None if found is None else found[1]
-
-
 @dataclass(slots=True, eq=False)
 class _RegionState:
     name: str
@@ -99,8 +91,6 @@ class _RegionState:
     is_being_checked: bool = False
     refusals: dict[Hashable, str] = field(default_factory=dict)
     """Error codes by the refusal's scope: `_LOGIN`, a key, or the result of `Failover._permission`."""
-    losses: dict[int, str] = field(default_factory=dict)
-    """The caller's account, by `Failover._permission`, for denials that may be a loss from that account."""
 
 
 @dataclass(frozen=True, slots=True)
@@ -109,6 +99,11 @@ class _Call:
     request: Shape
     keys: Mapping[str, str]
     """The multi-Region key's id or the alias, by request field."""
+
+    def is_lost(self, error: errors.KeyclusterError) -> bool:
+        """Whether the error says that a restore may have lost every key that the call uses."""
+        is_missing = isinstance(error, errors.NotFoundException) and error.message.endswith(MAY_BE_LOST)
+        return is_missing and len({*self.keys.values()}) == 1
 
 
 class _WrongKey(errors.KeyClientError):
@@ -180,7 +175,7 @@ class Failover:
                 await anyio.sleep(PAUSE_SECONDS)
             except errors.KeyclusterError as error:
                 lacks_key = state is not self._home and isinstance(error, errors.NotFoundException | _WrongKey)
-                lacks_key |= _account_with_loss(error) is not None
+                lacks_key |= call.is_lost(error)
                 if is_unavailability(error):
                     self._start_check(state)
                 elif not lacks_key:
@@ -204,19 +199,12 @@ class Failover:
         try:
             response = await state.region.call(operation, request, timeout=seconds, patience=PATIENCE_SECONDS)
         except errors.KmsError as error:
-            if (account := _account_with_loss(error)) is None:
-                for scope in self._refused_scopes(call, error):
-                    _remember(state.refusals, scope, error.code)
-            elif isinstance(error, errors.AccessDeniedException):
-                _remember(state.losses, self._permission(call), account)
+            for scope in self._refused_scopes(call, error):
+                _remember(state.refusals, scope, error.code)
             raise
         for name, key in call.keys.items():
             if is_alias(key):
                 self._check_alias(state, key, arn=getattr(response, KEY_FIELDS[call.operation][name]))
-            elif name not in named:
-                self._check_owner(state, call, arn=getattr(response, KEY_FIELDS[call.operation][name]))
-        if state.losses:
-            state.losses.pop(self._permission(call), None)
         if state.refusals:
             for scope in self._scopes(call):
                 state.refusals.pop(scope, None)
@@ -231,13 +219,6 @@ class Failover:
         for earlier in self._regions[: self._regions.index(state)]:
             if key_id in earlier.refusals:
                 raise _WrongKey(f"{alias} names a key that {earlier.name} refused with {earlier.refusals[key_id]}")
-
-    def _check_owner(self, state: _RegionState, call: _Call, *, arn: str) -> None:
-        """A ciphertext names no account, and a denial by another account looks like a key that was lost."""
-        for earlier in self._regions[: self._regions.index(state)]:
-            account = earlier.losses.get(self._permission(call)) if earlier.losses else None
-            if account is not None and f":{account}:key/" not in arn:
-                raise _WrongKey(f"{arn} belongs to another account, which may have denied the call in {earlier.name}")
 
     # Refusals.
 

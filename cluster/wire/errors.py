@@ -79,8 +79,8 @@ class DryRunOperationException(KmsError):
 
 AWAITS_CONFIRMATION = "The region was restored, and accepts no older access key until an operator confirms that."
 """Ends the refusal of a native login. Clients match it to tell a region that isn't back yet from a revocation."""
-MAY_BE_LOST = "The region was restored or recovered, and may have lost it from account {account}."
-"""Ends the native API's error for a key or alias that the caller's account lacks. Clients match it to fail over."""
+MAY_BE_LOST = "The region was restored or recovered, and may have lost this key."
+"""Ends the native API's NotFoundException for a multi-Region key's id or ARN. Clients match it to fail over."""
 DRY_RUN_SUCCEEDED = "The request would have succeeded, but the DryRun option is set."
 
 

@@ -124,27 +124,17 @@ def test_a_region_without_the_related_key_is_skipped_but_a_denial_ends_the_call(
     run(body)
 
 
-def test_a_restored_region_gives_up_only_the_callers_own_keys_and_no_earlier_refusal(run, regions):
-    def lost(error, account):
-        return error(f"No such key. {MAY_BE_LOST.format(account=account)}")
-
+def test_the_loss_of_a_key_does_not_undo_an_earlier_refusal(run, regions):
     async def body():
-        async with regions() as (client, a, b, c):
-            responds(a, errors.DisabledException(f"{arn(a)} is disabled."), lost(errors.NotFoundException, "1" * 12))
-            responds(b, KEY)
+        async with regions() as (client, a, b, _):
+            lost = errors.NotFoundException(f"No such key. {MAY_BE_LOST}")
+            responds(a, errors.DisabledException(f"{arn(a)} is disabled."), lost)
+            responds(b, OTHER)
             for error in (errors.DisabledException, errors.NotFoundException):
                 with pytest.raises(error):
                     await encrypt(client, KEY)
             assert not b.requests
-
-            # A ciphertext doesn't name its key's account, and another account's denial looks like a missing key.
-            blob = BlobKey(OTHER, bytes(16), bytes(32)).encrypt(b"x", b"", bytes(28))
-            plain = wire.DecryptResponse(key_id=arn(b, OTHER), plaintext=b"x", encryption_algorithm="")
-            b.handler = c.handler = lambda request: plain if request.operation == "Decrypt" else echo(request)
-            for error in (lost(errors.AccessDeniedException, "1" * 12), UNAVAILABLE):
-                a.handler = lambda request, error=error: error if request.operation == "Decrypt" else echo(request)
-                with pytest.raises(errors.KeyclusterError, match="belongs to another account"):
-                    await client.decrypt(ciphertext_blob=blob, timeout=0.2)
+            assert await encrypt(client, OTHER) == arn(b, OTHER)
 
     run(body)
 

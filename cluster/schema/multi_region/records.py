@@ -110,9 +110,10 @@ def note_resumed(state: StateWriter, now: ClusterTime) -> None:
         store(state, Table.REGION, ONLY_ROW, replace(region, resumed_at=now))
 
 
-def may_have_lost_keys(state: StateReader, region: RegionRecord, now: ClusterTime) -> bool:
-    """Whether a restore or recovery may be the reason that a key or alias doesn't exist."""
-    return region.resumed_at > max(0, now - LOSS_SUSPECTED_NS) or may_lack_admissions(state)
+def may_have_lost_keys(state: StateReader, region: RegionRecord, account: AccountId, now: ClusterTime) -> bool:
+    """Whether a recent restore or recovery may have lost a key of the account that a linked region still has."""
+    is_recent = region.resumed_at > max(0, now - LOSS_SUSPECTED_NS)
+    return is_recent and any(link.allows(account) for link in load_links(state))
 
 
 def check_not_restoring(state: StateReader, key: KeyRecord) -> None:

@@ -11,7 +11,6 @@ from typing import Any, Final
 from keycluster.cluster.authorisation.request_context import NO_VALUES, Values
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference, resolve
 from keycluster.cluster.authorisation.resources import is_role
-from keycluster.cluster.authorisation.sharing import owns_key
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.key_stores.records import state_in_store
 from keycluster.cluster.schema.keys.records import KeyRecord
@@ -119,21 +118,20 @@ class Invocation:
             self.details.denied_reference = reference
             raise
         except NotFoundException as error:
-            name = parse_reference(reference, self.caller, self.node.region_record, aliases=True).name
-            raise NotFoundException(error.message, reason=self.suspected_loss(name)) from None
+            if self._may_be_lost(reference):
+                raise NotFoundException(error.message, reason=MAY_BE_LOST) from None
+            raise
         self.details.resources[key.arn] = BOTH
         return key
 
-    def suspected_loss(self, name: str) -> str:
-        """Returns `MAY_BE_LOST` if a restore may have taken this alias or multi-Region key from the caller's account.
+    def _may_be_lost(self, reference: str) -> bool:
+        """Whether a reference that wasn't found names a multi-Region key that a restore may have lost.
 
-        Otherwise returns "". The result doesn't depend on other accounts, so it reveals none of their keys.
+        An alias doesn't count: it may have been deleted since, and its key disabled.
         """
-        node, account = self.node, self.caller.account
-        if not name.startswith((ALIAS_PREFIX, "mrk-")) or owns_key(node.view, account, KeyId(name)):
-            return ""
-        is_suspected = may_have_lost_keys(node.view, node.region_record, node.now())
-        return MAY_BE_LOST.format(account=account) if is_suspected else ""
+        node, region = self.node, self.node.region_record
+        name = parse_reference(reference, self.caller, region, aliases=True).name
+        return name.startswith("mrk-") and may_have_lost_keys(node.view, region, self.caller.account, node.now())
 
     def claimed_key(self, key_id: KeyId) -> CachedKey | None:
         """Returns the key named in a ciphertext blob, or None if it doesn't exist or the caller may not use it.

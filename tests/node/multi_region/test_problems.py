@@ -1,18 +1,22 @@
 """Complete nodes notice disagreements between related keys, and report them."""
 
+import json
+from contextlib import asynccontextmanager
 from types import SimpleNamespace
 
 import pytest
 import trio
 
 from keycluster import KeyClient, errors
+from keycluster.cluster.schema.limits import DAY
 from keycluster.cluster.schema.multi_region import records
 from keycluster.cluster.schema.multi_region.links import LinkState
+from keycluster.node.identity.access_keys import AccessKeySecret
 from keycluster.node.membership.restoring import restore_region
 from keycluster.node.multi_region import comparison, monitor, receiver, replicator
 from keycluster.node.multi_region.messages import KEYS_MAX, KeyMessage
 from keycluster.node.system.environment import real_environment
-from tests.support.cluster.related_regions import KEY, A, B, with_replicas
+from tests.support.cluster.related_regions import KEY, A, B, C, with_replicas
 from tests.support.node.linked_regions import (
     EAST,
     NEW_KEY,
@@ -30,7 +34,10 @@ from tests.support.node.region_in_process import ACCOUNT, UNTIL_S, client_of, en
 from tests.support.waiting import until
 
 pytestmark = pytest.mark.slow
-NO_ACCESS = '{"Statement": [{"Effect": "Deny", "Principal": "*", "Action": "kms:Decrypt", "Resource": "*"}]}'
+TENANT = "222222222222"
+SHARED = json.dumps(
+    {"Statement": [{"Effect": "Allow", "Principal": {"AWS": [ACCOUNT, TENANT]}, "Action": "kms:*", "Resource": "*"}]}
+)
 
 
 @pytest.fixture(autouse=True)
@@ -82,42 +89,96 @@ async def test_the_primary_names_the_replicas_that_a_restore_lost_until_they_are
             await until_problems(regions[0], {})
 
 
-async def test_calls_fail_over_from_a_restored_region_that_has_lost_their_key(tmp_path, monkeypatch):
+@asynccontextmanager
+async def restored_home(tmp_path):
+    """Restores `WEST` from a backup that has the key `kept`, but not `lost`. `EAST` shares `kept` with `TENANT`."""
     async with (
         linked_regions(tmp_path) as regions,
         region_in_process(tmp_path, WEST) as copy,
         operator_of(regions[0]) as east,
     ):
         async with operator_of(regions[1]) as west:
-            denied = await replicated(east, west)
-            await west.put_key_policy(key_id=denied, policy=NO_ACCESS, bypass_policy_lockout_safety_check=True)
+            kept = await replicated(east, west)
             backup = await backup_of(west, tmp_path / "backup")
             lost = await replicated(east, west)
-        await east.create_alias(alias_name="alias/lost", target_key_id=lost)
-        blobs = {key: (await east.encrypt(key_id=key, plaintext=b"x")).ciphertext_blob for key in (lost, denied)}
+        await east.put_key_policy(key_id=kept, policy=SHARED)
         await regions[1].stop("n0")
         await restore(copy, backup)
         async with client_of(copy, "m0", NEW_KEY) as west:
             await west.confirm_restore()
             home, other = await endpoints_of(copy, "m0", NEW_KEY), await endpoints_of(regions[0], "n0")
             async with KeyClient(home, failover_regions=[other]) as client:
+                yield SimpleNamespace(
+                    east=east, west=west, client=client, kept=kept, lost=lost, home=copy, other=regions[0]
+                )
 
-                async def check_failover():
-                    for name in (lost, "alias/lost"):
-                        assert EAST in (await client.encrypt(key_id=name, plaintext=b"x")).key_id
-                    assert EAST in (await client.decrypt(ciphertext_blob=blobs[lost])).key_id
-                    with pytest.raises(errors.AccessDeniedException):
-                        await client.decrypt(ciphertext_blob=blobs[denied])
-                    with pytest.raises(errors.NotFoundException, match="may have lost"):
-                        await client.encrypt(key_id="alias/nowhere", plaintext=b"x")
 
-                await check_failover()
-                await west.confirm_region_link(peer_region=EAST)
-                await until_state(copy, EAST, LinkState.ACTIVE)
-                await check_failover()
-                monkeypatch.setattr(records, "LOSS_SUSPECTED_NS", 0)
-                with pytest.raises(errors.NotFoundException, match=r"does not exist$"):
-                    await client.encrypt(key_id=lost, plaintext=b"x")
+async def test_calls_fail_over_from_a_restored_region_that_has_lost_their_key(tmp_path, monkeypatch):
+    async with restored_home(tmp_path) as site:
+        client, lost = site.client, site.lost
+
+        async def check_failover():
+            blob = (await client.encrypt(key_id=lost, plaintext=b"x")).ciphertext_blob
+            assert EAST in (await client.decrypt(ciphertext_blob=blob, key_id=lost)).key_id
+            assert await client.decrypt_text(await client.encrypt_text(b"x", key_id=lost)) == b"x"
+            with pytest.raises(errors.NotFoundException, match="may have lost"):
+                await client.encrypt(key_id="mrk-" + "0" * 32, plaintext=b"x")
+
+        await check_failover()
+        await site.west.confirm_region_link(peer_region=EAST)
+        await until_state(site.home, EAST, LinkState.ACTIVE)
+        await check_failover()
+        monkeypatch.setattr(records, "LOSS_SUSPECTED_NS", 0)
+        with pytest.raises(errors.NotFoundException, match=r"does not exist$"):
+            await client.encrypt(key_id=lost, plaintext=b"x")
+
+
+async def test_a_denial_by_another_account_does_not_fail_over_after_a_restore(tmp_path):
+    async with restored_home(tmp_path) as site:
+        blob = (await site.east.encrypt(key_id=site.kept, plaintext=b"x")).ciphertext_blob
+        endpoints = []
+        for operator, region, node in ((site.west, site.home, "m0"), (site.east, site.other, "n0")):
+            key = await operator.create_access_key(account=TENANT)
+            secret = AccessKeySecret(key.access_key_id, key.secret_access_key)
+            endpoints.append(await endpoints_of(region, node, secret))
+        await site.west.update_region_link(peer_region=EAST, add_accounts=(TENANT,))
+        async with KeyClient(endpoints[0], failover_regions=endpoints[1:]) as client:
+            with pytest.raises(errors.AccessDeniedException):
+                await client.decrypt(ciphertext_blob=blob, dry_run=True)
+            await site.home.stop("m0")
+            arn = f"arn:aws:kms:{WEST}:{ACCOUNT}:key/{site.kept}"
+            with pytest.raises(errors.KeyclusterError, match="last refused such a call with AccessDenied"):
+                await client.decrypt(ciphertext_blob=blob, key_id=arn, timeout=1)
+
+
+@pytest.mark.parametrize("through", ["deleted alias", "ReEncrypt"])
+async def test_a_disabled_key_is_not_used_in_another_region_after_a_restore(tmp_path, through):
+    async with restored_home(tmp_path) as site:
+        for operator in (site.east, site.west):
+            await operator.create_alias(alias_name="alias/app", target_key_id=site.kept)
+        await site.client.encrypt(key_id="alias/app", plaintext=b"x")
+        blob = (await site.east.encrypt(key_id=site.lost, plaintext=b"x")).ciphertext_blob
+        await site.west.disable_key(key_id=site.kept)
+        await site.west.delete_alias(alias_name="alias/app")
+        if through == "ReEncrypt":
+            call = site.client.re_encrypt(ciphertext_blob=blob, source_key_id=site.lost, destination_key_id=site.kept)
+        else:
+            call = site.client.encrypt(key_id="alias/app", plaintext=b"x")
+        with pytest.raises(errors.NotFoundException):
+            await call
+
+
+def test_a_loss_is_suspected_for_a_week_and_only_for_linked_accounts():
+    regions = with_replicas(B)
+    machine = regions[A]
+    regions.restore(A, machine.rows())
+    regions.confirm_links(A)
+    regions.synchronise(without=C)  # This link never becomes active.
+
+    def is_suspected(account, days):
+        return records.may_have_lost_keys(machine.state, machine.region, account, machine.time + days * DAY)
+
+    assert [is_suspected(ACCOUNT, 6), is_suspected(ACCOUNT, 8), is_suspected(TENANT, 6)] == [True, False, False]
 
 
 async def test_a_dropped_replica_says_that_it_is_behind_until_it_is_readmitted(tmp_path):

@@ -368,7 +368,7 @@ def _key_of_blob(
     claimed = call.claimed_key(blob.key_id)
     if claimed is None:
         _decrypt_in_vain(call, blob, encryption_context)
-        raise HiddenKeyDenied(NO_USABLE_KEY, reason=call.suspected_loss(blob.key_id))
+        raise HiddenKeyDenied(NO_USABLE_KEY)
     return claimed
 
 
