@@ -189,5 +189,5 @@ def command_for(
     if (report := message.report) is None:
         return body
     # Until its upgrade is complete, this region ignores the later fields, as release 0.3.0 does.
-    config = replace(report.config, tenure=0, discarded=b"", is_alone=False)
+    config = replace(report.config, tenure=0, discarded=b"", is_alone=False, provenance=())
     return replace(body, report=replace(report, roster=None, config=config))

@@ -8,6 +8,7 @@ from keycluster.cluster.schema.keys.records import KeyRecord, KeyState
 from keycluster.cluster.schema.multi_region.links import LinkState, load_link
 from keycluster.cluster.schema.multi_region.records import bound_ids, is_restoring, load_update
 from keycluster.cluster.schema.records import StateReader
+from keycluster.cluster.state_machine.multi_region.exposure import exposed_to
 from keycluster.cluster.state_machine.multi_region.settle import finishable_rotation, shared_of
 
 
@@ -26,6 +27,10 @@ class Cause(Enum):
         "another member lists {region}, which may have been dropped. This key may be out of date until you run "
         "`keycluster key drop-replica {region} --key KEY` here, or `keycluster key readmit-replica {region} --key KEY` "
         "in a region that is linked to it"
+    )
+    OUTRANKED = (
+        "{region} has a later configuration that this key couldn't adopt, so the key can't be rotated or replicated "
+        "until it hears from that region. If it is lost, run `keycluster key drop-replica {region} --key KEY`"
     )
     NO_PRIMARY = (
         "the primary in {region} is gone or dropped. Run `keycluster key promote` in one region, or delete a replica "
@@ -91,12 +96,26 @@ def problems_of(state: StateReader, key: KeyRecord) -> tuple[Problem, ...]:
         cause = _disagreement(key, region, is_linked=region in linked) or _delay(key, region)
         if cause is not None and region not in queued:
             found.append(Problem(cause, region))
-    heard = (shared.related_in(one) for one in linked if one not in queued)
-    listed = {region for one in heard if shared.shares_with(one.region, one.region_id) for region in one.members}
-    disputed = [Problem(Cause.DISPUTED, region) for region in shared.disputed if region in listed]
+    disputed = [Problem(Cause.DISPUTED, region) for region in _disputed(key, linked, queued)]
     is_settled = not queued and not disputed  # A promotion is no remedy for material that a dispute withholds.
-    exposed = [Problem(Cause.EXPOSED, region) for region in shared.exposed_to if is_settled]
-    return (*found, *disputed, *exposed, *map(Problem, _material_faults(key, is_settled=is_settled)))
+    if not disputed:  # Otherwise its remedy comes first.
+        ahead = shared.outranked_by if shared.is_primary else ()
+        found += [Problem(Cause.OUTRANKED, region) for region in ahead]
+        found += [Problem(Cause.EXPOSED, region) for region in exposed_to(key)]
+    return (*found, *disputed, *map(Problem, _material_faults(key, is_settled=is_settled)))
+
+
+def _disputed(key: KeyRecord, linked: list[str], queued: list[str]) -> list[str]:
+    """Returns the regions that only other members list, unless a queued exchange will tell them of a drop."""
+    shared = shared_of(key)
+    if shared.roster is None:
+        return []
+    undecided = {one.region for one in shared.disputes if one.id == shared.roster.entry(one.region).dropped}
+    listed: set[str] = set()
+    for member in map(shared.related_in, linked):
+        if shared.shares_with(member.region, member.region_id):
+            listed.update(undecided.intersection(member.members) if member.region in queued else member.members)
+    return [region for region in shared.disputed if region in listed]
 
 
 def _disagreement(key: KeyRecord, region: str, *, is_linked: bool) -> Cause | None:

@@ -142,6 +142,20 @@ class ReplicaOffer(Record, frozen=True):
     bypasses_lockout_check: bool
 
 
+class Drop(Record, frozen=True):
+    """A region's latest drop, as another region knew it at some time."""
+
+    region: str
+    id: int  # `Admission.dropped`.
+
+
+class Provenance(Record, frozen=True):
+    """The drops that were in force at the primary when it generated a material. Those regions never got it."""
+
+    material: bytes
+    drops: tuple[Drop, ...]
+
+
 class KeyConfig(Record, frozen=True):
     """The state that related keys share. Only the primary writes it (docs/internals/decisions/multi-region-keys.md)."""
 
@@ -160,6 +174,8 @@ class KeyConfig(Record, frozen=True):
     tenure: Annotated[int, Since(4)] = 0  # The primary's `Admission.overrides` when it got its role.
     discarded: Annotated[bytes, Since(4)] = b""  # The pending material that was last deleted at the primary.
     is_alone: Annotated[bool, Since(4)] = False  # Whether the primary knew of its own drop when it was promoted.
+    provenance: Annotated[tuple[Provenance, ...], Since(4)] = ()
+    """Of the latest rotation's material and of the one that it replaces, unless no region was dropped by then."""
 
     @property
     def rank(self) -> Rank:
@@ -203,10 +219,9 @@ class MultiRegion(Record, frozen=True):
     region_id: Annotated[str, Since(4)] = ""  # This region's id. Set with `roster`.
     holds_deletion: Annotated[bool, Since(4)] = False
     """Whether the key was waiting for its replicas' deletion when another region demoted it, or took them away."""
-    exposed_to: Annotated[tuple[str, ...], Since(4)] = ()
-    """The regions that were dropped here while another member still listed them, until the key has been rotated."""
-    exposed_count: Annotated[int, Since(4)] = 0
-    """They may have this many of the first backing keys. 0 while the members may still bring more of those."""
+    disputes: Annotated[tuple[Drop, ...], Since(4)] = ()
+    """The regions that another member has listed against this key's roster, each with its latest drop at that time.
+    An entry stays until its region is readmitted, because a promotion can make older material current again."""
 
     @property
     def is_primary(self) -> bool:
@@ -269,9 +284,13 @@ class MultiRegion(Record, frozen=True):
         return tuple(sorted({region for one in members for region in one.members} - {*self.roster.listed}))
 
     @property
+    def outranked_by(self) -> tuple[str, ...]:
+        """The members that have a later configuration, which a new revision here would undo."""
+        return tuple(one.region for one in self.related if one.is_ahead and self.shares_with(one.region, one.region_id))
+
+    @property
     def is_outranked(self) -> bool:
-        """Whether a member has a later configuration, which a new revision here would undo."""
-        return any(one.is_ahead and self.shares_with(one.region, one.region_id) for one in self.related)
+        return bool(self.outranked_by)
 
     def has_key_in(self, region: str) -> bool:
         """Whether the region is listed, and isn't known to have lost its key."""

@@ -19,6 +19,7 @@ from keycluster.cluster.state_machine.keys.descriptions import days_from
 from keycluster.cluster.state_machine.keys.imports import rotate_to_pending
 from keycluster.cluster.state_machine.keys.lifecycle import may_be_outdated
 from keycluster.cluster.state_machine.keys.material import hold
+from keycluster.cluster.state_machine.multi_region.exposure import with_provenance
 from keycluster.cluster.state_machine.multi_region.replicas import check_primary
 from keycluster.cluster.state_machine.transition import Handlers, Transition
 from keycluster.cluster.wire import operations
@@ -104,7 +105,9 @@ def _rotated(transition: Transition, key: KeyRecord, backing: NewBackingKey, rot
     rotated = transition.add_backing_key(key, backing, rotation)
     if key.multi_region is None and load_archive(transition.state) is None:
         return rotated
-    return hold(key, rotated.backing_keys[-1])
+    material = rotated.backing_keys[-1]
+    held = hold(key, material)
+    return held if key.multi_region is None else with_provenance(held, material.id, transition.now)
 
 
 HANDLERS: Final[Handlers] = {

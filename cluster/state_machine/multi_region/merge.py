@@ -10,6 +10,7 @@ from keycluster.cluster.schema.multi_region.reports import KeyReport, ReceiveKey
 from keycluster.cluster.schema.multi_region.roster import Stage
 from keycluster.cluster.state_machine.keys.material import without_foreign
 from keycluster.cluster.state_machine.multi_region import materials
+from keycluster.cluster.state_machine.multi_region.exposure import with_disputes
 from keycluster.cluster.state_machine.multi_region.membership import (
     agrees_on_members,
     knows_own_admission,
@@ -57,10 +58,24 @@ def merge_report(transition: Transition, key: KeyRecord, body: ReceiveKeyReport,
             body = replace(body, materials=(), lacks_more=True)
         if agrees_on_members(key, report):
             key = _merge_members_state(transition, key, body, report)
+        else:
+            key = with_disputes(key, _contested(key, report))
     elif report.roster is not None and (own := report.roster.entry(before.region)).is_listed:
         # Two regions may have readmitted each other.
         key = with_roster(key, roster_of(key).merged(own))
     return _conclude(transition, _note_report(key, body, report), before)
+
+
+def _contested(key: KeyRecord, report: KeyReport) -> list[str]:
+    """Returns the regions that only the sender lists, except those whose drop it merely hasn't heard of yet."""
+    roster, here = roster_of(key), shared_of(key).region
+    return [
+        entry.region
+        for entry in (() if report.roster is None else report.roster.entries)
+        if entry.is_listed
+        and entry.region not in (here, *roster.listed)
+        and (not roster.knows(entry.region) or roster.entry(entry.region).merged(entry).is_listed)
+    ]
 
 
 def _upgraded_config(key: KeyRecord, config: KeyConfig) -> KeyConfig:

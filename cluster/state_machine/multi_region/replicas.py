@@ -8,7 +8,6 @@ from keycluster.cluster.authorisation.authorise import authorise_on
 from keycluster.cluster.authorisation.policy import default_policy
 from keycluster.cluster.authorisation.request_context import Values, values_of_new_replica
 from keycluster.cluster.authorisation.stored_policies import read_new_policy
-from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.policies import PolicyKind
 from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.keys.records import (
@@ -40,6 +39,7 @@ from keycluster.cluster.schema.multi_region.roster import Admission, Stage
 from keycluster.cluster.state_machine.keys.descriptions import new_key_metadata
 from keycluster.cluster.state_machine.keys.material import without_foreign
 from keycluster.cluster.state_machine.multi_region import membership, version_3
+from keycluster.cluster.state_machine.multi_region.exposure import with_disputes
 from keycluster.cluster.state_machine.multi_region.settle import (
     shared_of,
     upgraded,
@@ -259,9 +259,8 @@ def drop_replica(transition: Transition, body: DropReplica, *, drop_id: int = 0)
     if shared.roster is None:
         transition.put_key(version_3.without_member(key, region, transition.now), replacing=key)
         return admin.DropReplicaResponse(key_id=transition.arn(key))
-    if region in shared.disputed and key.spec == SYMMETRIC_DEFAULT and key.imported is None:
-        # Only such keys get new material from other regions.
-        dropped = with_shared(dropped, exposed_to=tuple(sorted({*shared.exposed_to, region})), exposed_count=0)
+    if region in shared.disputed:  # A member of version 3 has no roster, so its report has recorded no dispute.
+        dropped = with_disputes(dropped, (region,))
     drop_id = drop_id or max(transition.now, shared.roster.entry(region).dropped + 1)
     transition.put_key(membership.with_entry(without_foreign(dropped), region, dropped=drop_id), replacing=key)
     return admin.DropReplicaResponse(key_id=transition.arn(key), drop_id=str(drop_id))

@@ -5,7 +5,7 @@ from typing import Final
 from keycluster.cluster.crypto.token import BACKING_KEY_ID_BYTES
 from keycluster.cluster.region_names import STORED_REGION_NAME
 from keycluster.cluster.schema.commands import REQUEST_ID_BYTES, TIME_MAX
-from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, MultiRegion
+from keycluster.cluster.schema.keys.records import KeyConfig, KeyRecord, MultiRegion, Provenance
 from keycluster.cluster.schema.limits import check_rotation_period
 from keycluster.cluster.schema.multi_region.links import REGION_ID_PATTERN
 from keycluster.cluster.schema.multi_region.records import LINEAGE_BYTES, MEMBERS_MAX, ready_material
@@ -18,6 +18,7 @@ from keycluster.cluster.wire.errors import ValidationException
 TEXT_CHARACTERS_MAX: Final = 4_096
 """The limit on a foreign caller's ARN, and on a refusal."""
 _COUNTER_STEP_NS: Final = 1_000_000
+_PROVENANCES_MAX: Final = 2
 
 
 def report_of(key: KeyRecord, to: str) -> KeyReport:
@@ -93,12 +94,20 @@ def check_report(report: KeyReport, *, most: int) -> None:
         and (config.rotation_next is None) == (config.rotation_period_days is None)
         and all(len(call.request_id) <= REQUEST_ID_BYTES for call in calls)
         and all(len(text) <= TEXT_CHARACTERS_MAX for text in texts)
+        and len(config.provenance) <= _PROVENANCES_MAX
+        and all(_is_valid_provenance(one, most) for one in config.provenance)
         and (report.roster is None or _is_valid_roster(report.roster, most))
     )
     if not is_valid:
         raise ValidationException("The report of a multi-Region key is malformed")
     if config.rotation_period_days is not None:
         check_rotation_period(config.rotation_period_days)
+
+
+def _is_valid_provenance(provenance: Provenance, most: int) -> bool:
+    if len(provenance.material) != BACKING_KEY_ID_BYTES or len(provenance.drops) > ENTRIES_MAX:
+        return False
+    return all(STORED_REGION_NAME.fullmatch(drop.region) and 0 <= drop.id <= most for drop in provenance.drops)
 
 
 def _is_valid_roster(roster: Roster, most: int) -> bool:

@@ -121,7 +121,7 @@ def settle(
         if _has_configured_materials(key, before):
             rotated = finishable_rotation(key)
             key = with_own_materials(key if rotated is None else make_current(key, rotated), now)
-    key = _settle_exposure(state, _settle_deletion(key, now))
+    key = _forget_ended_disputes(_settle_deletion(key, now))
     if before is not None and _reported(key) == _reported(before):
         return key
     for region in _audience(key, before):
@@ -137,6 +137,19 @@ def _forget_former_members(key: KeyRecord) -> KeyRecord:
     related = (one if _is_offering(shared, one.region) else replace(one, offer=None) for one in known)
     predecessor = shared.predecessor if shared.is_primary and shared.predecessor in others else ""
     return with_shared(key, related=tuple(related), predecessor=predecessor)
+
+
+def _forget_ended_disputes(key: KeyRecord) -> KeyRecord:
+    """Forgets a dispute if its region is a member again, or has left without a drop."""
+    shared = shared_of(key)
+    if not shared.disputes or shared.roster is None:
+        return key
+    kept = []
+    for dispute in shared.disputes:
+        entry = shared.roster.entry(dispute.region)
+        if not entry.admits(entry.region_id) and (entry.dropped or entry.region in shared.disputed):
+            kept.append(dispute)
+    return with_shared(key, disputes=tuple(kept))
 
 
 def _is_offering(shared: MultiRegion, region: str) -> bool:
@@ -171,22 +184,6 @@ def _settle_deletion(key: KeyRecord, now: ClusterTime) -> KeyRecord:
     if shared.outlives_replicas:
         return replace(key, state=KeyState.PENDING_REPLICA_DELETION, deletion_at=None)
     return replace(key, state=KeyState.PENDING_DELETION, deletion_at=key.deletion_at or ClusterTime(now + days * DAY))
-
-
-def _settle_exposure(state: StateReader, key: KeyRecord) -> KeyRecord:
-    """A disputed region may have all material from before the linked members knew of its drop, but no later one."""
-    shared = shared_of(key)
-    if not shared.exposed_to or not key.backing_keys:
-        return key
-    exposed_to = tuple(region for region in shared.exposed_to if not shared.has_key_in(region))
-    count = shared.exposed_count
-    if not exposed_to or 0 < count <= key.backing_keys.index(key.current):
-        return with_shared(key, exposed_to=(), exposed_count=0)
-    members = (one for one in shared.related if shared.shares_with(one.region, one.region_id))
-    linked = (one for one in members if (link := load_link(state, one.region)) and link.carries(key.account))
-    if not count and not any(one.has_more or {*exposed_to} & {*one.members} for one in linked):
-        count = len(key.backing_keys)
-    return with_shared(key, exposed_to=exposed_to, exposed_count=count)
 
 
 def _reported(key: KeyRecord) -> tuple[object, ...]:

@@ -16,7 +16,7 @@ from keycluster.cluster.schema.keys.lifecycle import CancelKeyDeletion, Schedule
 from keycluster.cluster.schema.keys.records import KeyState
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation
 from keycluster.cluster.schema.multi_region.links import RemoveRegionLink
-from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, material_ids
+from keycluster.cluster.schema.multi_region.records import MEMBERS_MAX, material_ids, queue_update
 from keycluster.cluster.schema.multi_region.replicas import DropReplica, PromoteReplica, ReadmitReplica
 from keycluster.cluster.schema.multi_region.reports import KeyEvent
 from keycluster.cluster.schema.multi_region.roster import ENTRIES_MAX, Admission, Roster, Stage
@@ -293,8 +293,8 @@ def test_a_dropped_region_does_not_return_through_a_replica_that_it_has_created(
     assert [rotation.backing.id in material_ids(regions.key(name)) for name in REGIONS] == [True, False, True]
 
 
-@pytest.mark.parametrize("primary", [A, C])
-def test_dropping_a_disputed_region_asks_for_a_rotation(primary):
+def disputing(primary):
+    """Returns regions in which A has dropped B, while C lists B and shares its material with it."""
     regions = with_replicas(B)
     regions.run(A, DropReplica(KEY, B))
     for body in (PromoteReplica(KEY), DropReplica(KEY, A), replicate(C), regions.rotation()):
@@ -304,12 +304,72 @@ def test_dropping_a_disputed_region_asks_for_a_rotation(primary):
     if primary == C:
         regions.run(C, PromoteReplica(KEY))
         regions.run(C, regions.rotation())
-    regions.run(A, DropReplica(KEY, B))
+    return regions
+
+
+def check_exposed_until_rotation(regions, primary):
     assert regions.key(A).current.id in material_ids(regions.key(B))
     assert regions.causes(A) == {"EXPOSED"}
     regions.run(primary, regions.rotation())
     assert regions.key(A).current.id not in material_ids(regions.key(B))
+    assert regions.causes(A) == set()
+
+
+@pytest.mark.parametrize(("primary", "dropper"), [(A, A), (C, A), (C, C)])
+def test_dropping_a_disputed_region_asks_for_a_rotation(primary, dropper):
+    regions = disputing(primary)
+    regions.run(dropper, DropReplica(KEY, B))
+    check_exposed_until_rotation(regions, primary)
+    regions[primary].ok(regions.rotation())
     assert regions.causes(A) == regions.causes(C) == set()
+    regions.settle()
+    assert regions.causes(A) == regions.causes(C) == set()
+
+
+@pytest.mark.parametrize("rotates_meanwhile", [False, True])
+def test_material_that_arrives_after_the_drop_is_no_rotation(rotates_meanwhile):
+    regions = disputing(C)
+    for body in (RemoveRegionLink(B), RemoveRegionLink(C), DropReplica(KEY, B)):
+        regions.run(A, body)
+    if rotates_meanwhile:
+        regions.run(C, rotation := regions.rotation())
+        assert rotation.backing.id in material_ids(regions.key(B))
+    regions.link(A, C)
+    regions.synchronise()
+    check_exposed_until_rotation(regions, C)
+
+
+def test_the_warning_returns_if_a_promotion_undoes_the_rotation():
+    regions = disputing(A)
+    regions.run(A, DropReplica(KEY, B))
+    backup = regions[C].rows()
+    check_exposed_until_rotation(regions, A)
+    regions.restore(C, backup)
+    regions[C].ok(RemoveRegionLink(A))
+    regions[C].ok(RemoveRegionLink(B))
+    regions[C].ok(PromoteReplica(KEY))
+    regions.link(A, C)
+    regions.synchronise()
+    check_exposed_until_rotation(regions, C)
+
+
+def test_a_primary_that_is_outranked_by_an_unreachable_region_names_each_remedy():
+    regions = disputing(C)
+    queue_update(regions[A].state, C, regions.key(A), regions[A].time, 1)
+    assert regions.causes(A) == {"DISPUTED"}
+    regions.run(A, DropReplica(KEY, B), without=C)
+    assert regions[A].code(regions.rotation()) == "KMSInvalidStateException"
+    assert regions.causes(A) == {"OUTRANKED", "EXPOSED"}
+    regions.run(A, DropReplica(KEY, C), without=C)
+    check_exposed_until_rotation(regions, A)
+
+
+def test_a_drop_that_a_replica_has_yet_to_hear_of_is_no_dispute():
+    regions = with_replicas(B, C)
+    late = regions.request(C, A)
+    regions.run(A, DropReplica(KEY, B), without=C)
+    regions.deliver(late)
+    assert regions.causes(A) == set()
 
 
 def test_a_restored_primary_catches_up_once_a_forgotten_member_is_readmitted():

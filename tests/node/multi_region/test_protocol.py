@@ -10,7 +10,7 @@ from msgspec.structs import replace
 from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
 from keycluster.cluster.schema.keys.lifecycle import DisableKey, EnableKey, ScheduleKeyDeletion
 from keycluster.cluster.schema.keys.policies import PutKeyPolicy
-from keycluster.cluster.schema.keys.records import DueKind, KeyState, due_prefix
+from keycluster.cluster.schema.keys.records import Drop, DueKind, KeyState, Provenance, due_prefix
 from keycluster.cluster.schema.keys.rotation import EnableKeyRotation, RotateKeyAutomatically
 from keycluster.cluster.schema.multi_region.links import LinkState, link_row
 from keycluster.cluster.schema.multi_region.records import material_ids
@@ -295,7 +295,15 @@ def test_a_restored_primary_fetches_a_forgotten_replica_and_its_own_demotion():
 
 @pytest.mark.parametrize(
     "fields",
-    [{"members": (B,)}, {"revision": 2**63}, {"rotation_next": 1}, {"current": b"x"}, {"lost": ("x",)}],
+    [
+        {"members": (B,)},
+        {"revision": 2**63},
+        {"rotation_next": 1},
+        {"current": b"x"},
+        {"lost": ("x",)},
+        {"provenance": (Provenance(bytes(16), ()),) * 3},
+        {"provenance": (Provenance(bytes(16), (Drop("No name", 1),)),)},
+    ],
     ids=str,
 )
 def test_a_malformed_report_changes_nothing(fields):

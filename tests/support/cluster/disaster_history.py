@@ -118,9 +118,9 @@ class History:
         return {one.region for one in (described.primary_key, *described.replica_keys)} - {name}
 
     def warns(self, *names):
-        """Release 0.3.0's `status` names no key. A request for a rotation explains no disagreement."""
+        """Release 0.3.0's `status` names no key. A rotation that is due or refused explains no disagreement."""
         current = (name for name in names if self.regions[name].region.version >= 4)
-        return any(self.regions.causes(name) - {Cause.EXPOSED.name} for name in current)
+        return any(self.regions.causes(name) - {Cause.EXPOSED.name, Cause.OUTRANKED.name} for name in current)
 
     def at_primary(self, name, other):
         primary = self.rng.choice(self.regions.primaries() or [name])
@@ -351,6 +351,8 @@ class History:
                 self.note_admission(other)
             else:
                 self.succeeds(name, DropReplica(KEY, other))
+        elif cause is Cause.OUTRANKED:
+            self.succeeds(name, DropReplica(KEY, other))
         elif cause in (Cause.ROTATION_UNDONE, Cause.EXPOSED):
             self.rotate(name, name)
         elif cause in (Cause.NO_PRIMARY, Cause.BEHIND, Cause.ROTATION_STALLED):
