@@ -33,6 +33,12 @@ def test_regions_agree_after_upgrades_at_any_moment(versions):
         assert not violations, explain(seed, violations)
 
 
+@pytest.mark.parametrize("seed", [100_216, 100_390, 100_854])
+def test_keys_that_a_drop_by_version_3_has_separated_need_not_agree(seed):
+    violations = History(seed, versions=(3, 3, 3), upgrades=True).run()
+    assert not {rules.FORGOTTEN, rules.DIVERGED} & {*violations}, explain(seed, violations)
+
+
 @pytest.mark.parametrize("first_seed", range(0, 2_000 if FULL else 200, BATCH))
 def test_a_drop_by_version_3_survives_the_upgrade_whatever_the_other_regions_believe(first_seed):
     for seed in range(first_seed, first_seed + BATCH):
