@@ -13,8 +13,6 @@ that a session at a member that lags can't bring a replaced password back.
 from collections import Counter
 from typing import Final
 
-import trio
-
 from keycluster.cluster.environment import Clock, Entropy, Helpers
 from keycluster.cluster.wire.hsm import KMS_USER, HsmCode, HsmRefusal, HsmRole, LogIn, Spread
 from keycluster.cluster.wire.hsm_applications import (
@@ -27,9 +25,8 @@ from keycluster.cluster.wire.hsm_applications import (
 from keycluster.cluster.wire.hsm_facts import OFFICER, CryptoUserFact, FactKind
 from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX, SERIAL_PREFIX
-from keycluster.node.hsm.state.durability import is_cut_off
 from keycluster.node.hsm.state.objects import Account
-from keycluster.node.hsm.state.peer_connections import RESPONSE_S_MAX, PeerConnections
+from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.users import PasswordLogins
 
@@ -41,7 +38,6 @@ So a reset at a member that missed the deletion can't bring the user back, altho
 """
 ERAS_MAX: Final = 1 << 13
 """Keeps versions below 2^63. After half as many users of one name, only the time orders its updates."""
-CATCH_UP_CHECK_S: Final = 0.01
 
 
 class CryptoUsers(PasswordLogins[CryptoUserFact]):
@@ -123,28 +119,10 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
     # Password changes.
 
     async def _authorise_change(self, client: ClientSession) -> None:
-        await self._catch_up()
+        await self._others.require_current("the password wasn't changed")
         self.check(client)
         if client.password != self._existing(client.user).password:
             raise HsmRefusal(HsmCode.SESSION_REVOKED, "the password has changed since this login: log in again")
-
-    async def _catch_up(self) -> None:
-        """Polls the other members until this one has every update that was acknowledged before the call."""
-        began, others = trio.current_time(), self._others
-        others.poll_now()
-        while True:
-            azs, waited_s = self._sharing.azs(), trio.current_time() - began
-            unreached = azs.keys() - others.reached - {self._sharing.me.node}
-            unheard = unreached | {node for node in azs if others.unpolled_s(node) > waited_s}
-            if not is_cut_off(azs, unheard=unheard):
-                return
-            if waited_s >= RESPONSE_S_MAX or is_cut_off(azs, unheard=unreached):
-                raise HsmRefusal(
-                    HsmCode.NOT_READY,
-                    f"the password wasn't changed: try again when {', '.join(sorted(unheard))} can be reached, or "
-                    "after the officer has removed any member that is lost",
-                )
-            await trio.sleep(CATCH_UP_CHECK_S)
 
     # Updates by the officer.
 

@@ -48,6 +48,7 @@ POLLS_PER_CUT_OFF: Final = 3
 RESPONSE_S_MAX: Final = 5.0
 """Timeout for requests to a member. One that takes longer is disconnected, and skipped until it responds again."""
 ROTATION_S_MAX: Final = RESPONSE_S_MAX / 2
+CATCH_UP_CHECK_S: Final = 0.01
 DIAL_AGAIN_FIRST_S: Final = 0.05
 DIAL_AGAIN_LONGEST_S: Final = 2.0
 OUTDATED_TEXT: Final = "the cluster uses features that the member's release doesn't support: upgrade it"
@@ -145,6 +146,27 @@ class PeerConnections:
     def poll_now(self) -> None:
         for pause in self._pauses.values():
             pause.cancel()
+
+    async def require_current(self, outcome: str) -> None:
+        """Polls the other members until this one has every update that was acknowledged before the call.
+
+        If it can't, it raises `HsmRefusal` with a message that begins with `outcome`.
+        """
+        began = trio.current_time()
+        self.poll_now()
+        while True:
+            azs, waited_s = self._sharing.azs(), trio.current_time() - began
+            unreached = azs.keys() - self.reached - {self._sharing.me.node}
+            unheard = unreached | {node for node in azs if self.unpolled_s(node) > waited_s}
+            if not is_cut_off(azs, unheard=unheard):
+                return
+            if waited_s >= RESPONSE_S_MAX or is_cut_off(azs, unheard=unreached):
+                raise HsmRefusal(
+                    HsmCode.NOT_READY,
+                    f"{outcome}: try again when {', '.join(sorted(unheard))} can be reached, or "
+                    "after the officer has removed any member that is lost",
+                )
+            await trio.sleep(CATCH_UP_CHECK_S)
 
     async def until_ca(self, ca_id: bytes) -> None:
         """Waits briefly for this node to fetch the rotation that another member's request has revealed."""
