@@ -104,7 +104,7 @@ class RotationState(HsmMessage, frozen=True, gc=False):
     regions: tuple[RegionSession, ...]
     """The clients that are logged in as `kmsuser` or its like. Empty unless the caller has the member's CA."""
     set_aside: int = 0
-    """The number of keys that await `SettleSetAsideKeys`. 0 unless the caller has the member's CA."""
+    """The number of updates that await `SettleSetAsideKeys`. 0 unless the caller has the member's CA."""
     set_aside_listed: tuple[str, ...] = ()
     """Descriptions of the first of them."""
 

@@ -149,17 +149,20 @@ class TenantKeys:
                 raise HsmRefusal(HsmCode.NOT_READY, f"this member is missing keys: {self._others.lacking}")
             raise HsmRefusal(HsmCode.KEY_NOT_FOUND, f"there is no key {request.key.hex()} here", is_revoked=is_deleted)
         if isinstance(request, Encrypt):
-            if request.key == KMIP_KEY:
-                facts = self._unexposed(facts)
+            if request.key == KMIP_KEY or len(facts) > 1:
+                facts = self._unexposed(request.key, facts)
             material = await self._encrypting(request.key, facts)
             return Use(material, True, request.content, request.aad)
         if len(request.content) < SEALED_OVERHEAD_BYTES:
             raise HsmRefusal(HsmCode.CIPHERTEXT_INVALID, "the ciphertext is too short")
         return Use(next(iter(facts)), False, request.content, request.aad)
 
-    def _unexposed(self, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
-        """Returns the materials that were created since the last rotation. Earlier backups have the others."""
-        generation = self._token.masking_generation
+    def _unexposed(self, key: bytes, facts: dict[bytes, Fact]) -> dict[bytes, Fact]:
+        """Returns a key's materials of the newest generation. Earlier backups open the others, so those only decrypt.
+
+        The key for KMIP objects needs the current generation, because each of those objects is a new key.
+        """
+        generation = self._token.masking_generation if key == KMIP_KEY else max(map(masking_generation, facts.values()))
         current = {material: fact for material, fact in facts.items() if masking_generation(fact) >= generation}
         if not current:
             raise HsmRefusal(HsmCode.KEY_EXHAUSTED, "the key needs new material after a rotation")

@@ -40,7 +40,7 @@ from keycluster.node.hsm.state.masking_keys import UNFINISHED_TEXT
 from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
 from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
 from keycluster.node.hsm.state.retired_cas import check_issuer
-from keycluster.node.hsm.state.set_aside import undecided_keys
+from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT, undecided_updates
 from keycluster.node.hsm.token.interface import Token
 
 LACKS_MASKING_KEYS: Final = "it lacks the masking keys of the last rotation: run `keycluster hsm rotate --resume`"
@@ -98,9 +98,7 @@ class MembershipCommands:
             return UNFINISHED_TEXT
         if self._sharing.held_generation < generation:
             return LACKS_MASKING_KEYS
-        if count := len(undecided_keys(self._sharing)):
-            return f"it has set aside {count:,} keys that no other member has: run `keycluster hsm rotate --resume`"
-        return ""
+        return SET_ASIDE_TEXT if undecided_updates(self._sharing) else ""
 
     def check_issuer(self, certificate: bytes, *, now_s: int) -> None:
         check_issuer(certificate, self._sharing, now_s=now_s)

@@ -175,7 +175,7 @@ class KeyConfig(Record, frozen=True):
     discarded: Annotated[bytes, Since(4)] = b""  # The pending material that was last deleted at the primary.
     is_alone: Annotated[bool, Since(4)] = False  # Whether the primary knew of its own drop when it was promoted.
     provenance: Annotated[tuple[Provenance, ...], Since(4)] = ()
-    """Of the latest rotation's material and of the one that it replaces, unless no region was dropped by then."""
+    """The entries for the latest rotation's material and its predecessor. Material from before any drop has none."""
 
     @property
     def rank(self) -> Rank:

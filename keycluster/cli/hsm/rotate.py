@@ -4,6 +4,7 @@ import argparse
 import os
 import sys
 from collections.abc import Iterator, Mapping, Sequence
+from dataclasses import replace
 from functools import partial
 from typing import Final
 
@@ -13,7 +14,7 @@ from keycluster.cli.common.recovery_shares import new_recovery_key
 from keycluster.cli.hsm.backups import backup_json, backup_lines, check_shares_place, new_backup_file, write_backup_file
 from keycluster.cli.hsm.custody_commands import RENEWAL_DAYS_DEFAULT
 from keycluster.cluster.environment import Environment
-from keycluster.cluster.types import SECOND
+from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
 from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
@@ -24,6 +25,7 @@ from keycluster.node.hsm.officer.rotation import (
     begin_rotation,
     continue_rotation,
     plan_rotation,
+    remove_cut_off_members,
     settle_proposal,
     settle_set_aside_keys,
     valid_certificates,
@@ -37,11 +39,15 @@ EXPOSED_TEXT: Final = (
     "keys from before the rotation stay exposed to whoever has an earlier backup and its shares, or a member's disk: "
     "replace them"
 )
+UNBEGUN_TEXT: Final = (
+    "the interrupted rotation has not begun: begin it again with new shares, and destroy the earlier ones when it is "
+    "complete"
+)
 UNCERTAIN_HINT: Final = "keep the new shares, and run the command again: it finds out whether the rotation has begun"
 
 
 def rotate(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 while a member lacks a part of the rotation, or has keys set aside."""
+    """Returns exit status 1 while a member lacks a part of the rotation, or has set updates aside."""
     if (options.keep_keys or options.discard_keys) and not options.resume:
         raise CommandFailed("--keep-keys and --discard-keys need --resume", status=2)
     if both := sorted({*options.keep_keys} & {*options.discard_keys}):
@@ -51,7 +57,7 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
         session.change_passphrase(read_secret(options.new_passphrase_file, "New passphrase"))
     session.run(lambda officer, _known, _environment: settle_proposal(officer, save=session.save))
     if session.tenant.proposed is not None:
-        _say(output, "the interrupted rotation has not begun: destroy its shares once another one is complete")
+        _say(output, UNBEGUN_TEXT)
     if options.resume and not session.tenant.rotations:
         raise CommandFailed("there is no rotation to resume")
     if options.resume or session.tenant.is_rotating:
@@ -82,15 +88,15 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
 def _check_resumable(options: argparse.Namespace, session: OfficerSession) -> None:
     """Refuses the options that ask for more than the last rotation has done, because they would have no effect."""
 
-    async def read_members(officer: Officer, _known: KnownCluster, _environment: Environment) -> set[str]:
+    async def read_removed(officer: Officer, _known: KnownCluster, _environment: Environment) -> set[NodeId]:
         await officer.learn_members()
-        return {member.node for member in officer.members}
+        return {*officer.member_records} - {member.node for member in officer.members}
 
-    tenant, living = session.tenant, session.run(read_members)
+    tenant, removed = session.tenant, session.run(read_removed)
     rotation = tenant.chain.rotations[-1]
     renewal_days = max(rotation.renew_by_s - rotation.time // SECOND, 0) // DAY_S
     ineffective = {
-        "--remove": not living.isdisjoint(options.remove),
+        "--remove": not removed.issuperset(options.remove),
         "--renewal-days": options.renewal_days not in (None, renewal_days),
         "--shares-to": options.shares_to is not None and not os.path.lexists(options.shares_to),
         "--backup": options.backup is not None and not tenant.is_rotating,
@@ -113,6 +119,7 @@ def _begin(options: argparse.Namespace, output: Output, session: OfficerSession)
         shared = new_recovery_key(options, officer.tenant.cluster_id, environment.entropy, kind="HSM cluster")
         plan = await plan_rotation(officer, remove=options.remove, now_s=environment.clock.wall() // SECOND)
         _confirm(plan, renewal_days, options, output)
+        await remove_cut_off_members(officer, plan)
         threshold, count = options.shares
         try:
             await begin_rotation(
@@ -195,9 +202,13 @@ def _certificate_lines(certificates: Sequence[ClientCertificate]) -> list[str]:
 async def _continue(
     options: argparse.Namespace, output: Output, officer: Officer, _known: KnownCluster, environment: Environment
 ) -> RotationProgress:
-    for node in (*options.keep_keys, *options.discard_keys):
+    progress = await continue_rotation(officer, environment=environment, progress=partial(_say, output))
+    settled = (*options.keep_keys, *options.discard_keys)
+    for node in settled:
         await settle_set_aside_keys(officer, node, keep=node in options.keep_keys)
-    return await continue_rotation(officer, environment=environment, progress=partial(_say, output))
+    return replace(
+        progress, set_aside={node: state for node, state in progress.set_aside.items() if node not in settled}
+    )
 
 
 def _report(
@@ -240,16 +251,20 @@ def _report(
         {"Node": node, "Count": state.set_aside, "Keys": list(state.set_aside_listed)}
         for node, state in progress.set_aside.items()
     ]
-    value |= {"SetAside": set_aside, "ExposedTo": list(exposed_to)}
+    value |= {
+        "SetAside": set_aside,
+        "ExposedTo": list(exposed_to),
+        "IsNextInterrupted": session.tenant.proposed is not None,
+    }
     output.result(value, lines=[printable(line) for line in lines])
     return NOT_REACHED if progress.waiting or set_aside or exposed_to else 0
 
 
 def _set_aside_lines(progress: RotationProgress) -> Iterator[str]:
     for node, state in progress.set_aside.items():
-        yield f"{node} has set aside {state.set_aside:,} keys from its absence. The retired CA may have planted them:"
+        yield f"{node} has set aside {state.set_aside:,} updates from its absence, which the retired CA may have made:"
         yield from (f"  {each}" for each in state.set_aside_listed)
-        yield f"run `keycluster hsm rotate --resume` with --keep-keys {node} or --discard-keys {node}"
+        yield f"repeat the undone ones that were yours, and resume with --keep-keys {node} or --discard-keys {node}"
 
 
 def _say(output: Output, text: str) -> None:

@@ -5,18 +5,22 @@ from collections.abc import Mapping
 from contextlib import suppress
 from typing import Any
 
-from keycluster.cli.common.hsm_tenant import NOT_REACHED, with_officer
+from keycluster.cli.common.hsm_tenant import NOT_REACHED, OfficerSession
 from keycluster.cli.common.output import Output, printable
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_officer import HsmStatus
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Responses
 from keycluster.node.hsm.officer.health import find_partitions, settled_statuses
+from keycluster.node.hsm.state.retired_cas import MISSED_ROTATION
 from keycluster.node.hsm.tenant import KnownCluster
 
 
 def status(options: argparse.Namespace, output: Output) -> int:
-    """Returns 1 if a member isn't serving, two that respond aren't connected, or a removed one still has its keys."""
+    """Returns 1 if a member isn't serving, two that respond aren't connected, or a removed one still has its keys.
+
+    Also returns 1 while a rotation is unfinished.
+    """
 
     async def act(
         officer: Officer, _known: KnownCluster, _environment: Environment
@@ -25,7 +29,9 @@ def status(options: argparse.Namespace, output: Output) -> int:
             await officer.learn_members()
         return await settled_statuses(officer), await officer.check_unconfirmed()
 
-    responses, removed = with_officer(options, act)
+    session = OfficerSession(options)
+    responses, removed = session.run(act)
+    is_rotating = session.tenant.is_rotating
     partitions = find_partitions(responses)
     rows, members = [], []
     for node, response in responses.items():
@@ -39,17 +45,19 @@ def status(options: argparse.Namespace, output: Output) -> int:
         log = f"{response.log_entries:,} {response.log_head.hex()[:16]}"
         rows.append([node, response.az, state, token, f"{response.keys:,}", f"{response.scarce:,}", log])
         members.append(_member_json(response, trouble) | {"CutOffFrom": list(cut_off)})
-    unconfirmed = [
-        {"Node": node, "Responds": node in removed.received} for node in (*removed.received, *removed.missing)
-    ]
+    responding = {*removed.received, *(node for node, reason in removed.missing.items() if MISSED_ROTATION in reason)}
+    unconfirmed = [{"Node": node, "Responds": node in responding} for node in (*removed.received, *removed.missing)]
     value = {"Members": members, "Partitioned": bool(partitions), "UnconfirmedRemovals": unconfirmed}
+    value["IsRotating"] = is_rotating
     output.table(["MEMBER", "AZ", "STATE", "TOKEN", "KEYS", "SCARCE", "LOG"], rows, value=value)
     if not output.json:
         _print_counts({node: each for node, each in responses.items() if isinstance(each, HsmStatus)}, output)
         if partitions:
             print("\nthe cluster is partitioned: a member that is cut off may serve users and keys that were revoked")
         _print_unconfirmed(removed)
-    return NOT_REACHED if partitions or removed.received or any(member["Trouble"] for member in members) else 0
+        if is_rotating:
+            print("\na rotation is unfinished: run `keycluster hsm rotate --resume --backup FILE`")
+    return NOT_REACHED if partitions or responding or is_rotating or any(member["Trouble"] for member in members) else 0
 
 
 def _print_unconfirmed(removed: Responses[HsmStatus]) -> None:
@@ -59,6 +67,8 @@ def _print_unconfirmed(removed: Responses[HsmStatus]) -> None:
         print(printable(f"{node} was removed, but STILL HAS ITS KEYS: run `keycluster hsm remove {node}` again"))
     for node, reason in removed.missing.items():
         advice = f"run `keycluster hsm remove {node}` when it can be reached, or with --forget if it is gone"
+        if MISSED_ROTATION in reason:
+            advice = "it STILL HAS ITS KEYS, and obeys the retired CA. Reconnect it to a member, or erase it"
         print(printable(f"{node} hasn't confirmed its removal, and may still be serving ({reason}): {advice}"))
 
 

@@ -19,7 +19,6 @@ from keycluster.node.hsm.custody.rotation import check_rotation
 from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm.state.set_aside import undecided_keys
 
 
 def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR0912  # A case for each request.
@@ -50,7 +49,7 @@ def describe(request: HsmRequest, state: ReplicatedState) -> str:  # noqa: PLR09
         case BeginRotation():
             text = _rotation(request, state)
         case SettleSetAsideKeys(keep):
-            keys = f"the {len(undecided_keys(state)):,} keys that {state.me.node} has set aside"
+            keys = f"the keys that {state.me.node} has set aside"
             text = f"keep {keys}, which the retired CA may have planted" if keep else f"DESTROY {keys}"
         case SetQuorum(quorum):
             text = _quorum(quorum, stored_recovery_key(state.store.get))

@@ -26,7 +26,7 @@ from keycluster.node.hsm.state.member_reports import require_version
 from keycluster.node.hsm.state.member_tls import MemberTls
 from keycluster.node.hsm.state.peer_connections import PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
-from keycluster.node.hsm.state.set_aside import settle_keys, undecided_keys
+from keycluster.node.hsm.state.set_aside import settle_keys, undecided_updates
 from keycluster.node.hsm.token.interface import Token
 from keycluster.node.hsm.token.masking import in_generation
 from keycluster.node.hsm.users import Users
@@ -79,13 +79,17 @@ class RotationCommands:
         return Done()
 
     async def _settle(self, _client: ClientSession, request: SettleSetAsideKeys, _request_id: bytes) -> Done:
-        await settle_keys(self._state, keep=request.keep)
+        state, others = self._state, self._others
+        if state.held_generation < state.chain.generation or others.lacking or not others.has_caught_up:
+            # It might take a key for new, or encrypt with exposed material for a key that has newer material.
+            raise HsmRefusal(HsmCode.NOT_READY, "this member doesn't have the other members' keys yet")
+        await settle_keys(state, keep=request.keep)
         return Done()
 
     async def _read(self, client: ClientSession, _request: ReadRotation, _request_id: bytes) -> RotationState:
         chain = self._state.chain
         is_current = chain.issuer_of(client.certificate) == chain.generation
-        sessions, set_aside = (self._users.sessions(), undecided_keys(self._state)) if is_current else ([], [])
+        sessions, set_aside = (self._users.sessions(), undecided_updates(self._state)) if is_current else ([], [])
         regions = {each.public_key: RegionSession(each.user, each.address, each.public_key) for each in sessions}
         held = await self._token.masking_keys()
         return RotationState(

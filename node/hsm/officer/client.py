@@ -399,7 +399,7 @@ class Officer:
                 await source.read(link)
                 if self.tenant.rotations and (await link.ask(ReadRotation(), RotationState)).set_aside:
                     raise OfficerFailed(
-                        f"{removed.node} has set aside keys that no other member has: nothing was removed. See "
+                        f"{removed.node} has set aside updates that no other member has: nothing was removed. See "
                         "`keycluster hsm rotate --resume`"
                     )
             for reading in survivors:

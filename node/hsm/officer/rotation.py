@@ -12,7 +12,7 @@ import trio
 
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
-from keycluster.cluster.wire.hsm import Done, HsmRefusal
+from keycluster.cluster.wire.hsm import Done, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, RecoveryKeyFact
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, MemberFact
 from keycluster.cluster.wire.hsm_rotation import (
@@ -42,6 +42,7 @@ from keycluster.node.hsm.officer.client import (
 from keycluster.node.hsm.state.certificates import ClientCertificate, is_revoked, recorded_certificate
 from keycluster.node.hsm.state.durability import absence_obstacle
 from keycluster.node.hsm.state.masking_keys import TRANSFER_S_MAX
+from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT
 from keycluster.node.hsm.tenant import CA_PATH_LENGTH, ProposedRotation, Tenant, certify
 from keycluster.node.hsm_link import HsmLink, HsmMember, LinkLost
 from keycluster.node.identity.pki import hosts_of, renew_authority
@@ -82,7 +83,7 @@ class RotationProgress:
     waiting: Mapping[NodeId, str]
     """The members that lack a part of the rotation, each with the reason."""
     set_aside: Mapping[NodeId, RotationState]
-    """The members that have set keys aside."""
+    """The members that have set updates aside."""
     removed: tuple[NodeId, ...]
     """The members that took part, and have been removed since. They may have the new masking keys."""
 
@@ -93,12 +94,13 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
     if generation > ROTATIONS_MAX:
         raise OfficerFailed(f"a cluster can be rotated at most {ROTATIONS_MAX} times")
     statuses = (await officer.ask_living(read_status)).received
-    if unknown := sorted({*remove} - {member.node for member in officer.members}):
+    if unknown := sorted({*remove} - {member.node for member in officer.members} - officer.member_records.keys()):
         raise OfficerFailed(f"{unknown[0]} is not a member")
     if outdated := [node for node, status in statuses.items() if status.link_version < FactKind.ROTATION.link_version]:
         raise OfficerFailed(f"{', '.join(outdated)} must first run release 0.4.0 or later, or be removed")
     kept = [member for member in officer.members if member.node not in remove]
-    serving = [member for member in kept if member.node in statuses and not statuses[member.node].trouble]
+    healthy = {node for node, status in statuses.items() if status.trouble in ("", SET_ASIDE_TEXT)}
+    serving = [member for member in kept if member.node in healthy]
     if not serving:
         raise OfficerFailed("no member that would remain is serving: see `keycluster hsm status`")
     serving.sort(key=lambda member: len(unreached_by(statuses[member.node])))
@@ -130,6 +132,16 @@ async def valid_certificates(officer: Officer, *, now_s: int) -> tuple[ClientCer
 
     recorded = filter(None, map(recorded_certificate, records.facts.values()))
     return tuple(sorted(filter(is_valid, recorded), key=lambda each: (each.name, each.serial)))
+
+
+async def remove_cut_off_members(officer: Officer, plan: RotationPlan) -> None:
+    """Tells the removed members that only the officer reaches. After the rotation they wouldn't obey the officer."""
+    first, *_ = plan.present
+    statuses = (await officer.ask_each(read_status, [first, *plan.removed])).received
+    unreached = unreached_by(statuses[first.node]) if first.node in statuses else ()
+    cut_off = [member.node for member in plan.removed if member.node in statuses and member.node in unreached]
+    for node in (*cut_off, *(await officer.check_unconfirmed()).received):
+        await officer.remove(node, force=True)
 
 
 async def begin_rotation(
@@ -249,9 +261,15 @@ async def settle_set_aside_keys(officer: Officer, node: str, *, keep: bool) -> N
     if member is None:
         raise OfficerFailed(f"{node} is not a member")
     async with officer.link(member) as link:
-        if (await read_rotation(link)).set_aside:
+        until = trio.current_time() + PATIENCE_S
+        while (await read_rotation(link)).set_aside:
             await link.have_approved(request := SettleSetAsideKeys(keep))
-            await link.ask(request, Done, deadline=trio.current_time() + SETTLE_S_MAX)
+            try:
+                await link.ask(request, Done, deadline=trio.current_time() + SETTLE_S_MAX)
+            except HsmRefusal as refusal:  # It may still be fetching the keys that its new masking keys open.
+                if refusal.code is not HsmCode.NOT_READY or trio.current_time() >= until:
+                    raise
+                await trio.sleep(POLL_S)
 
 
 def _has_rotated(state: RotationState, tenant: Tenant) -> bool:

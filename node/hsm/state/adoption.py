@@ -8,7 +8,7 @@ import trio
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
 from keycluster.node.hsm.ca_chain import CaChain
-from keycluster.node.hsm.facts import RecordId, RecordRefused, check_record, content_of, has_key, merge
+from keycluster.node.hsm.facts import RecordId, RecordRefused, check_record, content_of, merge
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 
 
@@ -25,9 +25,9 @@ def adoption(
 
     It erases the retired CA's records, and those of members that the new CA doesn't know. Raises `RecordRefused`.
 
-    A member that missed the rotation passes the signatures of a rotated peer's records as `vouched`. It loses all other
-    records that it has stored since, because the retired CA may have caused them, but sets the keys among them aside.
-    It also loses earlier quorum settings that only it has, because the officers didn't see those.
+    A member that missed the rotation passes the signatures of a rotated peer's records as `vouched`. It sets aside all
+    other records that it has stored since, because the retired CA may have caused them. The same goes for
+    earlier quorum settings that only it has, because the officers didn't see those.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
@@ -48,10 +48,6 @@ def adoption(
     def is_foreign(record: Fact) -> bool:
         return record.origin == OFFICER or before.get(record.origin) != after.get(record.origin)
 
-    def may_be_only_copy(record: Fact) -> bool:
-        is_key = has_key(record) or record.kind is FactKind.OBJECT_ATTRIBUTES
-        return is_key and (record.kind, record.name) not in (vouched or {}) and not store.is_withheld(record)
-
     erased = [
         record
         for _, record in store.after(0)
@@ -63,7 +59,7 @@ def adoption(
         list(written.values()),
         erased=[(record.kind, record.name) for record in erased],
         places=dict.fromkeys(store.places, 0) if must_reread else {},
-        set_aside=[record for record in erased if not is_foreign(record) and may_be_only_copy(record)],
+        set_aside=[record for record in erased if not is_foreign(record) and not store.is_withheld(record)],
     )
 
 

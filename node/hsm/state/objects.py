@@ -132,6 +132,14 @@ class ApplicationObjects:
                     postponed.append(error)
         return postponed
 
+    async def remove_unrecorded(self, names: Sequence[bytes]) -> None:
+        """Removes those of these keys from the token that have no record. Raises `TokenError`."""
+        async with self._merging:
+            for name in sorted(self._in_token.intersection(names)):
+                if self._store.get(FactKind.APPLICATION_OBJECT, name) is None:
+                    await self._token.delete_application_key(name)
+                    self._in_token.remove(name)
+
     async def _import(self, name: bytes, content: ObjectFact) -> None:
         if content.key_type is not None:
             self._in_token.add(name)

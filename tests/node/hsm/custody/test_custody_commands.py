@@ -182,10 +182,31 @@ async def test_a_rotation_says_that_a_member_removed_during_it_may_have_the_new_
         with monkeypatch.context() as patched:
             patched.setattr("keycluster.cli.hsm.rotate.write_backup_file", fail)
             await hsm(rotate, 1)
+        assert "a rotation is unfinished" in await hsm(f"status {TENANT}", 1)
+        assert "can't change rotation 1" in await hsm(f"{rotate} --remove hsm-C", 1)
         await hsm(f"remove hsm-c {TENANT}")
         printed = await hsm(rotate, 1)
         assert "hsm-c may have got the new masking keys" in printed
         assert "is complete" not in printed
+
+
+@pytest.mark.parametrize("responds", [True, False])
+async def test_a_rotation_stops_a_removed_member_that_is_cut_off_or_status_says_so(tmp_path, hsm, responds):
+    async with hsm_cluster(tmp_path / "members", azs="abc") as cluster:
+        create_tenant_directory(cluster)
+        for place in (0, 1):
+            await cluster.cut(place, 2)
+        await cluster.until(lambda: all("hsm-c" not in node.others.reached for node in cluster.running.values()))
+        if not responds:
+            await cluster.stop(2)
+        rotate = f"rotate --backup later --shares 1/1 --shares-to new --remove hsm-c {TENANT}"
+        await hsm(rotate + " " + re.search(r"--confirm \w+", await hsm(rotate, 1))[0])
+        if responds:
+            assert not await cluster.running[2].token.masking_keys()
+            await hsm(f"status {TENANT}")
+        else:
+            await cluster.start(2)
+            assert "STILL HAS ITS KEYS" in await hsm(f"status {TENANT}", 1)
 
 
 def fail(*_):

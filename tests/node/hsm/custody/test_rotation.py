@@ -41,7 +41,14 @@ from keycluster.cluster.wire.hsm_officer import (
     RecordCertificate,
     SetPassword,
 )
-from keycluster.cluster.wire.hsm_rotation import CERTIFICATES_MAX, DIGEST_BYTES, REGIONS_MAX, BeginRotation, Rotation
+from keycluster.cluster.wire.hsm_rotation import (
+    CERTIFICATES_MAX,
+    DIGEST_BYTES,
+    REGIONS_MAX,
+    BeginRotation,
+    Rotation,
+    SettleSetAsideKeys,
+)
 from keycluster.node.hsm.custody.approvals import ApprovalFailed
 from keycluster.node.hsm.facts import (
     KMIP_KEY,
@@ -58,6 +65,7 @@ from keycluster.node.hsm.officer.ceremony import join_cluster, renew_member
 from keycluster.node.hsm.officer.link import OfficerLink
 from keycluster.node.hsm.officer.rotation import (
     continue_rotation,
+    plan_rotation,
     settle_proposal,
     settle_set_aside_keys,
     valid_certificates,
@@ -345,42 +353,57 @@ def test_the_largest_rotation_fits_into_a_record():
 async def test_keys_that_an_absent_and_a_removed_member_acknowledged_await_the_officer(tmp_path, keep):
     async with application_cluster(tmp_path, azs="abcd") as cluster:
         hsm, web = cluster.hsm, await cluster.user("web", places=[2])
+        deleted = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("deleted"))
         await partition(hsm, [0, 1], [2, 3])
+        relabelled = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("old"))
         async with hsm.link(0):
             await rotate(hsm, remove=["hsm-d"], patience_s=1)
         ciphertext = await make_key(hsm, EARLIER, 2)
         key = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
-        for place in (0, 2):  # The absent member's material for this key is exposed, so it must never be kept.
-            await make_key(hsm, LATER, place)
+        await web.set_attributes(relabelled.name, Attributes("new"))
+        await web.delete(deleted.name)
+        _, under_exposed_material = [await make_key(hsm, LATER, place) for place in (0, 2)]
         hsm.cuts.clear()
         await hsm.until(lambda: hsm.running[2].sharing.chain.generation == 1)
         for place in (3, 2):
             await hsm.stop(place)
         await hsm.start(2)
-        await hsm.until(lambda: hsm.running[2].others.has_caught_up)
-        assert "masking keys" in await hsm.running[2].members.public_trouble()
-        await continue_rotation(hsm.officer, environment=hsm.environment)
-        await hsm.until(lambda: LATER in hsm.running[2].sharing.keys)
+        returned = hsm.running[2]
+        await hsm.until(lambda: returned.others.has_caught_up)
+        assert "masking keys" in await returned.members.public_trouble()
+        assert (await as_officer(hsm.officer, hsm.members[2], SettleSetAsideKeys(True))).code is HsmCode.NOT_READY
         progress = await continue_rotation(hsm.officer, environment=hsm.environment)
-        assert sorted(progress.set_aside["hsm-c"].set_aside_listed) == [
+        assert set(progress.set_aside["hsm-c"].set_aside_listed) == {
             f"application object {key.name.hex()}, 'tls' of 'web'",
+            f"application object {relabelled.name.hex()}, 'new' of 'web'",
             f"key {EARLIER.hex()}",
-        ]
-        assert "set aside 2 keys" in (await hsm.officer.statuses())["hsm-c"].trouble
+            f"key {LATER.hex()}",
+            f"undone: the deletion of application object {deleted.name.hex()}",
+        }
+        await hsm.until(lambda: not returned.others.lacking)
+        assert "set aside" in (await hsm.officer.statuses())["hsm-c"].trouble
+        assert not (await plan_rotation(hsm.officer, remove=(), now_s=0)).absent
         assert await code_of(decrypts(hsm, EARLIER, ciphertext, 2)) is not None
         with pytest.raises(OfficerFailed, match="set aside"):
             await hsm.officer.remove("hsm-c")
 
         await settle_set_aside_keys(hsm.officer, "hsm-c", keep=keep)
-        assert (hsm.running[2].sharing.store.set_aside, hsm.running[2].members.rotation_trouble()) == ({}, "")
-        assert [*map(masking_generation, hsm.running[2].sharing.keys[LATER].values())] == [1]
-        assert (EARLIER in hsm.running[2].sharing.keys) is keep
-        if keep:
-            await hsm.until(lambda: key.name in hsm.running[0].sharing.objects.by_name)
-            assert await decrypts(hsm, EARLIER, ciphertext)
-            elsewhere = cluster.client("web", places=[0])
-            await elsewhere.log_in("web", PASSWORD)
-            await sign_and_verify(elsewhere, key)
+        assert (returned.sharing.store.set_aside, returned.members.rotation_trouble()) == ({}, "")
+        assert (EARLIER in returned.sharing.keys, key.name in await returned.token.application_keys()) == (keep, keep)
+        if not keep:
+            return
+        await hsm.until(lambda: key.name in hsm.running[0].sharing.objects.by_name)
+        assert await decrypts(hsm, EARLIER, ciphertext)
+        assert await decrypts(hsm, LATER, under_exposed_material)
+        elsewhere = cluster.client("web", places=[0])
+        await elsewhere.log_in("web", PASSWORD)
+        for each in (key, relabelled, deleted):
+            await sign_and_verify(elsewhere, each)
+        # Even if the exposed material comes first, it only decrypts.
+        materials = returned.sharing.keys[LATER]
+        returned.sharing.keys[LATER] = dict(sorted(materials.items(), key=lambda item: masking_generation(item[1])))
+        use = await returned.keys._prepare(Encrypt(LATER, b"secret", b""))
+        assert masking_generation(materials[use.key]) == 1
 
 
 async def test_a_member_that_missed_it_keeps_earlier_keys_but_no_hidden_credentials(tmp_path):
