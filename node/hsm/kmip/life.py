@@ -2,6 +2,7 @@
 
 from typing import Final
 
+import trio
 from msgspec.structs import replace
 
 from keycluster.node.hsm.kmip.attributes import Attribute, Name, at_creation, find, with_value
@@ -205,11 +206,24 @@ async def destroy(call: Call, fields: Fields) -> Payload:
             return (call.identifier(),)
         if state is State.ACTIVE or not kept.sealed:
             raise KmipRefusal(ResultReason.PERMISSION_DENIED, f"the object is {_words(state)}")
-        if kept.token_key:  # First, so that a crash can't leave a key in the tokens whose object says "destroyed".
-            await call.keeper.token_keys.delete(kept.owner, kept.token_key)
-        destroyed = Name.DESTROY_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s)
-        await _change(call, replace(kept, sealed=b""), destroyed, weight=VersionStep.DESTRUCTION)
+        with trio.CancelScope(shield=True):  # Cancellation must not leave an object without its key.
+            await _destroy(call, kept)
     return (call.identifier(),)
+
+
+async def _destroy(call: Call, kept: ManagedObject) -> None:
+    """Destroys the object and its key in the tokens, if any. Then raises `HsmRefusal` unless both are durable."""
+    keeper = call.keeper
+    if token_key := kept.token_key:
+        # First, so that a crash can't leave a key in the tokens whose object says "destroyed".
+        await keeper.token_keys.begin_deletion(kept.owner, token_key)
+        kept = keeper.load(kept.owner, kept.uid)  # Another member may have updated it meanwhile.
+        if not kept.sealed:
+            await keeper.token_keys.delete(kept.owner, token_key)
+            await keeper.confirm(kept, VersionStep.DESTRUCTION)
+            return
+    destroyed = Name.DESTROY_DATE, date(Tag.ATTRIBUTE_VALUE, call.now_s)
+    await _change(call, replace(kept, sealed=b""), destroyed, weight=VersionStep.DESTRUCTION)
 
 
 async def _change(

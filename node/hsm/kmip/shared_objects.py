@@ -80,6 +80,9 @@ class SharedObjects:
         """Whether other members have keys that this member's token couldn't import."""
         return bool(self._others.lacking)
 
+    def is_key_deleted(self, token_key: bytes) -> bool:
+        return self._sharing.store.get(FactKind.OBJECT_DELETED, token_key) is not None
+
     def is_unacknowledged(self, kept: ManagedObject) -> bool:
         """Whether the request that created the object failed on this member, and the object is unmodified since."""
         return kept.version == 1 and (

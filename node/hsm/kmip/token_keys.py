@@ -91,6 +91,14 @@ class TokenKeys:
         with self._translated():
             await self._keys.delete(_account(owner), name)
 
+    async def begin_deletion(self, owner: str, name: bytes) -> None:
+        """Deletes a key on the reachable members, even if they are too few. The caller must make that durable."""
+        try:
+            await self.delete(owner, name)
+        except HsmRefusal as refusal:
+            if refusal.code is not HsmCode.TOO_FEW_COPIES or not self._shared.is_key_deleted(name):
+                raise
+
     async def remove_share(self, owner: str, uid: str) -> Attribute | None:
         """Revokes a share, or repeats that. Returns the key's Object Group, or None if `uid` is no shared key."""
         try:
