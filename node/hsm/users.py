@@ -4,6 +4,9 @@ Five different wrong passwords in a row on one member lock the user on all membe
 attacker who guesses passwords can't stop a region. Only the officer can unlock a user, by setting a new password, which
 revokes the user's sessions.
 
+Every write names the version of the record that it was derived from, and its own version is computed from that one. A
+lockout adds the least, so it never supersedes another update of the same version.
+
 Except for crypto users (`applications/crypto_users.py`), a user can be logged in from only one client at a time. A
 client is a key that the tenant's CA has certified; all nodes of a region present the same one.
 """
@@ -11,6 +14,7 @@ client is a key that the tenant's CA has certified; all nodes of a region presen
 import hmac
 from abc import ABC, abstractmethod
 from collections import defaultdict
+from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
 import msgspec
@@ -32,6 +36,9 @@ FAILURES_MAX: Final = 5
 WAITING_MAX: Final = 64
 """Maximum queued logins per user."""
 PROOF_KEY_BYTES: Final = 32
+LOCKOUT_LEAP: Final = 1
+PASSWORD_LEAP: Final = 2
+"""Minimum amount by which a user's own password change raises the version of its record."""
 OFFICER_LEAP: Final = 1 << 24
 """Minimum amount by which an update by the officer raises the version of a user's record. The new version is also at
 least the Unix time in seconds times `OFFICER_LEAP`.
@@ -42,6 +49,28 @@ member that lags.
 
 
 U = TypeVar("U", bound=UserFact)
+
+
+@dataclass(frozen=True, slots=True)
+class UserSnapshot(Generic[U]):
+    """A user's record as it was read at one moment. A write names the snapshot that it was derived from."""
+
+    name: str
+    version: int
+    """0 if there is no record."""
+    user: U | None
+
+    def existing(self) -> U:
+        """Raises `HsmRefusal` if the user is unknown or deleted."""
+        if self.user is None:
+            raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"there is no user {self.name!r}")
+        if self.user.is_deleted:
+            raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"the user {self.name!r} was deleted", is_revoked=True)
+        return self.user
+
+    @property
+    def epoch(self) -> int:
+        return 0 if self.user is None else self.user.epoch
 
 
 class PasswordLogins(ABC, Generic[U]):
@@ -78,17 +107,18 @@ class PasswordLogins(ABC, Generic[U]):
         fact = self._sharing.store.get(self.kind, name.encode())
         return None if fact is None else content_of(fact, self.record_type)
 
+    def _snapshot(self, name: str) -> UserSnapshot[U]:
+        fact = self._sharing.store.get(self.kind, name.encode())
+        if fact is None:
+            return UserSnapshot(name, 0, None)
+        return UserSnapshot(name, fact.version, content_of(fact, self.record_type))
+
     def find(self, name: str) -> U | None:
         user = self._record(name)
         return None if user is None or user.is_deleted else user
 
     def _existing(self, name: str) -> U:
-        user = self._record(name)
-        if user is None:
-            raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"there is no user {name!r}")
-        if user.is_deleted:
-            raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"the user {name!r} was deleted", is_revoked=True)
-        return user
+        return self._snapshot(name).existing()
 
     def _refuse_other_kind(self, name: str) -> None:
         other = self._sharing.store.get(self.other_kind, name.encode())
@@ -106,13 +136,21 @@ class PasswordLogins(ABC, Generic[U]):
         return turn
 
     async def _authenticate(self, request: LogIn) -> U:
-        """Verifies a password, under `_login_turn`. Raises `HsmRefusal`."""
-        user = self._existing(request.user)
-        if user.is_locked:
-            raise HsmRefusal(HsmCode.USER_LOCKED, "too many wrong passwords: the officer can unlock the user")
-        if not await self._is_right(request, user):
+        """Verifies a password, under `_login_turn`. Raises `HsmRefusal`.
+
+        If another member's update arrives during the hashing, the password is verified again, against the new record.
+        """
+        while True:
+            base = self._snapshot(request.user)
+            user = base.existing()
+            if user.is_locked:
+                raise HsmRefusal(HsmCode.USER_LOCKED, "too many wrong passwords: the officer can unlock the user")
+            is_right = await self._is_right(request, user)
+            if self._snapshot(request.user) == base:
+                break
+        if not is_right:
             if len(self._wrong[request.user][1]) >= FAILURES_MAX:
-                await self._change(request.user, msgspec.structs.replace(user, is_locked=True))
+                await self._change(base, msgspec.structs.replace(user, is_locked=True), leap=LOCKOUT_LEAP)
                 self._wrong.pop(request.user)
             raise HsmRefusal(HsmCode.WRONG_PASSWORD, "the password is wrong")
         self._wrong.pop(request.user, None)
@@ -147,11 +185,12 @@ class PasswordLogins(ABC, Generic[U]):
             new = await self._passwords.hash(password)
             await self._authorise_change(client)
             client.password = new
-            user = msgspec.structs.replace(self._existing(client.user), password=new)
+            base = self._snapshot(client.user)
+            user = msgspec.structs.replace(base.existing(), password=new)
             # The later of two concurrent changes wins, because the version counts the seconds since the officer's.
-            officer_s = self._version(client.user) // OFFICER_LEAP
+            officer_s = base.version // OFFICER_LEAP
             by_time = officer_s * OFFICER_LEAP + self._version_time_s(user) - officer_s
-            return await self._change(client.user, user, leap=max(1, by_time - self._version(client.user)))
+            return await self._change(base, user, leap=max(PASSWORD_LEAP, by_time - base.version))
 
     async def _authorise_change(self, client: ClientSession) -> None:
         """Raises `HsmRefusal` unless the client may replace the password that this member has when this returns."""
@@ -165,31 +204,27 @@ class PasswordLogins(ABC, Generic[U]):
                 return await self._others.spread(deletion)
         self._existing(name)
         async with self._turns[name]:
-            return await self._change_as_officer(name, msgspec.structs.replace(self._existing(name), is_deleted=True))
+            base = self._snapshot(name)
+            return await self._change_as_officer(base, msgspec.structs.replace(base.existing(), is_deleted=True))
 
     def names(self) -> list[str]:
         known = (fact.name.decode() for fact in self._sharing.store.of(self.kind))
         return sorted(name for name in known if self.find(name) is not None)
 
-    def _epoch(self, name: str) -> int:
-        user = self._record(name)
-        return 0 if user is None else user.epoch
-
-    def _version(self, name: str) -> int:
-        known = self._sharing.store.get(self.kind, name.encode())
-        return 0 if known is None else known.version
-
     def _version_time_s(self, _user: U) -> int:
         """Returns the time by which an update that results in this user is ordered against concurrent ones."""
         return self._clock.wall() // SECOND
 
-    async def _change_as_officer(self, name: str, user: U) -> Spread:
-        by_time = self._version_time_s(user) * OFFICER_LEAP - self._version(name)
-        return await self._change(name, user, leap=max(OFFICER_LEAP, by_time))
+    async def _change_as_officer(self, base: UserSnapshot[U], user: U) -> Spread:
+        by_time = self._version_time_s(user) * OFFICER_LEAP - base.version
+        return await self._change(base, user, leap=max(OFFICER_LEAP, by_time))
 
-    async def _change(self, name: str, user: UserFact, *, leap: int = 1) -> Spread:
+    async def _change(self, base: UserSnapshot[U], user: U, *, leap: int) -> Spread:
+        """Writes version `base.version + leap` (compare-and-swap). Raises `HsmRefusal` if `base` is out of date."""
+        if self._snapshot(base.name) != base:
+            raise HsmRefusal(HsmCode.NOT_READY, f"another member has just updated the user {base.name!r}: try again")
         return await self._others.spread(
-            await self._sharing.say(self.kind, name.encode(), msgspec.msgpack.encode(user), leap=leap)
+            await self._sharing.say(self.kind, base.name.encode(), msgspec.msgpack.encode(user), leap=leap)
         )
 
 
@@ -266,18 +301,18 @@ class Users(PasswordLogins[UserFact]):
         """Sets a password as the officer, creating the user if necessary. Raises `HsmRefusal`."""
         if name == OFFICER or not name.isprintable():
             raise HsmRefusal(HsmCode.INVALID, "a user can't have this name")
-        self._refuse_other_kind(name)
         new = await self._passwords.hash(password)
-        if self.find(name) is None and len(self.names()) >= USERS_MAX:
-            raise HsmRefusal(HsmCode.INVALID, f"the cluster has reached its limit of {USERS_MAX} users")
         async with self._turns[name]:
+            self._refuse_other_kind(name)
+            if self.find(name) is None and len(self.names()) >= USERS_MAX:
+                raise HsmRefusal(HsmCode.INVALID, f"the cluster has reached its limit of {USERS_MAX} users")
             self._wrong.pop(name, None)
-            return await self._change_as_officer(name, UserFact(new, self._epoch(name) + 1))
+            base = self._snapshot(name)
+            return await self._change_as_officer(base, UserFact(new, base.epoch + 1))
 
     async def delete(self, name: str) -> Spread:
         """Deletes a user, or blocks a KMIP client even though it was never a user. Raises `HsmRefusal`."""
         if name.startswith(KMIP_CLIENT) and self.find(name) is None:
-            return await self._change_as_officer(
-                name, UserFact(PasswordHash(b"", b""), self._epoch(name), is_deleted=True)
-            )
+            base = self._snapshot(name)
+            return await self._change_as_officer(base, UserFact(PasswordHash(b"", b""), base.epoch, is_deleted=True))
         return await super().delete(name)

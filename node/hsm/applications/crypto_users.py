@@ -113,7 +113,9 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
         if request.user != client.user:
             raise HsmRefusal(HsmCode.WRONG_PASSWORD, f"these credentials are for the user {client.user!r}")
         async with self._login_turn(request.user):
+            self.check(client)  # The name may have passed to a new user while this login waited, or during the hashing.
             user = await self._authenticate(LogIn(request.user, request.password))
+            self.check(client)
         client.role, client.epoch, client.password = HsmRole.CRYPTO_USER, user.epoch, user.password
 
     # Password changes.
@@ -142,10 +144,9 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
                 text = f"the cluster has reached its limit of {CRYPTO_USERS_MAX:,} crypto users"
                 raise HsmRefusal(HsmCode.LIMIT_EXCEEDED, text)
             self._wrong.pop(name, None)
-            known = self._record(name)
-            generation = 1 if known is None else known.generation + known.is_deleted
-            user = CryptoUserFact(password, self._epoch(name) + 1, generation=generation)
-            return await self._change_as_officer(name, user)
+            base = self._snapshot(name)
+            generation = 1 if base.user is None else base.user.generation + base.user.is_deleted
+            return await self._change_as_officer(base, CryptoUserFact(password, base.epoch + 1, generation=generation))
 
 
 def _no_user(client: ClientSession, known: CryptoUserFact | None) -> HsmRefusal:

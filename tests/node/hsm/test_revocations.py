@@ -2,12 +2,14 @@
 
 from dataclasses import replace
 from itertools import product
+from types import SimpleNamespace
 
 import msgspec
 import pytest
+import trio
 
 from keycluster.client.hsm.client import HsmUnavailable
-from keycluster.cluster.wire.hsm import ChangePassword, DeleteKey, HsmCode, HsmRefusal, KeyMade, MakeKey, Spread
+from keycluster.cluster.wire.hsm import ChangePassword, DeleteKey, HsmCode, HsmRefusal, KeyMade, LogIn, MakeKey, Spread
 from keycluster.cluster.wire.hsm_applications import Attributes, DeleteCryptoUser, DeleteObject, SetCryptoUser
 from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Quorum
@@ -15,15 +17,17 @@ from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
 from keycluster.cluster.wire.hsm_officer import DeleteUser, RelayAccessRecords, RevokeCertificate, SetPassword
 from keycluster.cluster.wire.pkcs11 import CKA
+from keycluster.node.hsm.applications.keys import ApplicationKeys
 from keycluster.node.hsm.custody.approvals import stored_quorum
-from keycluster.node.hsm.kmip.spec import Operation, ResultReason, RevocationReason, State, Tag
-from keycluster.node.hsm.kmip.ttlv import enumeration, structure, text
+from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, Operation, ResultReason, RevocationReason, State, Tag
+from keycluster.node.hsm.kmip.ttlv import enumeration, integer, structure, text
 from keycluster.node.hsm.officer import Outcome
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import officer_with, require_two_of_three, send
-from tests.support.node.hsm.kmip.kmip_cluster import call, create, kmip_cluster, named
+from tests.support.node.hsm.kmip.kmip_cluster import attribute, call, create, kmip_cluster, named
+from tests.support.node.hsm.kmip.token_keys import signing_cluster
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 
@@ -59,6 +63,127 @@ async def logged_in(cluster, user, place, **how):
 
 async def new_key(client):
     return await client.generate_key(KeyType.P256, Usage.SIGN, Attributes())
+
+
+def during_next_verification(users, update):
+    """Runs `update` after the next login has read its user, and before it has verified the password."""
+    passwords = users._passwords
+
+    async def is_right(*arguments):
+        del passwords.is_right
+        await update()
+        return await passwords.is_right(*arguments)
+
+    passwords.is_right = is_right
+
+
+async def guess(client, user, count):
+    for number in range(count):
+        assert await code_of(client.log_in(user, f"wrong password {number}")) is HsmCode.WRONG_PASSWORD
+
+
+async def new_token_key(node):
+    algorithm = attribute("Cryptographic Algorithm", enumeration(0, KeyPairAlgorithm.EC))
+    template = structure(Tag.COMMON_TEMPLATE_ATTRIBUTE, algorithm, attribute("Cryptographic Length", integer(0, 256)))
+    return named((await call(node, Operation.CREATE_KEY_PAIR, [template])).payload[0].value)
+
+
+async def state_of(node, key):
+    attributes = await call(node, Operation.GET_ATTRIBUTES, [key, text(Tag.ATTRIBUTE_NAME, "State")])
+    return attributes.payload[-1].value[-1].value
+
+
+@pytest.mark.parametrize("password", [PASSWORD, "the fifth guess"], ids=["right", "wrong"])
+@pytest.mark.parametrize("update", ["deletion", "reset", "change"])
+async def test_a_login_neither_undoes_nor_ignores_an_update_that_arrives_meanwhile(tmp_path, update, password):
+    async with application_cluster(tmp_path) as cluster:
+        a, b = (node.crypto_users for node in cluster.hsm.running.values())
+        web, late, updated = await cluster.user("web", places=[0]), cluster.client("web", places=[1]), []
+        await guess(late, "web", 4)
+
+        async def apply():
+            await {
+                "deletion": lambda: cluster.as_officer(DeleteCryptoUser("web")),
+                "reset": lambda: cluster.as_officer(SetCryptoUser("web", "a new password", is_new=False)),
+                "change": lambda: web.change_password("a new password"),
+            }[update]()
+            updated.append(a.find("web"))
+
+        during_next_verification(b, apply)
+        code = await code_of(late.log_in("web", password))
+        assert [a.find("web"), b.find("web")] == updated * 2
+        assert code is (HsmCode.USER_NOT_FOUND if update == "deletion" else HsmCode.WRONG_PASSWORD)
+
+
+async def test_a_lockout_does_not_bring_back_a_service_user_that_is_deleted_meanwhile(tmp_path):
+    async with hsm_cluster(tmp_path) as hsm:
+        await hsm.officer.update(SetPassword("region", PASSWORD))
+        users = hsm.running[1].users
+        for number in range(5):
+            if number == 4:
+                during_next_verification(users, lambda: hsm.running[0].users.delete("region"))
+            await code_of(users._authenticate(LogIn("region", f"wrong password {number}")))
+        assert not any(node.users.find("region") for node in hsm.running.values())
+
+
+@pytest.mark.parametrize("update", ["deletion", "reset", "change"])
+async def test_a_lockout_at_a_cut_off_member_does_not_outrank_an_update(tmp_path, update):
+    async with application_cluster(tmp_path, azs=THREE) as cluster:
+        hsm = cluster.hsm
+        for node in hsm.running.values():  # All updates fall within one second, so the time can't order them.
+            node.crypto_users._clock = SimpleNamespace(wall=lambda: 10**18)
+        web = await cluster.user("web", places=[0])
+        await isolate(hsm, 2)
+        await {
+            "deletion": lambda: cluster.as_officer(DeleteCryptoUser("web")),
+            "reset": lambda: cluster.as_officer(SetCryptoUser("web", "a new password", is_new=False)),
+            "change": lambda: web.change_password("a new password"),
+        }[update]()
+        updated, cut_off = hsm.running[0].crypto_users.find("web"), hsm.running[2].crypto_users
+        for number in range(5):
+            await code_of(cut_off._authenticate(LogIn("web", f"wrong password {number}")))
+        assert cut_off.find("web").is_locked
+        await heal(hsm)
+        await hsm.until(lambda: len({node.crypto_users.find("web") for node in hsm.running.values()}) == 1)
+        assert cut_off.find("web") == updated
+
+
+async def test_kmip_destroys_a_token_key_wholly_at_a_cut_off_member_and_succeeds_once_that_is_durable(tmp_path):
+    async with signing_cluster(tmp_path, azs=THREE) as (cluster, _):
+        hsm, node = cluster.hsm, cluster.hsm.running[2]
+        key = await new_token_key(node)
+        await isolate(hsm, 2)
+        for _ in range(2):
+            assert (await call(node, Operation.DESTROY, [key])).refusal.reason is ResultReason.GENERAL_FAILURE
+            assert await state_of(node, key) == State.DESTROYED
+        await heal(hsm)
+        await hsm.until(lambda: len(node.others.reached) == 2)
+        assert (await call(node, Operation.DESTROY, [key])).refusal is None
+        for each in hsm.running.values():
+            assert await state_of(each, key) == State.DESTROYED
+            assert not await each.token.application_keys()
+
+
+@pytest.mark.parametrize("event", ["activation", "destruction", "cancellation"])
+async def test_kmip_completes_a_destruction_once_the_token_key_is_deleted(tmp_path, monkeypatch, event):
+    async with signing_cluster(tmp_path) as (cluster, _):
+        a, b = cluster.hsm.running.values()
+        key, delete = await new_token_key(a), ApplicationKeys.delete
+
+        async def delete_and_interfere(*arguments):
+            monkeypatch.setattr(ApplicationKeys, "delete", delete)
+            spread = await delete(*arguments)
+            if event == "cancellation":
+                request.cancel()
+            else:
+                operation = Operation.ACTIVATE if event == "activation" else Operation.DESTROY
+                assert (await call(b, operation, [key])).refusal is None
+            return spread
+
+        monkeypatch.setattr(ApplicationKeys, "delete", delete_and_interfere)
+        with trio.CancelScope() as request:
+            assert (await call(a, Operation.DESTROY, [key])).refusal is None
+        assert [await state_of(node, key) for node in (a, b)] == [State.DESTROYED] * 2
 
 
 async def test_a_crypto_users_revocations_take_effect_but_fail_until_two_azs_have_them(tmp_path):
