@@ -34,7 +34,7 @@ from keycluster.cluster.wire.hsm_applications import (
     UserOption,
 )
 from keycluster.cluster.wire.hsm_attributes import is_destroyable, is_private, read_extra
-from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, ShareFact, UserOptionFact
+from keycluster.cluster.wire.hsm_facts import CryptoUserFact, Fact, FactKind, ObjectFact, ShareFact, UserOptionFact
 from keycluster.cluster.wire.hsm_mechanisms import ImportKey, Mechanism
 from keycluster.cluster.wire.hsm_officer import FACTS_MAX
 from keycluster.node.hsm.applications.checks import (
@@ -44,15 +44,32 @@ from keycluster.node.hsm.applications.checks import (
     check_operation,
     check_usage,
 )
-from keycluster.node.hsm.applications.restrictions import check_copy, check_deletion, check_update, protections
-from keycluster.node.hsm.applications.shares import SharedViews, has_free_handle, names_for_share, names_to_record
+from keycluster.node.hsm.applications.restrictions import (
+    Stage,
+    check_copy,
+    check_deletion,
+    check_update,
+    is_confirmed,
+    next_version,
+    protections,
+)
+from keycluster.node.hsm.applications.shares import (
+    PROVISIONAL,
+    SharedViews,
+    confirmed_names,
+    has_free_handle,
+    names_for_share,
+    names_to_record,
+    provisional_names,
+)
 from keycluster.node.hsm.applications.user_options import has_option, new_key_mechanisms, option_record_name
+from keycluster.node.hsm.facts import content_of
 from keycluster.node.hsm.keys import refusal_of
-from keycluster.node.hsm.state.durability import require_durable
+from keycluster.node.hsm.state.durability import is_durable, require_durable
 from keycluster.node.hsm.state.masking_keys import MaskingKeys
 from keycluster.node.hsm.state.member_reports import require_version
 from keycluster.node.hsm.state.objects import RESTRICTION_STEP, Account, owner_of
-from keycluster.node.hsm.state.peer_connections import PeerConnections
+from keycluster.node.hsm.state.peer_connections import CATCH_UP_CHECK_S, RESPONSE_S_MAX, PeerConnections
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 from keycluster.node.hsm.tenant import KMIP_CLIENT
 from keycluster.node.hsm.token.interface import KeyNotAccepted, KeyOperation, MaskedKey, Token, TokenError
@@ -70,7 +87,7 @@ QUEUED_MAX: Final = 4_096
 """Operations of one account that may be waiting or running."""
 ROLLBACK_S_MAX: Final = 2.0
 SHARE_VERSION_GAP: Final = 16
-"""Keeps a revocation above the versions that `_record_names` adds concurrently: one for each name that a share has."""
+"""Keeps a revocation above the versions that are added concurrently: a confirmation, and one for each lost name."""
 
 
 @dataclass(slots=True)
@@ -121,6 +138,8 @@ class ApplicationKeys:
             content, attributes = stored[name].content, stored[name].attributes
             if content is None or attributes is None or content.link_version > link_version:
                 return False
+            if account not in (None, owner_of(content)) and self._is_deleted(owner_of(content)):
+                return False
             return is_logged_in or content.content_type is not ContentType.DATA or not is_private(attributes)
 
         stored = self._objects.by_name
@@ -159,12 +178,20 @@ class ApplicationKeys:
             return share.is_shared
         return share.is_shared and self._sharing.crypto_account(user) == Account(user, share.generation)
 
+    def _is_deleted(self, owner: Account) -> bool:
+        """A key outlives its owner if it was created at a member that had missed the owner's deletion."""
+        record = self._sharing.store.get(FactKind.CRYPTO_USER, owner.name.encode())
+        user = None if record is None else content_of(record, CryptoUserFact)
+        return user is not None and user.generation + user.is_deleted > owner.generation
+
     def _find(self, account: Account, name: bytes, *, must_own: bool = False) -> ObjectFact:
         stored = self._objects.by_name.get(name)
         if stored is not None and stored.content is not None and stored.attributes is not None:
             if owner_of(stored.content) == account:
                 return stored.content
             if stored.is_shared_with(account):
+                if self._is_deleted(owner_of(stored.content)):
+                    raise _not_found(name, is_revoked=True)
                 if must_own:
                     raise HsmRefusal(HsmCode.NOT_ALLOWED, f"only the key's owner, {stored.content.owner}, may do this")
                 return stored.content
@@ -315,15 +342,15 @@ class ApplicationKeys:
             text = f"nothing was created: no member outside AZ {az} can store a second copy"
             raise HsmRefusal(HsmCode.TOO_FEW_COPIES, text)
 
-    def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct, *, steps: int = 0) -> Fact:
+    def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
         """Signs a record. Its version is the time, so the later update wins even if this member lags."""
         known = self._sharing.store.get(kind, name)
-        earlier_steps, time = (0, 0) if known is None else divmod(known.version, RESTRICTION_STEP)
+        steps, time = (0, 0) if known is None else divmod(known.version, RESTRICTION_STEP)
         time = max(self._now_ms(), time + (SHARE_VERSION_GAP if kind is FactKind.KEY_SHARE else 1))
-        return self._sharing.sign(kind, name, content, version=(earlier_steps + steps) * RESTRICTION_STEP + time)
+        return self._sharing.sign(kind, name, content, version=steps * RESTRICTION_STEP + time)
 
-    async def _store(self, kind: FactKind, name: bytes, content: msgspec.Struct, *, steps: int = 0) -> Fact:
-        fact = self._sign(kind, name, content, steps=steps)
+    async def _store(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
+        fact = self._sign(kind, name, content)
         errors = await self._objects.merge([fact])
         if errors and self._sharing.store.get(kind, name) is None:
             raise errors[0]
@@ -349,14 +376,47 @@ class ApplicationKeys:
             if is_restricting and (absent := sorted(self._sharing.others().keys() - self._others.reached)):
                 text = f"nothing was changed: for a new restriction, {', '.join(absent)} must be reachable or removed"
                 raise HsmRefusal(HsmCode.NOT_ENABLED, text)
-            is_repetition = attributes == old and known.version >= RESTRICTION_STEP and bool(protections(old))
+            is_repetition = attributes == old and not is_confirmed(known.version) and bool(protections(old))
             is_stepping = is_restricting or read_extra(old).is_session_key != read_extra(attributes).is_session_key
-            record = await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes, steps=int(is_stepping))
-        spread = await self._others.spread(record)
-        if spread.missing and (is_restricting or is_repetition):
-            text = f"the restriction isn't in effect at {', '.join(spread.missing)}: repeat it when all can be reached"
-            raise HsmRefusal(HsmCode.TOO_FEW_COPIES, text)
-        return self._durable(spread)
+            stage = Stage.CONFIRMED if is_confirmed(known.version) and not is_restricting else Stage.PROPOSED
+            version = next_version(known.version, now_ms=self._now_ms(), is_stepping=is_stepping, stage=stage)
+            record = await self._store_attributes(name, attributes, version)
+        if is_restricting or is_repetition:
+            return await self._confirm_restriction(account, record, attributes)
+        return self._durable(await self._others.spread(record))
+
+    async def _store_attributes(self, name: bytes, attributes: Attributes, version: int) -> Fact:
+        record = self._sharing.sign(FactKind.OBJECT_ATTRIBUTES, name, attributes, version=version)
+        await self._objects.merge([record])
+        return record
+
+    async def _confirm_restriction(self, account: Account, proposal: Fact, attributes: Attributes) -> Spread:
+        """Sends a restriction to every member, and raises `HsmRefusal` if a concurrent update has superseded it.
+
+        A member that has the proposal accepts no update that lacks the restriction, but it may still be writing one
+        that it accepted earlier. The second record waits behind that write, so the poll finds every such update.
+        """
+        name = proposal.name
+        _require_everywhere((await self._others.spread(proposal)).missing)
+        delivered = await self._store_attributes(name, attributes, proposal.version + Stage.DELIVERED)
+        _require_everywhere((await self._others.spread(delivered)).missing)
+        _require_everywhere(await self._poll_all())
+        if not protections(attributes) <= protections(self.visible(account, name).attributes):
+            text = "a concurrent update replaced this restriction: read the object's attributes, and set it again"
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, text)
+        await self._others.tell([await self._store_attributes(name, attributes, proposal.version + Stage.CONFIRMED)])
+        return Spread(())
+
+    async def _poll_all(self) -> list[NodeId]:
+        """Fetches the new records of every other member. Returns the members that didn't respond in time."""
+        began = trio.current_time()
+        self._others.poll_now()
+        while True:
+            waited_s = trio.current_time() - began
+            unheard = sorted(node for node in self._sharing.others() if self._others.unpolled_s(node) > waited_s)
+            if not unheard or waited_s >= RESPONSE_S_MAX:
+                return unheard
+            await trio.sleep(CATCH_UP_CHECK_S)
 
     def _durable(self, spread: Spread) -> Spread:
         require_durable(self._sharing.azs(), missing=spread.missing)
@@ -407,11 +467,36 @@ class ApplicationKeys:
                 raise HsmRefusal(HsmCode.INVALID, "only keys are shared: a certificate comes with the key of its id")
             if other == account:
                 raise HsmRefusal(HsmCode.INVALID, f"{account.name} owns the key")
+        if is_shared:
+            return await self._share(account, name, other)
         await self._record_names([other])
-        if is_shared:  # A share that is in effect must not look as if it had failed, so it needn't be durable.
-            return await self._others.spread(await self._grant(account, name, other))
         record = await self._store(FactKind.KEY_SHARE, name + other.name.encode(), ShareFact(other.generation, False))
         return self._durable(await self._others.spread(record))
+
+    async def _share(self, account: Account, name: bytes, other: Account) -> Spread:
+        """A share that is in effect must not look as if it had failed, so it stays provisional if members are lost."""
+        if not self._objects.by_name[name].is_shared_with(other):
+            await self._others.require_current("the key wasn't shared")
+        await self._record_names([other])
+        record = await self._grant(account, name, other)
+        spread = await self._others.spread(record)
+        names = content_of(record, ShareFact).names
+        if names is None or names.since < PROVISIONAL or not is_durable(self._sharing.azs(), missing=spread.missing):
+            return spread
+        try:
+            await self._others.require_current("the share's names weren't confirmed")
+        except HsmRefusal:
+            return Spread(tuple(sorted(self._sharing.others())))
+        # A newer share of this key, after a revocation, may claim names that aren't durable yet.
+        if (current := provisional_names(self._objects, other, name)) is None or current.since != names.since:
+            return spread
+        share = ShareFact(
+            other.generation, True, confirmed_names(self._objects, other, name, current, now=self._now_ms())
+        )
+        version = self._objects.share_version(name, other.name) + 1  # Below any concurrent revocation's.
+        record = self._sharing.sign(FactKind.KEY_SHARE, record.name, share, version=version)
+        await self._objects.merge([record])
+        return await self._others.spread(record)
 
     async def _grant(self, account: Account, name: bytes, other: Account) -> Fact:
         """Stores a share. One that is in force stays as it is: a new version could revive it with its old names."""
@@ -539,6 +624,12 @@ class ApplicationKeys:
 def _object_name(label: bytes, account: Account, nonce: bytes, member: NodeId) -> bytes:
     """Derives a name that no other account or member can produce, so that no object can replace or delete another."""
     return hashlib.sha256(msgspec.msgpack.encode((label, *account, nonce, member))).digest()[:KEY_NAME_BYTES]
+
+
+def _require_everywhere(missing: Sequence[NodeId]) -> None:
+    if missing:
+        text = f"the restriction isn't confirmed by {', '.join(missing)}: repeat it when all can be reached"
+        raise HsmRefusal(HsmCode.TOO_FEW_COPIES, text)
 
 
 def _not_found(name: bytes, *, is_revoked: bool = False) -> HsmRefusal:

@@ -1,10 +1,39 @@
 """Enforces the PKCS #11 flags that restrict what an owner may do with its object. Each check raises `HsmRefusal`."""
 
+from enum import IntEnum
+from typing import Final
+
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_allowed_mechanisms import allowed_mechanisms
 from keycluster.cluster.wire.hsm_applications import Attributes, CopyKey, ObjectInfo
 from keycluster.cluster.wire.hsm_attributes import RESTRICTIONS, Chosen, is_destroyable, read_extra, restrictions
 from keycluster.cluster.wire.pkcs11 import CKA
+from keycluster.node.hsm.state.objects import RESTRICTION_STEP
+
+STAGES: Final = 4
+"""The version of an object's attributes, modulo this number, is their `Stage`."""
+
+
+class Stage(IntEnum):
+    """The progress of an update that adds a restriction. Each stage is a new version with the same attributes."""
+
+    PROPOSED = 0
+    DELIVERED = 1
+    """Every member has received the proposal."""
+    CONFIRMED = 2
+    """No concurrent update can supersede it. Later updates that add no restriction inherit this stage."""
+
+
+def is_confirmed(version: int) -> bool:
+    """Whether every member that has the object enforces the restrictions in this version of its attributes."""
+    return version < RESTRICTION_STEP or version % STAGES == Stage.CONFIRMED
+
+
+def next_version(version: int, *, now_ms: int, is_stepping: bool, stage: Stage) -> int:
+    """Returns the version for an update of attributes: the later update wins, unless only the other one steps."""
+    steps, time = divmod(version, RESTRICTION_STEP)
+    time = max(now_ms, time + STAGES)
+    return (steps + is_stepping) * RESTRICTION_STEP + time - time % STAGES + stage
 
 
 def check_deletion(name: bytes, attributes: Attributes | None) -> None:

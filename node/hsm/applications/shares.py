@@ -5,6 +5,9 @@ affect either choice:
 
 - A share's names are fixed when it is created, to those that are free then. The key's name replaces a label or id that
   one of the recipient's objects or another share has.
+- A new share is *provisional*: it ranks below all others until its names are durable and its member has caught up
+  again. It then keeps those that no other share claims (`confirmed_names`). Of two concurrent shares at least one sees
+  the other, so no name is confirmed twice.
 - The owner can't hide a recorded name and show it again: it is visible until its object is deleted or unshared.
 - An object that the recipient creates later takes a name from a share, permanently (`names_to_record`).
 - A certificate gets its key's id, and its key's label unless the share has recorded one for that very certificate.
@@ -30,6 +33,8 @@ CERTIFICATES_MAX: Final = 8
 """The number of certificates for which a share records a label."""
 HANDLE_BYTES: Final = 7
 """The PKCS #11 library derives an object's handle from the end of its name."""
+PROVISIONAL: Final = 1 << 62
+"""Added to the `since` of a provisional share."""
 
 Selector = tuple[int, bytes]
 """CKA_LABEL or CKA_ID, with a value as `_selector` normalises it."""
@@ -73,9 +78,9 @@ class SharedViews:
         return self._views[recipient]
 
 
-def shared_view(objects: ApplicationObjects, recipient: Account) -> dict[bytes, SharedObject]:
+def shared_view(objects: ApplicationObjects, recipient: Account, *, without: bytes = b"") -> dict[bytes, SharedObject]:
     """Returns the keys that are shared with an account and their certificates, by name, in the order of listing."""
-    offers = sorted(_offers(objects, recipient), key=lambda offer: offer[:3])
+    offers = sorted((each for each in _offers(objects, recipient) if each.key != without), key=lambda offer: offer[:3])
     if not offers:
         return {}
     claims = _Claims(objects, recipient)
@@ -95,28 +100,56 @@ def shared_view(objects: ApplicationObjects, recipient: Account) -> dict[bytes, 
 
 
 def names_for_share(objects: ApplicationObjects, recipient: Account, name: bytes, *, now: int) -> SharedNames:
-    """Returns the names to record in a new share: those of the key's that select nothing else for the recipient."""
+    """Returns the provisional names of a new share: those of the key's that select nothing else for the recipient."""
     content, attributes = objects.by_name[name].content, objects.by_name[name].attributes
     assert content is not None
     assert attributes is not None
-    claims, view = _Claims(objects, recipient), shared_view(objects, recipient)
+    certificates = tuple(
+        SharedCertificate(each, now, stored.label)
+        for each, (_, stored) in _certificates(objects, owner_of(content)).items()
+        if stored.id and stored.id == attributes.id
+    )
+    wanted = SharedNames(now, attributes.label, attributes.id, _public_label(attributes), certificates)
+    return _free_names(objects, recipient, name, wanted, since=PROVISIONAL + now)
+
+
+def provisional_names(objects: ApplicationObjects, recipient: Account, name: bytes) -> SharedNames | None:
+    """Returns None unless the share is in force and provisional."""
+    stored = objects.by_name.get(name)
+    names = stored.shares[recipient.name].names if stored and stored.is_shared_with(recipient) else None
+    return names if names and names.since >= PROVISIONAL else None
+
+
+def confirmed_names(
+    objects: ApplicationObjects, recipient: Account, name: bytes, provisional: SharedNames, *, now: int
+) -> SharedNames:
+    """Returns the provisional names that are still free. The share ranks below all that are confirmed already."""
+    times = (shared.since for shared in shared_view(objects, recipient).values() if shared.since < PROVISIONAL)
+    since = max([now, *(time + 1 for time in times)])  # Another member's clock may be ahead.
+    return _free_names(objects, recipient, name, provisional, since=since)
+
+
+def _free_names(
+    objects: ApplicationObjects, recipient: Account, name: bytes, wanted: SharedNames, *, since: int
+) -> SharedNames:
+    content = objects.by_name[name].content
+    assert content is not None
+    claims, view = _Claims(objects, recipient), shared_view(objects, recipient, without=name)
     taken = {selector for shared in view.values() for selector in _selectors(shared.attributes)}
-    since = max([now, *(shared.since + 1 for shared in view.values())])  # Another member's clock may be ahead.
 
     def is_free(attribute: int, value: bytes) -> bool:
         selector = _selector(attribute, value)
         return selector not in taken and not claims.is_own(selector, content)
 
-    label = attributes.label if is_free(CKA.LABEL, attributes.label.encode()) else name.hex()
-    id_ = attributes.id if is_free(CKA.ID, attributes.id) else name
-    public_label = _public_label(attributes)
+    label = wanted.label if is_free(CKA.LABEL, wanted.label.encode()) else name.hex()
+    id_ = wanted.id if is_free(CKA.ID, wanted.id) else name
+    public_label = wanted.public_label
     if public_label is not None and not is_free(CKA.LABEL, public_label):
         public_label = None
     certificates = [
-        SharedCertificate(each, since, stored.label)
-        for each, (_, stored) in _certificates(objects, owner_of(content)).items()
-        if stored.id and stored.id == attributes.id and each not in view
-        if stored.label != label and is_free(CKA.LABEL, stored.label.encode())
+        replace(each, since=since)
+        for each in wanted.certificates
+        if each.name not in view and each.label != label and is_free(CKA.LABEL, each.label.encode())
     ]
     return SharedNames(since, label, id_, public_label, tuple(certificates[:CERTIFICATES_MAX]))
 

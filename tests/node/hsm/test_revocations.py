@@ -190,6 +190,7 @@ async def test_a_crypto_users_revocations_take_effect_but_fail_until_two_azs_hav
     async with application_cluster(tmp_path) as cluster:
         alice, bob = await cluster.user("alice"), await cluster.user("bob")
         shared, deleted = await new_key(alice), await new_key(alice)
+        await alice.share(shared.name, "bob")
         await cluster.hsm.stop(1)
         assert await alice.share(shared.name, "bob") == Spread(("hsm-b",))
         revocations = (

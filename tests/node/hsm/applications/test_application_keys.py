@@ -217,7 +217,9 @@ async def test_the_later_update_wins_after_a_partition(tmp_path: Path) -> None:
         ]
         await hsm.cut(0, 1)
         assert await code_of(other.delete(ALICE, deleted.name)) is HsmCode.TOO_FEW_COPIES
-        for key in (kept, kept, deleted):
+        for key in (kept, deleted):
+            assert await code_of(one.share(ALICE, key.name, guest, is_shared=True)) is HsmCode.NOT_READY
+            await one._grant(ALICE, key.name, guest)  # As if the partition had begun during the call.
             assert await one.share(ALICE, key.name, guest, is_shared=True) == Spread(("hsm-b",))
         assert await code_of(one.set_attributes(ALICE, deleted.name, Attributes("renamed"))) is HsmCode.TOO_FEW_COPIES
         await trio.sleep(0.01)

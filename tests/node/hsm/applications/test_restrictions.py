@@ -4,6 +4,7 @@ import os
 from pathlib import Path
 
 import pytest
+import trio
 from msgspec import msgpack
 
 from keycluster.cluster.wire.hsm import HsmCode, HsmRefusal
@@ -162,3 +163,47 @@ async def test_the_client_reports_a_refusal_that_had_an_effect(tmp_path: Path) -
         await cluster.hsm.cut(1, 2)
         await alice.delete(key.name)
         assert await code_of(cut_off.set_attributes(key.name, attributes("renamed"))) is HsmCode.TOO_FEW_COPIES
+
+
+@pytest.mark.slow
+@pytest.mark.parametrize("write_s", [0, 0.2])
+async def test_of_two_concurrent_restrictions_the_lost_one_fails(tmp_path: Path, monkeypatch, write_s: float) -> None:
+    """With a slow disk, the second member acknowledges the other restriction before it has written its own."""
+    async with application_cluster(tmp_path) as cluster:
+        alice = await cluster.user("alice")
+        key = await alice.generate_key(KeyType.P256, Usage.SIGN, attributes())
+        first, second = cluster.hsm.running.values()
+        write, succeeded, codes = second.sharing.objects._write, [], []
+
+        async def write_slowly(update):
+            await trio.sleep(write_s)
+            await write(update)
+
+        async def restrict(node, wanted, delay_s):
+            await trio.sleep(delay_s)
+            try:
+                await node.application_keys.set_attributes(ALICE, key.name, wanted)
+                succeeded.append(wanted)
+            except HsmRefusal as refusal:
+                codes.append(refusal.code)
+
+        monkeypatch.setattr(second.sharing.objects, "_write", write_slowly)
+        async with trio.open_nursery() as nursery:
+            nursery.start_soon(restrict, first, PROTECTED, 0)
+            nursery.start_soon(restrict, second, attributes(COPYABLE=False), write_s / 2)
+        assert codes == [HsmCode.NOT_ALLOWED]
+        for node in (first, second):
+            assert [node.application_keys.visible(ALICE, key.name).attributes] == succeeded
+
+
+@pytest.mark.slow
+async def test_an_acknowledged_restriction_can_be_repeated_while_a_member_is_down(tmp_path: Path) -> None:
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        alice = await cluster.user("alice", places=[0])
+        key = await alice.generate_key(KeyType.P256, Usage.SIGN, attributes())
+        await alice.set_attributes(key.name, PROTECTED)
+        await cluster.hsm.stop(2)
+        renamed = attributes("renamed", DESTROYABLE=False)
+        for place, wanted in enumerate((PROTECTED, PROTECTED, renamed, renamed)):
+            keys = cluster.hsm.running[place % 2].application_keys
+            assert (await keys.set_attributes(ALICE, key.name, wanted)).missing == ("hsm-c",)

@@ -7,16 +7,19 @@ import trio
 from msgspec import msgpack
 
 from keycluster.client.hsm.pkcs11.attributes import present
-from keycluster.cluster.wire.hsm import HsmCode
-from keycluster.cluster.wire.hsm_applications import OBJECTS_PER_PAGE, Attributes
+from keycluster.cluster.wire.hsm import HsmCode, Spread
+from keycluster.cluster.wire.hsm_applications import OBJECTS_PER_PAGE, Attributes, DeleteCryptoUser
 from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_facts import FactKind, ShareFact
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Operation, Usage
 from keycluster.cluster.wire.pkcs11 import CKA
+from keycluster.node.hsm.applications.keys import ApplicationKeys
+from keycluster.node.hsm.state.objects import Account
 from tests.support.node.hsm.applications import application_cluster, certificate_of, code_of, sign_and_verify
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
 
+WEB, MALLORY = Account("web", 1), Account("mallory", 1)
 CA = Attributes("ca", b"\1")
 NAMES = {int(CKA.LABEL): b"ca", int(CKA.ID): b"\1"}
 
@@ -196,3 +199,75 @@ async def test_revoking_a_share_passes_its_names_to_no_share_of_0_3_0(tmp_path: 
             await share_as_0_3_0(cluster, each, "web")
         await alice.share(key.name, "web", is_shared=False)
         assert await selected(web) == set()
+
+
+async def isolate_third(hsm):
+    await hsm.cut(0, 2)
+    await hsm.cut(1, 2)
+
+
+@pytest.mark.parametrize("cut", ["before the call", "during the call"])
+async def test_a_share_at_a_cut_off_member_takes_no_label(tmp_path: Path, monkeypatch, cut: str) -> None:
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        hsm = cluster.hsm
+        web, alice, mallory = [await cluster.user(name, places=[0]) for name in ("web", "alice", "mallory")]
+        first, third = hsm.running[0].application_keys, hsm.running[2].application_keys
+        early, key = await generate(mallory), await generate(alice)
+        sharing = third.share(MALLORY, early.name, WEB, is_shared=True)
+        if cut == "before the call":
+            await isolate_third(hsm)
+            assert await code_of(sharing) is HsmCode.NOT_READY
+        else:
+            grant = third._grant
+
+            async def cut_and_grant(*arguments):
+                await isolate_third(hsm)
+                return await grant(*arguments)
+
+            monkeypatch.setattr(third, "_grant", cut_and_grant)
+            assert (await sharing).missing == ("hsm-a", "hsm-b")
+        await alice.share(key.name, "web")
+        hsm.cuts.clear()
+        await hsm.until_all_serve()
+        await hsm.until(lambda: first.objects(WEB) == third.objects(WEB))
+        assert await selected(web) == {key.name}
+        await mallory.share(early.name, "web")
+        assert await selected(web) == {key.name}
+        assert [each.name for each in await web.objects()] == [key.name, early.name]
+
+
+async def test_a_slow_share_takes_no_label_from_one_that_overtook_it(tmp_path: Path, monkeypatch) -> None:
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        web, alice, mallory = [await cluster.user(name, places=[0]) for name in ("web", "alice", "mallory")]
+        early, key = await generate(mallory), await generate(alice)
+        third = cluster.hsm.running[2].application_keys
+        store = third._store
+
+        async def store_late(*arguments):
+            await alice.share(key.name, "web")
+            assert await selected(web) == {key.name}
+            return await store(*arguments)
+
+        monkeypatch.setattr(third, "_store", store_late)
+        assert (await third.share(MALLORY, early.name, WEB, is_shared=True)).missing == ()
+        assert await selected(web) == {key.name}
+
+
+async def test_a_key_that_outlives_its_owner_works_through_no_share(tmp_path: Path, monkeypatch) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        web, alice = await cluster.user("web"), await cluster.user("alice")
+        key = await generate(alice)
+        await alice.share(key.name, "web")
+        await sign_and_verify(web, key)
+
+        async def miss_the_key(_self, _account):
+            return Spread(())
+
+        monkeypatch.setattr(ApplicationKeys, "delete_owned", miss_the_key)
+        await cluster.as_officer(DeleteCryptoUser("alice", with_objects=True))
+        for has_namesake in (False, True):
+            if has_namesake:
+                await cluster.user("alice", generation=2)
+            assert await code_of(web.use(key.name, Operation(Mechanism.ECDSA, bytes(32)))) is HsmCode.KEY_NOT_FOUND
+            assert await web.objects() == []
+        assert [each.name for each in cluster.hsm.running[0].application_keys.objects(None)] == [key.name]
