@@ -268,6 +268,7 @@ def test_no_command_writes_a_file_past_the_writer() -> None:
     assert found == {
         "demo.py",  # A temporary directory.
         "backup/destinations.py",  # A download into a temporary directory.
+        "common/custodians.py",  # A public key in a temporary directory.
         "dev/runner.py",  # Its log.
         "dev/processes.py",  # The nodes' logs.
         "common/secret_delivery.py",  # /dev/null.
