@@ -63,7 +63,11 @@ RENAMED_FLAGS: Final = {
     "node create-token": {"--role": "--node-role"},
 }
 
-ADDED_FLAGS: Final = dict.fromkeys(
-    ("region confirm-time", "region link remove", "key promote", "key drop-replica"), ("--dry-run",)
-)
+ADDED_FLAGS: Final = {
+    **dict.fromkeys(("region confirm-time", "region link remove", "key promote", "key drop-replica"), ("--dry-run",)),
+    "hsm key import": ("--hmac",),
+    "hsm pkcs11 setup": ("--client-library",),
+    "hsm remove": ("--forget",),
+    "region init": ("--custodian",),
+}
 """New flags of released commands that would otherwise make a released abbreviation ambiguous."""
