@@ -387,7 +387,9 @@ async def test_a_deletion_that_one_side_of_a_partition_refuses_changes_nothing(t
         await cluster.user("web")
         await split_in_pairs(hsm)
         await (await logged_in(cluster, "web", 2)).generate_key(KeyType.P256, Usage.SIGN, PROTECTED)
-        await (await logged_in(cluster, "db", 2)).set_attributes(older.name, PROTECTED)
+        # A restriction that the partition has interrupted is in force on one side only.
+        state = hsm.running[2].sharing
+        await state.say(FactKind.OBJECT_ATTRIBUTES, older.name, msgspec.msgpack.encode(PROTECTED))
         for request, reason in (
             (DeleteCryptoUser("web", with_objects=True), "CKA_DESTROYABLE"),
             (DeleteCryptoUser("web", force=True), "still owns"),
