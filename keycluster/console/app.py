@@ -21,9 +21,10 @@ from keycluster.console.failures import SESSION_ENDED, Failure, failure_of
 from keycluster.console.formatting import url
 from keycluster.console.forms import BadInput, parse_fields, read_form
 from keycluster.console.login import Login
-from keycluster.console.page import Handler, Page, Section
+from keycluster.console.page import Handler, Page, PageRoute, Section
+from keycluster.console.regions import ROUTE_PREFIX, path_in, without_region
 from keycluster.console.security import SecurityMiddleware, tokens_match
-from keycluster.console.sessions import Sessions
+from keycluster.console.sessions import Session, Sessions
 from keycluster.console.settings import Settings
 from keycluster.console.templating import static_files
 
@@ -46,19 +47,26 @@ def sections() -> list[Section]:
 
 def build_app(settings: Settings, sessions: Sessions, login: Login) -> ASGIApp:
     found = sections()
-    dispatcher = Dispatcher(settings, sessions, [section for section in found if section.icon])
+    dispatcher = Dispatcher(settings, sessions, login, [section for section in found if section.icon])
     # Fixed segments come first, so that /keys/new isn't taken for the key "new".
     page_routes = sorted(
         (route for section in found for route in section.routes),
         key=lambda route: ["{" in segment for segment in route.path.split("/")],
     )
+    page_routes += [
+        PageRoute("POST", "/logout", login.log_out),
+        PageRoute("POST", "/region", login.switch_region),
+        PageRoute("GET", "/{path:path}", _no_such_page),
+    ]
     routes = [
         Route("/static/{name}", _static),
         *login.routes(),
-        Route("/logout", partial(dispatcher.dispatch, login.log_out), methods=["POST"]),
-        Route("/region", partial(dispatcher.dispatch, login.switch_region), methods=["POST"]),
-        *(Route(each.path, partial(dispatcher.dispatch, each.handler), methods=[each.method]) for each in page_routes),
-        Route("/{path:path}", partial(dispatcher.dispatch, _no_such_page)),
+        Route(ROUTE_PREFIX, _to_overview),
+        *(
+            Route(prefix + each.path, partial(dispatcher.dispatch, each.handler), methods=[each.method])
+            for prefix in (ROUTE_PREFIX, "")
+            for each in page_routes
+        ),
     ]
     return SecurityMiddleware(Starlette(routes=routes), settings)
 
@@ -67,6 +75,10 @@ async def _static(request: Request) -> Response:
     if (file := static_files().get(request.path_params["name"])) is None:
         return Response(status_code=404)
     return Response(file.content, media_type=file.media_type, headers={"Cache-Control": "max-age=31536000, immutable"})
+
+
+async def _to_overview(request: Request) -> Response:
+    return RedirectResponse(url("/r", request.path_params["region"], ""), 303)
 
 
 async def _no_such_page(page: Page) -> Response:
@@ -80,17 +92,22 @@ def _error_page(page: Page, failure: Failure) -> Response:
 class Dispatcher:
     """Runs a page's handler after checking the session and the CSRF token, and turns its errors into pages."""
 
-    def __init__(self, settings: Settings, sessions: Sessions, navigation: Sequence[Section]) -> None:
+    def __init__(self, settings: Settings, sessions: Sessions, login: Login, navigation: Sequence[Section]) -> None:
+        self._regions = {region.name: region for region in settings.regions}
+        self._login = login
         self._settings = settings
         self._sessions = sessions
         self._navigation = navigation
 
     async def dispatch(self, handler: Handler, request: Request) -> Response:
         token = request.cookies.get(self._settings.cookie_name("session"), "")
-        # A page that refreshes itself must not keep an unattended session alive.
-        session = self._sessions.find(token, is_activity="x-fragment" not in request.headers)
-        if session is None:
-            return _to_login(request, has_ended=bool(token))
+        region = request.path_params.get("region")
+        if region is not None and region not in self._regions:
+            handler, region = _no_such_page, None
+        if (session := await self._session(request, token, region)) is None:
+            return _to_login(request, region, has_ended=bool(token) and not self._sessions.find(token))
+        if "region" not in request.path_params and request.method != "POST" and handler is not _no_such_page:
+            return RedirectResponse(path_in(session.region.name, _target(request)), 303)
         page = Page(request, session, self._settings, self._navigation)
         failure = TOO_SLOW
         try:
@@ -98,7 +115,7 @@ class Dispatcher:
                 return await _run(handler, page)
         except SESSION_ENDED:
             await self._sessions.close(token)
-            return _to_login(request, has_ended=True)
+            return _to_login(request, region, has_ended=True)
         except (KeyclusterError, BadInput) as error:
             failure = failure_of(error)
         except ClientDisconnect:
@@ -110,6 +127,15 @@ class Dispatcher:
             failure = INTERNAL_ERROR
         return _error_page(page, failure)
 
+    async def _session(self, request: Request, token: str, region: str | None) -> Session | None:
+        """A URL without a region gets the session of the login. Its CSRF token fits no other region's forms."""
+        # A page that refreshes itself must not keep an unattended session alive, or open one.
+        is_activity = "x-fragment" not in request.headers
+        session = self._sessions.find(token, is_activity=is_activity, region=region)
+        if session is None and region is not None and is_activity:
+            return await self._login.join(request, self._regions[region])
+        return session
+
 
 async def _run(handler: Handler, page: Page) -> Response:
     page.query = parse_fields(page.request.scope["query_string"])
@@ -120,9 +146,13 @@ async def _run(handler: Handler, page: Page) -> Response:
     return await handler(page)
 
 
-def _to_login(request: Request, *, has_ended: bool) -> Response:
+def _target(request: Request) -> str:
+    return b"?".join(filter(None, [request.scope["raw_path"], request.scope["query_string"]])).decode("latin-1")
+
+
+def _to_login(request: Request, region: str | None, *, has_ended: bool) -> Response:
     if "x-fragment" in request.headers:
         return Response(status_code=401)
-    target = b"?".join(filter(None, [request.scope["raw_path"], request.scope["query_string"]])).decode("latin-1")
+    target = without_region(_target(request))
     wanted = target if request.method == "GET" and target != "/" else None
-    return RedirectResponse(url("/login", next=wanted, ended="1" if has_ended else None), 303)
+    return RedirectResponse(url("/login", next=wanted, region=region, ended="1" if has_ended else None), 303)

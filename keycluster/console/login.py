@@ -5,7 +5,7 @@ import re
 import secrets
 from collections import defaultdict
 from collections.abc import Awaitable, Callable, Iterator
-from contextlib import contextmanager
+from contextlib import contextmanager, suppress
 from functools import partial
 from typing import Final
 
@@ -23,8 +23,9 @@ from keycluster.console.forms import BadInput, Fields, parse_fields, read_form
 from keycluster.console.login_limit import LoginLimit
 from keycluster.console.oidc import CALLBACK_PATH, LOGIN_S_MAX, OidcClient, OidcFailed
 from keycluster.console.page import Page
+from keycluster.console.regions import path_in
 from keycluster.console.security import set_cookie, tokens_match
-from keycluster.console.sessions import Sessions, TooManySessions, digest
+from keycluster.console.sessions import Session, Sessions, TooManySessions, digest
 from keycluster.console.settings import RegionAddress, Settings
 from keycluster.console.templating import templates
 
@@ -153,15 +154,17 @@ class Login:
         credentials = Credentials(form.text("access_key_id"), form.text("secret_access_key"))
         if not re.fullmatch(r"[!-~]{1,128}", credentials.access_key_id):
             return WRONG_KEY
-        response = RedirectResponse(local_path(form.text("next")), 303)
+        region = self._region(form)
+        response = RedirectResponse(path_in(region.name, local_path(form.text("next"))), 303)
         with self._limited(request, "access key"):
-            return await self._start_session(request, response, self._region(form), credentials)
+            return await self._start_session(request, response, region, credentials)
 
     async def _with_link(self, request: Request, query: Fields) -> Response | Failure:
         """Has no rate limit: the code is too long to guess, and a wrong one causes no call."""
         if (credentials := self._links.pop(digest(query.text("code")), None)) is None:
             return SPENT_LINK
-        return await self._start_session(request, _continue_to("/"), self._region(query), credentials)
+        region = self._region(query)
+        return await self._start_session(request, _continue_to(path_in(region.name, "/")), region, credentials)
 
     async def _to_provider(self, oidc: OidcClient, request: Request, query: Fields) -> Response:
         if request.headers.get("sec-fetch-site") in ("cross-site", "same-site"):
@@ -179,7 +182,7 @@ class Login:
         cookie = self._cookie(request, "oidc")
         pending = oidc.check_callback(query, cookie)
         region = self._region(Fields([("region", pending.region)]))
-        response = _continue_to(pending.next)
+        response = _continue_to(path_in(region.name, pending.next))
         set_cookie(response, self._settings, "oidc", "", 0, cross_site=True)
         with self._limited(request, "identity token"):
             assumed = await oidc.finish(query.text("code"), cookie, pending.role, region)
@@ -194,11 +197,8 @@ class Login:
         *,
         until: float = math.inf,
     ) -> Response:
-        """Replaces the browser's session, if it has one, with a new one."""
-        token = await self._sessions.open(region, credentials, until=until)
-        await self._sessions.close(self._cookie(request, "session"))
-        # The audit trail has the console's address as the source, so this line links it to the browser's.
-        _log.info("login", source=_source_of(request), region=region.name, access_key_id=credentials.access_key_id)
+        token = await self._sessions.open(region, credentials, until=until, previous=self._cookie(request, "session"))
+        _log_login(request, region, credentials)
         set_cookie(response, self._settings, "session", token, self._settings.session_s)
         return response
 
@@ -209,17 +209,15 @@ class Login:
         return response
 
     async def switch_region(self, page: Page) -> Response:
-        """Logs in to another region with the same access key, or asks for one if that region doesn't know it.
+        return page.redirect(path_in(self._region(page.form).name, "/"))
 
-        The new session has another CSRF token, so a form from the old region can't act on the new one.
-        """
-        region = self._region(page.form)
-        until = page.session.expires_unix
-        try:
-            response = RedirectResponse("/", 303)
-            return await self._start_session(page.request, response, region, page.session.credentials, until=until)
-        except (errors.KmsError, TooManySessions):
-            return RedirectResponse(url("/login", region=region.name), 303)
+    async def join(self, request: Request, region: RegionAddress) -> Session | None:
+        """Logs in to a further region with the browser's access key. Returns None if the region doesn't accept it."""
+        with trio.move_on_after(ATTEMPT_S_MAX), suppress(errors.KeyclusterError, TooManySessions):
+            if session := await self._sessions.join(self._cookie(request, "session"), region):
+                _log_login(request, region, session.credentials)
+            return session
+        return None
 
     def _region(self, fields: Fields) -> RegionAddress:
         regions = {region.name: region for region in self._settings.regions}
@@ -227,6 +225,11 @@ class Login:
 
     def _cookie(self, request: Request, purpose: str) -> str:
         return request.cookies.get(self._settings.cookie_name(purpose), "")
+
+
+def _log_login(request: Request, region: RegionAddress, credentials: Credentials) -> None:
+    """The audit trail has the console's address as the source, so this line links it to the browser's."""
+    _log.info("login", source=_source_of(request), region=region.name, access_key_id=credentials.access_key_id)
 
 
 def _source_of(request: Request) -> str:

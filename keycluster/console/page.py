@@ -10,6 +10,8 @@
 
 A handler runs only for a logged-in user, and for a POST only with the session's CSRF token. If it raises a
 `KeyclusterError` or `BadInput`, the user gets an error page. A GET handler must not change anything.
+
+Routes, links and redirects are written without a region. `render` and `redirect` add it (regions.py).
 """
 
 from collections.abc import Awaitable, Callable, Mapping, Sequence
@@ -23,6 +25,7 @@ from keycluster.client.key_client import KeyClient
 from keycluster.console.failures import Failure
 from keycluster.console.formatting import url
 from keycluster.console.forms import Fields
+from keycluster.console.regions import html_in, path_in, without_region
 from keycluster.console.sessions import Caller, Notice, Session
 from keycluster.console.settings import Settings
 from keycluster.console.templating import templates
@@ -94,6 +97,11 @@ class Page:
         return self.request.path_params
 
     @property
+    def location(self) -> str:
+        """The page's path without its region."""
+        return without_region(self.request.scope["path"])
+
+    @property
     def is_fragment(self) -> bool:
         """Whether console.js requests a part of a page, for `ui.lazy` or `ui.live`."""
         return "x-fragment" in self.request.headers
@@ -101,7 +109,7 @@ class Page:
     def with_query(self, **changes: object) -> str:
         """Returns this page's URL with some query parameters replaced. None removes one."""
         kept = {name: self.query.all(name) for name, _ in self.query.pairs}
-        return url("", *self.request.scope["path"].split("/")[1:], **(kept | changes))
+        return url("", *self.location.split("/")[1:], **(kept | changes))
 
     def take_notice(self) -> Notice | None:
         notice, self.session.notice = self.session.notice, None
@@ -110,10 +118,10 @@ class Page:
     def render(self, template: str, /, *, failure: Failure | None = None, **values: object) -> Response:
         """Renders a template. A `failure` sets the status, and base.html shows it above the content."""
         content = templates().get_template(template).render(page=self, failure=failure, **values)
-        return HTMLResponse(content, 200 if failure is None else failure.status)
+        return HTMLResponse(html_in(self.region, content), 200 if failure is None else failure.status)
 
     def redirect(self, location: str, notice: str = "", command: str = "") -> Response:
         """Ends a successful POST. The next page shows the notice and the equivalent CLI command."""
         if notice:
             self.session.notice = Notice(notice, command)
-        return RedirectResponse(location, 303)
+        return RedirectResponse(path_in(self.region, location), 303)

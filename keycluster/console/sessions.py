@@ -1,4 +1,7 @@
-"""Login sessions. Each holds one user's credentials and connection, in memory only."""
+"""Login sessions. Each holds one user's credentials and connection to one region, in memory only.
+
+A browser has one cookie, and under it a session for each region that it has visited. So its tabs are independent.
+"""
 
 import hashlib
 import math
@@ -18,7 +21,7 @@ SESSIONS_MAX: Final = 500
 """Each session holds a connection to a node, or to each node while it shows the overview."""
 ACCOUNT_SESSIONS_MAX: Final = 200
 PRINCIPAL_SESSIONS_MAX: Final = 10
-"""A further login ends the principal's least recently used session."""
+"""A further login ends the principal's least recently used session in that region."""
 CALL_S_MAX: Final = 10.0
 SWEEP_S: Final = 5.0
 OUTAGE_SESSION_S: Final = 600.0
@@ -83,37 +86,76 @@ async def _identify(client: KeyClient, credentials: Credentials) -> tuple[Caller
     return Caller(identity.arn, identity.account), math.inf
 
 
+_Key = tuple[bytes, str]
+"""The digest of a browser's cookie, and a region's name."""
+
+
 class Sessions:
     def __init__(self, settings: Settings) -> None:
         self._settings = settings
-        self._sessions: dict[bytes, Session] = {}
+        self._sessions: dict[_Key, Session] = {}
 
     def __len__(self) -> int:
         return len(self._sessions)
 
-    async def open(self, region: RegionAddress, credentials: Credentials, *, until: float = math.inf) -> str:
+    async def open(
+        self, region: RegionAddress, credentials: Credentials, *, until: float = math.inf, previous: str = ""
+    ) -> str:
         """Logs in to the region, and returns the cookie's value. `until` caps the session, in Unix seconds.
 
-        Raises `TooManySessions` and the client's errors.
+        The `previous` cookie stops working. Its sessions move to the new one, unless one of them is in this region:
+        then somebody else may be logging in. Raises `TooManySessions` and the client's errors.
         """
+        session = await self._connect(region, credentials, until)
+        token, is_further_region = secrets.token_urlsafe(), self.find(previous, region=region.name) is None
+        await self._add((digest(token), region.name), session)
+        if is_further_region:
+            for key in self._keys_of(previous):
+                if key[1] != region.name:
+                    self._sessions[digest(token), key[1]] = self._sessions.pop(key)
+        await self.close(previous)
+        return token
+
+    async def join(self, token: str, region: RegionAddress) -> Session | None:
+        """Opens a session in a further region, with the credentials and the expiry of the cookie's first session.
+
+        Returns None if the cookie has no session. Raises `TooManySessions` and the client's errors.
+        """
+        if (first := self.find(token)) is None:
+            return None
+        session = await self._connect(region, first.credentials, first.expires_unix)
+        if self.find(token) is None or self.find(token, region=region.name):  # A logout or another tab came first.
+            await session.client.aclose()
+        else:
+            await self._add((digest(token), region.name), session)
+        return self.find(token, region=region.name)
+
+    async def _connect(self, region: RegionAddress, credentials: Credentials, until: float) -> Session:
         client = KeyClient(Endpoints(region.name, region.nodes, credentials, region.ca_file), timeout=CALL_S_MAX)
         await client.open()
         try:
             caller, lifetime_s = await _identify(client, credentials)
-            replaced = self._make_space(caller)
         except BaseException:
             await client.aclose()
             raise
-        token, now = secrets.token_urlsafe(), system.machine_seconds()
+        now = system.machine_seconds()
         expires = now + min(self._settings.session_s, lifetime_s, until - time.time())
-        self._sessions[digest(token)] = Session(client, credentials, region, caller, expires, last_used=now)
+        return Session(client, credentials, region, caller, expires, last_used=now)
+
+    async def _add(self, key: _Key, session: Session) -> None:
+        try:
+            replaced = self._sessions.pop(key, None) or self._make_space(session)
+        except TooManySessions:
+            await session.client.aclose()
+            raise
+        self._sessions[key] = session
         if replaced is not None:
             await replaced.client.aclose()
-        return token
 
-    def _make_space(self, caller: Caller) -> Session | None:
+    def _make_space(self, new: Session) -> Session | None:
         """Removes and returns the session that a new one replaces, if any. Raises `TooManySessions`."""
-        own = [key for key, session in self._sessions.items() if session.caller == caller]
+        caller = new.caller
+        own = [key for key, each in self._sessions.items() if (each.caller, each.region) == (caller, new.region)]
         if len(own) >= PRINCIPAL_SESSIONS_MAX:
             return self._sessions.pop(min(own, key=lambda key: self._sessions[key].last_used))
         if len(self._sessions) >= SESSIONS_MAX:
@@ -122,22 +164,27 @@ class Sessions:
             raise TooManySessions(f"Your account has reached its limit of {ACCOUNT_SESSIONS_MAX} sessions.")
         return None
 
-    def find(self, token: str, *, is_activity: bool = True) -> Session | None:
-        """Returns the live session for a cookie. Activity restarts its idle timeout."""
-        session = self._sessions.get(digest(token))
-        if session is None or self._has_expired(session):
-            return None
-        if is_activity:
+    def find(self, token: str, *, is_activity: bool = True, region: str | None = None) -> Session | None:
+        """Returns a cookie's live session in a region, by default its first. Activity restarts the idle timeout."""
+        found = (self._sessions[key] for key in self._keys_of(token) if region in (None, key[1]))
+        session = next((each for each in found if not self._has_expired(each)), None)
+        if session is not None and is_activity:
             session.last_used = system.machine_seconds()
         return session
+
+    def _keys_of(self, token: str) -> list[_Key]:
+        browser = digest(token)
+        return [key for key in self._sessions if key[0] == browser]
 
     def _has_expired(self, session: Session) -> bool:
         return system.machine_seconds() >= min(session.expires, session.last_used + self._settings.idle_s)
 
     async def close(self, token: str) -> None:
-        await self._close(digest(token))
+        """Ends the cookie's sessions in all regions."""
+        for session in [self._sessions.pop(key) for key in self._keys_of(token)]:
+            await session.client.aclose()
 
-    async def _close(self, key: bytes) -> None:
+    async def _close(self, key: _Key) -> None:
         if (session := self._sessions.pop(key, None)) is not None:
             await session.client.aclose()
 

@@ -8,7 +8,7 @@ from typing import Final
 
 import jinja2
 
-from keycluster.console import charts, formatting
+from keycluster.console import charts, formatting, regions
 
 MEDIA_TYPES: Final = {"css": "text/css", "js": "text/javascript", "svg": "image/svg+xml"}
 
@@ -57,6 +57,8 @@ def templates() -> jinja2.Environment:
     environment.globals.update(
         url=formatting.url,
         cli=formatting.cli,
+        path_in=regions.path_in,
+        command_in=regions.command_in,
         static=lambda name: static_files()[name].url,
         column_chart=charts.column_chart,
     )

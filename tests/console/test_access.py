@@ -27,7 +27,7 @@ def test_a_cell_links_to_its_statement(site, scene):
     view = browser.fragment(f"/keys/{key}/access")
     assert view.rows("Access matrix")[1][1:3] == ["Yes", "No"]
     assert "statement 2 (<b>)" in view.text
-    assert any(link.attributes["href"] == f"/keys/{key}/policy#statement-2" for link in view.dom.all("a"))
+    assert any(link.attributes["href"].endswith(f"/keys/{key}/policy#statement-2") for link in view.dom.all("a"))
     assert browser.get(f"/keys/{key}/policy").dom.all("span", id="statement-2")
 
 

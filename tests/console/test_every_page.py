@@ -63,6 +63,15 @@ def test_another_accounts_data_appears_nowhere(full, read_views):
     check_reveals_nothing(browser, read_views, [MARK, full.operator.root.access_key_id, *keys])
 
 
+def test_every_link_form_and_command_names_its_region(read_views):
+    for view in (view for view in read_views if "html" in view.response.headers["content-type"]):
+        values = [value for element in view.dom.walk() for value in element.attributes.values()]
+        for path in (value for value in values if value.startswith("/")):
+            assert path.startswith(("/r/us-east-1/", "/static/")), (path, view)
+        for command in view.commands:
+            assert command.startswith("keycluster --region us-east-1 ") or " PLACE" in command, view
+
+
 def test_hostile_strings_stay_text_on_every_page(full):
     """Runs last, because it submits every form, also those that delete."""
     visited, shown, parser = set(), set(), build_parser()

@@ -28,7 +28,9 @@ def create(browser, **fields):
 def test_a_keys_life(site, account, browser):
     assert "No keys yet" in checked(browser.get("/keys")).text
     view = create(browser, alias="app", description="-x <b>", tags="team=shop\n")
-    assert view.commands[0] == "keycluster key create --alias alias/app --description='-x <b>' --tag team=shop"
+    assert view.commands[0] == (
+        "keycluster --region us-east-1 key create --alias alias/app --description='-x <b>' --tag team=shop"
+    )
     key_id, here = view.path.rpartition("/")[2], view.path
 
     def state():

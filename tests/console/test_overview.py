@@ -58,7 +58,7 @@ def test_an_archive_takes_the_place_of_nightly_backups(age_s, expected):
     backups = BackupStatus(recovery_key="k", records_backups=True, archive=archive, exposure=exposure)
     assert titles(*(status(name, backups=backups) for name in NAMES)) == expected
     health = assess({}, [status("n1", backups=backups)])
-    page = templates().get_template("overview/region.html").render(health=health, static=str)
+    page = templates().get_template("overview/region.html").render(health=health, static=str, page={"region": "r"})
     assert all(text in page for text in ("1 key material, the oldest for", "Entry 9", "not strict", "HSMs"))
     assert "Last backup" not in page
 

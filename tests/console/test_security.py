@@ -16,6 +16,7 @@ pytestmark = pytest.mark.slow
 
 ROUTES = [(route.method, re.sub(r"{[^}]*}", "x", route.path)) for section in sections() for route in section.routes]
 ROUTES += [("POST", "/logout"), ("POST", "/region")]
+ROUTES += [(method, f"/r/us-east-1{path}") for method, path in ROUTES]
 
 
 @pytest.fixture(scope="module")
@@ -73,7 +74,7 @@ def test_a_login_returns_to_the_wanted_page(site, account):
     view = form.submit(
         "Log in", access_key_id=account.root.access_key_id, secret_access_key=account.root.secret_access_key
     )
-    assert view.response.url.raw_path == b"/overview/account?a=b+c"
+    assert view.response.url.raw_path == b"/r/us-east-1/overview/account?a=b+c"
 
 
 def test_logout_ends_the_session_at_the_server(site, account):

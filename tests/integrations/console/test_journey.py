@@ -27,7 +27,7 @@ def test_from_a_new_key_to_its_audit_record(site, tab):
     navigation = page.get_by_role("navigation", name="Main")
 
     navigation.get_by_role("link", name="Keys", exact=True).click()
-    page.locator("a[href='/keys/new']").first.click()
+    page.locator("a[href$='/keys/new']").first.click()
     page.get_by_label("Alias").fill("alias/payments")
     page.get_by_role("button", name="Create key").click()
     expect(page.get_by_text("keycluster key create")).to_be_visible()

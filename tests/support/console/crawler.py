@@ -9,6 +9,7 @@ from starlette.routing import compile_path
 
 from keycluster import Credentials, GrantConstraints, Tag, errors
 from keycluster.console.app import sections
+from keycluster.console.regions import without_region
 from tests.support.console.site import Account, Browser, Site, View
 from tests.support.identity_machine import trust_policy
 from tests.support.policy_region import allow, policy
@@ -35,6 +36,7 @@ ROUTES = sorted(
 
 
 def route_of(method: str, path: str) -> tuple[str, str] | None:
+    path = without_region(path)
     return next((route for route in ROUTES if route[0] == method and compile_path(route[1])[0].match(path)), None)
 
 

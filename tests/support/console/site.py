@@ -21,6 +21,7 @@ import httpx
 import trio
 
 from keycluster import Credentials, SyncKeyClient, read_endpoints
+from keycluster.console.regions import without_region
 from keycluster.console.server import Console
 from keycluster.console.settings import RegionAddress, Settings
 from tests.support.console.html import Element, parse
@@ -47,7 +48,8 @@ class View:
 
     @property
     def path(self) -> str:
-        return self.response.url.path
+        """The path without its region."""
+        return without_region(self.response.url.path)
 
     @cached_property
     def dom(self) -> Element:

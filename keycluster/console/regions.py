@@ -1,0 +1,37 @@
+"""Puts the region into URLs and CLI commands.
+
+Related multi-Region keys have the same id, and so may users and aliases. A URL without its region could therefore act
+on another resource than the page showed. Pages write paths without a region, and `Page` passes all of its output
+through these functions, so that none can forget it.
+"""
+
+import re
+from typing import Final
+
+ROUTE_PREFIX: Final = "/r/{region}"
+
+_PREFIX: Final = re.compile(r"/r/[^/?#]+")
+_GLOBAL: Final = re.compile(r"/(?:/|r/|static/|login\b)")
+_URL_ATTRIBUTE: Final = re.compile(r'(\s(?:href|action|formaction|data-load|data-live)=")(/[^"]*)')
+"""Matches only a template's own markup, because the quotes in values are escaped."""
+
+
+def path_in(region: str, path: str) -> str:
+    """Prefixes a path with the region, unless it already has one or belongs to none."""
+    return f"/r/{region}{path}" if path.startswith("/") and not _GLOBAL.match(path) else path
+
+
+def without_region(path: str) -> str:
+    found = _PREFIX.match(path)
+    return "/" + path[found.end() :].removeprefix("/") if found else path
+
+
+def html_in(region: str, html: str) -> str:
+    """Applies `path_in` to all links, forms and fragments of a rendered template."""
+    return _URL_ATTRIBUTE.sub(lambda found: found[1] + path_in(region, found[2]), html)
+
+
+def command_in(region: str, command: str) -> str:
+    """Adds `--region` to a `keycluster` command, unless it already begins with one."""
+    program, _, rest = command.partition(" ")
+    return command if program != "keycluster" or rest.startswith("--region ") else f"{program} --region {region} {rest}"
