@@ -117,7 +117,7 @@ class PasswordHash(Struct, frozen=True, array_like=True):
 class UserFact(Struct, frozen=True, array_like=True):
     password: PasswordHash
     epoch: int
-    """The number of times that the officer has set the password. Sessions from an earlier epoch are invalid."""
+    """Changes whenever the officer sets the password. Sessions from any other epoch are invalid."""
     is_locked: bool = False
     is_deleted: bool = False
 

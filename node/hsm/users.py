@@ -215,6 +215,10 @@ class PasswordLogins(ABC, Generic[U]):
         """Returns the time by which an update that results in this user is ordered against concurrent ones."""
         return self._clock.wall() // SECOND
 
+    def _next_epoch(self, base: UserSnapshot[U]) -> int:
+        """A member that missed a reset would reuse its epoch if it only counted, and the sessions would survive."""
+        return max(base.epoch + 1, self._clock.wall())
+
     async def _change_as_officer(self, base: UserSnapshot[U], user: U) -> Spread:
         by_time = self._version_time_s(user) * OFFICER_LEAP - base.version
         return await self._change(base, user, leap=max(OFFICER_LEAP, by_time))
@@ -308,7 +312,7 @@ class Users(PasswordLogins[UserFact]):
                 raise HsmRefusal(HsmCode.INVALID, f"the cluster has reached its limit of {USERS_MAX} users")
             self._wrong.pop(name, None)
             base = self._snapshot(name)
-            return await self._change_as_officer(base, UserFact(new, base.epoch + 1))
+            return await self._change_as_officer(base, UserFact(new, self._next_epoch(base)))
 
     async def delete(self, name: str) -> Spread:
         """Deletes a user, or blocks a KMIP client even though it was never a user. Raises `HsmRefusal`."""

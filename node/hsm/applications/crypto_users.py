@@ -146,7 +146,8 @@ class CryptoUsers(PasswordLogins[CryptoUserFact]):
             self._wrong.pop(name, None)
             base = self._snapshot(name)
             generation = 1 if base.user is None else base.user.generation + base.user.is_deleted
-            return await self._change_as_officer(base, CryptoUserFact(password, base.epoch + 1, generation=generation))
+            user = CryptoUserFact(password, self._next_epoch(base), generation=generation)
+            return await self._change_as_officer(base, user)
 
 
 def _no_user(client: ClientSession, known: CryptoUserFact | None) -> HsmRefusal:

@@ -451,6 +451,17 @@ async def test_the_officer_can_relay_only_what_a_current_member_has_signed(tmp_p
         assert all(stored_quorum(node.sharing.store.get).threshold == 2 for node in hsm.running.values())
 
 
+async def test_a_reset_at_a_member_that_missed_an_earlier_reset_revokes_the_sessions_in_between(tmp_path):
+    async with application_cluster(tmp_path, azs=THREE) as cluster:
+        await cluster.user("web")
+        await isolate(cluster.hsm, 2)
+        await cluster.as_officer(SetCryptoUser("web", PASSWORD, is_new=False))
+        web = await logged_in(cluster, "web", 0)
+        await cluster.as_officer(SetCryptoUser("web", "a new password", is_new=False), 2)
+        await heal(cluster.hsm)
+        assert await code_of(new_key(web)) in (HsmCode.SESSION_REVOKED, HsmCode.WRONG_PASSWORD)
+
+
 async def test_a_later_reset_at_a_member_that_missed_the_deletion_does_not_bring_the_user_back(tmp_path):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         await cluster.user("web")

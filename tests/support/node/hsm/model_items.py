@@ -24,7 +24,8 @@ NONCE = bytes(12)
 
 def region_at(node: HsmNode) -> ClientSession:
     """Returns a region's session. The CA's own certificate stands for one that this CA has issued."""
-    return ClientSession("region", b"", "", HsmRole.USER, KMS_USER, epoch=1, certificate=node.sharing.chain.ca)
+    user = node.users.find(KMS_USER)
+    return ClientSession("region", b"", "", HsmRole.USER, KMS_USER, epoch=user.epoch, certificate=node.sharing.chain.ca)
 
 
 def session_of(certificate: ClientCertificate) -> ClientSession:
