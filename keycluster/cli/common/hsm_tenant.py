@@ -222,8 +222,8 @@ class OfficerSession:
         self._passphrase = self._next_passphrase
         self.save(replace(self.tenant, is_rotating=False))
 
-    def note_backup(self, backup_id: bytes) -> None:
-        entry = JournalEntry(self._environment.clock.wall() // SECOND, Event.BACKUP, backup_id.hex())
+    def note_backup(self, event: Event, backup_id: bytes) -> None:
+        entry = JournalEntry(self._environment.clock.wall() // SECOND, event, backup_id.hex())
         note_in_journal(self._folder, entry, self._environment)
 
     def _note(self, request: HsmRequest) -> None:

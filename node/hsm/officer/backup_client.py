@@ -20,8 +20,10 @@ from keycluster.node.hsm.officer.client import (
     lacking_after_wait,
     read_status,
 )
+from keycluster.node.hsm.officer.journal import Event
 from keycluster.node.hsm.officer.link import OfficerLink
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
+from keycluster.node.hsm.state.durability import is_durable
 from keycluster.node.hsm_link import HsmLink
 
 WRAP_S_MAX: Final = 120.0
@@ -51,10 +53,13 @@ async def upgraded_link(officer: Officer) -> AsyncIterator[OfficerLink]:
         yield link
 
 
-async def fetch_backup(officer: Officer, *, on_snapshot: Callable[[bytes], None] = lambda _id: None) -> FetchedBackup:
+async def fetch_backup(
+    officer: Officer, *, on_snapshot: Callable[[Event, bytes], None] = lambda _event, _id: None
+) -> FetchedBackup:
     """Fetches a backup from one member, once it has the records of all members that respond.
 
-    `on_snapshot` gets the backup's id. Raises `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
+    `on_snapshot` gets the event for the journal, and the backup's id. Raises `OfficerFailed`, `ApprovalFailed`,
+    `HsmRefusal` or `LinkLost`.
     """
     responses = await officer.ask_living(_all_records)
     wanted = _merged(responses.received.values())
@@ -65,7 +70,8 @@ async def fetch_backup(officer: Officer, *, on_snapshot: Callable[[bytes], None]
             node = (await read_status(link)).node
             raise OfficerFailed(f"{node} lacks records of other members ({summary(lacking)}): no backup was written")
         begun = await link.ask(BeginBackup(), BackupBegun, deadline=trio.current_time() + WRAP_S_MAX)
-        on_snapshot(begun.backup_id)
+        is_cut_off = is_durable({member.node: member.az for member in officer.members}, missing=responses.received)
+        on_snapshot(Event.CUT_OFF_BACKUP if is_cut_off else Event.BACKUP, begun.backup_id)
         parts, request = [], ReadBackup(begun.backup_id)
         while part := (await link.ask(request, BackupPart, deadline=trio.current_time() + PART_S_MAX)).content:
             parts.append(part)

@@ -26,6 +26,8 @@ JOURNAL_NAME: Final = "journal.jsonl"
 
 class Event(StrEnum):
     BACKUP = "backup"
+    CUT_OFF_BACKUP = "cut-off-backup"
+    """A backup without members that could have acknowledged a revocation on their own."""
     USER_RESET = "user-reset"
     USER_DELETED = "user-deleted"
     CRYPTO_USER_RESET = "crypto-user-reset"
@@ -122,8 +124,14 @@ def read_journal(tenant: Path, *, disk: Disk) -> list[JournalEntry]:
 
 
 def entries_after(entries: Sequence[JournalEntry], *, backup_id: bytes, created_s: int) -> list[JournalEntry]:
-    """Returns the entries that followed a backup. Times are compared only if the backup itself has no entry."""
+    """Returns the entries that a backup may lack. Times are compared only if the backup itself has no entry.
+
+    A cut-off backup may lack everything since the last backup that wasn't cut off.
+    """
+    start = 0
     for place, entry in enumerate(entries):
-        if (entry.event, entry.subject) == (Event.BACKUP, backup_id.hex()):
-            return list(entries[place + 1 :])
+        if entry.event is Event.BACKUP:
+            start = place + 1
+        if entry.event in (Event.BACKUP, Event.CUT_OFF_BACKUP) and entry.subject == backup_id.hex():
+            return list(entries[start:])
     return [entry for entry in entries if entry.time >= created_s]

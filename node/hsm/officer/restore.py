@@ -60,7 +60,7 @@ _USER_EVENTS: Final = (Event.USER_RESET, Event.USER_DELETED, Event.CRYPTO_USER_R
 class RestorePlan:
     backup: OpenBackup
     later: Sequence[JournalEntry] = ()
-    """The officer's revocations and deletions that followed the backup."""
+    """The officer's revocations and deletions that the backup may lack."""
     keeps_quorum: bool = True
     tenant: Tenant | None = None
     """The tenant directory's CA, if there is a directory. It is the backup's, or a later one."""

@@ -192,6 +192,23 @@ async def test_a_damaged_or_edited_backup_is_rejected(tmp_path, monkeypatch):
             open_backup(read_backup(signed + backup_format._frame(signature)), SHARED_KEY, entropy=entropy)
 
 
+@pytest.mark.parametrize(("down", "is_repeated"), [((1, 2), True), ((2,), False)])
+async def test_a_revocation_that_the_backups_members_may_have_missed_is_repeated(tmp_path, down, is_repeated):
+    async with hsm_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        await set_recovery_key(cluster.officer, cluster)
+        before, missed = entry_for(RevokeCertificate("aa"), 1), entry_for(RevokeCertificate("bb"), 3)
+        journal = [before, JournalEntry(2, Event.BACKUP, "01"), missed]
+        for place in down:
+            await cluster.stop(place)
+        fetched = await fetch_backup(
+            cluster.officer,
+            on_snapshot=lambda event, backup_id: journal.append(JournalEntry(4, event, backup_id.hex())),
+        )
+        later = entries_after(journal, backup_id=read_backup(fetched.content).header.backup_id, created_s=4)
+        report = await lose_and_restore(cluster, fetched.content, later=later)
+        assert report.revoked == (["certificate bb is revoked"] if is_repeated else [])
+
+
 def test_the_journal_orders_by_position_and_otherwise_by_time():
     before, after = JournalEntry(9, Event.USER_DELETED, "a"), JournalEntry(1, Event.USER_DELETED, "b")
     entries = [before, JournalEntry(2, Event.BACKUP, "01"), after]
