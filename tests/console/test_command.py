@@ -93,7 +93,7 @@ def test_devs_link_starts_the_console_and_logs_in_once(tmp_path):
             overview = browser.get("/login/link", code=link[2]).follow("Continue")
             assert "eu-west-1" in overview.dom.all(css_class="links")[0].text
             assert "Region eu-west-1" in overview.follow("eu-west-1").text
-            assert "The form has expired" in overview.submit("Log out").text
+            assert overview.submit("Log out").path == "/login"
             assert "already used" in browser.get("/login/link", code=link[2]).text
     assert link[2] not in log.read_text()
     assert "Traceback" not in log.read_text()
