@@ -12,11 +12,12 @@ from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import trio
+from msgspec.structs import replace
 
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES
 from keycluster.cluster.wire.hsm_applications import Attributes
-from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, ShareFact
-from keycluster.node.hsm.facts import RecordId, content_of, is_news, merge
+from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact, SharedNames, ShareFact
+from keycluster.node.hsm.facts import RecordId, RecordSigner, content_of, is_news, merge
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
 from keycluster.node.hsm.token.interface import MaskedKey, Token, TokenError
 
@@ -55,10 +56,24 @@ def owner_of(content: ObjectFact) -> Account:
     return Account(content.owner, content.generation)
 
 
+def _common_names(key: bytes, one: SharedNames, other: SharedNames) -> SharedNames:
+    """The key's name replaces a lost label or id."""
+    labelled = {(each.name, each.label) for each in other.certificates}
+    return SharedNames(
+        one.since,
+        one.label if one.label == other.label else key.hex(),
+        one.id if one.id == other.id else key,
+        one.public_label if one.public_label == other.public_label else None,
+        tuple(each for each in one.certificates if (each.name, each.label) in labelled),
+    )
+
+
 class ApplicationObjects:
     """Merges the records of `OBJECT_KINDS` into the store, and keeps the token and an index consistent with them."""
 
-    def __init__(self, store: RecordStore, token: Token, write: Callable[[StoreUpdate], Awaitable[None]]) -> None:
+    def __init__(
+        self, store: RecordStore, token: Token, write: Callable[[StoreUpdate], Awaitable[None]], signer: RecordSigner
+    ) -> None:
         self.by_name: dict[bytes, StoredObject] = {}
         self.owned: defaultdict[Account, set[bytes]] = defaultdict(set)
         """The names of each account's objects, including those that aren't visible yet."""
@@ -69,6 +84,7 @@ class ApplicationObjects:
         self._store = store
         self._token = token
         self._write = write
+        self._signer = signer
         self._merging = trio.Lock()
         self._in_token: set[bytes] = set()
         """Keys that the token may have. One whose import was cancelled has no record."""
@@ -147,13 +163,29 @@ class ApplicationObjects:
 
     async def _commit(self, records: Sequence[Fact]) -> None:
         news: dict[RecordId, Fact] = {}
-        merge(news, (record for record in records if is_news(record, self._store.get)))
+        merge(news, (self._without_lost_names(record) for record in records if is_news(record, self._store.get)))
         if not news:
             return
         deleted = [name for kind, name in news if kind is FactKind.OBJECT_DELETED]
         await self._write(StoreUpdate(list(news.values()), [each for name in deleted for each in self._records(name)]))
         for record in news.values():
             self._index(record)
+
+    def _without_lost_names(self, record: Fact) -> Fact:
+        """Returns the record or, if it would give a share a lost name back, a later version without that name.
+
+        Members that are cut off from each other record different losses, and only one of their records wins.
+        """
+        known = self._store.get(record.kind, record.name)
+        if record.kind is not FactKind.KEY_SHARE or known is None:
+            return record
+        old, share = content_of(known, ShareFact).names, content_of(record, ShareFact)
+        if old is None or share.names is None or old.since != share.names.since:
+            return record
+        names = _common_names(record.name[:KEY_NAME_BYTES], share.names, old)
+        if names == share.names:
+            return record
+        return self._signer.say(record.kind, record.name, replace(share, names=names), version=record.version + 1)
 
     def _records(self, name: bytes) -> list[RecordId]:
         users = self.by_name[name].shares if name in self.by_name else ()

@@ -99,7 +99,7 @@ class ReplicatedState:
         self.keys: dict[bytes, dict[bytes, Fact]] = {}
         """The `KEY` records, by key name and then by material name."""
         self.materials = KeyMaterialStore(token)
-        self.objects = ApplicationObjects(store, token, self._write_in_turn)
+        self.objects = ApplicationObjects(store, token, self._write_in_turn, signer)
         self._token = token
         self._disk = disk
         self._clock = clock

@@ -236,6 +236,28 @@ async def test_a_share_at_a_cut_off_member_takes_no_label(tmp_path: Path, monkey
         assert [each.name for each in await web.objects()] == [key.name, early.name]
 
 
+async def test_a_member_that_missed_the_loss_of_a_label_does_not_bring_it_back(tmp_path: Path) -> None:
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        web, alice, mallory = [await cluster.user(name, places=[0]) for name in ("web", "alice", "mallory")]
+        first = await generate(mallory)
+        labels = [Attributes(f"certificate {number}", CA.id) for number in range(4)]
+        certificates = [await mallory.store_certificate(certificate_of(first), each) for each in labels]
+        await mallory.share(first.name, "web")
+        await isolate_third(cluster.hsm)
+        await web.delete((await generate(web)).name)
+        second = await generate(alice)
+        await alice.share(second.name, "web")
+        for each in certificates:  # Each deletion raises the version of the cut-off member's record of the share.
+            assert await code_of(cluster.hsm.running[2].application_keys.delete(MALLORY, each.name))
+        cluster.hsm.cuts.clear()
+        await cluster.hsm.until_all_serve()
+        nodes = cluster.hsm.running.values()
+        with trio.fail_after(20):
+            while len({node.sharing.store.get(FactKind.KEY_SHARE, first.name + b"web") for node in nodes}) > 1:  # noqa: ASYNC110
+                await trio.sleep(0.05)
+        assert await selected(web) == {second.name}
+
+
 async def test_a_slow_share_takes_no_label_from_one_that_overtook_it(tmp_path: Path, monkeypatch) -> None:
     async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
         web, alice, mallory = [await cluster.user(name, places=[0]) for name in ("web", "alice", "mallory")]
@@ -260,7 +282,7 @@ async def test_a_key_that_outlives_its_owner_works_through_no_share(tmp_path: Pa
         await alice.share(key.name, "web")
         await sign_and_verify(web, key)
 
-        async def miss_the_key(_self, _account):
+        async def miss_the_key(_self, _account, **_options):
             return Spread(())
 
         monkeypatch.setattr(ApplicationKeys, "delete_owned", miss_the_key)
