@@ -14,6 +14,7 @@ client is a key that the tenant's CA has certified; all nodes of a region presen
 import hmac
 from abc import ABC, abstractmethod
 from collections import defaultdict
+from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final, Generic, TypeVar
 
@@ -138,23 +139,36 @@ class PasswordLogins(ABC, Generic[U]):
     async def _authenticate(self, request: LogIn) -> U:
         """Verifies a password, under `_login_turn`. Raises `HsmRefusal`.
 
+        It is shielded. Otherwise a client could tell a wrong guess by its delay, and disconnect before that is counted.
         If another member's update arrives during the hashing, the password is verified again, against the new record.
         """
-        while True:
-            base = self._snapshot(request.user)
-            user = base.existing()
-            if user.is_locked:
-                raise HsmRefusal(HsmCode.USER_LOCKED, "too many wrong passwords: the officer can unlock the user")
-            is_right = await self._is_right(request, user)
-            if self._snapshot(request.user) == base:
-                break
-        if not is_right:
-            if len(self._wrong[request.user][1]) >= FAILURES_MAX:
-                await self._change(base, msgspec.structs.replace(user, is_locked=True), leap=LOCKOUT_LEAP)
-                self._wrong.pop(request.user)
-            raise HsmRefusal(HsmCode.WRONG_PASSWORD, "the password is wrong")
+        with trio.CancelScope(shield=True):
+            while True:
+                base = self._snapshot(request.user)
+                user = base.existing()
+                if self._has_no_guess_left(request.user, user):  # Writing the lockout has failed before.
+                    user = await self._lock(base)
+                if user.is_locked:
+                    raise HsmRefusal(HsmCode.USER_LOCKED, "too many wrong passwords: the officer can unlock the user")
+                is_right = await self._is_right(request, user)
+                if self._snapshot(request.user) == base:
+                    break
+            if not is_right:
+                if self._has_no_guess_left(request.user, user):
+                    await self._lock(base)
+                raise HsmRefusal(HsmCode.WRONG_PASSWORD, "the password is wrong")
         self._wrong.pop(request.user, None)
         return user
+
+    def _has_no_guess_left(self, name: str, user: U) -> bool:
+        compared, wrong = self._wrong.get(name, (None, set()))
+        return compared == user.password and len(wrong) >= FAILURES_MAX
+
+    async def _lock(self, base: UserSnapshot[U]) -> U:
+        locked = msgspec.structs.replace(base.existing(), is_locked=True)
+        await self._change(base, locked, leap=LOCKOUT_LEAP)
+        self._wrong.pop(base.name, None)
+        return locked
 
     async def _is_right(self, request: LogIn, user: UserFact) -> bool:
         """Verifies a password, and records a wrong one in `_wrong`.
@@ -196,14 +210,19 @@ class PasswordLogins(ABC, Generic[U]):
         """Raises `HsmRefusal` unless the client may replace the password that this member has when this returns."""
         self.check(client)
 
-    async def delete(self, name: str) -> Spread:
-        """Deletes a user. Repeating that sends the deletion again, in case it wasn't durable. Raises `HsmRefusal`."""
+    async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
+        """Deletes a user. Repeating that sends the deletion again, in case it wasn't durable. Raises `HsmRefusal`.
+
+        `check` runs immediately before the write, and may refuse it.
+        """
         if self.find(name) is None:
             self._refuse_other_kind(name)
+            check()
             if (deletion := self._sharing.store.get(self.kind, name.encode())) is not None:
                 return await self._others.spread(deletion)
         self._existing(name)
         async with self._turns[name]:
+            check()
             base = self._snapshot(name)
             return await self._change_as_officer(base, msgspec.structs.replace(base.existing(), is_deleted=True))
 
@@ -314,9 +333,9 @@ class Users(PasswordLogins[UserFact]):
             base = self._snapshot(name)
             return await self._change_as_officer(base, UserFact(new, self._next_epoch(base)))
 
-    async def delete(self, name: str) -> Spread:
+    async def delete(self, name: str, *, check: Callable[[], None] = lambda: None) -> Spread:
         """Deletes a user, or blocks a KMIP client even though it was never a user. Raises `HsmRefusal`."""
         if name.startswith(KMIP_CLIENT) and self.find(name) is None:
             base = self._snapshot(name)
             return await self._change_as_officer(base, UserFact(PasswordHash(b"", b""), base.epoch, is_deleted=True))
-        return await super().delete(name)
+        return await super().delete(name, check=check)

@@ -167,13 +167,16 @@ class ApplicationCommands:
 
     async def _delete_user(self, _client: ClientSession, request: DeleteCryptoUser, _request_id: bytes) -> Spread:
         account = self.users.last_account(request.user)
-        if account and (count := self._keys.count(account)) and not request.with_objects:
-            raise HsmRefusal(HsmCode.INVALID, f"{request.user} still owns keys or certificates ({count:,})")
-        if account and not request.force:
-            self._keys.check_destroyable(account)
-        missing = {*(await self.users.delete(request.user)).missing}  # First, so that it can't create any more.
+
+        def check() -> None:
+            if account and (count := self._keys.count(account)) and not request.with_objects:
+                raise HsmRefusal(HsmCode.INVALID, f"{request.user} still owns keys or certificates ({count:,})")
+            if account and not request.force:
+                self._keys.check_destroyable(account)
+
+        missing = {*(await self.users.delete(request.user, check=check)).missing}  # First, so that it creates no more.
         if account and request.with_objects:
-            missing.update((await self._keys.delete_owned(account)).missing)
+            missing.update((await self._keys.delete_owned(account, force=request.force)).missing)
         return Spread(tuple(sorted(missing)))
 
     async def _list_users(self, _client: ClientSession, _request: ListCryptoUsers, _id: bytes) -> CryptoUserList:

@@ -241,6 +241,7 @@ class ApplicationKeys:
 
     async def copy(self, account: Account, request: CopyKey) -> ObjectInfo:
         await self._require_version_3("copies of keys")
+        await self._others.require_current("the key wasn't copied")  # A copy would outlive a deletion that it missed.
 
         async def record() -> ObjectFact:
             original = self._find(account, request.name, must_own=True)
@@ -272,29 +273,29 @@ class ApplicationKeys:
     async def _create(
         self, account: Account, creation: Creation, attributes: Attributes, make: Callable[[], Awaitable[ObjectFact]]
     ) -> ObjectInfo:
-        """Stores an object in two AZs and then makes it visible. If either step fails, the object is deleted."""
+        """Stores an object in two AZs and then makes it visible.
+
+        If either step fails, a destroyable object is deleted. An undestroyable one never is, because a later attempt
+        may have completed it at another member.
+        """
         await self._masking.require()
         label = NAME_LABEL if is_destroyable(attributes) else PROTECTED_NAME_LABEL
         name = _object_name(label, account, creation.nonce, self._sharing.me.node)
         async with self._queues[account].creations:
             if earlier := await self._end_attempts(account, creation, attributes):
-                return await self._resume(account, earlier, attributes)
+                return await self._complete(account, earlier, attributes)
             if name in self._objects.by_name or self._sharing.store.get(FactKind.OBJECT_DELETED, name):
                 raise HsmRefusal(HsmCode.INVALID, "this nonce has been used before")
             self._check_limits(account)
             self._require_other_az(self._others.reached)
             content = await make()
             try:
-                record = await self._store(FactKind.APPLICATION_OBJECT, name, content)
-                self._require_other_az(await self._others.tell([record]))
-                self._require_not_deleted(account)
-                confirmation = await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes)
-                self._require_other_az(await self._others.tell([record, confirmation]))
-                self._require_not_deleted(account)
-                return self.visible(account, name)
+                await self._store(FactKind.APPLICATION_OBJECT, name, content)
+                return await self._complete(account, name, attributes)
             except (HsmRefusal, TokenError, trio.Cancelled):
-                with trio.move_on_after(ROLLBACK_S_MAX, shield=True), suppress(HsmRefusal):
-                    await self._delete_all([name])
+                if is_destroyable(attributes) or self._is_deleted(account):
+                    with trio.move_on_after(ROLLBACK_S_MAX, shield=True), suppress(HsmRefusal):
+                        await self._delete_all([name])
                 raise
 
     async def _end_attempts(self, account: Account, creation: Creation, attributes: Attributes) -> bytes | None:
@@ -311,14 +312,25 @@ class ApplicationKeys:
         present = (name for name in kept if name in stored and stored[name].content)
         return next((name for name in present if stored[name].attributes in (None, attributes)), None)
 
-    async def _resume(self, account: Account, name: bytes, attributes: Attributes) -> ObjectInfo:
-        """Completes an abandoned creation. There is no rollback, because its object may already be visible."""
+    async def _complete(self, account: Account, name: bytes, attributes: Attributes) -> ObjectInfo:
+        """Copies a stored object to another AZ, and then its attributes, which make it visible."""
         record = self._sharing.store.get(FactKind.APPLICATION_OBJECT, name)
         if record is None:
             raise _not_found(name)
-        self._require_other_az(await self._others.tell([record]))
-        confirmation = await self._store(FactKind.OBJECT_ATTRIBUTES, name, attributes)
-        self._require_other_az(await self._others.tell([record, confirmation]))
+
+        async def replicate(*records: Fact) -> None:
+            holders = await self._others.tell(records)
+            if not is_destroyable(attributes) and not self._has_other_az(holders):
+                # After NOT_READY the client names this attempt in its next one, which completes it.
+                text = "the object may exist, but no other AZ has confirmed it: list the objects before you try again"
+                raise HsmRefusal(HsmCode.NOT_READY, text)
+            self._require_other_az(holders)
+            self._require_not_deleted(account)
+
+        await replicate(record)
+        # Every attempt writes the same version, so a late one can't replace an update of the completed object.
+        created_ms = content_of(record, ObjectFact).created_at * 1_000 // SECOND
+        await replicate(record, await self._store_attributes(name, attributes, created_ms))
         return self.visible(account, name)
 
     def _check_limits(self, account: Account) -> None:
@@ -336,10 +348,13 @@ class ApplicationKeys:
         if is_crypto_user and self._sharing.crypto_account(account.name) != account:
             raise HsmRefusal(HsmCode.USER_NOT_FOUND, f"the user {account.name!r} was deleted", is_revoked=True)
 
+    def _has_other_az(self, nodes: Iterable[NodeId]) -> bool:
+        members = self._sharing.others()
+        return any(members[node].az != self._sharing.me.az for node in nodes if node in members)
+
     def _require_other_az(self, nodes: Iterable[NodeId]) -> None:
-        members, az = self._sharing.others(), self._sharing.me.az
-        if not any(members[node].az != az for node in nodes if node in members):
-            text = f"nothing was created: no member outside AZ {az} can store a second copy"
+        if not self._has_other_az(nodes):
+            text = f"nothing was created: no member outside AZ {self._sharing.me.az} can store a second copy"
             raise HsmRefusal(HsmCode.TOO_FEW_COPIES, text)
 
     def _sign(self, kind: FactKind, name: bytes, content: msgspec.Struct) -> Fact:
@@ -539,9 +554,11 @@ class ApplicationKeys:
         for name in sorted(self._objects.owned[account]):
             check_deletion(name, self._objects.by_name[name].attributes)
 
-    async def delete_owned(self, account: Account) -> Spread:
+    async def delete_owned(self, account: Account, *, force: bool) -> Spread:
+        """Without `force`, it leaves an object that has become undestroyable since `check_destroyable`."""
         await self._record_names(self._viewers(self._objects.owned[account]) - {account})
-        return await self._delete_all(sorted(self._objects.owned[account]))
+        owned = ((name, self._objects.by_name[name].attributes) for name in sorted(self._objects.owned[account]))
+        return await self._delete_all([name for name, each in owned if force or each is None or is_destroyable(each)])
 
     async def _delete_all(self, names: Sequence[bytes]) -> Spread:
         missing: set[NodeId] = set()

@@ -1,5 +1,6 @@
 """Revocations and deletions across partitions: when they succeed, where they take effect, and that they stay."""
 
+from contextlib import suppress
 from dataclasses import replace
 from itertools import product
 from types import SimpleNamespace
@@ -10,7 +11,14 @@ import trio
 
 from keycluster.client.hsm.client import HsmUnavailable
 from keycluster.cluster.wire.hsm import ChangePassword, DeleteKey, HsmCode, HsmRefusal, KeyMade, LogIn, MakeKey, Spread
-from keycluster.cluster.wire.hsm_applications import Attributes, DeleteCryptoUser, DeleteObject, SetCryptoUser
+from keycluster.cluster.wire.hsm_applications import (
+    Attributes,
+    CopyKey,
+    Creation,
+    DeleteCryptoUser,
+    DeleteObject,
+    SetCryptoUser,
+)
 from keycluster.cluster.wire.hsm_attributes import Extra
 from keycluster.cluster.wire.hsm_custody import RECORD_NAME, Quorum
 from keycluster.cluster.wire.hsm_facts import FactKind
@@ -23,6 +31,8 @@ from keycluster.node.hsm.kmip.spec import KeyPairAlgorithm, Operation, ResultRea
 from keycluster.node.hsm.kmip.ttlv import enumeration, integer, structure, text
 from keycluster.node.hsm.officer import Outcome
 from keycluster.node.hsm.state.certificates import ClientCertificate
+from keycluster.node.hsm.state.objects import Account
+from keycluster.node.hsm.users import FAILURES_MAX
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of, sign_and_verify
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import officer_with, require_two_of_three, send
@@ -245,6 +255,35 @@ async def test_a_password_stays_unchanged_at_a_member_that_may_have_missed_a_cha
         assert all(node.crypto_users.find("alice") == before for node in hsm.running.values())
 
 
+async def test_a_key_is_not_copied_at_members_that_missed_its_deletion(tmp_path):
+    async with application_cluster(tmp_path, azs=("a", "b", "c", "d")) as cluster:
+        web = await cluster.user("web", places=[0])
+        copyable = Attributes(extra=msgspec.msgpack.encode(Extra({int(CKA.COPYABLE): True})))
+        key = await web.generate_key(KeyType.P256, Usage.SIGN, copyable)
+        await split_in_pairs(cluster.hsm)
+        await web.delete(key.name)
+        request = CopyKey(Creation(bytes(16), ()), key.name, Usage.SIGN, Attributes())
+        with pytest.raises(HsmRefusal, match="wasn't copied"):
+            await cluster.hsm.running[2].application_keys.copy(Account("web", 1), request)
+
+
+@pytest.mark.parametrize("obstacle", ["disconnection", "failed write"])
+async def test_guesses_are_limited_even_if_the_lockout_meets_an_obstacle(tmp_path, monkeypatch, obstacle):
+    async with application_cluster(tmp_path) as cluster:
+        web, users = await cluster.user("web", places=[0]), cluster.hsm.running[0].crypto_users
+
+        async def refuse(*_arguments, **_named):
+            raise HsmRefusal(HsmCode.NOT_READY, "the HSM node's disk is full")
+
+        with monkeypatch.context() as patch:
+            if obstacle == "failed write":
+                patch.setattr(users, "_change", refuse)
+            for number in range(FAILURES_MAX):
+                with trio.move_on_after(0 if obstacle == "disconnection" else 20), suppress(HsmRefusal):
+                    await users._authenticate(LogIn("web", f"wrong password {number}"))
+        assert await code_of(web.log_in("web", PASSWORD)) is HsmCode.USER_LOCKED
+
+
 async def test_a_revocation_fails_over_from_a_member_that_is_cut_off(tmp_path):
     async with application_cluster(tmp_path, azs=THREE) as cluster:
         alice = await cluster.user("alice", places=[0])
@@ -411,7 +450,7 @@ async def test_the_officer_is_told_why_the_second_side_of_a_partition_refused(tm
         await cluster.user("web")
         await hsm.cut(0, 1)
 
-        async def refuse(_name):
+        async def refuse(_name, **_options):
             raise HsmRefusal(HsmCode.NOT_READY, "the disk is full")
 
         hsm.running[1].crypto_users.delete = refuse

@@ -1,6 +1,7 @@
 """Members enforce CKA_DESTROYABLE, CKA_MODIFIABLE, CKA_COPYABLE and CKA_PRIVATE against a client that ignores them."""
 
 import os
+from contextlib import suppress
 from pathlib import Path
 
 import pytest
@@ -128,6 +129,55 @@ async def test_an_abandoned_attempt_deletes_no_undestroyable_key(tmp_path: Path)
 
 @pytest.mark.slow
 @pytest.mark.usefixtures("quick_polls")
+@pytest.mark.parametrize("ending", ["refusal", "cancellation", "completion"])
+async def test_an_attempt_that_ends_late_leaves_the_key_that_a_later_one_completed(tmp_path: Path, ending) -> None:
+    async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
+        alice = await cluster.user("alice", places=[1])
+        first, second, _ = cluster.hsm.running.values()
+        tell, nonce, scope, completed = first.others.tell, os.urandom(16), trio.CancelScope(), []
+
+        def request(creation):
+            return GenerateKey(creation, KeyType.P256, Usage.SIGN, PROTECTED)
+
+        async def tell_then_hang(records):
+            del first.others.tell
+            holders = await tell(records)
+            abandoned = (Attempt(nonce, first.config.node),)
+            completed.append(
+                await second.application_keys.generate(ALICE, request(Creation(os.urandom(16), abandoned)))
+            )
+            await alice.set_attributes(completed[0].name, attributes("renamed", DESTROYABLE=False))
+            if ending == "cancellation":
+                scope.cancel()
+            return holders if ending != "refusal" else set()
+
+        first.others.tell = tell_then_hang
+        with scope, suppress(HsmRefusal):
+            await first.application_keys.generate(ALICE, request(Creation(nonce, ())))
+        assert [(each.name, each.attributes.label) for each in await alice.objects()] == [
+            (completed[0].name, "renamed")
+        ]
+        await sign_and_verify(alice, completed[0])
+
+
+@pytest.mark.parametrize("with_objects", [True, False])
+async def test_a_users_deletion_checks_its_keys_after_waiting_for_logins(tmp_path: Path, with_objects) -> None:
+    async with application_cluster(tmp_path) as cluster:
+        alice, node = await cluster.user("alice", places=[0]), cluster.hsm.running[0]
+        turn = node.crypto_users._turns["alice"]
+
+        async def delete():
+            assert await code_of(cluster.as_officer(DeleteCryptoUser("alice", with_objects)))
+
+        async with trio.open_nursery() as nursery, turn:
+            nursery.start_soon(delete)
+            with trio.fail_after(20):
+                while not turn.statistics().tasks_waiting:  # noqa: ASYNC110
+                    await trio.sleep(0.01)
+            key = await alice.generate_key(KeyType.P256, Usage.SIGN, PROTECTED)
+        await sign_and_verify(alice, key)
+
+
 async def test_a_new_restriction_is_acknowledged_only_once_every_member_has_it(tmp_path: Path, monkeypatch) -> None:
     async with application_cluster(tmp_path, azs=("a", "b", "c")) as cluster:
         hsm, alice = cluster.hsm, await cluster.user("alice")
