@@ -1,52 +1,52 @@
-"""Collects the pages of GetKeyAccess and PreviewKeyPolicy, and checks a key's recent calls against a new policy."""
+"""Reports on a key's access: who can use it, and who would gain or lose access under a new key policy.
 
-import json
-from collections.abc import Callable, Iterable, Iterator, Sequence
-from contextlib import suppress
-from ipaddress import ip_address
-from typing import Any, Final
+A report is complete, or has the omissions in `left_out`.
+"""
 
-from msgspec.structs import replace
+from collections import defaultdict
+from collections.abc import Callable, Iterable, Sequence
+from typing import Final
 
+from msgspec.structs import asdict, replace
+
+from keycluster.client.access_paths import OUTSIDE, AccessPath, RoleGraph, account_of, extend
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.wire import access
-from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, DENIED, AccessDecision, ActionAccess, PrincipalAccess
-from keycluster.cluster.wire.errors import KmsError
-from keycluster.cluster.wire.shape import Shape, UnixSeconds
+from keycluster.cluster.wire.access import ALLOWED, ASSUME_ROLE, CONDITIONAL, DENIED, ActionAccess, PrincipalAccess
+from keycluster.cluster.wire.shape import Shape
 
-RECENT_CALLS_MAX: Final = 1_000
-LOOKUPS_MAX: Final = 10
-CALLS_PER_REQUEST: Final = 50
-"""An encryption context has up to 10 KiB in a record, so a request stays below the size of a frame."""
+NOT_COVERED: Final = (
+    "sessions that began under an earlier trust policy, whoever another account lets assume its roles, operators, and "
+    "changes to a key's tags or aliases that would meet a condition"
+)
+"""The ways to a key that no report can list."""
 _RANKS: Final = {DENIED: 0, CONDITIONAL: 1, ALLOWED: 2}
-_IN_CONTEXT: Final = ("Encrypt", "Decrypt", "ReEncrypt", "GenerateDataKey")
+_ESCALATING: Final = ("kms:PutKeyPolicy", "kms:CreateGrant")
+_ACTIONS_NAMED_MAX: Final = 4
 
 Progress = Callable[[int], None]
 """Is called after each page with the number of principals found so far."""
 
 
-class AffectedCalls(Shape, frozen=True, kw_only=True):
-    """One principal's recent calls of one action that a new policy would deny, or might."""
+class KeyAccessReport(Shape, frozen=True, kw_only=True):
+    key_arn: str
+    actions: tuple[str, ...]
+    principals: tuple[PrincipalAccess, ...]
+    """Direct access."""
+    paths: tuple[AccessPath, ...]
+    """Access by assuming roles."""
+    escalations: tuple[AccessPath, ...]
+    """Permissions with which a principal may be able to give itself access."""
+    left_out: tuple[str, ...]
+    not_covered: str
 
-    principal: str
-    action: str
-    count: int
-    last_time: UnixSeconds
-    last_event_id: str
-    decision: AccessDecision
-    """`conditional` if it depends on something that audit records don't show."""
 
-
-class RecentCalls(Shape, frozen=True, kw_only=True):
-    checked: int = 0
-    """The number of successful calls that were checked."""
-    since: UnixSeconds | None = None
-    """The time of the oldest one."""
-    is_complete: bool = False
-    """Whether the audit trail has no other calls with the key."""
-    affected: tuple[AffectedCalls, ...] = ()
-    unavailable: str | None = None
-    """The reason why the audit trail couldn't be searched."""
+class PolicyPreview(access.PreviewKeyPolicyResponse, frozen=True, kw_only=True):
+    gained_paths: tuple[AccessPath, ...] = ()
+    """The paths to each role that gains access, or whose conditions change."""
+    lost_paths: tuple[AccessPath, ...] = ()
+    """The paths to each role that loses access."""
+    left_out: tuple[str, ...] = ()
 
 
 def direction(change: ActionAccess) -> str:
@@ -63,134 +63,119 @@ async def key_access(
     principal_filter: str | None = None,
     include_denied: bool = False,
     progress: Progress = lambda _: None,
-) -> access.GetKeyAccessResponse:
-    """Returns all pages of GetKeyAccess as one."""
+) -> KeyAccessReport:
+    """Finds who can use a key, directly or by assuming roles, and who could give themselves access."""
     principals: list[PrincipalAccess] = []
+    needed = action_names and tuple(dict.fromkeys((*action_names, *_ESCALATING)))
+    # The filter applies last, because a selected principal's path may lead through any role.
     async for page in client.paginate(
-        client.get_key_access,
-        key_id=key_id,
-        action_names=action_names,
-        principal_filter=principal_filter,
-        include_denied=include_denied,
+        client.get_key_access, key_id=key_id, action_names=needed or None, include_denied=include_denied
     ):
         extend(principals, page.principals)
         progress(len(principals))
-    return replace(page, principals=tuple(principals))
+    graph = await RoleGraph.load(client, principals, progress=lambda count: progress(len(principals) + count))
+    actions, selected = tuple(dict.fromkeys(action_names or page.actions)), (principal_filter or "").lower()
+    direct = _only(principals, lambda action: action in actions)
+    empowered = [*_only(principals, _ESCALATING.__contains__), *_only(graph.identity_access, ASSUME_ROLE.__ne__)]
+    escalations = [*_direct_paths(empowered), *graph.paths_to(empowered)]
+    return KeyAccessReport(
+        key_arn=page.key_arn,
+        actions=actions,
+        principals=tuple(row for row in direct if selected in row.principal.lower()),
+        paths=tuple(path for path in graph.paths_to(direct) if selected in path.principal.lower()),
+        escalations=tuple(path for path in escalations if selected in path.principal.lower()),
+        left_out=graph.left_out,
+        not_covered=NOT_COVERED,
+    )
+
+
+def _only(rows: Iterable[PrincipalAccess], is_kept: Callable[[str], bool]) -> list[PrincipalAccess]:
+    """Returns the rows with only some actions, and without those that have none of them."""
+    kept = []
+    for row in rows:
+        entries = (replace(one, actions=tuple(filter(is_kept, one.actions))) for one in row.access)
+        if remaining := tuple(one for one in entries if one.actions):
+            kept.append(replace(row, access=remaining))
+    return kept
+
+
+def _direct_paths(rows: Iterable[PrincipalAccess]) -> list[AccessPath]:
+    return [
+        AccessPath(
+            principal=row.principal,
+            type=row.type,
+            actions=one.actions,
+            access=one.decision.access,
+            decision=one.decision,
+        )
+        for row in rows
+        for one in row.access
+        if one.decision.access != DENIED
+    ]
 
 
 async def policy_preview(
     client: KeyClient, key_id: str, policy: str, *, progress: Progress = lambda _: None
-) -> access.PreviewKeyPolicyResponse:
-    """Returns all pages of PreviewKeyPolicy as one."""
+) -> PolicyPreview:
+    """Returns all pages of PreviewKeyPolicy as one, with the principals that can assume an affected role."""
     pages = client.paginate(client.preview_key_policy, key_id=key_id, policy=policy)
     first = await anext(pages)
     changes = list(first.changes)
     async for page in pages:
         if page.error is not None:  # A principal that the policy names has just been deleted.
-            return page
+            return PolicyPreview(**asdict(page))
         extend(changes, page.changes)
         progress(len(changes))
-    return replace(first, changes=tuple(changes), next_marker=None)
-
-
-def extend(principals: list[PrincipalAccess], page: Iterable[PrincipalAccess]) -> None:
-    """Appends a page, and joins the entries of a principal that continues on it."""
-    for entry in page:
-        last = principals[-1] if principals else None
-        known = set() if last is None else {action for one in last.access for action in one.actions}
-        # A deleted principal and its successor in another account have the same ARN, and an entry each.
-        if last is None or last.principal != entry.principal or any(one.actions[0] in known for one in entry.access):
-            principals.append(entry)
-            continue
-        merged = {(one.decision, one.previous): one for one in last.access}
-        for one in entry.access:
-            earlier = merged.get((one.decision, one.previous))
-            merged[one.decision, one.previous] = replace(
-                one, actions=(earlier.actions if earlier else ()) + one.actions
-            )
-        principals[-1] = replace(last, access=tuple(merged.values()))
-
-
-async def recent_calls(client: KeyClient, key_arn: str, policy: str) -> RecentCalls:
-    """Finds the key's latest successful calls that the current policy allows and `policy` would deny."""
-    events: list[Any] = []
-    token, is_complete = None, False
-    try:
-        for _ in range(LOOKUPS_MAX):
-            page = await client.lookup_events(key=key_arn, result="success", max_results=200, next_token=token)
-            events += page.events
-            token, is_complete = page.next_token, page.next_token is None and not page.own_files_only
-            if token is None or len(events) >= RECENT_CALLS_MAX:
-                break
-    except KmsError as error:
-        return RecentCalls(unavailable=error.message or error.code)
-    calls = [(event, call) for event in events for call in recorded_calls(json.loads(event.cloud_trail_event), key_arn)]
-    decided: list[ActionAccess] = []
-    while len(decided) < len(calls):
-        batch = [call for _, call in calls[len(decided) : len(decided) + CALLS_PER_REQUEST]]
-        response = await client.preview_key_policy(key_id=key_arn, policy=policy, calls=batch)
-        if response.error is not None:
-            return RecentCalls(unavailable=response.error.message)
-        decided += response.calls
-    affected: dict[tuple[str, str, AccessDecision], AffectedCalls] = {}
-    for (event, call), result in zip(calls, decided, strict=True):
-        if _is_worse(result):
-            at = (event.principal or call.account, call.action_name, result.decision)
-            known = affected.get(at) or AffectedCalls(
-                principal=at[0],
-                action=at[1],
-                count=0,
-                last_time=event.event_time,
-                last_event_id=event.event_id,
-                decision=result.decision,
-            )
-            affected[at] = replace(known, count=known.count + 1)
-    return RecentCalls(
-        checked=len({event.event_id for event, _ in calls}),
-        since=calls[-1][0].event_time if calls else None,
-        is_complete=is_complete,
-        affected=tuple(affected.values()),
+    preview = PolicyPreview(**asdict(first) | {"changes": tuple(changes), "next_marker": None})
+    if all(row.type in ("root", "user") for row in changes):
+        return preview
+    gained, lost = list[PrincipalAccess](), list[PrincipalAccess]()
+    for row in changes:
+        losses = [one for one in row.access if direction(one) == "loses"]
+        lost.append(replace(row, access=tuple(replace(one, decision=one.previous or one.decision) for one in losses)))
+        gained.append(replace(row, access=tuple(one for one in row.access if one not in losses)))
+    graph = await RoleGraph.load(client, [*gained, *lost], progress=lambda count: progress(len(changes) + count))
+    return replace(
+        preview,
+        gained_paths=tuple(graph.paths_to(gained)),
+        lost_paths=tuple(graph.paths_to(lost)),
+        left_out=graph.left_out,
     )
 
 
-def _is_worse(result: ActionAccess) -> bool:
-    if direction(result) != "changes" or result.previous is None:
-        return direction(result) == "loses"
-    texts = [{(one.effect, one.text) for one in each.conditions} for each in (result.decision, result.previous)]
-    return texts[0] != texts[1]
+def policy_risks(preview: PolicyPreview) -> list[str]:
+    """Returns a sentence for a lockout, for public access, and for each outside party that may gain access."""
+    gains = ((row, one) for row in preview.changes for one in row.access if direction(one) != "loses")
+    paths = _direct_paths(replace(row, access=(one,)) for row, one in gains)
+    lockout = ["This policy locks you out: you could not change it again."] if preview.locks_out_caller else []
+    return lockout + _exposures([*paths, *preview.gained_paths], "would be able to")
 
 
-def recorded_calls(record: dict[str, Any], key_arn: str) -> Iterator[access.RecordedCall]:
-    """Yields the requests for access to the key in an audit record: none, one, or two for a ReEncrypt."""
-    identity, name, parameters = record["userIdentity"], record["eventName"], record.get("requestParameters") or {}
-    account = identity.get("accountId")
-    if record["eventSource"] != "kms.amazonaws.com" or not account or identity.get("type") in ("Unknown", "AWSService"):
-        return
-    if name in ("CreateKey", "ListAliases", "RetireGrant"):  # The key's policy doesn't decide these.
-        return
-    conditions = {"aws:CurrentTime": record["eventTime"], "aws:EpochTime": record["eventTime"]}
-    with suppress(ValueError):
-        conditions["aws:SourceIp"] = str(ip_address(record.get("sourceIPAddress", "")))
-    if "tlsDetails" in record:
-        conditions["aws:SecureTransport"] = "true"
-    is_whole = not {"truncated", "minimal"} & record.get("additionalEventData", {}).get("keycluster", {}).keys()
-    for action, field in _sides(record, key_arn) if name == "ReEncrypt" else [(name, "encryptionContext")]:
-        yield access.RecordedCall(
-            account=account,
-            principal_id=identity.get("principalId") or account,
-            action_name=f"kms:{action}",
-            encryption_context=parameters.get(field, {}) if is_whole and name.startswith(_IN_CONTEXT) else None,
-            conditions=tuple(access.ConditionKeyValues(name=key, values=(value,)) for key, value in conditions.items()),
-        )
+def current_exposures(report: KeyAccessReport) -> list[str]:
+    """Returns a sentence for each way in which the key is public."""
+    paths = [*_direct_paths(report.principals), *report.paths]
+    return _exposures([path for path in paths if path.type == "anyone"], "can")
 
 
-def _sides(record: dict[str, Any], key_arn: str) -> list[tuple[str, str]]:
-    """Returns the actions that a ReEncrypt needed on the key, each with the field that has its encryption context."""
-    source, destination = ("ReEncryptFrom", "sourceEncryptionContext"), ("ReEncryptTo", "destinationEncryptionContext")
-    keys = [resource["ARN"] for resource in record.get("resources", ())]
-    named = (record.get("requestParameters") or {}).get("destinationKeyId", "alias/")
-    if "alias/" not in named and not key_arn.endswith(named):
-        return [source]
-    if len(keys) < 2:
-        return [source, destination]
-    return [source] if "alias/" in named and keys[0] == key_arn else [destination]
+def _exposures(paths: Iterable[AccessPath], verb: str) -> list[str]:
+    """Describes the paths of principals outside the account. Public access comes first."""
+    actions: defaultdict[tuple[bool, str, str], dict[str, None]] = defaultdict(dict)
+    for path in (path for path in paths if path.type in OUTSIDE):
+        party = {
+            "anyone": "Public access: every account",
+            "account": f"Account {account_of(path.principal)}",
+            "external": f"{path.principal}, of account {account_of(path.principal)},",
+            "provider": f"Holders of identity tokens from {path.principal.partition('/')[2]}",
+            "service principal": f"The service {path.principal}",
+        }[path.type]
+        way = f", by assuming {path.steps[0].role}" if path.steps else ""
+        decisions = (path.decision, *(step.decision for step in path.steps))
+        if any(one.statement or one.grant_id for decision in decisions for one in decision.conditions):
+            way += ", under conditions"
+        actions[path.type != "anyone", party, way] |= dict.fromkeys(path.actions)
+    return [f"{party} {verb} call {_listed(list(names))}{way}." for (_, party, way), names in sorted(actions.items())]
+
+
+def _listed(actions: Sequence[str]) -> str:
+    named, more = actions[:_ACTIONS_NAMED_MAX], len(actions) - _ACTIONS_NAMED_MAX
+    return ", ".join(action.removeprefix("kms:") for action in named) + (f" and {more} more" if more > 0 else "")

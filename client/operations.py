@@ -74,6 +74,8 @@ _UPDATE_PRIMARY_REGION = changing("UpdatePrimaryRegion", wire.UpdatePrimaryRegio
 _SEARCH_KEYS = reading("SearchKeys", access.SearchKeysResponse)
 _GET_KEY_ACCESS = reading("GetKeyAccess", access.GetKeyAccessResponse)
 _PREVIEW_KEY_POLICY = reading("PreviewKeyPolicy", access.PreviewKeyPolicyResponse)
+_GET_ROLE_ACCESS = reading("GetRoleAccess", access.GetRoleAccessResponse)
+_GET_IDENTITY_ACCESS = reading("GetIdentityAccess", access.GetIdentityAccessResponse)
 _REGISTER_HSM_CLUSTER = changing("RegisterHsmCluster", hsm_clusters.RegisterHsmClusterResponse)
 _DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", hsm_clusters.DeregisterHsmClusterResponse)
 _LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResponse)
@@ -1013,6 +1015,20 @@ class Operations(Calls):
             key_id=key_id, policy=policy, principal_filter=principal_filter, calls=members(calls), marker=marker
         )
         return await self._call(_PREVIEW_KEY_POLICY, request, timeout)
+
+    async def get_role_access(
+        self, *, role_names: Sequence[str], marker: str | None = None, timeout: float | None = None
+    ) -> access.GetRoleAccessResponse:
+        """Lists who can assume roles, with the deciding statements (paginated)."""
+        request = access.GetRoleAccessRequest(role_names=listed(role_names), marker=marker)
+        return await self._call(_GET_ROLE_ACCESS, request, timeout)
+
+    async def get_identity_access(
+        self, *, marker: str | None = None, timeout: float | None = None
+    ) -> access.GetIdentityAccessResponse:
+        """Lists who can change the account's identities, or assume roles of other accounts (paginated)."""
+        request = access.GetIdentityAccessRequest(marker=marker)
+        return await self._call(_GET_IDENTITY_ACCESS, request, timeout)
 
     async def register_hsm_cluster(
         self,

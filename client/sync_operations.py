@@ -969,6 +969,18 @@ class SyncOperations(BlockingMethods[Operations]):
             )
         )
 
+    def get_role_access(
+        self, *, role_names: Sequence[str], marker: str | None = None, timeout: float | None = None
+    ) -> access.GetRoleAccessResponse:
+        """Lists who can assume roles, with the deciding statements (paginated)."""
+        return self._run(lambda client: client.get_role_access(role_names=role_names, marker=marker, timeout=timeout))
+
+    def get_identity_access(
+        self, *, marker: str | None = None, timeout: float | None = None
+    ) -> access.GetIdentityAccessResponse:
+        """Lists who can change the account's identities, or assume roles of other accounts (paginated)."""
+        return self._run(lambda client: client.get_identity_access(marker=marker, timeout=timeout))
+
     def register_hsm_cluster(
         self,
         *,

@@ -91,6 +91,8 @@ class SimulateAccessResponse(Shape, frozen=True, kw_only=True):
 ALLOWED: Final = "allowed"
 CONDITIONAL: Final = "conditional"
 DENIED: Final = "denied"
+ASSUME_ROLE: Final = "sts:AssumeRole"
+ROLES_PER_REQUEST_MAX: Final = 50
 
 
 class AccessCondition(Shape, frozen=True, kw_only=True):
@@ -123,6 +125,8 @@ class ActionAccess(Shape, frozen=True, kw_only=True):
     decision: AccessDecision
     previous: AccessDecision | None = None
     """In a preview, the decision under the current key policy."""
+    is_unchanged: bool = False
+    """Whether both policies are certain to decide a preview's call alike."""
 
 
 class PrincipalAccess(Shape, frozen=True, kw_only=True):
@@ -152,6 +156,42 @@ class GetKeyAccessResponse(Shape, frozen=True, kw_only=True):
     actions: tuple[str, ...]
     principals: tuple[PrincipalAccess, ...]
     """A page may be empty and not be the last. Its last principal's actions may continue on the next page."""
+    next_marker: str | None = None
+
+
+class GetRoleAccessRequest(Shape, frozen=True, kw_only=True):
+    role_names: Annotated[tuple[RoleNameText, ...], Length(1, ROLES_PER_REQUEST_MAX)]
+    """Roles of the caller's account. Those that don't exist are ignored."""
+    marker: ReferenceText | None = None
+    """The previous response's `next_marker`."""
+
+
+class RoleTrust(Shape, frozen=True, kw_only=True):
+    """A principal that can assume roles."""
+
+    principal: str
+    type: str
+    """As in `PrincipalAccess`, or `provider` (an issuer's identity tokens) or `service principal`."""
+    roles: tuple[str, ...]
+    """The ARNs of the roles that share the decision."""
+    decision: AccessDecision
+
+
+class GetRoleAccessResponse(Shape, frozen=True, kw_only=True):
+    trusts: tuple[RoleTrust, ...]
+    """A page may be empty and not be the last."""
+    next_marker: str | None = None
+
+
+class GetIdentityAccessRequest(Shape, frozen=True, kw_only=True):
+    marker: ReferenceText | None = None
+    """The previous response's `next_marker`."""
+
+
+class GetIdentityAccessResponse(Shape, frozen=True, kw_only=True):
+    principals: tuple[PrincipalAccess, ...]
+    """The account's principals that may perform an IAM action that can widen access, on any resource. `sts:AssumeRole`
+    means a role of another account. Paginated like `GetKeyAccessResponse.principals`."""
     next_marker: str | None = None
 
 

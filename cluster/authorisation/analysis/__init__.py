@@ -1,1 +1,1 @@
-"""Finds out who can use a key. `candidates.py` lists the principals, and `bounds.py` decides for each of them."""
+"""Finds out who can use a key or role. `candidates.py` lists the principals, and `bounds.py` decides for each."""

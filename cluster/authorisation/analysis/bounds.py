@@ -1,4 +1,4 @@
-"""Decides whether a principal may perform an action on a key always, never, or only under conditions.
+"""Decides whether a principal may perform an action on a resource always, never, or only under conditions.
 
 A condition is *open* if its outcome depends on the request, or on facts about another account. A decision is monotonic
 in each statement: one more matching Allow never denies a request, and one more matching Deny never allows it. So two
@@ -29,7 +29,7 @@ from keycluster.cluster.authorisation.request_context import (
     Values,
 )
 from keycluster.cluster.authorisation.resolve import key_arn
-from keycluster.cluster.authorisation.sharing import names_account
+from keycluster.cluster.authorisation.sharing import EVERYBODY
 from keycluster.cluster.policies import (
     BETWEEN_ACCOUNTS,
     KEYS,
@@ -39,6 +39,7 @@ from keycluster.cluster.policies import (
     Decision,
     Policy,
     PolicyKind,
+    Principal,
     Reason,
     Source,
 )
@@ -48,6 +49,7 @@ from keycluster.cluster.policies.conditions import Resources, Test, keys_tested
 from keycluster.cluster.policies.deciding import Limit
 from keycluster.cluster.policies.decision import LimitKind
 from keycluster.cluster.policies.operators import OPERATORS, Operator
+from keycluster.cluster.policies.principals import SERVICE
 from keycluster.cluster.schema.iam.services import ROLE_PREFIX
 from keycluster.cluster.schema.keys.grants import OPERATIONS as GRANT_OPERATIONS
 from keycluster.cluster.schema.keys.grants import operation_names, operations_of
@@ -55,7 +57,6 @@ from keycluster.cluster.schema.keys.records import AWS_KMS, KeyRecord
 from keycluster.cluster.schema.operation import Service
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.schema.region.records import RegionRecord
-from keycluster.cluster.types import AccountId
 from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, DENIED, AccessCondition, AccessDecision, Statement
 
 CONDITIONS_MAX: Final = 8
@@ -75,8 +76,12 @@ _OF_FOREIGN_PRINCIPAL: Final = frozenset(
 ) - {*_OF_ACCOUNT, "kms:TrailingDaysWithoutKeyUsage"}
 _OF_REQUEST: Final = frozenset({*FACTS_OF_CALLER, *TIME_KEYS}) - {"aws:FederatedProvider"}
 _OF_SESSION: Final = frozenset({"aws:FederatedProvider", "aws:PrincipalTag"})
+_OF_RESOURCE: Final = frozenset(
+    {"iam:PermissionsBoundary", *(key.name for key in KEYS.values() if ":Resource" in key.name)}
+)
 _EXACT: Final = tuple(one for name, one in OPERATORS.items() if name.startswith("String") and "Equals" in name)
 _FOREIGN: Final = AccessCondition(effect="Allow", text="the principal's own account allows it")
+_TOKEN: Final = AccessCondition(effect="Allow", text="the account's provider accepts the identity token")
 _ALIAS: Final = AccessCondition(effect="Allow", text="an identity policy allows it on the alias too")
 _TOO_COMPLEX: Final = AccessDecision(
     access=CONDITIONAL, reason="the policies are too complex to analyse", has_more_conditions=True
@@ -178,20 +183,30 @@ class _DeferredRules:
         return self._rules.get(id(rule), rule)
 
 
-class KeyAnalysis:
-    """Analyses access to one key, for one principal at a time. It reads no state."""
+class ResourceAnalysis:
+    """Analyses access to one resource, for one principal at a time. It reads no state."""
 
-    def __init__(self, region: RegionRecord, key: KeyRecord, policy: Policy, work: Work) -> None:
-        """`policy` is the key's compiled policy. All steps are added to `work`."""
-        self.key, self.policy, self.work = key, policy, work
-        self.services = frozenset(name for one in policy.document.statements for name in one.named.services)
-        self.arn = key_arn(region, key.account, key.key_id)
-        self.text = key.policy or default_policy(key.account, region.partition)
+    is_any = False
+    """Whether it stands for many resources. Tests of the resource are then open."""
+    noun, policy_name = "resource", "the resource's policy"
+
+    def __init__(
+        self, arn: str, account: str, policy: Policy | None, text: str, work: Work, *, shared_with: Sequence[str] = ()
+    ) -> None:
+        """`policy` is the resource's compiled policy, and `text` its source. All steps are added to `work`."""
+        self.arn, self.account, self.policy, self.text, self.work = arn, account, policy, text, work
+        self.shared_with = shared_with
+        statements = () if policy is None else policy.document.statements
+        self.services = frozenset(name for one in statements for name in one.named.services)
         self.current: PrincipalAnalysis
         """The analysis that is running `decide`."""
         self._selected: set[tuple[Policy, str]] = set()
         self._views: dict[Policy, Policy] = {}
         self._statements: dict[str, list[dict[str, Any]]] = {}
+
+    def may_match(self, _patterns: Sequence[str], _action: str, _principal: Principal) -> bool:
+        """If `is_any`, whether a `Resource` element can match one of the resources."""
+        return True
 
     def view(self, policy: Policy) -> Policy:
         if policy not in self._views:
@@ -219,43 +234,48 @@ class KeyAnalysis:
         except OverBudget:
             return None
 
-    def statements_about(self, action: str) -> list[dict[str, Any]]:
-        rules = [rule for denies, allows in self.rules([self.policy], action) or () for rule in (*denies, *allows)]
-        self.work.spend(RULE_STEPS * len(rules))
-        return [self.statement(self.text, rule.verdict.statement) for rule in rules]
+
+class KeyAnalysis(ResourceAnalysis):
+    noun, policy_name = "key", "the key policy"
+    policy: Policy
+
+    def __init__(self, region: RegionRecord, key: KeyRecord, policy: Policy, work: Work) -> None:
+        arn = key_arn(region, key.account, key.key_id)
+        text = key.policy or default_policy(key.account, region.partition)
+        super().__init__(arn, key.account, policy, text, work, shared_with=key.shared_with)
 
 
 class PrincipalAnalysis:
-    """Analyses one principal's access to a key."""
+    """Analyses one principal's access to a resource."""
 
-    def __init__(self, of_key: KeyAnalysis, loaded: LoadedPrincipal, subject: Subject) -> None:
+    def __init__(self, on: ResourceAnalysis, loaded: LoadedPrincipal, subject: Subject) -> None:
         """`subject` has the candidate's compiled policies."""
-        self._of_key, self._loaded, self._real_subject, self._work = of_key, loaded, subject, of_key.work
+        self._on, self._loaded, self._real_subject, self._work = on, loaded, subject, on.work
         self._candidate, self._known, self._context, self._grants = loaded
-        candidate, principal, key = loaded.candidate, subject.principal, of_key.key
-        self._is_foreign = principal.account != key.account
-        self._open_keys = set(_OF_REQUEST)
-        if self._is_foreign:
+        candidate, principal = loaded.candidate, subject.principal
+        self._is_foreign = principal.account != on.account
+        self._open_keys = set(_OF_REQUEST | _OF_RESOURCE if on.is_any else _OF_REQUEST)
+        if principal.is_web_identity:
+            self._open_keys |= _OF_SESSION
+        elif self._is_foreign:
             self._open_keys |= _OF_FOREIGN_PRINCIPAL | _OF_SESSION
             # A service's role in that account may be the caller. Only the key's policy or a grant lets it find the key.
-            may_be_service = (
-                names_account(key, AccountId(principal.account)) if principal.is_root else ROLE_PREFIX in principal.arn
-            )
-            services = of_key.services if may_be_service else ()
-            # The most that its account can allow is what the root needs no identity policy for.
+            is_shared = principal.account in on.shared_with or EVERYBODY in on.shared_with
+            services = on.services if (is_shared if principal.is_root else ROLE_PREFIX in principal.arn) else ()
+            # Its account may allow it anything. A service is the type of principal that needs no identity policy.
             names = (*principal.itself, principal.account, *sorted(services))
-            principal = replace_field(principal, type="Account", itself=names)
+            principal = replace_field(principal, type=SERVICE, itself=names)
         elif principal.type == "AssumedRole":
             self._open_keys |= _OF_SESSION | ({"aws:userid"} if principal.user_id.endswith(ANY_SESSION) else set())
-        limiting = [policy for limit in subject.limits for policy in limit.policies]
-        self._policies = (of_key.policy, *subject.policies, *limiting)
-        self._texts = dict(zip(self._policies[1:], (record.document for record in candidate.records), strict=False))
+        own = (*subject.policies, *(policy for limit in subject.limits for policy in limit.policies))
+        self._policies = own if on.policy is None else (on.policy, *own)
+        self._texts = dict(zip(own, (record.document for record in candidate.records), strict=False))
         self._is_static = all(policy.is_static for policy in self._policies)
         self._subject = replace_field(
             subject,
             principal=principal,
-            policies=tuple(map(of_key.view, subject.policies)),
-            limits=tuple(Limit(limit.kind, tuple(map(of_key.view, limit.policies))) for limit in subject.limits),
+            policies=tuple(map(on.view, subject.policies)),
+            limits=tuple(Limit(limit.kind, tuple(map(on.view, limit.policies))) for limit in subject.limits),
         )
         self._testing = Meter(2 * DECISION_STEPS_MAX)
         self._open: dict[tuple[_Deferred, frozenset[str]], frozenset[int]] = {}
@@ -266,43 +286,80 @@ class PrincipalAnalysis:
         self._failing: frozenset[int] | None = None
         self._consulted: dict[int, _Deferred] = {}
 
-    def under(self, of_key: KeyAnalysis) -> "PrincipalAnalysis":
-        """Returns the analysis under another policy of the same key. Identity policies aren't evaluated again."""
-        other = PrincipalAnalysis(of_key, self._loaded, self._real_subject)
+    def under(self, on: ResourceAnalysis) -> "PrincipalAnalysis":
+        """Returns the analysis under another policy of the same resource. Identity policies aren't evaluated again."""
+        other = PrincipalAnalysis(on, self._loaded, self._real_subject)
         other._outcomes = self._outcomes
         return other
 
     def decision(self, action: str) -> AccessDecision:
         """Returns the same object for actions that the same statements and grants decide in the same way."""
-        rules = self._of_key.rules(self._policies, action)
+        rules = self._on.rules(self._policies, action)
         if rules is None:  # The decision ends before it tests any condition.
-            question = self._subject.request(action, self._of_key.arn, self._of_key.key.account, self._context)
-            verdict = self._real_subject.decide(question, self._of_key.policy)
+            verdict = self._real_subject.decide(self._question(action), self._on.policy)
             return self._decided(ALLOWED if verdict.allowed else DENIED, verdict)
         inputs = (
             *map(id, rules),
             self._is_foreign and action in BETWEEN_ACCOUNTS,
-            action.endswith("KeyPolicy"),  # `decide` has a special case for repairing a policy.
+            action.endswith("KeyPolicy"),  # `decide` has special cases for repairing a policy, and for roles.
+            action == "sts:AssumeRole",
             action.endswith("Alias"),
             self._is_static or _keys_of(action),
-            action in self._grants and action,
+            (action in self._grants or (self._on.is_any and any(allows for _, allows in rules))) and action,
         )
         if inputs not in self._decisions:
-            self._of_key.current, before = self, self._testing.used
+            self._on.current, before = self, self._testing.used
             decision = self._bounded(action, sum(len(denies) + len(allows) for denies, allows in rules))
             self._work.spend(self._testing.used - before)
             self._decisions[inputs] = decision, rules  # Keeps the rules alive, so that their ids aren't reused.
         return self._decisions[inputs][0]
 
+    def is_equivalent(self, other: "PrincipalAnalysis", action: str) -> bool:
+        """Whether every request is certain to get the same decision in `other`, a result of `under`."""
+        access = self.decision(action).access
+        if access != other.decision(action).access:
+            return False
+        try:
+            return access != CONDITIONAL or self._open_statements(action) == other._open_statements(action)
+        except OverBudget:
+            return False
+
+    def _open_statements(self, action: str) -> set[tuple[object, ...]]:
+        """Returns all that `decide` can learn from the resource's policy. Raises OverBudget.
+
+        That is the effect, the names and the open tests of each statement that can match a request of this principal.
+        """
+        policy, principal, question = self._on.policy, self._subject.principal, self._question(action)
+        assert policy is not None
+        names, found = {*principal.itself, *principal.chain, principal.account}, set[tuple[object, ...]]()
+        denies, allows = self._on.view(policy).rules(action, Meter(DECISION_STEPS_MAX))
+        for rule in (*denies, *allows):
+            self._work.spend(RULE_STEPS)
+            named, tests = rule.names & names, ""
+            if not named and not rule.is_exception:
+                continue
+            for deferred in rule.tests:
+                assert isinstance(deferred, _Deferred)
+                if not self._may_match(deferred, question):
+                    break
+                if written := self._written_tests(deferred, action):
+                    tests = json.dumps((policy.document.language_version, sorted(written, key=lambda one: one[0])))
+                    self._work.spend(10 * len(tests))
+            else:
+                found.add((rule.verdict.allowed, rule.is_exception, named, tests))
+        return found
+
+    def _question(self, action: str) -> AccessRequest:
+        return self._subject.request(action, self._on.arn, self._on.account, self._context)
+
     def _bounded(self, action: str, rules: int) -> AccessDecision:
-        question = self._subject.request(action, self._of_key.arn, self._of_key.key.account, self._context)
         surely, possibly, constraint, has_more_grants, _ = self._grants.get(action, NO_GRANTS)
-        run = partial(self._run, question, rules)
+        run = partial(self._run, self._question(action), rules)
         best, consulted = run(possibly, _NO_ALLOWS, denies_match=False)
         if not best.allowed:
             return _TOO_COMPLEX if best.reason is Reason.OVER_BUDGET else self._decided(DENIED, best)
         worst = run(surely, None, denies_match=True)[0] if consulted or surely != possibly else best
-        further = [_FOREIGN] if self._is_foreign else []
+        further = [_TOKEN if self._subject.principal.is_web_identity else _FOREIGN] if self._is_foreign else []
         if action.endswith("Alias") and not self._subject.principal.is_root:
             further.append(_ALIAS)
         if worst.allowed:
@@ -356,21 +413,31 @@ class PrincipalAnalysis:
         self._work.spend(RUN_STEPS + RULE_STEPS * rules)
         self._denies_match, self._failing, self._consulted = denies_match, failing, {}
         subject = replace_field(self._subject, policies=()) if only_grant else self._subject
-        verdict = subject.decide(question, self._of_key.view(self._of_key.policy), lambda: grant)
+        policy = self._on.policy
+        verdict = subject.decide(question, None if policy is None else self._on.view(policy), lambda: grant)
         return verdict, list(self._consulted.values())
 
     def assumed(self, deferred: _Deferred, question: AccessRequest) -> bool:
         """Returns whether a rule matches in the current run. Raises OverBudget."""
-        open_tests = self._open_tests(deferred, question.action)
-        for place, test in enumerate(deferred.rule.tests):
-            if place not in open_tests and not self._holds(test, question):
-                return False
-        if not open_tests:
+        if not self._may_match(deferred, question):
+            return False
+        if not self._open_tests(deferred, question.action):
             return True
         self._consulted[id(deferred)] = deferred
         if not deferred.rule.verdict.allowed:
             return self._denies_match
         return self._failing is not None and id(deferred) not in self._failing
+
+    def _may_match(self, deferred: _Deferred, question: AccessRequest) -> bool:
+        """Whether all of a rule's tests hold, except the open ones. Raises OverBudget."""
+        if self._on.is_any and deferred.rule.verdict.allowed:
+            patterns = self._source(deferred).get("Resource", "*")
+            patterns = [patterns] if isinstance(patterns, str) else patterns
+            self._work.spend(RULE_STEPS * len(patterns))
+            if not self._on.may_match(patterns, question.action, question.principal):
+                return False
+        open_tests = self._open_tests(deferred, question.action)
+        return all(place in open_tests or self._holds(test, question) for place, test in enumerate(deferred.rule.tests))
 
     def _holds(self, test: Test, question: AccessRequest) -> bool:
         # A test that isn't open has the same outcome for all actions.
@@ -388,30 +455,34 @@ class PrincipalAnalysis:
             self._open[at] = frozenset(
                 place
                 for place, test in enumerate(tests)
-                for key, operator in keys_tested(test)
-                if self._is_open(key, operator, action)
+                if (self._on.is_any and isinstance(test, Resources))
+                or any(self._is_open(key, operator, action) for key, operator in keys_tested(test))
             )
         return self._open[at]
 
     def _is_open(self, key: ConditionKey, operator: Operator | None, action: str) -> bool:
         if key.name in _OF_ACCOUNT:  # Accounts that a condition lists are candidates of their own (`named_in`).
             return self._candidate.type == "anyone" and not any(operator is exact for exact in _EXACT)
-        return key.name not in self._known.names and (key.name in self._open_keys or key.name in _keys_of(action))
+        is_of_request = action in key.actions and key.source is not Source.FIXED  # `_keys_of` lacks tokens' claims.
+        return key.name not in self._known.names and (key.name in self._open_keys or is_of_request)
 
-    def _condition(self, deferred: _Deferred, action: str) -> AccessCondition:
-        """Quotes a statement's open tests. They are in the order of the statement's text."""
-        verdict, tests = deferred.rule.verdict, deferred.rule.tests
-        text = self._of_key.text if verdict.kind is PolicyKind.KEY else self._texts[deferred.policy]
-        statement = self._of_key.statement(text, verdict.statement)
+    def _source(self, deferred: _Deferred) -> dict[str, Any]:
+        text = self._on.text if deferred.policy is self._on.policy else self._texts[deferred.policy]
+        return self._on.statement(text, deferred.rule.verdict.statement)
+
+    def _written_tests(self, deferred: _Deferred, action: str) -> list[tuple[str, Any]]:
+        """Returns the name and the values of each open test, in the order of the statement's text."""
+        statement = self._source(deferred)
         block = statement.get("Condition", {})
         written = [(f"{key} {operator}", values) for operator, keys in block.items() for key, values in keys.items()]
-        if isinstance(tests[0], Resources):
+        if isinstance(deferred.rule.tests[0], Resources):
             element = "NotResource" if "NotResource" in statement else "Resource"
-            written.insert(0, (f"the key matches {element}", statement[element]))
-        quoted = " and ".join(
-            f"{written[place][0]} {json.dumps(written[place][1], ensure_ascii=False)}"
-            for place in sorted(self._open_tests(deferred, action))[:QUOTED_TESTS_MAX]
-        )
+            written.insert(0, (f"the {self._on.noun} matches {element}", statement[element]))
+        return [written[place] for place in sorted(self._open_tests(deferred, action))]
+
+    def _condition(self, deferred: _Deferred, action: str) -> AccessCondition:
+        verdict, written = deferred.rule.verdict, self._written_tests(deferred, action)[:QUOTED_TESTS_MAX]
+        quoted = " and ".join(f"{name} {json.dumps(values, ensure_ascii=False)}" for name, values in written)
         self._work.spend(RUN_STEPS + 10 * len(quoted))
         limit = LimitKind.BOUNDARY if self._is_boundary(deferred.policy) else None
         return AccessCondition(
@@ -424,7 +495,7 @@ class PrincipalAnalysis:
         return bool(self._subject.limits) and policy is self._policies[-1]
 
     def _decided(self, access: str, verdict: Decision) -> AccessDecision:
-        reason = verdict.reason.value.replace("the resource's policy", "the key policy")
+        reason = verdict.reason.value.replace("the resource's policy", self._on.policy_name)
         if access == CONDITIONAL:
             reason += " under conditions"
         statement = self._statement(verdict)

@@ -1,4 +1,4 @@
-"""Lists every principal that might have access to a key, in an order that a pagination marker can resume.
+"""Lists every principal that might have access to a resource, in an order that a pagination marker can resume.
 
 The order is: the account's root, the sessions and other accounts' principals that the policies name, the account's
 users, its roles, and the remaining grantees. Of another account's users and roles, only names are read.
@@ -14,7 +14,7 @@ from keycluster.cluster.authorisation.principal_names import current_arn
 from keycluster.cluster.authorisation.principal_policies import IdentityPolicies, load_identity_policies
 from keycluster.cluster.authorisation.principals import Subject, compile_subject, principal_for
 from keycluster.cluster.authorisation.sharing import EVERYBODY
-from keycluster.cluster.policies import Document, Principal, root, session, user
+from keycluster.cluster.policies import Document, PolicyKind, Principal, as_service, root, session, user, web_identity
 from keycluster.cluster.policies.budget import IN_THREAD
 from keycluster.cluster.schema.iam.groups import groups_of_user
 from keycluster.cluster.schema.iam.identities import (
@@ -31,9 +31,10 @@ from keycluster.cluster.schema.iam.identities import (
     user_arn,
     users_of,
 )
+from keycluster.cluster.schema.iam.services import load_service, name_in
 from keycluster.cluster.schema.keys.grants import grant_id_in, load_grant
-from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.schema.records import StateReader, Table
+from keycluster.cluster.types import AccountId, KeyId
 
 ANY_SESSION: Final = "*"
 """The name of the session that stands for a role. It is no valid name, so no statement or grant names it."""
@@ -75,22 +76,35 @@ class Entry:
 
 
 class Candidates:
-    """The principals that might have access to one key, under any of the given policies."""
+    """The principals that might have access to some of an account's resources."""
 
-    def __init__(self, state: StateReader, partition: str, key: KeyRecord, named: dict[str, str]) -> None:
-        """`named` comes from `named_in`."""
-        self._state, self._partition, self._key = state, partition, key
+    def __init__(
+        self,
+        state: StateReader,
+        partition: str,
+        account: AccountId,
+        named: dict[str, str],
+        *,
+        key_id: KeyId | None = None,
+        only_named: bool = False,
+    ) -> None:
+        """`named` comes from `named_in`. `key_id` adds the key's grantees. `only_named` leaves out all others."""
+        self._state, self._partition, self._only_named = state, partition, only_named
+        self.account, self.key_id = account, key_id
         self._named = {
             identity: arn
             for identity, arn in named.items()
-            if identity != key.account and (":" in identity or _account_of(arn) != key.account)
+            if identity != account and (only_named or ":" in identity or _account_of(arn) != account)
         }
 
     def entries(self, start: str = "") -> Iterator[Entry]:
         """Yields the entries after the position `start`. The first character of a position is its section."""
         section, after = start[:1], start[1:]
+        if self._only_named:
+            yield from self._by_policy(after)
+            return
         if not section:
-            yield Entry("0", root(self._key.account, self._partition).arn, self._key.account)
+            yield Entry("0", root(self.account, self._partition).arn, self.account)
         for own, entries in (("1", self._by_policy), ("2", self._users), ("3", self._roles), ("4", self._grantees)):
             if own >= section:
                 yield from entries(after if own == section else "")
@@ -101,26 +115,28 @@ class Candidates:
                 yield Entry(f"1{identity}", self._current(self._named[identity], identity), identity)
 
     def _users(self, after: str) -> Iterator[Entry]:
-        while batch := list(users_of(self._state, self._key.account, after=after, limit=_BATCH)):
+        while batch := list(users_of(self._state, self.account, after=after, limit=_BATCH)):
             yield from (Entry(f"2{one.name}", user_arn(self._partition, one), one.unique_id) for one in batch)
             after = batch[-1].name
 
     def _roles(self, after: str) -> Iterator[Entry]:
-        while batch := list(roles_of(self._state, self._key.account, after=after, limit=_BATCH)):
+        while batch := list(roles_of(self._state, self.account, after=after, limit=_BATCH)):
             yield from (Entry(f"3{one.name}", role_arn(self._partition, one), one.unique_id) for one in batch)
             after = batch[-1].name
 
     def _grantees(self, after: str) -> Iterator[Entry]:
         """Reads one grant of each grantee, however many it has."""
-        state, key = self._state, self._key
-        prefix = key.key_id.encode()
+        state, key_id = self._state, self.key_id
+        if key_id is None:
+            return
+        prefix = key_id.encode()
         last = prefix + bytes.fromhex(after) if after else None
         while rows := state.scan(Table.GRANTEES, prefix=prefix, after=last, limit=_BATCH):
             for row, _ in rows:
                 found = state.scan(Table.GRANTEE_GRANTS, prefix=row, limit=1)
-                grant = load_grant(state, key.key_id, grant_id_in(found[0][0])) if found else None
+                grant = load_grant(state, key_id, grant_id_in(found[0][0])) if found else None
                 arn, identity = ("", "") if grant is None else (grant.grantee.name, grant.grantee.identity)
-                is_own = _account_of(arn) == key.account and ":" not in identity
+                is_own = _account_of(arn) == self.account and ":" not in identity
                 # A service is listed as its role. An identity that is an ARN matches nobody (`principal_named`).
                 is_new = arn.startswith("arn:") and not is_own and identity != arn and identity not in self._named
                 yield Entry(f"4{row[len(prefix) :].hex()}", self._current(arn, identity) if is_new else "", identity)
@@ -131,13 +147,17 @@ class Candidates:
 
     def load(self, entry: Entry) -> Candidate | None:
         """Returns the entry's principal with its policies, or None if it has been deleted."""
-        if _account_of(entry.arn) == self._key.account:
+        if ":oidc-provider/" in entry.identity:
+            return Candidate(entry.arn, "provider", web_identity(entry.arn))
+        if not entry.arn.startswith("arn:") and entry.arn != EVERYBODY:
+            return self._service(entry.arn)
+        if _account_of(entry.arn) == self.account:
             return self._own(entry.identity)
         return self._foreign(entry.arn, entry.identity)
 
     def caller(self, account: str, principal_id: str) -> Candidate | None:
         """Returns the principal that an audit record names, or None if it has been deleted."""
-        if account == self._key.account:
+        if account == self.account:
             return self._own(principal_id)
         if principal_id == account:
             return self._foreign(root(account, self._partition).arn, account)
@@ -147,7 +167,7 @@ class Candidates:
         return self._foreign(known if _account_of(known) == account else unknown, principal_id)
 
     def _own(self, identity: str) -> Candidate | None:
-        state, account, partition = self._state, self._key.account, self._partition
+        state, account, partition = self._state, self.account, self._partition
         if identity == account:
             principal = root(account, partition)
             return Candidate(principal.arn, "root", principal)
@@ -171,6 +191,14 @@ class Candidates:
             arn, kind = principal.identity_arn, "service" if principal.service else "role"
         return Candidate(arn, kind, principal, load_identity_policies(state, owner), groups)
 
+    def _service(self, name: str) -> Candidate | None:
+        """Returns the principals of a service's own account, or None if no such service is registered."""
+        service = load_service(self._state, name_in(name))
+        if service is None:
+            return None
+        principal = as_service(root(service.account, self._partition), name)
+        return Candidate(name, "service principal", principal)
+
     def _foreign(self, arn: str, identity: str) -> Candidate:
         if identity == EVERYBODY:
             return Candidate(EVERYBODY, "anyone", root("unlisted", self._partition))
@@ -185,7 +213,7 @@ class Candidates:
 
 
 def named_in(text: str, document: Document, unique_ids: Sequence[tuple[str, str]], partition: str) -> dict[str, str]:
-    """Maps each principal that a key policy names, in the form of `Principal.itself`, to its ARN.
+    """Maps each principal that a policy names, in the form of `Principal.itself`, to its ARN.
 
     If the policy allows `*`, account numbers in conditions count too, so that `*` can stand for all other accounts.
     """
@@ -195,6 +223,9 @@ def named_in(text: str, document: Document, unique_ids: Sequence[tuple[str, str]
         if identity.arn in ids:
             named[ids[identity.arn] + (f":{identity.session}" if identity.session else "")] = identity.arn
         accounts.add(identity.account)
+    if document.kind is PolicyKind.TRUST:  # For a key, a service appears as its role.
+        for statement in document.statements:
+            named |= {name: name for name in (*statement.named.providers, *statement.named.services)}
     if any(statement.named.everybody and not statement.is_deny for statement in document.statements):
         named[EVERYBODY] = EVERYBODY
         accounts.update(_ACCOUNT.findall(json.dumps(json.loads(text, parse_int=str, parse_float=str))))

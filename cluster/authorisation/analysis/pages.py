@@ -1,4 +1,4 @@
-"""Builds one page of a report on a key's access, in two phases.
+"""Builds one page of a report on access, in two phases.
 
 `PageLoader` reads the state and evaluates no policy, so it can run on the event loop. `PageAnalysis` compiles and
 evaluates policies and reads no state, so it can run in a thread. A page ends when either has used up its steps, if need
@@ -14,13 +14,14 @@ from keycluster.cluster.authorisation.analysis.bounds import (
     KnownRequest,
     LoadedPrincipal,
     PrincipalAnalysis,
+    ResourceAnalysis,
     Work,
 )
 from keycluster.cluster.authorisation.analysis.candidates import Candidate, Candidates
 from keycluster.cluster.authorisation.analysis.grant_bounds import load_grant_bounds
-from keycluster.cluster.authorisation.request_context import ContextLoader, Sender, values_of_key
+from keycluster.cluster.authorisation.principals import Subject
+from keycluster.cluster.authorisation.request_context import NO_VALUES, ContextLoader, Sender, Values
 from keycluster.cluster.policies import Policy
-from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.wire import access
 
 LOAD_STEPS: Final = 3_000_000
@@ -36,7 +37,7 @@ _DELETED: Final = access.AccessDecision(access=access.DENIED, reason="the princi
 Cell = tuple[access.AccessDecision, access.AccessDecision | None]
 """The fields `decision` and `previous` of an `ActionAccess`."""
 Row = Callable[[str], Cell | None]
-"""Returns one principal's entry for an action, or None if it isn't listed."""
+"""Returns one principal's entry for a column, or None if it isn't listed. A column is an action or a role."""
 LoadedCall = tuple[str, LoadedPrincipal | None]
 """A recorded call's action, and its principal unless that has been deleted."""
 
@@ -50,7 +51,7 @@ class Cursor(NamedTuple):
 
 
 class LoadedPage(NamedTuple):
-    actions: tuple[str, ...]
+    columns: tuple[str, ...]
     start: Cursor
     entries: list[tuple[str, LoadedPrincipal | None]]
     """Each entry's position, and its principal if that is selected."""
@@ -60,21 +61,21 @@ class LoadedPage(NamedTuple):
 class PageLoader:
     """Reads all rows that the analysis of one page may need."""
 
-    def __init__(self, sender: Sender, key: KeyRecord, candidates: Candidates) -> None:
-        self._state, self._key, self._candidates = sender.state, key, candidates
-        self._contexts, self._values = ContextLoader(sender), values_of_key(key)
+    def __init__(self, sender: Sender, candidates: Candidates, of_resource: Values = NO_VALUES) -> None:
+        self._state, self._candidates = sender.state, candidates
+        self._contexts, self._values = ContextLoader(sender), of_resource
         self._steps = 0
 
-    def page(self, actions: tuple[str, ...], start: Cursor, selected: str) -> LoadedPage:
+    def page(self, columns: tuple[str, ...], start: Cursor, selected: str = "") -> LoadedPage:
         """Loads the next principals whose ARNs contain `selected`."""
         entries = []
         for entry in self._candidates.entries(start.after):
             self._steps += ENTRY_STEPS
             candidate = self._candidates.load(entry) if entry.arn and selected.lower() in entry.arn.lower() else None
-            entries.append((entry.position, self._load(candidate, actions, ANY_REQUEST)))
+            entries.append((entry.position, self._load(candidate, columns, ANY_REQUEST)))
             if self._steps > LOAD_STEPS:
-                return LoadedPage(actions, start, entries, is_last=False)
-        return LoadedPage(actions, start, entries, is_last=True)
+                return LoadedPage(columns, start, entries, is_last=False)
+        return LoadedPage(columns, start, entries, is_last=True)
 
     def calls(self, calls: Iterable[tuple[access.RecordedCall, KnownRequest]]) -> list[LoadedCall]:
         loaded = []
@@ -89,18 +90,28 @@ class PageLoader:
     def _load(self, candidate: Candidate | None, actions: Sequence[str], known: KnownRequest) -> LoadedPrincipal | None:
         if candidate is None:
             return None
-        key, principal = self._key, candidate.principal
-        grants = load_grant_bounds(self._state, key.key_id, principal, actions, known.encryption_context)
+        key_id, principal = self._candidates.key_id, candidate.principal
+        grants = load_grant_bounds(self._state, key_id, principal, actions, known.encryption_context) if key_id else {}
         self._steps += PRINCIPAL_STEPS + sum(one.steps for one in grants.values())
         self._steps += sum(5_000 + 4 * len(record.document) for record in candidate.records)
-        context = self._contexts.load(
-            (principal.account, key.account), key.key_id, of_request=known.values, of_key=self._values
-        )
+        accounts = (principal.account, self._candidates.account)
+        context = self._contexts.load(accounts, key_id or "", of_request=known.values, of_key=self._values)
         return LoadedPrincipal(candidate, known, context, grants)
 
 
+def decisions(on: ResourceAnalysis, loaded: LoadedPrincipal, subject: Subject, *, with_denied: bool = False) -> Row:
+    """Returns the row that has a principal's decision for each action."""
+    analysis = PrincipalAnalysis(on, loaded, subject)
+
+    def cell(action: str) -> Cell | None:
+        decision = analysis.decision(action)
+        return (decision, None) if with_denied or decision.access != access.DENIED else None
+
+    return cell
+
+
 class PageAnalysis:
-    """Analyses loaded principals until the page is full. Its `KeyAnalysis` objects must share `work`."""
+    """Analyses loaded principals until the page is full. Its `ResourceAnalysis` objects must share `work`."""
 
     def __init__(self) -> None:
         self.work = Work()
@@ -110,7 +121,7 @@ class PageAnalysis:
     def _is_full(self) -> bool:
         return self.work.used > PAGE_STEPS
 
-    def _begin(self, of_key: KeyAnalysis, loaded: LoadedPrincipal) -> PrincipalAnalysis:
+    def _compile(self, loaded: LoadedPrincipal) -> Subject:
         """Compiles a principal's policies, and charges for that as if nothing were cached."""
         subject = loaded.candidate.compile()
         policies = {*subject.policies, *(policy for limit in subject.limits for policy in limit.policies)}
@@ -118,10 +129,10 @@ class PageAnalysis:
         self._charged |= policies
         barred = PAGE_STEPS if subject.barred else 0  # Its policies were read up to their limit.
         self.work.spend(PRINCIPAL_STEPS + reading + barred)
-        return PrincipalAnalysis(of_key, loaded, subject)
+        return subject
 
     def page(
-        self, page: LoadedPage, of_key: KeyAnalysis, row: Callable[[PrincipalAnalysis], Row]
+        self, page: LoadedPage, row: Callable[[LoadedPrincipal, Subject], Row]
     ) -> tuple[tuple[access.PrincipalAccess, ...], Cursor | None]:
         """Returns a page's principals, and the start of the next page if there is one."""
         found, after = list[access.PrincipalAccess](), page.start.after
@@ -130,11 +141,11 @@ class PageAnalysis:
                 return tuple(found), Cursor(0, after)
             if loaded is not None:
                 candidate, start = loaded.candidate, page.start.done if position == page.start.begun else 0
-                cells, done = self._cells(row(self._begin(of_key, loaded)), page.actions, start)
+                cells, done = self._cells(row(loaded, self._compile(loaded)), page.columns, start)
                 if cells:
                     self.work.spend(CHARACTER_STEPS * len(candidate.arn))
                     found.append(access.PrincipalAccess(principal=candidate.arn, type=candidate.type, access=cells))
-                if done < len(page.actions):
+                if done < len(page.columns):
                     return tuple(found), Cursor(done, after, position)
             after = position
         return tuple(found), None if page.is_last else Cursor(0, after)
@@ -143,12 +154,14 @@ class PageAnalysis:
         """Decides calls under both policies."""
         decided = []
         for action, loaded in calls:
-            was = will = _DELETED
+            was, will, is_same = _DELETED, _DELETED, True
             if loaded is not None:
-                before = self._begin(old, loaded)
-                was, will = before.decision(action), before.under(new).decision(action)
+                before = PrincipalAnalysis(old, loaded, self._compile(loaded))
+                after = before.under(new)
+                was, will = before.decision(action), after.decision(action)
+                is_same = before.is_equivalent(after, action)
             self._charge_response((will, was))
-            decided.append(access.ActionAccess(actions=(action,), decision=will, previous=was))
+            decided.append(access.ActionAccess(actions=(action,), decision=will, previous=was, is_unchanged=is_same))
             if self._is_full:
                 break
         return tuple(decided)

@@ -1,4 +1,4 @@
-"""The operations for the analysis of a key's permissions."""
+"""The operations that analyse who can use a key, directly or indirectly."""
 
 from typing import Final
 
@@ -26,5 +26,23 @@ DECLARATIONS: Final = (
         ),
         recorded=("key_id", "principal_filter", "marker"),
         resources=("key_id",),
+    ),
+    read(
+        native_operation(
+            "GetRoleAccess",
+            "Lists who can assume roles, with the deciding statements (paginated).",
+            action="keycluster:GetIdentityAccess",
+        ),
+        recorded=("role_names", "marker"),
+        resources=(),
+    ),
+    read(
+        native_operation(
+            "GetIdentityAccess",
+            "Lists who can change the account's identities, or assume roles of other accounts (paginated).",
+            action="keycluster:GetIdentityAccess",
+        ),
+        recorded=("marker",),
+        resources=(),
     ),
 )

@@ -12,7 +12,9 @@ from keycluster.cli.common.output import CommandFailed, Output, printable, when
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
-    from keycluster.client.access_reports import RecentCalls
+    from keycluster.client.access_paths import AccessPath
+    from keycluster.client.access_reports import PolicyPreview
+    from keycluster.client.recent_calls import RecentCalls
     from keycluster.cluster.wire import access
     from keycluster.cluster.wire.errors import KmsError
 
@@ -23,6 +25,8 @@ _NOTES: Final = {
     "account": " (another account, and its users and roles)",
     "external": " (in another account)",
     "anyone": " (any account that isn't listed)",
+    "provider": " (holders of this issuer's identity tokens)",
+    "service principal": " (a service)",
 }
 
 
@@ -33,7 +37,7 @@ def add_options(parser: argparse.ArgumentParser) -> None:
 
 
 def show_access(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.client.access_reports import key_access
+    from keycluster.client.access_reports import current_exposures, key_access
 
     actions = [name if ":" in name else f"kms:{name}" for name in options.action or ()] or None
     report, name = with_key(
@@ -47,35 +51,44 @@ def show_access(options: argparse.Namespace, output: Output) -> None:
             progress=_progress("principals"),
         ),
     )
-    lines = []
+    lines = [f"warning: {text}" for text in current_exposures(report)]
     for principal in report.principals:
         lines.append(principal.principal + _NOTES.get(principal.type, ""))
         for entry in principal.access:
             lines += _entry(_WORDS[entry.decision.access], entry, report.actions)
-    output.result(report, lines=list(map(printable, lines or [f"no matching principal has access to {name}"])))
+    lines += _paths("By assuming roles:", report.paths, report.actions)
+    if not lines:
+        lines.append(f"no matching principal has {'direct ' if report.left_out else ''}access to {name}")
+    lines += _paths("May be able to give themselves access:", report.escalations)
+    lines += ["", *(f"NOT CHECKED: {text}" for text in report.left_out)]
+    lines += textwrap.wrap(f"Never listed: {report.not_covered}.", WIDTH)
+    output.result(report, lines=list(map(printable, lines)))
 
 
 def show_preview(options: argparse.Namespace, output: Output, text: str) -> None:
-    from keycluster.client.access_reports import direction, policy_preview, recent_calls
+    from keycluster.client.access_reports import direction, policy_preview, policy_risks
+    from keycluster.client.recent_calls import recent_calls
 
-    async def act(client: "KeyClient", key: str) -> "tuple[access.PreviewKeyPolicyResponse, RecentCalls]":
+    async def act(client: "KeyClient", key: str) -> "tuple[PolicyPreview, RecentCalls]":
         preview = await policy_preview(client, key, text, progress=_progress("changes"))
         if preview.error is not None:
             raise CommandFailed(_problem(options, preview.error), code="MalformedPolicyDocumentException")
         return preview, await recent_calls(client, preview.key_arn, text)
 
     (preview, calls), name = with_key(options, act)
-    lines = [f"warning: {_problem(options, warning)}" for warning in preview.warnings]
-    if preview.locks_out_caller:
-        lines.append("warning: this policy locks you out: you could not change it again")
+    risks = policy_risks(preview)
+    lines = [f"warning: {text}" for text in (*risks, *(_problem(options, warning) for warning in preview.warnings))]
     for principal in preview.changes:
         lines.append(principal.principal + _NOTES.get(principal.type, ""))
         for entry in principal.access:
             lines += _entry(direction(entry), entry)
     if not preview.changes:
         lines.append("nobody gains or loses access")
+    lines += _paths("Can assume a role that gains access, or whose conditions change:", preview.gained_paths)
+    lines += _paths("Can assume a role that loses access:", preview.lost_paths)
+    lines += [f"NOT CHECKED: {text}" for text in preview.left_out]
     lines += [*_calls(calls), f"preview only: the policy of {name} is unchanged"]
-    output.result({"Preview": preview, "RecentCalls": calls}, lines=list(map(printable, lines)))
+    output.result({"Preview": preview, "Risks": risks, "RecentCalls": calls}, lines=list(map(printable, lines)))
 
 
 def malformed(options: argparse.Namespace, text: str, error: "KmsError") -> CommandFailed:
@@ -100,11 +113,35 @@ def _progress(noun: str) -> Callable[[int], None]:
     return show
 
 
-def _entry(label: str, entry: "access.ActionAccess", everything: Sequence[str] = ()) -> list[str]:
-    names = ", ".join(action.removeprefix("kms:") for action in entry.actions)
-    if len(entry.actions) == len(everything) > 3:
+def _paths(heading: str, paths: Sequence["AccessPath"], everything: Sequence[str] = ()) -> list[str]:
+    lines, principal = ["", heading] if paths else [], ""
+    for path in sorted(paths, key=lambda path: path.principal):
+        if path.principal != principal:
+            principal = path.principal
+            lines.append(principal + _NOTES.get(path.type, ""))
+        lines += _actions(_WORDS[path.access], path.actions, everything)
+        for number, step in enumerate(path.steps):
+            lines.append(f"{_INDENT}{'then ' if number else ''}assumes {_role(step.role)}")
+            lines += [f"{_INDENT}  {line}" for line in _reasons(step.decision)]
+        lines += [_INDENT + line for line in _reasons(path.decision)]
+        if path.other_roles:
+            lines.append(f"{_INDENT}also through {', '.join(map(_role, path.other_roles))}")
+    return lines
+
+
+def _role(entry: str) -> str:
+    return entry if "role/" in entry else f"a role of {'any account' if entry == '*' else entry}"
+
+
+def _actions(label: str, actions: Sequence[str], everything: Sequence[str]) -> list[str]:
+    names = ", ".join(action.removeprefix("kms:") for action in actions)
+    if len(actions) == len(everything) > 3:
         names = f"all {len(everything)} actions"
-    lines = textwrap.wrap(names, WIDTH, initial_indent=f"  {label:<13}", subsequent_indent=_INDENT)
+    return textwrap.wrap(names, WIDTH, initial_indent=f"  {label:<13}", subsequent_indent=_INDENT)
+
+
+def _entry(label: str, entry: "access.ActionAccess", everything: Sequence[str] = ()) -> list[str]:
+    lines = _actions(label, entry.actions, everything)
     if entry.previous is None:
         return lines + [_INDENT + line for line in _reasons(entry.decision)]
     for title, decision in (("before", entry.previous), ("after", entry.decision)):
@@ -127,7 +164,7 @@ def _reasons(decision: "access.AccessDecision") -> Iterator[str]:
 def _source(statement: "access.Statement | None", grant_id: str | None) -> str:
     if statement is None:
         return f"grant {grant_id}" if grant_id else ""
-    name = "" if statement.policy_type == "key policy" else f" {statement.policy_name}"
+    name = "" if statement.policy_type in ("key policy", "trust policy") else f" {statement.policy_name}"
     sid = f' "{statement.sid}"' if statement.sid else ""
     group = f" of group {statement.group}" if statement.group else ""
     return f"{statement.policy_type}{name}{group}, statement {statement.number}{sid}"

@@ -8,8 +8,17 @@ from typing import Final
 from starlette.responses import Response
 
 from keycluster.client import access_reports
+from keycluster.client.access_paths import OUTSIDE, AccessPath
+from keycluster.client.recent_calls import recent_calls
 from keycluster.cluster.authorisation.policy_problems import located, statement_lines
-from keycluster.cluster.wire.access import ALLOWED, CONDITIONAL, AccessDecision, PrincipalAccess, Statement
+from keycluster.cluster.wire.access import (
+    ALLOWED,
+    CONDITIONAL,
+    AccessDecision,
+    ActionAccess,
+    PrincipalAccess,
+    Statement,
+)
 from keycluster.cluster.wire.errors import MalformedPolicyDocumentException
 from keycluster.console.failures import Failure, Outcome, attempt, failure_of
 from keycluster.console.formatting import cli, pretty_json, resource, url
@@ -58,7 +67,11 @@ _TYPES: Final = {
     "external": "In another account",
     "account": "Another account",
     "anyone": "Any account that isn't listed",
+    "provider": "Identity provider",
+    "service principal": "Service",
 }
+
+Party = PrincipalAccess | AccessPath
 
 
 @dataclass(frozen=True, slots=True)
@@ -66,16 +79,17 @@ class Links:
     """Names principals, statements and grants, and finds their pages."""
 
     key_id: str
+    account: str
 
-    def name(self, row: PrincipalAccess) -> str:
+    def name(self, row: Party) -> str:
         if row.type == "anyone":
             return "Anyone"
         return row.principal.split(":")[4] if row.type == "account" else resource(row.principal)
 
-    def kind(self, row: PrincipalAccess) -> str:
+    def kind(self, row: Party) -> str:
         return f"In account {row.principal.split(':')[4]}" if row.type == "external" else _TYPES[row.type]
 
-    def principal(self, row: PrincipalAccess) -> str:
+    def principal(self, row: Party) -> str:
         """Returns the URL of a user or role of the key's account, or ""."""
         path = row.principal.split("/")
         if row.type == "session":
@@ -83,7 +97,16 @@ class Links:
         section = {"user": "users", "role": "roles", "service": "roles"}.get(row.type)
         return url("/identities", section, path[-1]) if section else ""
 
-    def source(self, row: PrincipalAccess | None, statement: Statement | None, grant: str | None) -> tuple[str, str]:
+    def role(self, arn: str) -> PrincipalAccess:
+        """Returns the entry for a role of a path."""
+        if arn.split(":")[4:5] != [self.account]:
+            kind = "external" if "role/" in arn else "account" if arn.startswith("arn:") else "anyone"
+            kind = "service principal" if kind == "anyone" and arn != "*" else kind
+        else:
+            kind = "session" if ":assumed-role/" in arn else "role"
+        return PrincipalAccess(principal=arn, type=kind, access=())
+
+    def source(self, row: Party | None, statement: Statement | None, grant: str | None) -> tuple[str, str]:
         """Returns the label and the URL of a statement or grant. Both are empty if there is neither."""
         if statement is None:
             href = f"{url('/keys', self.key_id, 'grants', grant_id=grant)}#grant-{grant}"
@@ -92,6 +115,8 @@ class Links:
         name = statement.policy_name
         if statement.policy_type == "key policy":
             return f"key policy, {place}", f"{url('/keys', self.key_id, 'policy')}#statement-{statement.number}"
+        if statement.policy_type == "trust policy":
+            return f"trust policy, {place}", ""
         inline, _, group = name.partition(" of group ")
         if name.startswith("arn:"):
             href = url("/identities/policies/view", arn=name)
@@ -104,9 +129,25 @@ class Links:
 
 @dataclass(frozen=True, slots=True)
 class Row:
-    entry: PrincipalAccess
-    cells: dict[str, tuple[AccessDecision, int]]
-    """Each action's decision, with its index in `entry.access`."""
+    entry: Party
+    direct: tuple[ActionAccess, ...]
+    paths: list[AccessPath]
+
+    def cell(self, action: str) -> tuple[AccessDecision | None, int]:
+        """Returns the direct decision, with its index in `direct`."""
+        found = ((one.decision, place) for place, one in enumerate(self.direct) if action in one.actions)
+        return next(found, (None, 0))
+
+    def path(self, action: str) -> int | None:
+        """Returns the index of the best path to the action."""
+        places = [place for place, path in enumerate(self.paths) if action in path.actions]
+        return min(places, key=lambda place: self.paths[place].access != ALLOWED, default=None)
+
+    @property
+    def best(self) -> str:
+        """The principal's highest level of access, or "" if it has none."""
+        levels = {*(one.decision.access for one in self.direct), *(path.access for path in self.paths)}
+        return ALLOWED if ALLOWED in levels else CONDITIONAL if CONDITIONAL in levels else ""
 
 
 @SECTION.get("/keys/{key_id}/access")
@@ -118,23 +159,22 @@ async def who_can_use(page: Page) -> Response:
     search, everybody = page.query.text("principal"), "all" in page.query
     report = await access_reports.key_access(page.client, key_id, principal_filter=search or None, include_denied=True)
     columns = [action for action in report.actions if _is_shown(action.removeprefix("kms:"), view)]
-    rows = [
-        Row(entry, {action: (one.decision, place) for place, one in enumerate(entry.access) for action in one.actions})
-        for entry in report.principals
-    ]
-    rows = [row for row in rows if len(row.cells) == len(report.actions)]  # Unless deleted between two pages.
-    best = [_best(row.entry) for row in rows]
-    listed = [row for row, access in zip(rows, best, strict=True) if everybody or access]
+    rows = _rows(report)
+    listed = [row for row in rows if everybody or row.best]
     start = page.query.integer("start", 0)
     return page.render(
         "access/matrix_table.html" if page.is_fragment else "access/matrix_page.html",
         header=header,
         tab="Access",
-        links=Links(key_id),
+        links=Links(key_id, page.caller.account),
         columns=columns,
         rows=listed[start : start + ROWS_PER_PAGE],
-        counts=Counter(best),
-        outside=sum(row.entry.type in ("account", "external", "anyone") and bool(_best(row.entry)) for row in rows),
+        report=report,
+        exposures=access_reports.current_exposures(report),
+        escalations=sorted(report.escalations, key=lambda path: (path.type not in OUTSIDE, path.principal)),
+        shown_max=CHANGES_SHOWN_MAX,
+        counts=Counter(row.best for row in rows),
+        outside=sum(row.entry.type in OUTSIDE and bool(row.best) for row in rows),
         next_start=start + ROWS_PER_PAGE if start + ROWS_PER_PAGE < len(listed) else None,
         command=cli("key", "access", key_id, principal=search, all=everybody),
     )
@@ -144,10 +184,15 @@ def _is_shown(action: str, view: str) -> bool:
     return view == "all" or (action in _MAIN if view == "main" else action.startswith(_USE))
 
 
-def _best(entry: PrincipalAccess) -> str:
-    """Returns the principal's highest level of access, or "" if it has none."""
-    levels = {one.decision.access for one in entry.access}
-    return ALLOWED if ALLOWED in levels else CONDITIONAL if CONDITIONAL in levels else ""
+def _rows(report: access_reports.KeyAccessReport) -> list[Row]:
+    """Returns a row for each principal. Those outside the account come first, so that no later page hides them."""
+    rows = [Row(entry, entry.access, []) for entry in report.principals]
+    by_principal = {row.entry.principal: row for row in rows}
+    for path in report.paths:
+        if path.principal not in by_principal:
+            rows.append(by_principal.setdefault(path.principal, Row(path, (), [])))
+        by_principal[path.principal].paths.append(path)
+    return sorted(rows, key=lambda row: row.entry.type not in OUTSIDE)
 
 
 @SECTION.get("/keys/{key_id}/policy")
@@ -181,7 +226,7 @@ async def edit_policy(page: Page) -> Response:
     problem = None if preview.value is None else preview.value.error
     calls = None
     if preview.value is not None and problem is None:
-        calls = await attempt(access_reports.recent_calls(page.client, preview.value.key_arn, text))
+        calls = await attempt(recent_calls(page.client, preview.value.key_arn, text))
     values = {"preview": preview, "problem": problem, "calls": calls, "is_stale": is_stale}
     return await _editor(page, current, text, base, failure=None, is_previewed=problem is None, **values)
 
@@ -210,13 +255,14 @@ async def _editor(
         header=header.value or KeyHeader(key_id, None, header.failure, (), None),
         tab="Policy",
         key_id=key_id,
-        links=Links(key_id),
+        links=Links(key_id, page.caller.account),
         text=text,
         digest=_digest(text),
         base=base,
         stored=stored.split("\n") if stored else [],
         statements=statement_lines(stored),
         direction=access_reports.direction,
+        policy_risks=access_reports.policy_risks,
         changes_max=CHANGES_SHOWN_MAX,
         **(defaults | values),
     )

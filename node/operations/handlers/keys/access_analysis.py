@@ -9,14 +9,19 @@ The event loop authorises the operation and loads a page's rows, and a thread an
 
 from collections.abc import Callable
 from functools import partial
-from hashlib import sha256
 from typing import Final, TypeVar
 
 from msgspec.structs import replace
 
-from keycluster.cluster.authorisation.analysis.bounds import KeyAnalysis, KnownRequest, PrincipalAnalysis, actions_on
+from keycluster.cluster.authorisation.analysis.bounds import (
+    KeyAnalysis,
+    KnownRequest,
+    LoadedPrincipal,
+    PrincipalAnalysis,
+    actions_on,
+)
 from keycluster.cluster.authorisation.analysis.candidates import Candidates, named_in
-from keycluster.cluster.authorisation.analysis.pages import Cell, Cursor, LoadedPage, PageAnalysis, PageLoader, Row
+from keycluster.cluster.authorisation.analysis.pages import Cell, LoadedPage, PageAnalysis, PageLoader, Row, decisions
 from keycluster.cluster.authorisation.denials import denial
 from keycluster.cluster.authorisation.policy import (
     POLICIES_SINCE,
@@ -26,12 +31,12 @@ from keycluster.cluster.authorisation.policy import (
     policy_of,
 )
 from keycluster.cluster.authorisation.policy_problems import located, unsupported_character, warnings_of
+from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.request_context import (
     CONTEXT_NAMES,
     CONTEXT_PAIR,
     TIME_KEYS,
     ContextLoader,
-    Sender,
     Values,
     named_values,
     values_of_command,
@@ -53,14 +58,12 @@ from keycluster.cluster.state_machine.iam.identities import identities_behind
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.errors import (
     AccessDeniedException,
-    InvalidMarkerException,
     KmsError,
-    KMSInternalException,
     ValidationException,
 )
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.slow import Cost, authorised_once, in_thread, load_then_analyse
-from keycluster.node.operations.handlers.pagination import Listing, give, take
+from keycluster.node.operations.handlers.analysis_pages import digest_of, marker_for, position_of, sender_now, start_of
 
 _NEEDED_ON_KEY: Final = ("kms:GetKeyPolicy", "kms:ListGrants")
 """No grant can allow these."""
@@ -93,16 +96,12 @@ def _load_access(
     policy = policy_for_handler(key, region.partition, key.account)
     page, digest = _load_page(call, request, actions, [(key, policy.document)])
 
-    def cell(of_principal: PrincipalAnalysis, action: str) -> Cell | None:
-        decision = of_principal.decision(action)
-        return (decision, None) if request.include_denied or decision.access != access.DENIED else None
-
     def analyse() -> tuple[access.GetKeyAccessResponse, str | None]:
         analysis = PageAnalysis()
         of_key = KeyAnalysis(region, key, policy, analysis.work)
-        principals, cursor = analysis.page(page, of_key, lambda of_principal: partial(cell, of_principal))
+        principals, cursor = analysis.page(page, partial(decisions, of_key, with_denied=bool(request.include_denied)))
         response = access.GetKeyAccessResponse(key_arn=of_key.arn, actions=actions, principals=principals)
-        return response, _position(digest, cursor)
+        return response, position_of(digest, cursor)
 
     return analyse
 
@@ -145,24 +144,19 @@ def _load_preview(
         response = replace(empty, locks_out_caller=locks_out(new.policy))
         if request.calls is not None:
             return replace(response, calls=analysis.calls(calls, old=old, new=new)), None
-        changes, cursor = analysis.page(page, old, partial(_changes, old=old, new=new))
+        changes, cursor = analysis.page(page, partial(_changes, old=old, new=new))
         response = replace(response, warnings=warnings if request.marker is None else (), changes=changes)
-        return response, _position(digest, cursor)
+        return response, position_of(digest, cursor)
 
     return analyse
 
 
-def _changes(before: PrincipalAnalysis, *, old: KeyAnalysis, new: KeyAnalysis) -> Row:
+def _changes(loaded: LoadedPrincipal, subject: Subject, *, old: KeyAnalysis, new: KeyAnalysis) -> Row:
+    before = PrincipalAnalysis(old, loaded, subject)
     after = before.under(new)
 
     def cell(action: str) -> Cell | None:
-        was, will = before.decision(action), after.decision(action)
-        if was.access == will.access:
-            is_same = was.access != access.CONDITIONAL or _conditions(was) == _conditions(will)
-            is_partial = any(map(_is_abridged, (was, will)))
-            if is_same and (not is_partial or old.statements_about(action) == new.statements_about(action)):
-                return None
-        return will, was
+        return None if before.is_equivalent(after, action) else (after.decision(action), before.decision(action))
 
     return cell
 
@@ -181,14 +175,6 @@ def _read_proposal(
     except KmsError as error:
         return located(text, error)
     return document, warnings_of(text, document)
-
-
-def _conditions(decision: access.AccessDecision) -> set[tuple[str, str]]:
-    return {(condition.effect, condition.text) for condition in decision.conditions}
-
-
-def _is_abridged(decision: access.AccessDecision) -> bool:
-    return decision.has_more_conditions or any(condition.text.endswith("…") for condition in decision.conditions)
 
 
 def _authorised_key(call: Invocation, reference: str) -> KeyRecord:
@@ -243,15 +229,12 @@ def _load_lockout_check(call: Invocation, key: KeyRecord) -> Callable[[Policy], 
 def _loader(call: Invocation, versions: list[tuple[KeyRecord, Document]]) -> PageLoader:
     """`versions` has the key with its stored policy and, for a preview, with the proposed one."""
     node, region = call.node, call.node.region_record
-    now = node.consensus.cluster_time()
-    if now is None:
-        raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
     stored, named = versions[0][0], dict[str, str]()
     for key, document in versions:
         text = key.policy or default_policy(key.account, region.partition)
         named |= named_in(text, document, key.policy_names, region.partition)
-    sender = Sender(region.region, now, call.caller, None, node.view)
-    return PageLoader(sender, stored, Candidates(node.view, region.partition, stored, named))
+    candidates = Candidates(node.view, region.partition, stored.account, named, key_id=stored.key_id)
+    return PageLoader(sender_now(call), candidates, values_of_key(stored))
 
 
 def _load_page(
@@ -263,28 +246,13 @@ def _load_page(
     """Returns the page at the request's marker, and a digest of the inputs that all pages must share."""
     partition = call.node.region_record.partition
     policies = [(key.policy or default_policy(key.account, partition), key.policy_names) for key, _ in versions]
-    digest, start = sha256(repr((policies, actions, request.principal_filter)).encode()).hexdigest()[:16], Cursor()
-    if request.marker:
-        given, done, after, begun = take(call.node.keyring, _listing(call, versions[0][0]), request.marker).split(" ")
-        if given != digest:
-            raise InvalidMarkerException("The key policy or the request has changed since the first page: start again")
-        start = Cursor(int(done), after, begun)
+    digest = digest_of(policies, actions, request.principal_filter)
+    start = start_of(call, versions[0][0].key_id, request.marker, digest, inputs="The key policy")
     return _loader(call, versions).page(actions, start, request.principal_filter or ""), digest
 
 
-def _listing(call: Invocation, key: KeyRecord) -> Listing:
-    return Listing(call.operation.name, call.caller, key.key_id)
-
-
-def _position(digest: str, cursor: Cursor | None) -> str | None:
-    return None if cursor is None else f"{digest} {cursor.done} {cursor.after} {cursor.begun}"
-
-
 def _with_marker(call: Invocation, key: KeyRecord, response: _Report, position: str | None) -> _Report:
-    if position is None:
-        return response
-    marker = give(call.node.keyring, call.node.region_record.generation, _listing(call, key), position)
-    return replace(response, next_marker=marker)
+    return replace(response, next_marker=marker_for(call, key.key_id, position))
 
 
 def _known(recorded: access.RecordedCall, of_key: Values) -> KnownRequest:

@@ -1,0 +1,183 @@
+"""The reports on a key's access miss nobody who can really use the key, or whose real decisions change."""
+
+from collections import Counter
+
+import pytest
+
+from keycluster.client.access_reports import current_exposures, key_access, policy_preview, policy_risks
+from keycluster.cluster.schema.iam.inline_policies import PutRolePolicy
+from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
+from tests.support.full import FULL
+from tests.support.identity_machine import trust_policy, web_trust_policy
+from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, policy
+from tests.support.random_accounts import ADMIN, PROVIDER, RandomAccounts, RegionClient
+
+BATCHES, BATCH_SIZE = (20, 25) if FULL else (1, 25)
+RED = {"StringEquals": {"kms:EncryptionContext:team": "red"}}
+OFFICE = {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}
+
+
+def entries_for(arn):
+    """Returns the entries that may stand for a principal."""
+    role = arn.replace(":sts:", ":iam:").replace(":assumed-role/", ":role/").rpartition("/")[0]
+    return {arn, role} | ({OTHER_ROOT, "*"} if OTHER_ACCOUNT in arn else set())
+
+
+def is_covered(origin, listed):
+    """Another account's user may also appear as a role of that account, whose trust policy is hidden."""
+    is_under_role = OTHER_ACCOUNT in origin and any(OTHER_ACCOUNT in arn and "role/" in arn for arn in listed)
+    return is_under_role or not entries_for(origin).isdisjoint(listed)
+
+
+def decrypting(rows, paths=()):
+    direct = {row.principal for row in rows for one in row.access if "kms:Decrypt" in one.actions}
+    return direct | {path.principal for path in paths if "kms:Decrypt" in path.actions}
+
+
+@pytest.mark.slow
+@pytest.mark.timeout(600)
+@pytest.mark.parametrize("batch", range(BATCHES))
+def test_the_matrix_and_the_preview_miss_nobody_in_random_accounts(batch):
+    counts = Counter()
+    for seed in range(batch * BATCH_SIZE, (batch + 1) * BATCH_SIZE):
+        world = RandomAccounts(seed)
+        client, reachable = RegionClient(world.region), world.reachable()
+        old = [world.key_statement() for _ in range(world.draw.randint(1, 4))]
+        new = [*world.draw.sample(old, world.draw.randint(len(old) - 1, len(old))), world.key_statement()]
+        world.put_key_policy(policy(ADMIN, *old))
+        report = client.run(key_access, world.key)
+        preview = client.run(policy_preview, world.key, policy(ADMIN, *new))
+        callers = {caller for each in reachable.values() for caller in each}
+        before = {caller: world.decisions(caller) for caller in callers}
+        world.put_key_policy(policy(ADMIN, *new))
+        changed = {caller for caller in callers if world.decisions(caller) != before[caller]}
+        listed = decrypting(report.principals, report.paths)
+        previewed = decrypting(preview.changes, (*preview.gained_paths, *preview.lost_paths))
+        for caller in changed:
+            assert entries_for(caller.principal) & decrypting(preview.changes), (seed, caller.principal)
+        for origin, becomes in reachable.items():
+            able = [caller for caller in becomes if any(before[caller])]
+            assert not able or is_covered(origin, listed), (seed, origin)
+            assert changed.isdisjoint(becomes) or is_covered(origin, previewed), (seed, origin)
+            counts["indirect"] += bool(able) and able[0].principal != origin
+            counts["changed"] += not changed.isdisjoint(becomes)
+            counts["unlisted"] += not is_covered(origin, listed)
+            if any(
+                path.principal == origin and path.access == "allowed" and "kms:Decrypt" in path.actions
+                for path in report.paths
+            ):
+                assert any(all(before[caller]) for caller in becomes), (seed, origin)
+                counts["certain"] += 1
+    print(dict(counts))
+    assert min(counts[name] for name in ("indirect", "changed", "unlisted", "certain")) > 0
+
+
+@pytest.fixture
+def region():
+    return PolicyRegion()
+
+
+def decrypting_role(region, name, trust):
+    arn = region.identities.create_role(name, trust_policy=trust)
+    region.change(PutRolePolicy(name, "own", policy(allow("kms:Decrypt"))))
+    return arn
+
+
+def test_a_path_names_each_role_and_hides_the_other_accounts_principals(region):
+    key, ann = region.key(), region.user("ann")
+    region.user("secret-name", allow("*"), account=OTHER_ACCOUNT)
+    hop = region.identities.create_role("hop", trust_policy=trust_policy({"AWS": [ann.principal, OTHER_ROOT]}))
+    last = decrypting_role(region, "last", trust_policy({"AWS": hop}))
+    pod = decrypting_role(region, "pod", web_trust_policy())
+    report = RegionClient(region).run(key_access, key, action_names=["kms:Decrypt"])
+    assert {path.principal: ([step.role for step in path.steps], path.access) for path in report.paths} == {
+        hop: ([last], "allowed"),
+        ann.principal: ([hop, last], "allowed"),
+        OTHER_ROOT: ([hop, last], "conditional"),
+        PROVIDER: ([pod], "conditional"),
+    }
+    assert "secret-name" not in repr(report)
+    filtered = RegionClient(region).run(key_access, key, principal_filter="USER/ANN")
+    assert (filtered.principals, [path.principal for path in filtered.paths]) == ((), [ann.principal])
+
+
+def test_pages_of_any_size_give_the_same_report(monkeypatch):
+    world = RandomAccounts(3)
+    whole = RegionClient(world.region).run(key_access, world.key)
+    assert whole.paths
+    monkeypatch.setattr("keycluster.cluster.authorisation.analysis.pages.PAGE_STEPS", 0)
+    monkeypatch.setattr("keycluster.client.access_paths.ROLES_PER_REQUEST_MAX", 1)
+    paged = RegionClient(world.region).run(key_access, world.key)
+    assert [(path.principal, path.access, len(path.steps)) for path in sorted(paged.paths, key=repr)] == [
+        (path.principal, path.access, len(path.steps)) for path in sorted(whole.paths, key=repr)
+    ]
+
+
+@pytest.mark.parametrize(
+    ("statement", "action"),
+    [
+        (allow("kms:PutKeyPolicy"), "kms:PutKeyPolicy"),
+        (allow("kms:CreateGrant"), "kms:CreateGrant"),
+        (allow("iam:CreateAccessKey", Resource=f"arn:aws:iam::{ACCOUNT}:user/b*"), "iam:CreateAccessKey"),
+        (allow("iam:PutUserPolicy", Resource="arn:aws:iam::*:user/${aws:username}"), "iam:PutUserPolicy"),
+        (allow("iam:Update*", Resource=f"arn:aws:iam::{ACCOUNT}:role/app"), "iam:UpdateAssumeRolePolicy"),
+        (allow("iam:AddUserToGroup", Condition={"StringEquals": {"aws:ResourceTag/a": "b"}}), "iam:AddUserToGroup"),
+        (allow("iam:*AccessKey*", Resource="arn:aws:iam::*:user/${aws:username}"), None),
+        (allow("iam:Put*", Resource="arn:aws:kms:*:*:key/*"), None),
+        (allow(["iam:Get*", "iam:List*", "sts:AssumeRole"]), None),
+    ],
+)
+def test_principals_that_could_give_themselves_access_are_listed_separately(region, statement, action):
+    key, ann, bob = region.key(), region.user("ann", statement), region.user("bob")
+    role = region.identities.create_role("admin", trusts=bob.principal)
+    region.change(PutRolePolicy("admin", "own", policy(statement)))
+    report = RegionClient(region).run(key_access, key, action_names=["kms:Decrypt"])
+    assert decrypting(report.principals, report.paths) == {ROOT}
+    found = {
+        name: [path for path in report.escalations if path.principal == name] for name in (ann.principal, bob.principal)
+    }
+    assert [path.actions for path in found[ann.principal]] == ([(action,)] if action else [])
+    assert [path.steps[0].role for path in found[bob.principal]] == ([role] if action else [])
+
+
+def test_without_the_permission_the_report_says_what_it_left_out(region):
+    key = region.key()
+    auditor = region.user("auditor", allow(["kms:*", "iam:*", "keycluster:GetKeyAccess"]))
+    decrypting_role(region, "app", trust_policy({"AWS": OTHER_ROOT}))
+    report = RegionClient(region, auditor).run(key_access, key)
+    assert not report.paths
+    assert "keycluster:GetIdentityAccess" in report.left_out[0]
+
+
+def test_the_preview_lists_a_wider_condition_but_not_an_equivalent_policy(region):
+    ann, bob = region.user("ann", allow("kms:Encrypt", Condition=RED)), region.user("bob")
+    old = [ADMIN, allow("kms:Encrypt", ROOT, Condition=OFFICE)]
+    key, client = region.key(*old), RegionClient(region)
+
+    def changed(*statements):
+        return [row.principal for row in client.run(policy_preview, key, policy(*statements)).changes]
+
+    assert changed(*old, allow("kms:Encrypt", ann.principal, Condition=RED)) == [ann.principal]
+    assert changed(old[1] | {"Sid": "Moved"}, ADMIN, allow("kms:Encrypt", bob.principal)) == [bob.principal]
+
+
+def test_public_access_outside_parties_and_a_lockout_are_risks(region):
+    key, client = region.key(ADMIN), RegionClient(region)
+    role = region.identities.create_role("app", trusts=OTHER_ROOT)
+
+    def risks(*statements):
+        return policy_risks(client.run(policy_preview, key, policy(*statements)))
+
+    assert risks(ADMIN, allow("kms:Decrypt", region.user("ann").principal)) == []
+    assert risks(ADMIN, allow("kms:Decrypt", "*", Condition={"StringEquals": {"kms:CallerAccount": ACCOUNT}})) == [
+        f"Account {OTHER_ACCOUNT} would be able to call Decrypt, by assuming {role}."
+    ]
+    assert risks(ADMIN, allow("kms:Decrypt", "*", Condition=RED))[0] == (
+        "Public access: every account would be able to call Decrypt, under conditions."
+    )
+    assert [text[:18] for text in risks(allow("kms:Decrypt", OTHER_ROOT))] == [
+        "This policy locks ",
+        f"Account {OTHER_ACCOUNT}"[:18],
+    ]
+    public = client.run(key_access, region.key(ADMIN, allow("kms:Encrypt", "*")))
+    assert current_exposures(public) == ["Public access: every account can call Encrypt."]
