@@ -97,6 +97,8 @@ class Model:
         await send(self.officer, EnableApplications())
         await set_recovery_key(self.officer, self.cluster)
         self.owner, self.guest = [session_of(await self._new_user(user)) for user in ("owner", "guest")]
+        for session in (self.owner, self.guest):
+            session.epoch = self.cluster.running[0].crypto_users.find(session.user).epoch
         await self.back_up()
 
     def _new_officer(self) -> Officer:
