@@ -8,7 +8,7 @@ import trio
 
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
 from keycluster.cluster.wire.hsm_officer import Facts, ReadFacts
-from keycluster.node.hsm.facts import RecordId, is_kmip_object, is_news, merge, without_key
+from keycluster.node.hsm.facts import MEMBER_CERTIFICATE, RecordId, is_kmip_object, is_news, merge, without_key
 from keycluster.node.hsm.state import member_reports
 from keycluster.node.hsm_link import HsmLink
 
@@ -58,8 +58,8 @@ class MemberRecords:
 
     def lacks(self, record: Fact) -> bool:
         """Whether `record` has information that this replica lacks, and that would be lost without it."""
-        if record.kind is FactKind.OBJECT and record.name.startswith(member_reports.PREFIX):
-            return False  # Each member rewrites its own report.
+        if record.kind is FactKind.OBJECT and record.name.startswith((member_reports.PREFIX, MEMBER_CERTIFICATE)):
+            return False  # These are of use only while their own member exists.
         return is_news(record, self.get)
 
 
