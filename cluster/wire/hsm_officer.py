@@ -271,6 +271,8 @@ class Facts(HsmMessage, frozen=True, gc=False):
     ca_id: bytes = b""
     rotations: tuple[Fact, ...] = ()
     """The rotations that the calling member lacks."""
+    is_trusted: bool = False
+    """Whether the calling member may keep the updates that it has accepted under a retired CA."""
 
 
 class TakeFacts(HsmRequest, frozen=True, gc=False):

@@ -118,10 +118,6 @@ class CaChain:
         digests = self.rotations[-1].certificates if self.records else b""
         return frozenset(digests[start : start + DIGEST_BYTES] for start in range(0, len(digests), DIGEST_BYTES))
 
-    def trusts(self, node: NodeId, node_ca_id: bytes) -> bool:
-        """Whether a member that obeys this CA may send records: it took part in every rotation that it doesn't know."""
-        return node_ca_id in self.ids and self.has_taken_part(node, since=self.ids.index(node_ca_id))
-
     def has_taken_part(self, node: NodeId, *, since: int) -> bool:
         return all(node in rotation.present for rotation in self.rotations[since:])
 

@@ -176,10 +176,13 @@ def _finality(record: Fact) -> tuple[bool, bool]:
 
 def is_news(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> bool:
     """Whether a replica, which `lookup` reads, has neither this record nor one that supersedes or deletes it."""
+    return not is_deleted(fact, lookup) and supersedes(fact, lookup(fact.kind, fact.name))
+
+
+def is_deleted(fact: Fact, lookup: Callable[[FactKind, bytes], Fact | None]) -> bool:
+    """Whether a replica, which `lookup` reads, has a tombstone for this record."""
     tombstone = _TOMBSTONES.get(fact.kind)
-    if tombstone is not None and lookup(tombstone, fact.name[:KEY_NAME_BYTES]) is not None:
-        return False
-    return supersedes(fact, lookup(fact.kind, fact.name))
+    return tombstone is not None and lookup(tombstone, fact.name[:KEY_NAME_BYTES]) is not None
 
 
 def merge(known: dict[RecordId, Fact], facts: Iterable[Fact]) -> None:

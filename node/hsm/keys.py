@@ -162,6 +162,8 @@ class TenantKeys:
 
         The key for KMIP objects needs the current generation, because each of those objects is a new key.
         """
+        if key == KMIP_KEY:
+            self._sharing.check_may_create_keys()
         generation = self._token.masking_generation if key == KMIP_KEY else max(map(masking_generation, facts.values()))
         current = {material: fact for material, fact in facts.items() if masking_generation(fact) >= generation}
         if not current:

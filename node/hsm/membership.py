@@ -4,7 +4,16 @@ from collections.abc import Callable
 from typing import Final
 
 from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm import HSM_LINK_VERSION, Content, Done, HsmCode, HsmMessage, HsmRefusal, Spread
+from keycluster.cluster.wire.hsm import (
+    HSM_LINK_VERSION,
+    Content,
+    Done,
+    HsmCode,
+    HsmMessage,
+    HsmRefusal,
+    HsmRole,
+    Spread,
+)
 from keycluster.cluster.wire.hsm_facts import (
     MEMBERS_EVER_MAX,
     MEMBERS_MAX,
@@ -31,14 +40,14 @@ from keycluster.cluster.wire.hsm_officer import (
     Taken,
     UserStatus,
 )
+from keycluster.node.hsm.client_session import ClientSession
 from keycluster.node.hsm.facts import content_of, is_kmip_object, without_key
 from keycluster.node.hsm.state.certificates import RECORD_PREFIX
 from keycluster.node.hsm.state.counts import ObjectCounts
 from keycluster.node.hsm.state.durability import require_durable
 from keycluster.node.hsm.state.log import HsmLog
-from keycluster.node.hsm.state.masking_keys import UNFINISHED_TEXT
 from keycluster.node.hsm.state.peer_connections import OUTDATED_TEXT, PeerConnections
-from keycluster.node.hsm.state.replicated_state import MemberIdentity, ReplicatedState
+from keycluster.node.hsm.state.replicated_state import UNFINISHED_TEXT, MemberIdentity, ReplicatedState
 from keycluster.node.hsm.state.retired_cas import check_issuer
 from keycluster.node.hsm.state.set_aside import SET_ASIDE_TEXT, undecided_updates
 from keycluster.node.hsm.token.interface import Token
@@ -89,6 +98,8 @@ class MembershipCommands:
             return "the token is failing"
         if self._sharing.held_generation < self._token.masking_generation:  # It can neither create nor get new keys.
             return LACKS_MASKING_KEYS
+        if not self._sharing.may_create_keys:
+            return UNFINISHED_TEXT
         return "the log can't be written" if self._log.trouble else ""
 
     def rotation_trouble(self) -> str:
@@ -117,7 +128,10 @@ class MembershipCommands:
                 self._others.has_dialled(node)
 
     def is_living(self, public_key: bytes) -> bool:
-        return any(member.identity_key == public_key for member in self._sharing.others().values())
+        return self._living_member(public_key) is not None
+
+    def _living_member(self, public_key: bytes) -> NodeId | None:
+        return next((node for node, each in self._sharing.others().items() if each.identity_key == public_key), None)
 
     # Requests from the officer.
 
@@ -221,11 +235,11 @@ class MembershipCommands:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, learnt.refused[0])
         return Done()
 
-    async def read_facts(self, public_key: bytes, request: ReadFacts) -> Facts:
+    async def read_facts(self, client: ClientSession, request: ReadFacts) -> Facts:
         members = tuple(fact for fact, _ in self._sharing.members().values())
-        chain, is_member = self._sharing.chain, self.knows(public_key)
-        rotations = chain.after(request.ca_id) if is_member else ()
-        if is_member and not self.is_living(public_key):
+        chain, is_member, public_key = self._sharing.chain, client.role is not HsmRole.OFFICER, client.public_key
+        rotations, caller = chain.after(request.ca_id) if is_member else (), self._living_member(public_key)
+        if is_member and caller is None:
             return Facts(members, (), request.after, chain.id, rotations)  # So that it learns of its removal.
         if is_member and request.link_version < self._sharing.store.link_version:
             raise HsmRefusal(HsmCode.NOT_ALLOWED, OUTDATED_TEXT)
@@ -237,7 +251,9 @@ class MembershipCommands:
             return not is_left_out and (in_other_az or not store.is_withheld(fact))
 
         facts, last = self._page(request.after, is_wanted)
-        return Facts(members, facts if is_member else tuple(map(without_key, facts)), last, chain.id, rotations)
+        is_trusted = caller is not None and self._sharing.trusts(caller, request.ca_id)
+        shown = facts if is_member else tuple(map(without_key, facts))
+        return Facts(members, shown, last, chain.id, rotations, is_trusted)
 
     def _page(self, after: int, is_wanted: Callable[[Fact], bool]) -> tuple[tuple[Fact, ...], int]:
         """Returns as many wanted records as fit into one response, and the position at which to continue."""
@@ -253,8 +269,9 @@ class MembershipCommands:
         return tuple(facts), last
 
     async def take_facts(self, public_key: bytes, request: TakeFacts) -> Taken:
-        sender = next(node for node, member in self._sharing.others().items() if member.identity_key == public_key)
         await self._others.until_ca(request.ca_id)
+        if (sender := self._living_member(public_key)) is None:  # The rotation has removed it.
+            raise HsmRefusal(HsmCode.NOT_ALLOWED, "the member was removed")
         learnt = await self._sharing.learn(request.facts, sender=(sender, request.ca_id))
         if learnt.postponed and request.facts:
             self._others.note_lacking(NodeId(request.facts[0].origin), learnt.postponed[0])

@@ -141,14 +141,17 @@ def new_backup_file(path: Path) -> Iterator[Target]:
 
 
 def create(options: argparse.Namespace, output: Output) -> int:
-    """Returns exit status 1 if the backup was written while a member didn't respond."""
+    """Returns exit status 1 if the backup was written while a member didn't respond, or had set updates aside."""
     with new_backup_file(options.out) as file:
         backup, fetched = write_backup_file(OfficerSession(options), file, options.out)
     value = {"File": str(options.out), **backup_json(backup, fetched.content), "Missing": list(fetched.missing)}
+    value["SetAside"] = list(fetched.set_aside)
     output.result(value, lines=[f"{options.out} is written", *backup_lines(backup, fetched.content)])
     for node, why in fetched.missing.items():
         warn(f"updates that only {node} has aren't in the backup: {why}")
-    return NOT_REACHED if fetched.missing else 0
+    for node in fetched.set_aside:
+        warn(f"the updates that {node} has set aside aren't in the backup: see `keycluster hsm rotate --resume`")
+    return NOT_REACHED if fetched.missing or fetched.set_aside else 0
 
 
 def status(options: argparse.Namespace, output: Output) -> None:

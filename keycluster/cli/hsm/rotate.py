@@ -16,6 +16,7 @@ from keycluster.cli.hsm.custody_commands import RENEWAL_DAYS_DEFAULT
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import HsmRefusal
+from keycluster.cluster.wire.hsm_rotation import RotationState
 from keycluster.node.hsm.custody.approvals import fingerprint
 from keycluster.node.hsm.custody.recovery_key import generate_recovery_key
 from keycluster.node.hsm.officer import Officer
@@ -24,6 +25,7 @@ from keycluster.node.hsm.officer.rotation import (
     RotationProgress,
     begin_rotation,
     continue_rotation,
+    deliver_rotation,
     plan_rotation,
     remove_cut_off_members,
     settle_proposal,
@@ -61,6 +63,7 @@ def rotate(options: argparse.Namespace, output: Output) -> int:
     if options.resume and not session.tenant.rotations:
         raise CommandFailed("there is no rotation to resume")
     if options.resume or session.tenant.is_rotating:
+        session.run(lambda officer, _known, _environment: deliver_rotation(officer, progress=partial(_say, output)))
         _check_resumable(options, session)
     if options.resume and not session.tenant.is_rotating:
         return _report(output, session, session.run(partial(_continue, options, output)), {}, [])
@@ -172,6 +175,7 @@ def _plan_json(plan: RotationPlan) -> dict[str, object]:
         "Present": members(plan.present),
         "Absent": members(plan.absent),
         "Removed": members(plan.removed),
+        "SetAside": _set_aside_json(plan.set_aside),
         "Regions": [{"User": r.user, "Address": r.address, "Key": fingerprint(r.public_key)} for r in plan.regions],
         "Certificates": [{"Name": each.name, "Serial": each.serial} for each in plan.certificates],
     }
@@ -189,6 +193,11 @@ def _plan_lines(plan: RotationPlan, renewal_days: int) -> list[str]:
             *map(member, plan.absent)
         ],
         "These are removed, with anything that only they have:": [*map(member, plan.removed)],
+        **{
+            f"These {state.set_aside:,} updates that {node} has set aside are destroyed. To keep the keys, first run "
+            f"`keycluster hsm rotate --resume --keep-keys {node}`:": [f"  {each}" for each in state.set_aside_listed]
+            for node, state in plan.set_aside.items()
+        },
         "These regions stay connected. Any other needs `keycluster hsm register`:": regions or ["  none"],
         f"These client certificates {fate}:": _certificate_lines(plan.certificates),
     }
@@ -247,10 +256,7 @@ def _report(
     ]
     renewals = [{"Name": each.name, "Serial": each.serial, "RenewBy": time} for each, time in expiring.items()]
     value = {"Generation": chain.generation, **value, "Renew": renewals, "Missing": list(progress.waiting)}
-    set_aside = [
-        {"Node": node, "Count": state.set_aside, "Keys": list(state.set_aside_listed)}
-        for node, state in progress.set_aside.items()
-    ]
+    set_aside = _set_aside_json(progress.set_aside)
     value |= {
         "SetAside": set_aside,
         "ExposedTo": list(exposed_to),
@@ -258,6 +264,10 @@ def _report(
     }
     output.result(value, lines=[printable(line) for line in lines])
     return NOT_REACHED if progress.waiting or set_aside or exposed_to else 0
+
+
+def _set_aside_json(states: Mapping[NodeId, RotationState]) -> list[dict[str, object]]:
+    return [{"Node": node, "Count": each.set_aside, "Keys": [*each.set_aside_listed]} for node, each in states.items()]
 
 
 def _set_aside_lines(progress: RotationProgress) -> Iterator[str]:

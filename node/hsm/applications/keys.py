@@ -254,7 +254,7 @@ class ApplicationKeys:
     async def _check_new_key(self, request: GenerateKey | ImportWrappedKey) -> None:
         check_usage(request.key_type, request.usage)
         check_mechanisms(request.key_type, request.mechanisms)
-        await self._masking.require(Purpose.of(request.key_type))
+        await self._masking.require_for_new_key(Purpose.of(request.key_type))
         if request.key_type.link_version >= 3:
             await self._require_version_3(f"{request.key_type} keys")
         if request.mechanisms:

@@ -23,6 +23,7 @@ from keycluster.node.hsm.officer.client import (
 from keycluster.node.hsm.officer.journal import Event
 from keycluster.node.hsm.officer.link import OfficerLink
 from keycluster.node.hsm.officer.member_records import MemberRecords, summary
+from keycluster.node.hsm.officer.rotation import read_set_aside
 from keycluster.node.hsm.state.durability import is_durable
 from keycluster.node.hsm_link import HsmLink
 
@@ -35,6 +36,8 @@ class FetchedBackup:
     content: bytes
     missing: Mapping[NodeId, str]
     """The members that didn't respond, each with the reason. Updates that only they have aren't in the backup."""
+    set_aside: tuple[NodeId, ...] = ()
+    """The members that have set updates aside. Those aren't in the backup either."""
 
 
 async def read_custody(officer: Officer) -> tuple[MemberRecords, dict[NodeId, str]]:
@@ -75,7 +78,8 @@ async def fetch_backup(
         parts, request = [], ReadBackup(begun.backup_id)
         while part := (await link.ask(request, BackupPart, deadline=trio.current_time() + PART_S_MAX)).content:
             parts.append(part)
-    return FetchedBackup(b"".join(parts), responses.missing)
+    set_aside = await read_set_aside(officer, [each for each in officer.members if each.node in responses.received])
+    return FetchedBackup(b"".join(parts), responses.missing, tuple(set_aside))
 
 
 async def _all_records(link: HsmLink) -> Iterable[Fact]:

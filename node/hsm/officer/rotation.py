@@ -3,8 +3,9 @@
 The functions raise `OfficerFailed`, `ApprovalFailed`, `HsmRefusal` or `LinkLost`.
 """
 
-from collections.abc import Callable, Collection, Mapping
-from dataclasses import dataclass, replace
+from collections.abc import Callable, Collection, Mapping, Sequence
+from contextlib import suppress
+from dataclasses import dataclass, field, replace
 from typing import Final
 
 import msgspec
@@ -21,6 +22,7 @@ from keycluster.cluster.wire.hsm_rotation import (
     ROTATIONS_MAX,
     BeginRotation,
     ContinueRotation,
+    DeliverRotation,
     ReadRotation,
     RegionSession,
     Rotation,
@@ -66,6 +68,8 @@ class RotationPlan:
     removed: tuple[HsmMember, ...]
     regions: tuple[RegionSession, ...]
     certificates: tuple[ClientCertificate, ...]
+    set_aside: Mapping[NodeId, RotationState] = field(default_factory=dict)
+    """The removed members that have set updates aside. No other member has those keys."""
 
     @property
     def code(self) -> str:
@@ -79,7 +83,7 @@ class RotationPlan:
 @dataclass(frozen=True, slots=True)
 class RotationProgress:
     is_complete: bool
-    """Whether all members that took part wrap new keys under the new masking keys."""
+    """Whether all members that took part use the new masking keys, and any others that don't are in one AZ."""
     waiting: Mapping[NodeId, str]
     """The members that lack a part of the rotation, each with the reason."""
     set_aside: Mapping[NodeId, RotationState]
@@ -116,7 +120,16 @@ async def plan_rotation(officer: Officer, *, remove: Collection[str], now_s: int
         raise OfficerFailed(f"more than {REGIONS_MAX} regions are logged in")
     removed = tuple(member for member in officer.members if member.node in remove)
     certificates = await valid_certificates(officer, now_s=now_s)
-    return RotationPlan(generation, tuple(present), tuple(absent), removed, tuple(regions.values()), certificates)
+    set_aside = await read_set_aside(officer, removed)
+    return RotationPlan(
+        generation, tuple(present), tuple(absent), removed, tuple(regions.values()), certificates, set_aside
+    )
+
+
+async def read_set_aside(officer: Officer, members: Sequence[HsmMember]) -> dict[NodeId, RotationState]:
+    """Returns those of the responding members that have set updates aside."""
+    states = await officer.ask_each(read_rotation, members if officer.tenant.rotations else ())
+    return {node: state for node, state in states.received.items() if state.set_aside}
 
 
 async def valid_certificates(officer: Officer, *, now_s: int) -> tuple[ClientCertificate, ...]:
@@ -176,10 +189,11 @@ async def begin_rotation(
         _member_records(officer, plan, new),
         new.signer.say(FactKind.RECOVERY_KEY, RECORD_NAME, new_recovery_key(new), version=now // SECOND),
     )
+    new = replace(new, members=request.members)
     async with officer.link(plan.present[0]) as link:
         await link.have_approved(request)
         hand_out_shares()  # First: a cluster must never have a recovery key that nobody can reconstruct.
-        save(replace(old, proposed=ProposedRotation(record, authority.private_key, plan.present[0].node)))
+        save(replace(old, proposed=ProposedRotation(record, authority.private_key, plan.present[0].node, new.members)))
         # Even a refusal leaves the proposal in place: the member may have failed only to log its success.
         await link.ask(request, Done, deadline=trio.current_time() + BEGIN_S_MAX)
     save(new)
@@ -207,7 +221,8 @@ async def settle_proposal(officer: Officer, *, save: Save) -> None:
     tenant, proposed = officer.tenant, officer.tenant.proposed
     if proposed is None:
         return
-    states, new = await officer.ask_each(read_rotation), tenant.rotated(proposed.record, proposed.private_key)
+    new = tenant.rotated(proposed.record, proposed.private_key, proposed.members)
+    states = await officer.ask_each(read_rotation)
     if any(state.ca == new.ca for state in states.received.values()):
         save(new)
         officer.use_tenant(new)
@@ -216,6 +231,41 @@ async def settle_proposal(officer: Officer, *, save: Save) -> None:
         raise OfficerFailed(
             f"the interrupted rotation may have begun at members that don't respond ({silent}): start or remove them"
         )
+
+
+async def deliver_rotation(officer: Officer, *, progress: Callable[[str], None] = lambda _: None) -> None:
+    """Has one member adopt the last rotation, if no responding member has. The others then learn of it from that one.
+
+    A peer is the better source, because it vouches for the member's updates.
+    """
+    tenant, states = officer.tenant, (await officer.ask_each(read_rotation)).received
+    lagging = [m for m in officer.members if m.node in states and states[m.node].ca in tenant.chain.cas[:-1]]
+    if not lagging or not tenant.members or any(state.ca == tenant.ca for state in states.values()):
+        return
+    member = min(lagging, key=lambda each: each.node not in tenant.chain.rotations[-1].present)
+    living, records = {each.node for each in officer.members}, []
+    for record in tenant.members:
+        content = content_of(record, MemberFact)
+        if content.is_removed or record.name.decode() in living:
+            records.append(record)
+        else:  # It has been removed since the rotation.
+            removed = msgspec.structs.replace(content, is_removed=True)
+            records.append(
+                tenant.signer.say(record.kind, record.name, removed, version=removal_version(record.version))
+            )
+    progress(f"no responding member has rotation {tenant.chain.generation}: delivering it to {member.node}")
+    request = DeliverRotation(tenant.rotations, tuple(records), is_complete=not tenant.is_rotating)
+    with suppress(LinkLost):  # A member that sets updates aside closes its connections.
+        async with officer.link(member) as link:
+            await link.have_approved(request)
+            await link.ask(request, Done, deadline=trio.current_time() + BEGIN_S_MAX)
+    until = trio.current_time() + PATIENCE_S
+    while trio.current_time() < until:
+        state = (await officer.ask_each(read_rotation, [member])).received.get(member.node)
+        if state is not None and state.ca == tenant.ca:
+            return
+        await trio.sleep(POLL_S)
+    raise OfficerFailed(f"{member.node} hasn't adopted the rotation: run the command again")
 
 
 async def continue_rotation(
@@ -243,12 +293,13 @@ async def continue_rotation(
         if reasons:
             await trio.sleep(POLL_S)
         for member in (member for member in officer.members if member.node in states.received):
-            if not reasons.get(member.node):
+            if member.node not in reasons:
                 progress(f"distributing the certificate and masking keys: {member.node}")
             reasons[member.node] = await _continue_at(officer, member, states.received[member.node], environment)
     waiting = {node: reasons[node] or "it doesn't use the new masking keys yet" for node in behind} | states.missing
+    waiting_azs = {member.node: member.az for member in officer.members if member.node in waiting}
     return RotationProgress(
-        present.isdisjoint(waiting),
+        present.isdisjoint(waiting) and not absence_obstacle(waiting_azs),
         dict(sorted(waiting.items())),
         {node: state for node, state in states.received.items() if state.set_aside},
         tuple(node for node in tenant.chain.rotations[-1].present if node not in living),

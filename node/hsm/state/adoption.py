@@ -1,15 +1,48 @@
 """The transaction with which a member switches to a new CA (docs/internals/decisions/hsm-rotation.md)."""
 
 from collections.abc import AsyncIterator, Iterable, Iterator, Mapping, Sequence
-from contextlib import asynccontextmanager, contextmanager
+from contextlib import asynccontextmanager, contextmanager, suppress
+from dataclasses import dataclass
 
 import trio
+from msgspec.structs import replace
 
-from keycluster.cluster.types import NodeId
-from keycluster.cluster.wire.hsm_facts import OFFICER, Fact, FactKind, MemberFact
+from keycluster.cluster.wire.hsm_custody import RECORD_NAME
+from keycluster.cluster.wire.hsm_facts import (
+    FACT_VERSION_MAX,
+    OFFICER,
+    CryptoUserFact,
+    Fact,
+    FactKind,
+    MemberFact,
+    UserFact,
+)
 from keycluster.node.hsm.ca_chain import CaChain
-from keycluster.node.hsm.facts import RecordId, RecordRefused, check_record, content_of, merge
+from keycluster.node.hsm.facts import (
+    RecordId,
+    RecordRefused,
+    RecordSigner,
+    check_record,
+    content_of,
+    has_key,
+    is_deleted,
+    is_kmip_object,
+    is_news,
+    merge,
+)
 from keycluster.node.hsm.state.record_store import RecordStore, StoreUpdate
+
+
+@dataclass(frozen=True, slots=True)
+class AdoptionSource:
+    """The peer or officer from which a member learns of a rotation that it didn't begin."""
+
+    was_missed: bool
+    """Whether the retired CA may have commanded the member after the rotation was complete."""
+    peer_records: Mapping[RecordId, Fact] | None = None
+    """All records of the peer, unverified. None if the officer delivers the rotation."""
+    is_complete: bool = False
+    """Whether the officer has completed the rotation. A peer's records show that themselves."""
 
 
 def adoption(
@@ -18,16 +51,14 @@ def adoption(
     records: Sequence[Fact],
     *,
     cluster_id: str,
-    me: NodeId,
-    vouched: Mapping[RecordId, bytes] | None,
+    signer: RecordSigner,
+    source: AdoptionSource | None,
 ) -> StoreUpdate:
     """Returns the update that stores a longer chain, with those of `records` that its CA has signed.
 
-    It erases the retired CA's records, and those of members that the new CA doesn't know. Raises `RecordRefused`.
-
-    A member that missed the rotation passes the signatures of a rotated peer's records as `vouched`. It sets aside all
-    other records that it has stored since, because the retired CA may have caused them. The same goes for
-    earlier quorum settings that only it has, because the officers didn't see those.
+    It erases the retired CA's records, and those of members that the new CA doesn't know. A member that missed the
+    rotation also sets aside the records that the retired CA may have caused. An erased record may have superseded a
+    restriction, so the same update stores the replacements from `source`. Raises `RecordRefused`.
     """
     signed = [record for record in records if record.origin == OFFICER and record.kind is not FactKind.ROTATION]
     for record in signed:
@@ -35,32 +66,80 @@ def adoption(
     written: dict[RecordId, Fact] = {}
     merge(written, [*chain.records, *signed])
     before, after = _identity_keys(store.of(FactKind.MEMBER)), _identity_keys(signed)
-    if me not in after:
-        raise RecordRefused(f"the new CA doesn't know the member {me}")
+    if signer.origin not in after:
+        raise RecordRefused(f"the new CA doesn't know the member {signer.origin}")
     began = chain.rotations[sum(1 for _ in store.of(FactKind.ROTATION))].time
-
-    def is_suspect(record: Fact) -> bool:
-        name = record.kind, record.name
-        if vouched is None or vouched.get(name) == record.signature:
-            return False
-        return record.kind is FactKind.QUORUM or store.stored_at[name] >= began
 
     def is_foreign(record: Fact) -> bool:
         return record.origin == OFFICER or before.get(record.origin) != after.get(record.origin)
 
-    erased = [
-        record
-        for _, record in store.after(0)
-        if (record.kind, record.name) not in written and (is_foreign(record) or is_suspect(record))
-    ]
-    # An erased record may have superseded one that the other members still have.
-    must_reread = any(record.origin != OFFICER for record in erased)
+    own = {(record.kind, record.name): record for _, record in store.after(0)}
+    withdrawn = {
+        name: record
+        for name, record in own.items()
+        if name not in written
+        and (is_foreign(record) or _is_suspect(record, source, is_later=store.stored_at[name] >= began))
+    }
+    must_reread = any(record.origin != OFFICER for record in withdrawn.values())
+    kept = {name: record for name, record in own.items() if name not in withdrawn} | written
+    if source is None:
+        if must_reread:
+            raise RecordRefused("this member has records from a member that the new CA doesn't know")
+    elif source.peer_records is None:
+        merge(written, _substitutes(withdrawn.values(), signer))
+        if source.is_complete:
+            merge(written, [signer.say(FactKind.MASKING_GENERATION, RECORD_NAME, version=chain.generation)])
+    else:
+        keys = {**after, OFFICER: chain.officer_key}
+        for name, record in source.peer_records.items():
+            # New keys follow by replication, because the token must import them first.
+            is_rule = not has_key(record) or (is_kmip_object(record) and name in withdrawn)
+            if is_rule and record.kind is not FactKind.ROTATION and is_news(record, lambda *id_: kept.get(id_)):
+                with suppress(RecordRefused):  # Replication meets the record again, and logs the reason.
+                    check_record(record, cluster_id=cluster_id, key_of=keys.get)
+                    chain.check_generation(record)
+                    written[name] = record
+    deleted = [name for name, record in kept.items() if is_deleted(record, lambda *id_: written.get(id_))]
     return StoreUpdate(
         list(written.values()),
-        erased=[(record.kind, record.name) for record in erased],
+        erased=[*(name for name in withdrawn if name not in written), *deleted],
         places=dict.fromkeys(store.places, 0) if must_reread else {},
-        set_aside=[record for record in erased if not is_foreign(record) and not store.is_withheld(record)],
+        set_aside=[record for record in withdrawn.values() if not is_foreign(record) and not store.is_withheld(record)],
     )
+
+
+def _is_suspect(record: Fact, source: AdoptionSource | None, *, is_later: bool) -> bool:
+    """Whether a record must be set aside. `is_later` says that the member stored it after the rotation's time."""
+    if source is None or not source.was_missed:
+        return False
+    if source.peer_records is None:  # Nothing could replace these, and they only take access away.
+        return is_later and record.kind not in (FactKind.QUORUM, FactKind.REVOCATION)
+    # The officers didn't see a quorum setting that only this member has, however old it is.
+    is_vouched_for = source.peer_records.get((record.kind, record.name)) == record
+    return not is_vouched_for and (is_later or record.kind is FactKind.QUORUM)
+
+
+def _substitutes(withdrawn: Iterable[Fact], signer: RecordSigner) -> Iterator[Fact]:
+    """Yields the records that replace withdrawn ones if no peer can: the users are locked, and the rules remain.
+
+    A crypto user's deletion is left out, because it would orphan the user's keys at a peer that returns.
+    """
+    for record in withdrawn:
+        content: UserFact | CryptoUserFact | bytes
+        if record.kind is FactKind.USER:
+            content = replace(content_of(record, UserFact), is_locked=True)
+        elif record.kind is FactKind.CRYPTO_USER and not (user := content_of(record, CryptoUserFact)).is_deleted:
+            content = replace(user, is_locked=True)
+        elif record.kind in (FactKind.QUORUM, FactKind.REVOCATION):  # The new CA doesn't know their origin.
+            content = record.content
+        else:
+            continue
+        yield signer.say(record.kind, record.name, content, version=min(record.version + 1, FACT_VERSION_MAX))
+
+
+def knows_all_members(store: RecordStore, records: Iterable[Fact]) -> bool:
+    """Whether the new CA's member records include every member in the store."""
+    return _identity_keys(store.of(FactKind.MEMBER)).items() <= _identity_keys(records).items()
 
 
 def check_source(chain: CaChain, records: Iterable[Fact], *, cluster_id: str, identity_key: bytes) -> None:

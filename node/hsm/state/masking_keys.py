@@ -14,14 +14,13 @@ from keycluster.cluster.wire.hsm import Content, Done, HsmCode, HsmRefusal, Spre
 from keycluster.cluster.wire.hsm_applications import MaskingState, OfferMaskingKeys, ReadMaskingState, TakeMaskingKeys
 from keycluster.node.hsm.state.member_reports import require_version, upgrade_advice
 from keycluster.node.hsm.state.peer_connections import PeerConnections
-from keycluster.node.hsm.state.replicated_state import ReplicatedState
+from keycluster.node.hsm.state.replicated_state import UNFINISHED_TEXT, ReplicatedState
 from keycluster.node.hsm.token.interface import Token
 from keycluster.node.hsm.token.masking import FIRST_MASKING_KEY, MaskingKeyId, Purpose
 
 TRANSFER_S_MAX: Final = 120.0
 """Timeout for a member's token to generate a transport key or import the masking keys."""
 OTHER_SOURCE: Final = "the masking keys must come from"
-UNFINISHED_TEXT: Final = "a rotation is unfinished: run `keycluster hsm rotate --resume`"
 _FEATURES: Final = {Purpose.APPLICATIONS: ("application keys", 2), Purpose.HMAC: ("HMAC keys", 3)}
 """The name and the first link version of each feature that needs its own masking keys."""
 
@@ -42,6 +41,10 @@ class MaskingKeys:
         if not await self._token.has_masking_key(MaskingKeyId(self._token.masking_generation, purpose)):
             text = f"{feature} aren't enabled: the officer must run `keycluster hsm enable-applications`"
             raise HsmRefusal(HsmCode.NOT_ENABLED, text)
+
+    async def require_for_new_key(self, purpose: Purpose) -> None:
+        self._sharing.check_may_create_keys()
+        await self.require(purpose)
 
     async def enable(self) -> Spread:
         """Gives all members the masking keys for every kind of application key that their releases support."""

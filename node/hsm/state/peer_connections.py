@@ -34,7 +34,7 @@ from keycluster.cluster.wire.hsm_officer import (
     Taken,
 )
 from keycluster.node.hsm.facts import RecordId, RecordRefused
-from keycluster.node.hsm.state.adoption import check_source
+from keycluster.node.hsm.state.adoption import AdoptionSource, check_source, knows_all_members
 from keycluster.node.hsm.state.durability import is_cut_off
 from keycluster.node.hsm.state.record_store import LocalKeyState
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
@@ -307,17 +307,18 @@ class PeerConnections:
         unless the member has them too, and serves again only once it has caught up.
         Raises `LinkLost` or `HsmRefusal`.
         """
-        sharing, records, vouched = self._sharing, [*response.rotations, *response.members], None
+        sharing, records, source = self._sharing, [*response.rotations, *response.members], None
         try:
             chain = sharing.chain.extended(records, cluster_id=sharing.me.cluster_id)
             check_source(chain, response.members, cluster_id=sharing.me.cluster_id, identity_key=member.identity_key)
-            if not chain.has_taken_part(sharing.me.node, since=sharing.chain.generation):
-                vouched = await _signatures(link)
-                if chain.id in sharing.chain.ids:  # Another connection was faster.
-                    return
+            if not response.is_trusted or not knows_all_members(sharing.store, response.members):
+                source = AdoptionSource(not response.is_trusted, await _all_records(link))
+            if chain.id in sharing.chain.ids:  # Another connection was faster.
+                return
+            if not response.is_trusted:
                 log.warning("this member missed a rotation, and discards its own later updates")
                 self.has_caught_up, self._heard, self._tried = False, set(), set()
-            await sharing.adopt(records, vouched=vouched)
+            await sharing.adopt(records, source=source)
         except RecordRefused as refusal:
             log.warning("rejected an invalid rotation", reason=str(refusal))
             raise HsmRefusal(HsmCode.INVALID, str(refusal)) from None
@@ -336,11 +337,10 @@ class PeerConnections:
             await self._sharing.change_keys(materials, add)
 
 
-async def _signatures(link: HsmLink) -> dict[RecordId, bytes]:
-    """Returns the signatures of all of a member's records."""
-    signatures: dict[RecordId, bytes] = {}
+async def _all_records(link: HsmLink) -> dict[RecordId, Fact]:
+    records: dict[RecordId, Fact] = {}
     after = 0
     while (page := await link.ask(ReadFacts(after, link_version=HSM_LINK_VERSION), Facts)).last != after:
-        signatures.update({(record.kind, record.name): record.signature for record in page.facts})
+        records.update({(record.kind, record.name): record for record in page.facts})
         after = page.last
-    return signatures
+    return records

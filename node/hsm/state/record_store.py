@@ -19,7 +19,7 @@ A record's *place* is its sequence number in this store. Other members use it as
 
 from bisect import bisect_right
 from collections.abc import Iterator, Mapping, Sequence
-from dataclasses import dataclass, field
+from dataclasses import dataclass, field, replace
 from enum import IntEnum
 from pathlib import Path
 from typing import Any, Final
@@ -36,7 +36,7 @@ from keycluster.cluster.store.database import Database, Schema
 from keycluster.cluster.store.errors import StoreDamaged, store_errors
 from keycluster.cluster.types import NodeId
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind
-from keycluster.node.hsm.facts import RecordId
+from keycluster.node.hsm.facts import RecordId, is_news
 
 FILE_NAME: Final = "facts.db"
 STORE_KEY_BYTES: Final = 32
@@ -159,6 +159,19 @@ class RecordStore:
                 yield came, known[1]
 
     # Writes.
+
+    def without_obsolete_set_aside(self, change: StoreUpdate) -> StoreUpdate:
+        """Extends a change so that it drops the set-aside records that it stores again, supersedes or deletes."""
+        if not (change.set_aside or (change.records and self.set_aside)):
+            return change
+        written = {(record.kind, record.name): record for record in change.records}
+
+        def is_obsolete(record: Fact) -> bool:
+            return not is_news(record, lambda kind, name: written.get((kind, name)))
+
+        added = {(record.kind, record.name): record for record in change.set_aside}
+        obsolete = [name for name, record in (self.set_aside | added).items() if is_obsolete(record)]
+        return replace(change, settled=[*change.settled, *obsolete])
 
     def write(self, change: StoreUpdate) -> None:
         """Commits the change to disk. Blocking. Raises `StoreError`."""

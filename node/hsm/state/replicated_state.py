@@ -11,7 +11,7 @@ AZs. So any member may serve every object that it has and isn't withholding.
 """
 
 import dataclasses
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Sequence
 from dataclasses import dataclass, field
 from functools import partial
 from typing import Final
@@ -38,7 +38,7 @@ from keycluster.node.hsm.facts import (
     key_record_name,
     material_name,
 )
-from keycluster.node.hsm.state.adoption import AdoptionLock, adoption
+from keycluster.node.hsm.state.adoption import AdoptionLock, AdoptionSource, adoption
 from keycluster.node.hsm.state.key_material import KeyMaterialStore
 from keycluster.node.hsm.state.objects import OBJECT_KINDS, Account, ApplicationObjects
 from keycluster.node.hsm.state.record_store import LocalKeyState, RecordStore, StoreUpdate
@@ -48,6 +48,7 @@ from keycluster.node.hsm_link import HsmMember
 ENCRYPTIONS_MAX: Final = 2**32
 """Maximum encryptions per key with random nonces (NIST SP 800-38D, 8.3)."""
 UNTRUSTED_TEXT: Final = "one of the two members has yet to learn of a rotation"
+UNFINISHED_TEXT: Final = "a rotation is unfinished: run `keycluster hsm rotate --resume`"
 _KEYS: Final = (FactKind.KEY, FactKind.KEY_DELETED)
 
 log = structlog.get_logger(__name__)
@@ -171,22 +172,47 @@ class ReplicatedState:
 
     # Rotations.
 
-    async def adopt(self, records: Sequence[Fact], *, vouched: Mapping[RecordId, bytes] | None = None) -> None:
+    def is_in_transition(self, *, since: int) -> bool:
+        """Whether this member took part in all rotations after this generation, and none of them can be complete.
+
+        A rotation is complete only once every member that took part has its `MASKING_GENERATION` record. Any other
+        member can't tell, so it makes no allowance for the retired CA or the retired masking keys.
+        """
+        return self._token.masking_generation <= since and self.chain.has_taken_part(self.me.node, since=since)
+
+    def trusts(self, node: NodeId, ca_id: bytes) -> bool:
+        """Whether a member that obeys this CA may send records, and keep its own when it adopts the current CA."""
+        if ca_id == self.chain.id or ca_id not in self.chain.ids:
+            return ca_id == self.chain.id
+        since = self.chain.ids.index(ca_id)
+        return self.is_in_transition(since=since) and self.chain.has_taken_part(node, since=since)
+
+    @property
+    def may_create_keys(self) -> bool:
+        """False if a new key would be wrapped under retired masking keys, although the rotation may be complete."""
+        generation = self.chain.generation
+        return self._token.masking_generation >= generation or self.is_in_transition(since=generation - 1)
+
+    def check_may_create_keys(self) -> None:
+        if not self.may_create_keys:
+            raise HsmRefusal(HsmCode.NOT_READY, UNFINISHED_TEXT)
+
+    async def adopt(self, records: Sequence[Fact], *, source: AdoptionSource | None = None) -> None:
         """Switches to the CA of the newest `ROTATION` record. `records` must include all member records from that CA.
 
-        A member that missed the rotation passes the signatures of a peer's records as `vouched` (see `adoption`).
         Raises `RecordRefused`, `HsmRefusal` or `TokenError`.
         """
         me = self.me
         if self.chain.extended(records, cluster_id=me.cluster_id) is self.chain:
             return
-        async with self.adoption_lock.adopting(is_discarding=vouched is not None), self._changing_keys:
+        is_discarding = source is not None and source.was_missed
+        async with self.adoption_lock.adopting(is_discarding=is_discarding), self._changing_keys:
             chain = self.chain.extended(records, cluster_id=me.cluster_id)
             if chain is self.chain:
                 return
             async with self._writing:
                 await self._write(
-                    adoption(self.store, chain, records, cluster_id=me.cluster_id, me=me.node, vouched=vouched)
+                    adoption(self.store, chain, records, cluster_id=me.cluster_id, signer=self._signer, source=source)
                 )
                 self.chain = chain
                 self._note_members()
@@ -219,7 +245,7 @@ class ReplicatedState:
         commanded it. A member that learns of its own removal destroys all its keys, or raises `TokenError` if it can't.
         """
         async with self.adoption_lock.merging():
-            if sender is not None and not self.chain.trusts(*sender):
+            if sender is not None and not self.trusts(*sender):
                 raise HsmRefusal(HsmCode.NOT_READY, UNTRUSTED_TEXT)
             return await self._learn(records)
 
@@ -351,7 +377,7 @@ class ReplicatedState:
 
     async def _write(self, change: StoreUpdate) -> None:
         """Commits a change. Raises `HsmRefusal` if the disk is full; any other failure stops the node."""
-        change = dataclasses.replace(change, time=self._clock.wall())
+        change = dataclasses.replace(self.store.without_obsolete_set_aside(change), time=self._clock.wall())
         try:
             await self._disk.run(partial(self.store.write, change))
         except DiskFull:
@@ -373,6 +399,7 @@ class ReplicatedState:
                 FactKind.KEY_DELETED, key
             ) is not None:
                 return
+            self.check_may_create_keys()
             wrapped, check = await self.materials.make(name)
             content = KeyFact(wrapped, check, made_at, request_id, tuple(sorted((self.me.node, *self.others()))))
             await self._keep([self._signer.say(FactKind.KEY, name, content)])

@@ -10,7 +10,7 @@ from typing import Final
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, HsmCode, HsmRefusal
 from keycluster.cluster.wire.hsm_applications import Attributes
 from keycluster.cluster.wire.hsm_facts import Fact, FactKind, ObjectFact
-from keycluster.node.hsm.facts import KMIP_KEY, KMIP_OBJECT, content_of, has_key, is_kmip_object, is_news
+from keycluster.node.hsm.facts import KMIP_KEY, KMIP_OBJECT, content_of, has_key, is_kmip_object
 from keycluster.node.hsm.state.replicated_state import ReplicatedState
 
 SET_ASIDE_TEXT: Final = "it has set aside updates from its absence: run `keycluster hsm rotate --resume`"
@@ -29,7 +29,7 @@ _UPDATES: Final = {
 
 def undecided_updates(state: ReplicatedState) -> list[str]:
     """Describes each key that the officer must keep or discard, and then each update that was undone."""
-    records = _missing(state)
+    records = state.store.set_aside.values()
     keys = [_describe_key(record, state) for record in records if _is_new_key(record, state)]
     undone = [_describe_update(record) for record in records if not _is_new_key(record, state)]
     return [*dict.fromkeys(keys), *(f"undone: {text}" for text in undone if text)]
@@ -42,16 +42,11 @@ async def settle_keys(state: ReplicatedState, *, keep: bool) -> None:
     """
     settled = list(state.store.set_aside)
     if keep:
-        result = await state.learn([record for record in _missing(state) if _is_new_key(record, state)])
+        result = await state.learn([record for record in state.store.set_aside.values() if _is_new_key(record, state)])
         if failures := result.refused + result.postponed:
             raise HsmRefusal(HsmCode.NOT_READY, f"a key that was set aside can't be kept: {failures[0]}")
     await state.objects.remove_unrecorded([name for kind, name in settled if kind is FactKind.APPLICATION_OBJECT])
     await state.forget_set_aside(settled)
-
-
-def _missing(state: ReplicatedState) -> list[Fact]:
-    """Leaves out the records that have arrived again, or been superseded."""
-    return [record for record in state.store.set_aside.values() if is_news(record, state.store.get)]
 
 
 def _is_new_key(record: Fact, state: ReplicatedState) -> bool:

@@ -14,7 +14,9 @@ from collections.abc import Collection
 from contextlib import suppress
 from copy import deepcopy
 from dataclasses import dataclass, field, replace
+from itertools import combinations
 from pathlib import Path
+from unittest.mock import patch
 
 import pytest
 
@@ -30,16 +32,19 @@ from keycluster.cluster.wire.hsm_applications import (
     UseKey,
     certificate_name,
 )
+from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.cluster.wire.hsm_mechanisms import KeyType, Mechanism, Usage
 from keycluster.cluster.wire.hsm_mechanisms import Operation as KeyOperation
 from keycluster.cluster.wire.hsm_officer import RecordCertificate
+from keycluster.cluster.wire.hsm_rotation import BeginRotation
+from keycluster.node.hsm.facts import masking_generation
 from keycluster.node.hsm.kmip.spec import Operation
 from keycluster.node.hsm.officer import Officer, OfficerFailed, Outcome
 from keycluster.node.hsm.officer.backup_client import fetch_backup
 from keycluster.node.hsm.officer.ceremony import join_cluster
 from keycluster.node.hsm.officer.journal import JournalEntry, entry_for
-from keycluster.node.hsm.officer.link import OfficerHooks
-from keycluster.node.hsm.officer.rotation import continue_rotation, settle_set_aside_keys
+from keycluster.node.hsm.officer.link import OfficerHooks, OfficerLink
+from keycluster.node.hsm.officer.rotation import continue_rotation, deliver_rotation, settle_set_aside_keys
 from keycluster.node.hsm.run import HsmNode
 from keycluster.node.hsm.state.certificates import ClientCertificate
 from keycluster.node.hsm.state.objects import Account
@@ -88,6 +93,8 @@ class Model:
         self.thieves: list[Officer] = []
         """Holders of the retired CAs."""
         self.attacked: list[Item] = []
+        self.completed = 0
+        """The last rotation that the officer was told is complete."""
         self.failed_names: list[str] = []
         self.failed_labels: set[str] = set()
         self.counts: Counter[str] = Counter()
@@ -152,6 +159,7 @@ class Model:
         if node and await succeeds(node, region_at(node), MakeKey(key.name)):
             [sealed] = await node.commands.use(region_at(node), [Encrypt(key.name, key.name, b"")], [b""])
             key.ciphertext = sealed.content
+            assert min(map(masking_generation, node.sharing.keys[key.name].values())) >= self.completed
             self.acknowledge(key)
 
     async def create_object(self) -> None:
@@ -357,6 +365,8 @@ class Model:
 
     async def back_up(self) -> None:
         await self.heal()
+        if not any(any(node.sharing.store.of(FactKind.RECOVERY_KEY)) for node in self.living.values()):
+            await set_recovery_key(self.officer, self.cluster)  # A delivered rotation has none.
         self.backup = Backup((await fetch_backup(self.officer)).content, deepcopy(self.items))
 
     async def rotate(self) -> None:
@@ -377,7 +387,29 @@ class Model:
     async def resume_rotation(self) -> None:
         if self.cluster.tenant.rotations:
             with suppress(OfficerFailed):
-                await continue_rotation(self.officer, environment=self.cluster.environment, patience_s=0.3)
+                progress = await continue_rotation(self.officer, environment=self.cluster.environment, patience_s=0.3)
+                if progress.is_complete:
+                    self.completed = len(self.cluster.tenant.rotations)
+
+    async def lose_rotation(self) -> None:
+        """Loses the member that begins a rotation, before any other has learnt of it."""
+        await self.heal()
+        cluster, ask = self.cluster, OfficerLink.ask
+
+        async def cut_first(link, request, *arguments, **named):
+            if type(request) is BeginRotation:
+                for one, other in combinations(self.living, 2):
+                    await cluster.cut(one, other)
+            return await ask(link, request, *arguments, **named)
+
+        with patch.object(OfficerLink, "ask", cut_first):
+            await begin(cluster, officer=self.officer)
+        [first] = self.rotated()
+        await self._lose(first)
+        await deliver_rotation(self.officer)
+        await self._drop_stranded()
+        await self.reconnect()
+        self.counts["delivered"] += 1
 
     async def use_retired_ca(self) -> None:
         """Revokes an item at the members that missed the rotation. That must not reach a member that has it."""
@@ -478,7 +510,7 @@ WEIGHTS = {
     Model.revoke: 8, Model.unshare: 5, Model.revoke_as_officer: 3, Model.revoke_user: 4, Model.reset_user: 3,
     Model.cut: 3, Model.partition: 3, Model.reconnect: 3, Model.stop: 2, Model.start: 3, Model.lose: 2,
     Model.join: 4, Model.remove: 3, Model.remove_lost: 1, Model.back_up: 3, Model.restore: 2, Model.heal: 2,
-    Model.rotate: 3, Model.resume_rotation: 1, Model.use_retired_ca: 2,
+    Model.rotate: 3, Model.resume_rotation: 1, Model.use_retired_ca: 2, Model.lose_rotation: 1,
 }  # fmt: skip
 
 

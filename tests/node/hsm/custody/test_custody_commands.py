@@ -3,6 +3,7 @@
 import json
 import re
 import shutil
+from dataclasses import replace
 from pathlib import Path
 
 import pytest
@@ -14,6 +15,8 @@ from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact, SetQuorum, SetR
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.node.hsm.officer.journal import append_entry, entry_for
 from keycluster.node.hsm.tenant import KnownCluster, new_tenant, write_known, write_tenant
+from tests.node.hsm.custody.test_rotation import LATER
+from tests.node.hsm.custody.test_rotation_invariants import begin_at_a_member_that_is_then_lost, set_a_key_aside
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import quorum_of, require_two_of_three
 from tests.support.node.hsm.node_processes import CONFIG
@@ -255,3 +258,40 @@ async def test_officers_approve_through_files(tmp_path, hsm):
         await approved(f"{change} 1 --valid-for 1", "alice", "bob")
         assert "expired without approval by 1 of alice, bob" in await hsm(f"quorum off --approvals inbox {TENANT}", 1)
         assert "within 1 s" in await hsm(f"quorum show {TENANT}")
+
+
+async def test_rotate_resumes_with_the_only_survivor(tmp_path, hsm):
+    async with hsm_cluster(tmp_path / "members") as cluster:
+        create_tenant_directory(cluster)
+        await cluster.stop(1)
+        rotate = f"rotate --backup later --shares 1/1 --shares-to new {TENANT}"
+        await hsm(rotate + " " + re.search(r"--confirm \w+", await hsm(rotate, 1))[0], 1)
+        await cluster.stop(0)
+        await cluster.start(1)
+        assert "rotate --resume" in await hsm(f"remove hsm-a --force {TENANT}", 1)
+        assert "delivering it to hsm-b" in await hsm(f"rotate --resume {TENANT}", 1)
+        await hsm(f"remove hsm-a --force {TENANT}", 1)
+        assert "rotation 1 is complete" in await hsm(f"rotate --resume {TENANT}")
+        await hsm(f"backup new-key --shares 1/1 --shares-to newer {TENANT}")
+        await hsm(f"backup create last {TENANT}")
+
+
+async def test_rotate_ends_after_the_member_that_began_it_is_lost(tmp_path, hsm):
+    async with hsm_cluster(tmp_path / "members", azs="abc") as cluster:
+        await begin_at_a_member_that_is_then_lost(cluster)
+        create_tenant_directory(cluster)
+        resume = f"rotate --resume --backup later {TENANT}"
+        assert "isn't complete (hsm-a" in await hsm(resume, 1)
+        await hsm(f"remove hsm-a --force {TENANT}", 1)
+        await hsm(f"backup new-key --shares 1/1 --shares-to newer {TENANT}")
+        assert "later is written" in await hsm(resume, 1)
+        await hsm(f"status {TENANT}")
+
+
+async def test_commands_name_the_set_aside_keys_that_they_leave_out(tmp_path, hsm):
+    async with hsm_cluster(tmp_path / "members", azs="abcd") as cluster:
+        await set_a_key_aside(cluster)
+        create_tenant_directory(cluster, tenant=replace(cluster.tenant, is_rotating=False))
+        assert "that hsm-c has set aside aren't in the backup" in await hsm(f"backup create one {TENANT}", 1)
+        plan = await hsm(f"rotate --backup later --shares 1/1 --shares-to new --remove hsm-c {TENANT}", 1)
+        assert all(text in plan for text in ("hsm-c has set aside are destroyed", f"key {LATER.hex()}"))

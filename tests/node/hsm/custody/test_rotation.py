@@ -300,9 +300,9 @@ async def test_a_removed_member_cannot_pass_the_rotation_on(tmp_path):
             told = await link.ask(ReadFacts(link_version=3), Facts)
         honest, polls = rogue.members.read_facts, []
 
-        async def passing_on(public_key, request):
+        async def passing_on(client, request):
             polls.append(request)
-            page = await honest(public_key, request)
+            page = await honest(client, request)
             return msgspec.structs.replace(page, members=told.members, rotations=told.rotations)
 
         rogue.members.read_facts = passing_on

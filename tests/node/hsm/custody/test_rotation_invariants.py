@@ -1,0 +1,275 @@
+"""The invariants of docs/internals/decisions/hsm-rotation.md, under partitions and the loss of members."""
+
+import copy
+import shutil
+from dataclasses import replace
+
+import pytest
+import trio
+
+from keycluster.cluster.wire.hsm import DeleteKey, Done, Encrypt, HsmCode, HsmRefusal, KeyMade, MakeKey, Spread
+from keycluster.cluster.wire.hsm_applications import Attributes, Creation, DeleteObject, GenerateKey, SetCryptoUser
+from keycluster.cluster.wire.hsm_custody import SetQuorum
+from keycluster.cluster.wire.hsm_facts import CryptoUserFact, FactKind, MemberFact, UserFact
+from keycluster.cluster.wire.hsm_mechanisms import KeyType, Usage
+from keycluster.cluster.wire.hsm_officer import (
+    DeleteUser,
+    Facts,
+    Introduce,
+    ReadFacts,
+    ReadStatus,
+    RevokeCertificate,
+    SetPassword,
+)
+from keycluster.cluster.wire.hsm_rotation import BeginRotation, DeliverRotation
+from keycluster.node.hsm.custody.approvals import ApprovalFailed, stored_quorum
+from keycluster.node.hsm.facts import KMIP_KEY, content_of, masking_generation
+from keycluster.node.hsm.officer import rotation
+from keycluster.node.hsm.officer.backup_client import fetch_backup
+from keycluster.node.hsm.officer.link import OfficerLink
+from keycluster.node.hsm.officer.rotation import continue_rotation, settle_set_aside_keys
+from keycluster.node.hsm.state.objects import Account
+from keycluster.node.identity.pki import public_key_of
+from tests.node.hsm.custody.test_rotation import EARLIER, LATER, as_officer, decrypts, make_key, partition
+from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of
+from tests.support.node.hsm.cluster_in_process import hsm_cluster
+from tests.support.node.hsm.custody import begin, officer_with, quorum_of, require_two_of_three, rotate, send
+
+pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
+
+
+async def reconnect(hsm, place=2):
+    hsm.cuts.clear()
+    await hsm.until(lambda: hsm.running[place].sharing.chain.ca == hsm.tenant.ca)
+    await hsm.until(lambda: hsm.running[place].others.has_caught_up)
+
+
+async def test_members_that_took_no_part_create_no_key_under_the_retired_masking_keys(tmp_path):
+    async with application_cluster(tmp_path, azs="abc") as cluster:
+        hsm, web = cluster.hsm, await cluster.user("web", places=[2])
+        await hsm.running[0].keys.make(MakeKey(KMIP_KEY), b"")
+        await partition(hsm, [0, 1], [2])
+        async with hsm.link(0):
+            await begin(hsm)
+        await hsm.stop(1)
+        await hsm.officer.remove("hsm-b", force=True)
+        await reconnect(hsm)
+        await hsm.add("b", name="hsm-e")
+        await hsm.until_all_serve()
+        await partition(hsm, [0], [2, 3])
+        progress = await continue_rotation(hsm.officer, environment=hsm.environment, patience_s=0.5)
+        request = GenerateKey(Creation(bytes(16)), KeyType.P256, Usage.SIGN, Attributes("early"))
+        for place in (2, 3):
+            async with hsm.link(place) as link:
+                assert await code_of(link.ask(MakeKey(LATER), KeyMade)) is HsmCode.NOT_READY
+            with pytest.raises(HsmRefusal, match="unfinished"):
+                await hsm.running[place].application_keys.generate(Account("web", 1), request)
+            with pytest.raises(HsmRefusal, match="unfinished"):
+                await hsm.running[place].keys._prepare(Encrypt(KMIP_KEY, b"a data key", b""))
+            assert "unfinished" in await hsm.running[place].members.public_trouble()
+        assert not progress.is_complete
+        new_user = SetCryptoUser("other", PASSWORD, is_new=True)
+        assert isinstance(await as_officer(hsm.officer, hsm.members[2], new_user), Spread)
+        hsm.cuts.clear()
+        await hsm.until_all_serve()
+        assert (await continue_rotation(hsm.officer, environment=hsm.environment)).waiting == {}
+        await make_key(hsm, LATER, 2)
+        await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
+        assert [*map(masking_generation, hsm.running[0].sharing.keys[LATER].values())] == [1]
+
+
+async def test_a_member_adopts_its_peers_rules_together_with_the_ca(tmp_path):
+    async with application_cluster(tmp_path, azs="abc") as cluster:
+        hsm, web = cluster.hsm, await cluster.user("web")
+        key = await web.generate_key(KeyType.P256, Usage.SIGN, Attributes("tls"))
+        await make_key(hsm, EARLIER)
+        await send(hsm.officer, SetPassword("gone", PASSWORD))
+        await send(hsm.officer, DeleteUser("gone"))
+        await require_two_of_three(hsm)
+        absent, stolen = hsm.running[2], officer_with(hsm, "alice", "bob", "carol")
+        spread = absent.others.spread
+
+        async def cut_first(record):
+            absent.others.spread = spread
+            await partition(hsm, [0, 1], [2])
+            return await spread(record)
+
+        absent.others.spread = cut_first
+        async with stolen.link(hsm.members[2]) as link:
+            await link.ask(SetQuorum(quorum_of(3, "alice", "bob", "carol")), Spread)
+            await rotate(hsm, officer=officer_with(hsm, "alice", "bob"), patience_s=0.3)
+            await link.ask(SetPassword("gone", PASSWORD), Spread)
+        async with officer_with(hsm, "alice", "bob").link(hsm.members[0]) as link:
+            for request in (DeleteKey(EARLIER), DeleteObject(key.name), RevokeCertificate("ab" * 16)):
+                await link.ask(request, Spread)
+        adopt, adopted = absent.sharing.adopt, trio.Event()
+
+        async def then_hang(*arguments, **named):
+            await adopt(*arguments, **named)
+            hsm.cuts += [{"hsm-a", "hsm-c"}, {"hsm-b", "hsm-c"}]
+            adopted.set()
+            await trio.sleep_forever()
+
+        absent.sharing.adopt = then_hang
+        hsm.cuts.clear()
+        await hsm.until(adopted.is_set)
+        await hsm.stop(2)
+        await hsm.start(2)
+        restarted = hsm.running[2]
+        state = restarted.sharing
+        assert stored_quorum(state.store.get).threshold == 2
+        assert content_of(state.store.get(FactKind.USER, b"gone"), UserFact).is_deleted
+        assert state.store.has_revocations
+        assert (state.keys, state.objects.by_name) == ({}, {})
+        assert not await restarted.token.application_keys()
+        assert restarted.token.masking_generation == 1
+
+
+async def test_a_connection_loses_its_role_when_the_rotation_erases_its_member(tmp_path, monkeypatch):
+    ask = OfficerLink.ask
+    async with hsm_cluster(tmp_path) as hsm:
+        identity = hsm.new_client("hsm-x")
+        member = MemberFact("x", hsm.members[0].address, public_key_of(identity.certificate), "software")
+        record = hsm.tenant.signer.say(FactKind.MEMBER, b"hsm-x", member)
+        async with hsm.link(1, identity=identity, log_in=False) as stranger:
+
+            async def introduce_first(link, request, *arguments, **named):
+                if type(request) is BeginRotation:
+                    await hsm.cut(0, 1)
+                    await stranger.ask(Introduce(record), Done)
+                    await stranger.ask(ReadFacts(link_version=3), Facts)
+                return await ask(link, request, *arguments, **named)
+
+            monkeypatch.setattr(OfficerLink, "ask", introduce_first)
+            await begin(hsm)
+            await reconnect(hsm, 1)
+            assert list(hsm.running[1].sharing.members()) == ["hsm-a", "hsm-b"]
+            assert await code_of(stranger.ask(ReadFacts(link_version=3), Facts)) is HsmCode.NOT_ALLOWED
+
+
+async def test_a_member_that_starts_from_an_earlier_disk_has_missed_the_rotation(tmp_path):
+    async with hsm_cluster(tmp_path / "members", azs="abc") as hsm:
+        ciphertext, thief, data = await make_key(hsm, EARLIER), hsm.officer, hsm.configs[2].data
+        await hsm.stop(2)
+        shutil.copytree(data, tmp_path / "copy")
+        await hsm.start(2)
+        await hsm.until_all_serve()
+        async with hsm.link(0):
+            await rotate(hsm)
+        await hsm.stop(2)
+        await partition(hsm, [0, 1], [2])
+        shutil.rmtree(data)
+        shutil.copytree(tmp_path / "copy", data)
+        await hsm.start(2)
+        for request in (SetPassword("mallory", PASSWORD), DeleteKey(EARLIER)):
+            assert isinstance(await as_officer(thief, hsm.members[2], request), Spread)
+        await reconnect(hsm)
+        for place, node in hsm.running.items():
+            assert node.sharing.store.get(FactKind.USER, b"mallory") is None
+            assert await decrypts(hsm, EARLIER, ciphertext, place)
+
+
+async def begin_at_a_member_that_is_then_lost(hsm, **how):
+    adopt = hsm.running[0].sharing.adopt
+
+    async def cut_first(*arguments, **named):
+        await partition(hsm, [0], [1, 2])
+        await adopt(*arguments, **named)
+
+    hsm.running[0].sharing.adopt = cut_first
+    async with hsm.link(0):
+        await begin(hsm, **how)
+    await hsm.stop(0)
+
+
+async def test_the_officer_delivers_an_unfinished_rotation_under_the_quorum(tmp_path):
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        await require_two_of_three(hsm)
+        thief, asked = hsm.officer, []
+        await begin_at_a_member_that_is_then_lost(hsm, officer=officer_with(hsm, "alice", "bob"))
+        ciphertext = await make_key(hsm, EARLIER, 1)
+        request = DeliverRotation(hsm.tenant.rotations, hsm.tenant.members, is_complete=False)
+        assert (await as_officer(thief, hsm.members[1], request)).code is HsmCode.NOT_ALLOWED
+        with pytest.raises(ApprovalFailed):
+            await rotation.deliver_rotation(hsm.officer)
+        officer = officer_with(hsm, "alice", "bob", asked=asked)
+        await rotation.deliver_rotation(officer)
+        assert "have hsm-b replace its CA" in asked[0].challenges[0].command
+        await reconnect(hsm)
+        await officer.remove("hsm-a", force=True)
+        progress = await continue_rotation(officer, environment=hsm.environment)
+        assert (progress.is_complete, progress.set_aside) == (True, {})
+        assert await decrypts(hsm, EARLIER, ciphertext, 2)
+        assert (await as_officer(thief, hsm.members[2], ReadStatus())).code is HsmCode.NOT_ALLOWED
+
+
+async def test_a_survivor_that_missed_the_rotation_keeps_its_keys_and_grants_nothing(tmp_path):
+    async with application_cluster(tmp_path, azs="abcd") as cluster:
+        hsm = cluster.hsm
+        await cluster.user("web")
+        earlier, stolen = await make_key(hsm, EARLIER), copy.copy(hsm)
+        await partition(hsm, [0, 1], [2, 3])
+        async with hsm.link(0):
+            await rotate(hsm, remove=["hsm-d"], patience_s=0.3)
+        hsm.tenant = replace(hsm.tenant, is_rotating=False)
+        later = await make_key(hsm, LATER, 2)
+        for request in (
+            SetPassword("mallory", PASSWORD),
+            SetCryptoUser("web", "its own password", is_new=False),
+            RevokeCertificate("ab" * 16),
+        ):
+            assert isinstance(await as_officer(stolen.officer, hsm.members[2], request), Spread)
+        officer = hsm.officer
+        await hsm.stop(3)
+        await hsm.stop(1)
+        await officer.remove("hsm-b", force=True)
+        await hsm.stop(0)
+        await rotation.deliver_rotation(officer)
+        state = hsm.running[2].sharing
+        assert list(state.azs()) == ["hsm-a", "hsm-c"]
+        assert content_of(state.store.get(FactKind.USER, b"mallory"), UserFact).is_locked
+        assert content_of(state.store.get(FactKind.CRYPTO_USER, b"web"), CryptoUserFact).is_locked
+        assert any(state.store.of(FactKind.REVOCATION))
+        await officer.remove("hsm-a", force=True)
+        progress = await continue_rotation(officer, environment=hsm.environment)
+        assert (progress.waiting, progress.set_aside["hsm-c"].set_aside_listed) == ({}, (f"key {LATER.hex()}",))
+        await settle_set_aside_keys(officer, "hsm-c", keep=True)
+        assert await decrypts(hsm, EARLIER, earlier, 2)
+        assert await decrypts(hsm, LATER, later, 2)
+
+
+async def set_a_key_aside(hsm):
+    await partition(hsm, [0, 1], [2, 3])
+    async with hsm.link(0):
+        await rotate(hsm, remove=["hsm-d"], patience_s=0.3)
+    await make_key(hsm, LATER, 2)
+    await reconnect(hsm)
+    await continue_rotation(hsm.officer, environment=hsm.environment)
+
+
+async def test_deleting_a_key_erases_the_copy_that_is_set_aside(tmp_path):
+    async with hsm_cluster(tmp_path, azs="abcd") as hsm:
+        await set_a_key_aside(hsm)
+        assert any(kind is FactKind.KEY for kind, _ in hsm.running[2].sharing.store.set_aside)
+        await hsm.officer.update(DeleteKey(LATER))
+        await hsm.stop(2)
+        await hsm.start(2)
+        assert not any(kind is FactKind.KEY for kind, _ in hsm.running[2].sharing.store.set_aside)
+
+
+@pytest.mark.parametrize("checked", ["backup", "progress"])
+async def test_a_member_that_is_cut_off_again_does_not_hold_up_the_rotation(tmp_path, checked):
+    async with hsm_cluster(tmp_path, azs="abc") as hsm:
+        await partition(hsm, [0, 1], [2])
+        await begin(hsm)
+        await reconnect(hsm)
+        await partition(hsm, [0, 1], [2])
+        lines = []
+        progress = await continue_rotation(
+            hsm.officer, environment=hsm.environment, patience_s=1, progress=lines.append
+        )
+        assert progress.is_complete
+        if checked == "progress":
+            assert len(lines) == 3
+        else:
+            await fetch_backup(hsm.officer)
