@@ -1,10 +1,14 @@
-"""AWS managed policies (`arn:aws:iam::aws:policy/…`), reduced to the services that exist here: KMS, IAM and STS.
+"""AWS managed policies (`arn:aws:iam::aws:policy/…`), reduced to the services that exist here: KMS, IAM, STS and
+CloudTrail.
 
 `apply` evaluates these documents, so they are part of the replicated format. Changing one needs a new region version.
 """
 
 import json
+from collections.abc import Callable
 from typing import Final
+
+from keycluster.cluster.versions import KNOWN
 
 AWS: Final = "aws"
 """The account field of their ARNs."""
@@ -41,6 +45,30 @@ BUILT_IN: Final = {
     "job-function/ViewOnlyAccess": _allowing("iam:GetLoginProfile iam:List* kms:ListKeys kms:ListResourceTags"),
 }
 """The documents of the policies that allow or deny something here, by the part of their ARN after `policy/`."""
+
+REVISED_SINCE: Final = 4
+_READ_TRAIL: Final = "cloudtrail:Describe* cloudtrail:Get* cloudtrail:List* cloudtrail:LookupEvents"
+_LIST_TRAIL: Final = "cloudtrail:DescribeTrails cloudtrail:LookupEvents"
+OWN_READS: Final = (
+    "keycluster:GetIdentityAccess keycluster:GetKeyAccess keycluster:GetUsage keycluster:ListHsmClusters "
+    "keycluster:PreviewKeyPolicy keycluster:VerifyTrail"
+)
+"""Keycluster's own actions for auditors. No wildcard stands for them, so a new operation allows nobody more."""
+REVISED: Final = {
+    "AWSCloudTrail_FullAccess": _allowing(
+        "cloudtrail:* iam:GetRolePolicy iam:GetUser iam:ListRoles kms:CreateAlias kms:CreateKey kms:ListAliases "
+        "kms:ListKeys keycluster:VerifyTrail"
+    ),
+    "AWSCloudTrail_ReadOnlyAccess": _allowing(f"{_READ_TRAIL} keycluster:VerifyTrail"),
+    "ReadOnlyAccess": _allowing(
+        f"{_READ_IAM} {_READ_KMS} {_READ_TRAIL} sts:GetCallerIdentity sts:GetSessionToken {OWN_READS}"
+    ),
+    "SecurityAudit": _allowing(f"{_READ_IAM} {_READ_KMS} {_LIST_TRAIL} {OWN_READS}"),
+    "job-function/ViewOnlyAccess": _allowing(
+        f"iam:GetLoginProfile iam:List* kms:ListKeys kms:ListResourceTags {_LIST_TRAIL}"
+    ),
+}
+"""The documents that replace or extend `BUILT_IN` from `REVISED_SINCE` on."""
 ALLOWS_NOTHING: Final = _document(("Allow", "NotAction", "*"))
 
 
@@ -48,6 +76,10 @@ def is_aws_policy(arn: str) -> bool:
     return arn.split(":", 5)[2:5] == ["iam", "", AWS]
 
 
-def aws_policy_document(arn: str) -> str:
-    """Returns the policy's document. That of a policy which isn't built in allows nothing."""
-    return BUILT_IN.get(arn.partition(":policy/")[2], ALLOWS_NOTHING)
+def aws_policy_document(arn: str, version: Callable[[], int] = lambda: KNOWN.newest) -> str:
+    """Returns the policy's document in a region version. That of a policy which isn't built in allows nothing.
+
+    `version` is called only if it matters, because a cache must then depend on the region's row.
+    """
+    path = arn.partition(":policy/")[2]
+    return REVISED[path] if path in REVISED and version() >= REVISED_SINCE else BUILT_IN.get(path, ALLOWS_NOTHING)

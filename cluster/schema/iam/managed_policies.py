@@ -32,6 +32,7 @@ from keycluster.cluster.schema.iam.aws_policies import AWS, aws_policy_document,
 from keycluster.cluster.schema.iam.identities import PolicyRecord, Tags, user_row
 from keycluster.cluster.schema.operation import iam_operation
 from keycluster.cluster.schema.records import Record, StateReader, Table, decode_record, load
+from keycluster.cluster.schema.region.records import region_version
 from keycluster.cluster.schema.requests import principal_row
 from keycluster.cluster.types import AccountId, ClusterTime
 from keycluster.cluster.wire.errors import NoSuchEntityException
@@ -141,7 +142,7 @@ def aws_managed_policy(path_and_name: str) -> ManagedPolicyRecord:
 def load_default_version(state: StateReader, account: AccountId, arn: str) -> PolicyRecord | None:
     """Returns the document in effect for one of the account's policies or an AWS managed one. Its name is the ARN."""
     if is_aws_policy(arn):
-        return PolicyRecord(arn, aws_policy_document(arn))
+        return PolicyRecord(arn, aws_policy_document(arn, lambda: region_version(state)))
     found = load(state, Table.POLICY_DOCUMENTS, policy_row(account, arn), DocumentRecord)
     return PolicyRecord(arn, found.document) if found is not None and found.arn == arn else None
 
@@ -172,7 +173,7 @@ def load_version(state: StateReader, policy: ManagedPolicyRecord, number: int) -
     """Returns the document of a version that is in `policy.versions`."""
     if policy.account == AWS:
         arn = policy_arn("aws", policy)
-        return DocumentRecord(arn, aws_policy_document(arn))
+        return DocumentRecord(arn, aws_policy_document(arn, lambda: region_version(state)))
     found = load(state, Table.POLICY_VERSIONS, version_row(policy, number), DocumentRecord)
     if found is None:
         raise InvariantBroken(f"version {number} of the policy {policy.unique_id} has no document")

@@ -1,0 +1,56 @@
+"""The built-in managed policies allow what AWS's published ones do, among the actions that a region serves."""
+
+import json
+from fnmatch import fnmatchcase
+
+import pytest
+from moto.iam.aws_managed_policies import aws_managed_policies_data
+
+from keycluster.cluster.raft.messages import EntryKind, encode_version
+from keycluster.cluster.schema.iam.attachments import AttachUserPolicy
+from keycluster.cluster.schema.iam.aws_policies import BUILT_IN, OWN_READS, REVISED, REVISED_SINCE
+from keycluster.cluster.schema.operation import Plane
+from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire.access import GetIdentityAccessRequest
+from keycluster.node.operations.handlers.audit.trails import TRAIL_HANDLERS
+from tests.support.policy_region import PolicyRegion
+
+SERVED = {
+    action
+    for one in (*OPERATIONS.values(), *(each[0] for each in TRAIL_HANDLERS))
+    for action in (one.action, one.destination_action)
+    if action and one.plane is not Plane.OPERATOR
+}
+
+
+def listed(value):
+    return value if isinstance(value, list) else [value]
+
+
+def allowed(document):
+    found = set()
+    for statement in listed(document["Statement"]):
+        patterns = listed(statement.get("Action", statement.get("NotAction")))
+        named = {action for action in SERVED if any(fnmatchcase(action.lower(), each.lower()) for each in patterns)}
+        if statement["Effect"] == "Allow":
+            found |= named if "Action" in statement else SERVED - named
+    return found
+
+
+def test_they_match_the_published_policies_except_for_the_listed_actions():
+    published = {(one["Path"] + name)[1:]: one for name, one in json.loads(aws_managed_policies_data).items()}
+    for path, text in (BUILT_IN | REVISED).items():
+        own, of_aws = allowed(json.loads(text)), allowed(published[path]["Document"])
+        assert of_aws <= own, path
+        assert own - of_aws <= set(OWN_READS.split()), path
+
+
+@pytest.mark.parametrize("name", ["SecurityAudit", "ReadOnlyAccess"])
+def test_a_revised_policy_applies_once_the_version_rises(name):
+    region = PolicyRegion(version=REVISED_SINCE - 1)
+    auditor = region.user("auditor")
+    region.change(AttachUserPolicy("auditor", f"arn:aws:iam::aws:policy/{name}"))
+    assert not region.may(auditor, GetIdentityAccessRequest())
+    region.machine.apply_payload(encode_version(REVISED_SINCE), EntryKind.VERSION)
+    region.hear()
+    assert region.may(auditor, GetIdentityAccessRequest())
