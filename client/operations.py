@@ -76,6 +76,7 @@ _GET_KEY_ACCESS = reading("GetKeyAccess", access.GetKeyAccessResponse)
 _PREVIEW_KEY_POLICY = reading("PreviewKeyPolicy", access.PreviewKeyPolicyResponse)
 _GET_ROLE_ACCESS = reading("GetRoleAccess", access.GetRoleAccessResponse)
 _GET_IDENTITY_ACCESS = reading("GetIdentityAccess", access.GetIdentityAccessResponse)
+_GET_AUTHORIZATION_DETAILS = reading("GetAuthorizationDetails", access.GetAuthorizationDetailsResponse)
 _REGISTER_HSM_CLUSTER = changing("RegisterHsmCluster", hsm_clusters.RegisterHsmClusterResponse)
 _DEREGISTER_HSM_CLUSTER = changing("DeregisterHsmCluster", hsm_clusters.DeregisterHsmClusterResponse)
 _LIST_HSM_CLUSTERS = reading("ListHsmClusters", hsm_clusters.ListHsmClustersResponse)
@@ -961,6 +962,7 @@ class Operations(Calls):
         origin: str | None = None,
         custom_key_store_id: str | None = None,
         brief: bool | None = None,
+        detailed: bool | None = None,
         limit: int | None = None,
         marker: str | None = None,
         timeout: float | None = None,
@@ -975,6 +977,7 @@ class Operations(Calls):
             origin=origin,
             custom_key_store_id=custom_key_store_id,
             brief=brief,
+            detailed=detailed,
             limit=limit,
             marker=marker,
         )
@@ -1029,6 +1032,13 @@ class Operations(Calls):
         """Lists who can change the account's identities, or assume roles of other accounts (paginated)."""
         request = access.GetIdentityAccessRequest(marker=marker)
         return await self._call(_GET_IDENTITY_ACCESS, request, timeout)
+
+    async def get_authorization_details(
+        self, *, marker: str | None = None, timeout: float | None = None
+    ) -> access.GetAuthorizationDetailsResponse:
+        """Lists the account's users, roles and groups with their policies and access keys (paginated)."""
+        request = access.GetAuthorizationDetailsRequest(marker=marker)
+        return await self._call(_GET_AUTHORIZATION_DETAILS, request, timeout)
 
     async def register_hsm_cluster(
         self,

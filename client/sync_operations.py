@@ -904,6 +904,7 @@ class SyncOperations(BlockingMethods[Operations]):
         origin: str | None = None,
         custom_key_store_id: str | None = None,
         brief: bool | None = None,
+        detailed: bool | None = None,
         limit: int | None = None,
         marker: str | None = None,
         timeout: float | None = None,
@@ -919,6 +920,7 @@ class SyncOperations(BlockingMethods[Operations]):
                 origin=origin,
                 custom_key_store_id=custom_key_store_id,
                 brief=brief,
+                detailed=detailed,
                 limit=limit,
                 marker=marker,
                 timeout=timeout,
@@ -980,6 +982,12 @@ class SyncOperations(BlockingMethods[Operations]):
     ) -> access.GetIdentityAccessResponse:
         """Lists who can change the account's identities, or assume roles of other accounts (paginated)."""
         return self._run(lambda client: client.get_identity_access(marker=marker, timeout=timeout))
+
+    def get_authorization_details(
+        self, *, marker: str | None = None, timeout: float | None = None
+    ) -> access.GetAuthorizationDetailsResponse:
+        """Lists the account's users, roles and groups with their policies and access keys (paginated)."""
+        return self._run(lambda client: client.get_authorization_details(marker=marker, timeout=timeout))
 
     def register_hsm_cluster(
         self,

@@ -44,6 +44,11 @@ def shown_principal(state: StateReader, written: str, identity: str) -> str:
     return current_arn(state, written, identity) or identity
 
 
+def current_arns(state: StateReader, unique_ids: Iterable[tuple[str, str]]) -> dict[str, str]:
+    """Maps the ARNs in a stored policy to the current ones, and leaves out deleted users and roles."""
+    return {written: arn for written, unique_id in unique_ids if (arn := current_arn(state, written, unique_id))}
+
+
 def shown_policy(state: StateReader, policy: str, unique_ids: Iterable[tuple[str, str]]) -> str:
     """Returns a stored key policy or trust policy, with its principals as `shown_principal` gives them."""
     changed = {arn: shown for arn, unique_id in unique_ids if (shown := shown_principal(state, arn, unique_id)) != arn}

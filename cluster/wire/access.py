@@ -258,6 +258,8 @@ class SearchKeysRequest(Shape, frozen=True, kw_only=True):
     custom_key_store_id: Annotated[str, Length(1, 64)] | None = None
     brief: bool | None = None
     """Leaves out each key's summary and tags."""
+    detailed: bool | None = None
+    """Adds each key's policy, grants, rotation and last use."""
     limit: Annotated[int, Range(1, 1000)] | None = None
     """The default is 100. A page covers at most 10,000 keys, so it may have fewer matches than `limit`, or none, and
     still not be the last."""
@@ -279,6 +281,28 @@ class KeySummary(Shape, frozen=True, kw_only=True):
     custom_key_store_id: str | None = None
 
 
+class GrantSummary(Shape, frozen=True, kw_only=True):
+    grantee: str
+    """An ARN or a service principal."""
+    operations: tuple[str, ...]
+    is_constrained: bool = False
+
+
+class KeyDetails(Shape, frozen=True, kw_only=True):
+    policy: str
+    """The key policy as it was written."""
+    principals: dict[str, str]
+    """The current ARN of each user, role and session that the policy names. Deleted ones are absent."""
+    grants: tuple[GrantSummary, ...]
+    has_more_grants: bool = False
+    """If true, only ListGrants has all grants."""
+    multi_region_key_type: str = ""
+    is_rotating: bool = False
+    material_date: UnixSeconds | None = None
+    """The time at which the key got its current material."""
+    last_used_date: UnixSeconds | None = None
+
+
 class FoundKey(Shape, frozen=True, kw_only=True):
     key_id: str
     key_arn: str
@@ -288,6 +312,8 @@ class FoundKey(Shape, frozen=True, kw_only=True):
     """Absent without the permission `kms:DescribeKey` on this key."""
     tags: dict[str, str] | None = None
     """Absent without the permission `kms:ListResourceTags` on this key."""
+    details: KeyDetails | None = None
+    """Also needs `kms:GetKeyPolicy`, `kms:ListGrants`, `kms:GetKeyRotationStatus` and `kms:GetKeyLastUsage` on it."""
 
 
 class SearchKeysResponse(Shape, frozen=True, kw_only=True):
@@ -297,6 +323,53 @@ class SearchKeysResponse(Shape, frozen=True, kw_only=True):
     """The number of keys that this page covers, matching or not."""
     next_marker: str | None = None
     """Absent on the last page."""
+
+
+class GetAuthorizationDetailsRequest(Shape, frozen=True, kw_only=True):
+    marker: ReferenceText | None = None
+    """The previous response's `next_marker`."""
+
+
+class AccessKeyDetails(Shape, frozen=True, kw_only=True):
+    access_key_id: str
+    is_active: bool
+    creation_date: UnixSeconds
+    last_used_date: UnixSeconds | None = None
+
+
+class IdentityDetails(Shape, frozen=True, kw_only=True):
+    """A user, role or group."""
+
+    arn: str
+    unique_id: str
+    policies: dict[str, str]
+    """The inline policies, by name."""
+    attached: tuple[str, ...] = ()
+    """The ARNs of the attached managed policies."""
+    boundary: str = ""
+    tags: dict[str, str] | None = None
+    groups: tuple[str, ...] = ()
+    """The unique ids of a user's groups."""
+    access_keys: tuple[AccessKeyDetails, ...] = ()
+    trust_policy: str = ""
+    """A role's trust policy as it was written."""
+    principals: dict[str, str] | None = None
+    """The current ARN of each user, role and session that the trust policy names. Deleted ones are absent."""
+
+
+class GetAuthorizationDetailsResponse(Shape, frozen=True, kw_only=True):
+    identities: tuple[IdentityDetails, ...]
+    policies: dict[str, str]
+    """The documents of managed policies, by ARN. Each that is in use is on some page."""
+    root_arn: str
+    region: str
+    time: UnixSeconds
+    tracking_start_date: UnixSeconds | None = None
+    """The time since which the region records the last use of keys. Absent if it doesn't yet."""
+    tracks_access_keys: bool = False
+    organisation_id: str = ""
+    organisation_path: str = ""
+    next_marker: str | None = None
 
 
 class ListRoleSessionsRequest(Shape, frozen=True, kw_only=True):

@@ -23,6 +23,7 @@ from keycluster.console.forms import BadInput, parse_fields, read_form
 from keycluster.console.login import Login
 from keycluster.console.page import Handler, Page, PageRoute, Section
 from keycluster.console.regions import ROUTE_PREFIX, path_in, without_region
+from keycluster.console.review_jobs import ReviewJobs
 from keycluster.console.security import SecurityMiddleware, tokens_match
 from keycluster.console.sessions import Session, Sessions
 from keycluster.console.settings import Settings
@@ -45,7 +46,7 @@ def sections() -> list[Section]:
     return sorted((section for section in found if section is not None), key=lambda section: section.order)
 
 
-def build_app(settings: Settings, sessions: Sessions, login: Login) -> ASGIApp:
+def build_app(settings: Settings, sessions: Sessions, login: Login, reviews: ReviewJobs) -> ASGIApp:
     found = sections()
     dispatcher = Dispatcher(settings, sessions, login, [section for section in found if section.icon])
     # Fixed segments come first, so that /keys/new isn't taken for the key "new".
@@ -68,7 +69,9 @@ def build_app(settings: Settings, sessions: Sessions, login: Login) -> ASGIApp:
             for each in page_routes
         ),
     ]
-    return SecurityMiddleware(Starlette(routes=routes), settings)
+    app = Starlette(routes=routes)
+    app.state.reviews = reviews
+    return SecurityMiddleware(app, settings)
 
 
 async def _static(request: Request) -> Response:

@@ -11,6 +11,7 @@ import trio
 
 from keycluster.console.app import build_app
 from keycluster.console.login import Login
+from keycluster.console.review_jobs import ReviewJobs
 from keycluster.console.sessions import Sessions
 from keycluster.console.settings import Settings
 
@@ -27,7 +28,8 @@ class Console:
     def __init__(self, settings: Settings) -> None:
         self.sessions = Sessions(settings)
         self.login = Login(settings, self.sessions)
-        self._app = build_app(settings, self.sessions, self.login)
+        self._reviews = ReviewJobs()
+        self._app = build_app(settings, self.sessions, self.login, self._reviews)
 
     async def serve(
         self,
@@ -48,5 +50,6 @@ class Console:
             config.certfile, config.keyfile = str(tls.certificate), str(tls.key)
         async with trio.open_nursery() as nursery:
             nursery.start_soon(self.sessions.run)
+            await nursery.start(self._reviews.run)
             await nursery.start(hypercorn.trio.serve, cast(Any, self._app), config)
             task_status.started()

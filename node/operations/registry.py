@@ -14,6 +14,7 @@ from keycluster.node.operations.handlers.audit import digests, lookup, spools, u
 from keycluster.node.operations.handlers.iam import (
     absent_resources,
     attachments,
+    authorization_details,
     boundaries,
     groups,
     identity_analysis,
@@ -87,6 +88,7 @@ HANDLERS: Final = handler_table(
     services.HANDLERS,
     simulation.HANDLERS,
     identity_analysis.HANDLERS,
+    authorization_details.HANDLERS,
     absent_resources.HANDLERS,
     lookup.HANDLERS,
     usage.HANDLERS,

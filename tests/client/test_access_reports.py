@@ -10,17 +10,11 @@ from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
 from tests.support.full import FULL
 from tests.support.identity_machine import trust_policy, web_trust_policy
 from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, policy
-from tests.support.random_accounts import ADMIN, PROVIDER, RandomAccounts, RegionClient
+from tests.support.random_accounts import ADMIN, PROVIDER, RandomAccounts, RegionClient, entries_for
 
 BATCHES, BATCH_SIZE = (20, 25) if FULL else (1, 25)
 RED = {"StringEquals": {"kms:EncryptionContext:team": "red"}}
 OFFICE = {"IpAddress": {"aws:SourceIp": "192.0.2.0/24"}}
-
-
-def entries_for(arn):
-    """Returns the entries that may stand for a principal."""
-    role = arn.replace(":sts:", ":iam:").replace(":assumed-role/", ":role/").rpartition("/")[0]
-    return {arn, role} | ({OTHER_ROOT, "*"} if OTHER_ACCOUNT in arn else set())
 
 
 def is_covered(origin, listed):

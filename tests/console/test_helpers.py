@@ -6,9 +6,9 @@ import pytest
 from hypothesis import given, settings
 from hypothesis import strategies as st
 
+from keycluster.client.csv_cells import csv_cell
 from keycluster.console import login_limit
 from keycluster.console.charts import LABELS_MAX, column_chart
-from keycluster.console.csv_export import csv_cell
 from keycluster.console.formatting import cli, url
 from keycluster.console.forms import BadInput, Fields, parse_fields
 from keycluster.console.login import local_path

@@ -13,7 +13,7 @@ from keycluster.cluster.schema.iam.roles import UpdateAssumeRolePolicy
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire import operations as wire
 from tests.support.context_on_memory import ACCOUNT, OTHER_ACCOUNT
-from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, deny, from_address, policy
+from tests.support.policy_region import OTHER_ROOT, ROOT, PolicyRegion, allow, code_of, deny, from_address, policy
 from tests.support.token_issuer import SUBJECT, URL
 
 ISSUER = URL.removeprefix("https://")
@@ -34,6 +34,20 @@ OF_CALLERS = (
 )
 OF_KEYS = (*OF_CALLERS, *[{"StringEquals": {"kms:EncryptionContext:team": "red"}}] * 3)
 OF_ROLES = (*OF_CALLERS, {"StringEquals": {"sts:RoleSessionName": "named"}})
+BY_KEY = (
+    {"StringEquals": {"aws:ResourceTag/team": "red"}},
+    {"StringNotEquals": {"aws:ResourceTag/Team": ["red", "green"]}},
+    {"StringEqualsIfExists": {"aws:ResourceTag/team": "${aws:PrincipalTag/team}"}},
+    {"StringLike": {"aws:ResourceTag/name": "key1*"}},
+    {"StringEqualsIgnoreCase": {"aws:ResourceTag/name": "KEY2"}},
+    {"Null": {"aws:ResourceTag/team": "true"}},
+    {"ForAnyValue:StringLike": {"kms:ResourceAliases": ["alias/app/*", "alias/db/3"]}},
+    {"ForAllValues:StringNotLike": {"kms:ResourceAliases": "alias/db/?"}},
+    {"Bool": {"kms:MultiRegion": "true"}},
+    {"StringEquals": {"kms:KeyUsage": "SIGN_VERIFY", "aws:RequestedRegion": "us-east-1"}},
+)
+SIGNING = {"key_spec": "ECC_NIST_P256", "key_usage": "SIGN_VERIFY"}
+AUDITED = allow(["kms:Describe*", "kms:Get*", "kms:List*", "kms:PutKeyPolicy"], ROOT)
 
 
 class RegionClient:
@@ -47,6 +61,9 @@ class RegionClient:
         self.preview_key_policy = partial(send, access.PreviewKeyPolicyRequest)
         self.get_role_access = partial(send, access.GetRoleAccessRequest)
         self.get_identity_access = partial(send, access.GetIdentityAccessRequest)
+        self.get_authorization_details = partial(send, access.GetAuthorizationDetailsRequest)
+        self.search_keys = partial(send, access.SearchKeysRequest)
+        self.list_grants = partial(send, wire.ListGrantsRequest)
 
     def paginate(self, method, **fields):
         return AsyncPages(partial(method, **fields))
@@ -125,6 +142,35 @@ class RandomAccounts:
             statements.append(allow("sts:AssumeRoleWithWebIdentity", {"Federated": PROVIDER}, Condition=condition))
         return policy(*({name: value for name, value in each.items() if name != "Resource"} for each in statements))
 
+    def add_keys(self, count):
+        """Adds keys that share few policies, and identity policies that tell keys apart in every possible way."""
+        draw, region, keys = self.draw, self.region, [self.key]
+        delegating = [allow("kms:*", ROOT), allow("kms:Decrypt", ROOT, Condition=draw.choice(BY_KEY[:6]))]
+        policies = [[draw.choice(delegating), *(self.key_statement() for _ in range(size))] for size in (0, 0, 1, 2)]
+        for number in range(count):
+            values = {"team": draw.choice(["red", "blue", "", None]), "name": f"key{number}"}
+            tags = tuple(wire.Tag(tag_key=name, tag_value=value) for name, value in values.items() if value is not None)
+            keys.append(key := region.key(tags=tags, **draw.choice([{}, {}, {"multi_region": True}, SIGNING])))
+            for name in draw.sample(["app", "db"], draw.randint(0, 2)):
+                region.ask(wire.CreateAliasRequest(alias_name=f"alias/{name}/{number}", target_key_id=key))
+            for _ in range(draw.choice([0, 0, 0, 1, 10])):
+                constraints = draw.choice([None, wire.GrantConstraints(encryption_context_subset=CONTEXTS[1])])
+                fields = {"grantee_principal": draw.choice(self._names), "constraints": constraints}
+                code_of(region.ask, wire.CreateGrantRequest(key_id=key, operations=("Decrypt",), **fields))
+            resource = {"Resource": draw.choice(["*", "*", key, keys[0]])}
+            statements = [each | resource for each in draw.choice(policies)]
+            region.ask(wire.PutKeyPolicyRequest(key_id=key, policy=policy(AUDITED, *statements)))
+        for arn in (*(user.principal for user in self.users), *self.roles):
+            statements = [self._statement(["kms:Decrypt", "kms:Sign"], BY_KEY) for _ in range(2)]
+            for each in statements:
+                patterns = [*keys, *(f"arn:aws:kms:*:*:key/{key.rpartition('/')[2]}" for key in keys), "*", "*"]
+                patterns += ["arn:aws:kms:*:*:key/mrk-*", "arn:aws:kms:*:*:alias/app", "arn:aws:kms:*:*:*1*"]
+                del each["Resource"]
+                each["NotResource" if draw.random() < 0.25 else "Resource"] = draw.sample(patterns, 3)
+            kind = PutUserPolicy if ":user/" in arn else PutRolePolicy
+            self._change(arn, kind(_name(arn), "keys", policy(*statements)))
+        return keys
+
     def key_statement(self):
         statement = self._statement("kms:Decrypt", OF_KEYS, has_principal=True)
         if statement["Effect"] == "Deny" and statement["Principal"] != "*" and self.draw.random() < 0.2:
@@ -178,6 +224,12 @@ class RandomAccounts:
             for address in ADDRESSES
             for blob, context in zip(self._blobs, CONTEXTS, strict=True)
         )
+
+
+def entries_for(arn):
+    """Returns the entries that may stand for a principal."""
+    role = arn.replace(":sts:", ":iam:").replace(":assumed-role/", ":role/").rpartition("/")[0]
+    return {arn, role} | ({OTHER_ROOT, "*"} if OTHER_ACCOUNT in arn else set())
 
 
 def _name(arn):

@@ -11,7 +11,7 @@ Anything else is conditional. That includes conditions that contradict each othe
 """
 
 import json
-from collections.abc import Callable, Mapping, Sequence
+from collections.abc import Callable, Iterator, Mapping, Sequence
 from dataclasses import replace as replace_field
 from functools import cache, partial
 from typing import Any, Final, NamedTuple
@@ -151,6 +151,15 @@ class LoadedPrincipal(NamedTuple):
     grants: Mapping[str, GrantBounds]
 
 
+class EvaluatedTest(NamedTuple):
+    test: Test
+    written: tuple[str, Any]
+    """Its name and its values in the policy's text."""
+    holds: bool
+    is_of_resource: bool
+    """Whether it is in the resource's policy."""
+
+
 class _Deferred:
     """Replaces the tests of a rule, and lets the analysis choose their outcome."""
 
@@ -279,7 +288,7 @@ class PrincipalAnalysis:
         )
         self._testing = Meter(2 * DECISION_STEPS_MAX)
         self._open: dict[tuple[_Deferred, frozenset[str]], frozenset[int]] = {}
-        self._outcomes: dict[int, bool] = {}
+        self._outcomes: dict[int, tuple[_Deferred, int, bool]] = {}
         self._decisions: dict[tuple[object, ...], tuple[AccessDecision, list[Rules]]] = {}
         # The assumptions of the current run of `decide`, and the open rules that it has consulted.
         self._denies_match = False
@@ -437,15 +446,23 @@ class PrincipalAnalysis:
             if not self._on.may_match(patterns, question.action, question.principal):
                 return False
         open_tests = self._open_tests(deferred, question.action)
-        return all(place in open_tests or self._holds(test, question) for place, test in enumerate(deferred.rule.tests))
+        return all(
+            place in open_tests or self._holds(deferred, place, question) for place in range(len(deferred.rule.tests))
+        )
 
-    def _holds(self, test: Test, question: AccessRequest) -> bool:
-        # A test that isn't open has the same outcome for all actions.
+    def _holds(self, deferred: _Deferred, place: int, question: AccessRequest) -> bool:
+        test = deferred.rule.tests[place]  # One that isn't open has the same outcome for all actions.
         if id(test) not in self._outcomes:
             if self._testing.used > 2 * DECISION_STEPS_MAX:
                 raise OverBudget
-            self._outcomes[id(test)] = test.holds(question, self._testing)
-        return self._outcomes[id(test)]
+            self._outcomes[id(test)] = deferred, place, test.holds(question, self._testing)
+        return self._outcomes[id(test)][2]
+
+    def evaluated_tests(self) -> Iterator[EvaluatedTest]:
+        """Yields the tests that the decisions so far depend on, apart from the open ones."""
+        for deferred, place, holds in self._outcomes.values():
+            written = self._all_written_tests(deferred)[place]
+            yield EvaluatedTest(deferred.rule.tests[place], written, holds, deferred.policy is self._on.policy)
 
     def _open_tests(self, deferred: _Deferred, action: str) -> frozenset[int]:
         """Returns the positions of a rule's open tests."""
@@ -472,13 +489,17 @@ class PrincipalAnalysis:
 
     def _written_tests(self, deferred: _Deferred, action: str) -> list[tuple[str, Any]]:
         """Returns the name and the values of each open test, in the order of the statement's text."""
+        written = self._all_written_tests(deferred)
+        return [written[place] for place in sorted(self._open_tests(deferred, action))]
+
+    def _all_written_tests(self, deferred: _Deferred) -> list[tuple[str, Any]]:
         statement = self._source(deferred)
         block = statement.get("Condition", {})
         written = [(f"{key} {operator}", values) for operator, keys in block.items() for key, values in keys.items()]
         if isinstance(deferred.rule.tests[0], Resources):
             element = "NotResource" if "NotResource" in statement else "Resource"
             written.insert(0, (f"the {self._on.noun} matches {element}", statement[element]))
-        return [written[place] for place in sorted(self._open_tests(deferred, action))]
+        return written
 
     def _condition(self, deferred: _Deferred, action: str) -> AccessCondition:
         verdict, written = deferred.rule.verdict, self._written_tests(deferred, action)[:QUOTED_TESTS_MAX]

@@ -153,18 +153,18 @@ class Candidates:
             return self._service(entry.arn)
         if _account_of(entry.arn) == self.account:
             return self._own(entry.identity)
-        return self._foreign(entry.arn, entry.identity)
+        return foreign_candidate(entry.arn, entry.identity, self._partition)
 
     def caller(self, account: str, principal_id: str) -> Candidate | None:
         """Returns the principal that an audit record names, or None if it has been deleted."""
         if account == self.account:
             return self._own(principal_id)
         if principal_id == account:
-            return self._foreign(root(account, self._partition).arn, account)
+            return foreign_candidate(root(account, self._partition).arn, account, self._partition)
         unique_id, _, name = principal_id.partition(":")
         known = self._named.get(unique_id, "")
         unknown = f"arn:{self._partition}:iam::{account}:{'role' if name else 'user'}/{unique_id}"
-        return self._foreign(known if _account_of(known) == account else unknown, principal_id)
+        return foreign_candidate(known if _account_of(known) == account else unknown, principal_id, self._partition)
 
     def _own(self, identity: str) -> Candidate | None:
         state, account, partition = self._state, self.account, self._partition
@@ -199,17 +199,19 @@ class Candidates:
         principal = as_service(root(service.account, self._partition), name)
         return Candidate(name, "service principal", principal)
 
-    def _foreign(self, arn: str, identity: str) -> Candidate:
-        if identity == EVERYBODY:
-            return Candidate(EVERYBODY, "anyone", root("unlisted", self._partition))
-        account, (unique_id, _, name) = _account_of(arn), identity.partition(":")
-        if identity == account:
-            return Candidate(arn, "account", root(account, self._partition))
-        if ":user/" in arn:
-            return Candidate(arn, "external", user(arn, unique_id))
-        role = arn if ":iam:" in arn else f"arn:{self._partition}:iam::{account}:role/{arn.split('/')[1]}"
-        principal = replace(session(role, unique_id, name or ANY_SESSION), arn=arn)
-        return Candidate(arn, "external", principal)
+
+def foreign_candidate(arn: str, identity: str, partition: str) -> Candidate:
+    """Returns another account's principal. `identity` has the form of `Principal.itself`."""
+    if identity == EVERYBODY:
+        return Candidate(EVERYBODY, "anyone", root("unlisted", partition))
+    account, (unique_id, _, name) = _account_of(arn), identity.partition(":")
+    if identity == account:
+        return Candidate(arn, "account", root(account, partition))
+    if ":user/" in arn:
+        return Candidate(arn, "external", user(arn, unique_id))
+    role = arn if ":iam:" in arn else f"arn:{partition}:iam::{account}:role/{arn.split('/')[1]}"
+    principal = replace(session(role, unique_id, name or ANY_SESSION), arn=arn)
+    return Candidate(arn, "external", principal)
 
 
 def named_in(text: str, document: Document, unique_ids: Sequence[tuple[str, str]], partition: str) -> dict[str, str]:

@@ -17,7 +17,7 @@ from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.policies import Policy, Principal
 from keycluster.cluster.policies.budget import DECISION_STEPS_MAX, Meter, OverBudget
 from keycluster.cluster.policies.conditions import Resources
-from keycluster.cluster.schema.iam.identities import RoleRecord, role_arn
+from keycluster.cluster.schema.iam.identities import Tags
 from keycluster.cluster.wire.access import ASSUME_ROLE, DENIED, AccessDecision
 
 ANALYSIS_STEPS: Final = 30_000
@@ -80,9 +80,9 @@ class RoleAnalysis(ResourceAnalysis):
     noun, policy_name = "role", "the trust policy"
     policy: Policy
 
-    def __init__(self, partition: str, role: RoleRecord, policy: Policy, work: Work) -> None:
-        super().__init__(role_arn(partition, role), role.account, policy, role.trust_policy, work)
-        self._tags = {**named_values("aws:ResourceTag", role.tags), **named_values("iam:ResourceTag", role.tags)}
+    def __init__(self, arn: str, tags: Tags, policy: Policy, text: str, work: Work) -> None:
+        super().__init__(arn, owner_of(arn), policy, text, work)
+        self._tags = {**named_values("aws:ResourceTag", tags), **named_values("iam:ResourceTag", tags)}
 
     def decision(self, loaded: LoadedPrincipal, subject: Subject) -> AccessDecision | None:
         """Returns None if the principal can't assume the role."""

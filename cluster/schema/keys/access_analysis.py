@@ -45,4 +45,13 @@ DECLARATIONS: Final = (
         recorded=("marker",),
         resources=(),
     ),
+    read(
+        native_operation(
+            "GetAuthorizationDetails",
+            "Lists the account's users, roles and groups with their policies and access keys (paginated).",
+            action="iam:GetAccountAuthorizationDetails",
+        ),
+        recorded=("marker",),
+        resources=(),
+    ),
 )

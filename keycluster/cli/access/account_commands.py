@@ -8,6 +8,7 @@ import argparse
 from collections import Counter
 from typing import TYPE_CHECKING, Any
 
+from keycluster.cli.access import account_review
 from keycluster.cli.common.connection import region_command, with_client
 from keycluster.cli.common.listings import all_access_keys, all_services
 from keycluster.cli.common.nouns import noun
@@ -20,6 +21,7 @@ if TYPE_CHECKING:
 def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     accounts = noun(commands, "account")
     region_command(accounts, "list", "list accounts with their numbers of keys and access keys (operators only)", _list)
+    account_review.add_to(accounts)
 
 
 def _list(options: argparse.Namespace, output: Output) -> None:

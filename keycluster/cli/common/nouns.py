@@ -8,7 +8,7 @@ _SUMMARIES: Final = {
     "region": "create, restore, link and administer regions",
     "key": "create, inspect and manage KMS keys",
     "data": "encrypt, decrypt, sign and verify",
-    "account": "list accounts, and manage their quotas and organisations",
+    "account": "review access, list accounts, and manage their quotas and organisations",
     "audit": "search and verify the audit trail, and report usage",
     "test": "benchmark Keycluster, or search it for bugs",
 }

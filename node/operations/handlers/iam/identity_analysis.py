@@ -67,7 +67,10 @@ def _load_roles(
 
     def analyse() -> tuple[tuple[access.PrincipalAccess, ...], Cursor | None]:
         analysis = PageAnalysis()
-        each = (RoleAnalysis(partition, role, policy, analysis.work) for role, policy in roles)
+        each = (
+            RoleAnalysis(role_arn(partition, role), role.tags, policy, role.trust_policy, analysis.work)
+            for role, policy in roles
+        )
         by_arn = {one.arn: one for one in each}
 
         def row(loaded: LoadedPrincipal, subject: Subject) -> Row:

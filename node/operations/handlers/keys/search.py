@@ -1,8 +1,8 @@
 """The handler of `SearchKeys`, which scans the account's keys in the order of their ids.
 
-It reveals only what ListKeys, ListAliases, DescribeKey and ListResourceTags would. A filter never matches on data that
-the caller may not read, and a hidden match doesn't affect where a page ends: after `limit` matches, `PAGE_BYTES` or
-`PAGE_STEPS` of them, `PAGE_KEYS` keys, or `PAGE_EXCESS_BYTES`. The last reveals the rough total size of large keys.
+It reveals only what the caller could read with other operations. A filter never matches on data that the caller may
+not read, and a hidden match doesn't affect where a page ends: after `limit` matches, `PAGE_BYTES` or `PAGE_STEPS` of
+them, `PAGE_KEYS` keys, or `PAGE_EXCESS_BYTES`. The last reveals the rough total size of large keys.
 
 There is no index. A test on a row's stored bytes rules out most keys before they are authenticated and decoded. The
 scan runs in short slices, and bypasses the caches of rows and decisions, so that it doesn't slow down the data plane.
@@ -30,16 +30,17 @@ from keycluster.cluster.schema.limits import ALIAS_PREFIX, RESERVED_ALIAS_PREFIX
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.keys.descriptions import key_metadata
 from keycluster.cluster.types import KeyId
-from keycluster.cluster.wire.access import FoundKey, KeySummary, SearchKeysRequest, SearchKeysResponse
+from keycluster.cluster.wire.access import FoundKey, KeyDetails, KeySummary, SearchKeysRequest, SearchKeysResponse
 from keycluster.cluster.wire.errors import AccessDeniedException, ValidationException
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.slow import Cost, SliceDone, authorised_once, in_thread
+from keycluster.node.operations.handlers.keys.details import DETAIL_ACTIONS, key_details
 from keycluster.node.operations.handlers.pagination import Listing, give, take
 
 LIMIT_DEFAULT: Final = 100
 PAGE_KEYS: Final = 10_000
 PAGE_BYTES: Final = 256 << 10
-"""A page ends once its matches have this size. One more match, at most 130 kB, still fits into a frame."""
+"""A page ends once its matches have this size. One more match, at most 250 kB, still fits into a frame."""
 ORDINARY_ROW_BYTES: Final = 4 << 10
 PAGE_EXCESS_BYTES: Final = 512 << 10
 """A page ends once the rows that it has read exceed the ordinary size by this much together, whatever the filters."""
@@ -88,6 +89,7 @@ class _LoadedKey(NamedTuple):
     """None if the caller may read everything without a decision."""
     describing_grant: str
     likely_steps: int
+    details: KeyDetails | None
 
 
 @dataclass(slots=True)
@@ -187,7 +189,7 @@ def _load_slice(call: Invocation, request: SearchKeysRequest, progress: _Progres
     subject = node.authoriser.subject(call.caller)
     principal, deciding = subject.principal, 2 * _steps_of(subject)
     contexts = ContextLoader(node.authoriser.sender(call.caller))
-    for _ in range(min(SLICE_CANDIDATES, len(progress.candidates))):
+    for _ in range(min(SLICE_CANDIDATES // (2 if request.detailed else 1), len(progress.candidates))):
         position, key_id = progress.candidates.pop()
         record = load_key(node.view, KeyId(key_id))
         # The key may have been deleted since the scan, whose index rows weren't authenticated either.
@@ -202,7 +204,8 @@ def _load_slice(call: Invocation, request: SearchKeysRequest, progress: _Progres
             grant = allowing_grant(partial(grantee_in, node.view), record.key_id, principal, use("kms:DescribeKey"))
         arn = key_arn(region, record.account, record.key_id)
         steps = deciding + likely_read_steps(record.policy or "")
-        progress.loaded.append(_LoadedKey(position, record, arn, summary, context, grant, steps))
+        details = key_details(call, record) if request.detailed and not request.brief else None
+        progress.loaded.append(_LoadedKey(position, record, arn, summary, context, grant, steps, details))
 
 
 def _test(call: Invocation, request: SearchKeysRequest, progress: _Progress, *, lists_aliases: bool) -> list[_Tested]:
@@ -323,7 +326,9 @@ def _match(
     if request.brief:
         return FoundKey(key_id=record.key_id, key_arn=arn, aliases=aliases)
     listed = None if tags is None else dict(tags)
-    return FoundKey(key_id=record.key_id, key_arn=arn, aliases=aliases, summary=summary, tags=listed)
+    is_readable = key.details is not None and summary is not None and tags is not None
+    details = key.details if is_readable and all(map(may, DETAIL_ACTIONS)) else None
+    return FoundKey(key_id=record.key_id, key_arn=arn, aliases=aliases, summary=summary, tags=listed, details=details)
 
 
 def _has_text(text: str, key_id: str, aliases: tuple[str, ...]) -> bool:

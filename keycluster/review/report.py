@@ -1,0 +1,176 @@
+"""Derives an access review's findings from a snapshot."""
+
+from collections import defaultdict
+from collections.abc import Iterator, Mapping, Sequence
+from datetime import UTC, datetime
+from functools import cache, partial
+from typing import Final
+
+from keycluster.client.access_paths import OUTSIDE
+from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
+from keycluster.cluster.policies import Policy
+from keycluster.cluster.policies.trust import trust_problem
+from keycluster.cluster.schema.keys.records import AWS_KMS
+from keycluster.cluster.wire.access import AccessDecision, IdentityDetails
+from keycluster.review.findings import (
+    KINDS,
+    NOT_COVERED,
+    AccessReview,
+    Finding,
+    KeyGroup,
+    PrincipalKeys,
+    Thresholds,
+)
+from keycluster.review.indirect import RoleChains
+from keycluster.review.key_sets import members
+from keycluster.review.permissions import KeyPermissions
+from keycluster.review.principals import Parties
+from keycluster.review.snapshot import Progress, Snapshot
+
+DAY_S: Final = 86_400
+_UNREADABLE: Final = (
+    "it needs kms:ListAliases, and on the key kms:DescribeKey, kms:ListResourceTags, kms:GetKeyPolicy, kms:ListGrants, "
+    "kms:GetKeyRotationStatus and kms:GetKeyLastUsage, at a node of release 0.4.0 or later"
+)
+
+
+def review_account(snapshot: Snapshot, thresholds: Thresholds, progress: Progress) -> AccessReview:
+    """Blocking: it takes seconds for a large account. An exception from `progress` ends it."""
+    parties, findings, trusts = Parties(snapshot), list[Finding](), {}
+    on_keys = KeyPermissions(parties)
+    for number, key in enumerate(snapshot.keys):
+        progress(f"Compiled {number:,} of {len(snapshot.keys):,} key policies")
+        on_keys.add(key)
+    for number, (role, policy, decisions) in enumerate(parties.trusts()):
+        progress(f"Analysed {number:,} trust policies")
+        trusts[role.unique_id] = decisions
+        findings += _trust_findings(role, policy, decisions, parties)
+    direct = {}
+    for number, identity in enumerate(parties.by_identity):
+        progress(f"Analysed {number:,} of {len(parties.by_identity):,} principals")
+        direct[identity] = on_keys.of(identity)
+    chains, principals, outside = RoleChains(parties, trusts, direct), [], defaultdict(list)
+    arns = cache(partial(_arns, [key.arn for key in snapshot.keys]))
+    for number, (identity, party) in enumerate(parties.by_identity.items()):
+        progress(f"Followed the roles of {number:,} of {len(parties.by_identity):,} principals")
+        indirect, groups = chains.of(identity), []
+        for permissions in (direct[identity], indirect.permissions):
+            for allowed, conditional, keys in permissions.groups():
+                listed, is_inverted = arns(keys)
+                group = KeyGroup(
+                    allowed=allowed, conditional=conditional, is_indirect=permissions is indirect.permissions,
+                    count=keys.bit_count(), keys=listed, is_inverted=is_inverted,
+                )  # fmt: skip
+                groups.append(group)
+                for place in members(keys) if party.type in OUTSIDE else ():
+                    outside[place].append((party.arn, group))
+        count = (direct[identity].keys | indirect.permissions.keys).bit_count()
+        if count or party.type not in OUTSIDE:
+            keys_of = partial(PrincipalKeys, principal=party.arn, type=party.type, roles=indirect.roles)
+            principals.append(keys_of(count=count, groups=tuple(groups)))
+    findings += [*_sharing_findings(snapshot, outside), *_key_findings(snapshot, thresholds)]
+    findings += _credential_findings(snapshot, thresholds)
+    findings += [Finding(kind="unreviewed-key", subject=key.key_arn, detail=_UNREADABLE) for key in snapshot.unreadable]
+    aliases = [
+        *((key.arn, key.aliases) for key in snapshot.keys),
+        *((k.key_arn, k.aliases) for k in snapshot.unreadable),
+    ]
+    return AccessReview(
+        account=snapshot.account_id,
+        region=snapshot.account.region,
+        time=snapshot.account.time,
+        thresholds=thresholds,
+        key_count=len(snapshot.keys),
+        aliases={arn: names for arn, names in aliases if names},
+        findings=tuple(sorted(findings, key=lambda finding: list(KINDS).index(finding.kind))),
+        principals=tuple(sorted(principals, key=lambda each: (each.type not in OUTSIDE, -each.count, each.principal))),
+        left_out=tuple(_left_out(snapshot, thresholds, is_inconsistent=parties.is_inconsistent)),
+        not_covered=NOT_COVERED,
+    )
+
+
+def _arns(arns: Sequence[str], keys: int) -> tuple[tuple[str, ...], bool]:
+    """Returns the keys' ARNs and False or, if that is much shorter, the other keys' and True."""
+    is_inverted = keys.bit_count() > max(len(arns) // 2, 10)
+    return tuple(arns[place] for place in members(~keys & (1 << len(arns)) - 1 if is_inverted else keys)), is_inverted
+
+
+def _trust_findings(
+    role: IdentityDetails, policy: Policy, decisions: Mapping[str, AccessDecision], parties: Parties
+) -> Iterator[Finding]:
+    if problem := trust_problem(policy.document):
+        yield Finding(kind="open-trust", subject=role.arn, detail=problem)
+    for identity, decision in decisions.items():
+        party, tests = parties.by_identity[identity], [one for one in decision.conditions if one.statement]
+        is_linked = parties.by_identity[role.unique_id].type == "service"
+        if party.type not in OUTSIDE or (party.type == "service principal" and is_linked):
+            continue
+        who = {"anyone": "Every account", "provider": f"Tokens from {party.arn.partition('/')[2]}"}.get(party.type)
+        terms = "".join(f", {'if' if one.effect == 'Allow' else 'unless'} {one.text}" for one in tests)
+        is_unrestricted = all(one.text.partition(" ")[0].endswith(":aud") and " and " not in one.text for one in tests)
+        is_open = party.type == "anyone" or (party.type == "provider" and is_unrestricted)
+        kind = "open-trust" if is_open else "outside-trust"
+        yield Finding(kind=kind, subject=role.arn, detail=f"{who or party.arn} can assume it{terms}.")
+
+
+def _sharing_findings(snapshot: Snapshot, outside: Mapping[int, list[tuple[str, KeyGroup]]]) -> Iterator[Finding]:
+    for place, groups in sorted(outside.items()):
+        for principal, group in groups:
+            way = ", by assuming a role" if group.is_indirect else ""
+            kind, who = ("public-key", "Every account") if principal == "*" else ("shared-key", principal)
+            actions = ", ".join(action[4:] for action in (*group.allowed, *group.conditional))
+            yield Finding(kind=kind, subject=snapshot.keys[place].arn, detail=f"{who} may call {actions}{way}.")
+
+
+def _key_findings(snapshot: Snapshot, thresholds: Thresholds) -> Iterator[Finding]:
+    now, tracked = snapshot.account.time, snapshot.account.tracking_start_date
+    for arn, _, _, summary, details in snapshot.keys:
+        if summary.key_state in ("PendingDeletion", "PendingReplicaDeletion"):
+            continue
+        used = details.last_used_date
+        since = used or max(summary.creation_date, tracked or now)
+        if now - since >= thresholds.unused_days * DAY_S and tracked is not None:
+            yield Finding(kind="unused-key", subject=arn, detail=_unused(used, since))
+        material, problems = details.material_date, []
+        if summary.key_spec == SYMMETRIC_DEFAULT and summary.origin == AWS_KMS and not details.is_rotating:
+            problems.append("Automatic rotation is off.")
+        if material is not None and now - material > (thresholds.material_days + details.is_rotating) * DAY_S:
+            problems.append(f"Its material is from {_date(material)}.")
+        if problems:
+            yield Finding(kind="unrotated-key", subject=arn, detail=" ".join(problems))
+
+
+def _credential_findings(snapshot: Snapshot, thresholds: Thresholds) -> Iterator[Finding]:
+    now = snapshot.account.time
+    for user in snapshot.identities:
+        for key in user.access_keys:
+            name = key.access_key_id + ("" if key.is_active else " (inactive)")
+            since = key.last_used_date or key.creation_date
+            if snapshot.account.tracks_access_keys and now - since >= thresholds.unused_days * DAY_S:
+                detail = f"{name}: {_unused(key.last_used_date, since)}"
+                yield Finding(kind="unused-credential", subject=user.arn, detail=detail)
+            if now - key.creation_date >= thresholds.credential_days * DAY_S:
+                detail = f"{name}: Created on {_date(key.creation_date)}."
+                yield Finding(kind="old-credential", subject=user.arn, detail=detail)
+
+
+def _left_out(snapshot: Snapshot, thresholds: Thresholds, *, is_inconsistent: bool) -> Iterator[str]:
+    account, tracked = snapshot.account, snapshot.account.tracking_start_date
+    if count := len(snapshot.unreadable):
+        yield f"{count:,} of {count + len(snapshot.keys):,} keys, whose details you may not read"
+    if is_inconsistent:
+        yield "policies or groups that changed during the review: run it again"
+    if tracked is None or not account.tracks_access_keys:
+        yield "unused keys or access keys: the region records their use only once all nodes are upgraded"
+    elif any(key.summary.creation_date < tracked - DAY_S for key in snapshot.keys) and (
+        account.time - tracked < thresholds.unused_days * DAY_S
+    ):
+        yield f"unused keys: the region has recorded uses only since {_date(tracked)}"
+
+
+def _unused(last_used: float | None, since: float) -> str:
+    return f"No recorded use since {_date(since)}." if last_used is None else f"Last used on {_date(last_used)}."
+
+
+def _date(time: float) -> str:
+    return datetime.fromtimestamp(time, UTC).strftime("%Y-%m-%d")

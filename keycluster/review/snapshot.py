@@ -1,0 +1,80 @@
+"""Reads everything that an access review needs from a region."""
+
+from collections.abc import Callable
+from dataclasses import dataclass, field
+from typing import Final, NamedTuple
+
+from msgspec.structs import replace
+
+from keycluster.client.key_client import KeyClient
+from keycluster.cluster.wire import access
+from keycluster.cluster.wire.errors import NotFoundException
+
+KEYS_PER_PAGE: Final = 100
+
+Progress = Callable[[str], None]
+"""Is called with a description of the work that is done so far."""
+
+
+class ReviewedKey(NamedTuple):
+    arn: str
+    aliases: tuple[str, ...]
+    tags: dict[str, str]
+    summary: access.KeySummary
+    details: access.KeyDetails
+
+
+@dataclass(slots=True)
+class Snapshot:
+    """An account's data. Its pages were read at different times."""
+
+    account: access.GetAuthorizationDetailsResponse
+    """The last page, for the fields that all pages have."""
+    identities: list[access.IdentityDetails]
+    policies: dict[str, str]
+    keys: list[ReviewedKey] = field(default_factory=list)
+    unreadable: list[access.FoundKey] = field(default_factory=list)
+    """The keys whose details the caller may not read."""
+
+    @property
+    def account_id(self) -> str:
+        return self.account.root_arn.split(":")[4]
+
+    @property
+    def partition(self) -> str:
+        return self.account.root_arn.split(":")[1]
+
+
+async def read_snapshot(client: KeyClient, progress: Progress) -> Snapshot:
+    """Raises the client's errors."""
+    identities, policies = list[access.IdentityDetails](), dict[str, str]()
+    async for page in client.paginate(client.get_authorization_details):
+        identities += page.identities
+        policies |= page.policies
+        progress(f"Read {len(identities):,} users, roles and groups")
+    snapshot = Snapshot(page, identities, policies)
+    async for keys in client.paginate(client.search_keys, detailed=True, limit=KEYS_PER_PAGE):
+        for key in keys.keys:
+            # Policies can test aliases, so a key can't be reviewed without them.
+            if key.details is None or key.summary is None or key.tags is None or key.aliases is None:
+                snapshot.unreadable.append(key)
+                continue
+            details = key.details
+            if details.has_more_grants:
+                details = replace(details, grants=await _all_grants(client, key.key_arn))
+            snapshot.keys.append(ReviewedKey(key.key_arn, key.aliases, key.tags, key.summary, details))
+        progress(f"Read {len(snapshot.keys) + len(snapshot.unreadable):,} keys")
+    return snapshot
+
+
+async def _all_grants(client: KeyClient, key_arn: str) -> tuple[access.GrantSummary, ...]:
+    found = set()
+    try:
+        async for page in client.paginate(client.list_grants, key_id=key_arn, limit=100):
+            for grant in page.grants or ():
+                grantee, is_constrained = grant.grantee_principal or "", grant.constraints is not None
+                operations = grant.operations or ()
+                found.add(access.GrantSummary(grantee=grantee, operations=operations, is_constrained=is_constrained))
+    except NotFoundException:  # The key has just been deleted.
+        return ()
+    return tuple(found)
