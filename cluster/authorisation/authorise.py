@@ -13,10 +13,10 @@ Actions on the region itself need an operator's access key (`authorise_operator`
 from collections.abc import Callable
 from typing import Final
 
-from keycluster.cluster.authorisation.denials import denial
+from keycluster.cluster.authorisation.denials import denial, precedes_resource_policy
 from keycluster.cluster.authorisation.principals import Subject
 from keycluster.cluster.authorisation.scopes import check_scope
-from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy
+from keycluster.cluster.policies import AccessRequest, Context, Decision, Policy, Reason
 from keycluster.cluster.schema.command_parts import Body
 from keycluster.cluster.schema.commands import Caller
 from keycluster.cluster.schema.iam.credentials import AccessKeyRecord, load_access_key
@@ -74,7 +74,12 @@ def authorise_on_key(
     question, verdict = judge_on_key(subject, action, key, arn=arn, policy=policy, context=context, grant=grant)
     if verdict.allowed:
         return verdict
-    raise denial(question, verdict)
+    if subject.principal.account != key.account and precedes_resource_policy(verdict):
+        # The caller's Deny may test the key's tags. Its account may learn that only if it could use the key anyway.
+        of_key = Subject(subject.principal, subject.budget).decide(question, policy, grant)
+        if not of_key.allowed and of_key.reason is not Reason.NO_IDENTITY_POLICY:
+            verdict = of_key
+    raise denial(question, verdict, is_trusted=True)
 
 
 def judge_on(subject: Subject, action: str, resource: str, context: Context) -> tuple[AccessRequest, Decision]:

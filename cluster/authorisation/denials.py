@@ -6,20 +6,36 @@ its tags. Only callers of the resource's account are told the cause (security.md
 
 from typing import Final
 
-from keycluster.cluster.policies import AccessRequest, Decision
+from keycluster.cluster.policies import AccessRequest, Decision, PolicyKind, Reason
 from keycluster.cluster.policies.explaining import refusal
+from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import AccessDeniedException
 
 HIDDEN_SINCE: Final = 4
 """The region version from which `apply` hides other accounts' roles and identity providers, as well as their keys."""
+NAME_CHARS_MAX: Final = 700
+SID_CHARS_MAX: Final = 128
+"""A `Denial` keeps this much of a name, which covers any valid ARN, and of a `Sid`, which has no limit of its own."""
+
+_BARRED: Final = (Reason.TOO_MANY_POLICIES, Reason.SESSION_POLICY_DELETED, Reason.NOT_FOR_IAM)
 
 
 class HiddenKeyDenied(AccessDeniedException):
     """A denial that doesn't reveal whether the key exists. Its latency must not reveal that either."""
 
 
-def denial(request: AccessRequest, decision: Decision) -> AccessDeniedException:
-    """Returns the error for a request that was denied."""
+def denial(request: AccessRequest, decision: Decision, *, is_trusted: bool = False) -> AccessDeniedException:
+    """Returns the error for a request that was denied.
+
+    `is_trusted` says that the resource's policy lets the caller's account decide, so that the account may learn which
+    of its own statements denied the request.
+    """
+    error = _worded(request, decision)
+    error.denial = _cause(request, decision, is_trusted=is_trusted)
+    return error
+
+
+def _worded(request: AccessRequest, decision: Decision) -> AccessDeniedException:
     principal, explained = request.principal, refusal(request, decision)
     if principal.account == request.account or principal.is_web_identity:  # A token's message never has a cause.
         return AccessDeniedException(explained)
@@ -29,10 +45,44 @@ def denial(request: AccessRequest, decision: Decision) -> AccessDeniedException:
     return AccessDeniedException(hidden, until=(HIDDEN_SINCE, explained))
 
 
-def unseen(principal: str, action: str) -> HiddenKeyDenied:
+def precedes_resource_policy(decision: Decision) -> bool:
+    """Whether the caller's own policies denied the request before the resource's policy could allow or deny it."""
+    return decision.kind is PolicyKind.IDENTITY or decision.reason in _BARRED
+
+
+def _cause(request: AccessRequest, decision: Decision, *, is_trusted: bool) -> Denial | None:
+    caller, is_early = request.principal.account, precedes_resource_policy(decision)
+    if decision.allowed or (is_early and caller != request.account and not is_trusted):
+        return None
+    kind = decision.limit or decision.kind
+    if decision.reason is Reason.NO_IDENTITY_POLICY:
+        kind = PolicyKind.IDENTITY
+    elif decision.reason is Reason.NO_RESOURCE_POLICY:
+        kind = PolicyKind.TRUST if request.action.startswith("sts:") else PolicyKind.KEY
+    is_callers = is_early or kind is PolicyKind.IDENTITY or decision.limit is not None
+    return Denial(
+        caller if is_callers else request.account,
+        request.action,
+        request.resource[:NAME_CHARS_MAX],
+        decision.reason.name,
+        "" if kind is None else kind.value,
+        decision.policy[:NAME_CHARS_MAX],
+        decision.statement,
+        decision.sid[:SID_CHARS_MAX],
+    )
+
+
+def not_shared(account: str, action: str) -> Denial:
+    """Returns the cause for a key of `account` whose policy and grants don't name the caller's account."""
+    return Denial(account, action, "", Reason.NO_RESOURCE_POLICY.name, PolicyKind.KEY.value)
+
+
+def unseen(principal: str, action: str, cause: Denial | None = None) -> HiddenKeyDenied:
     """Returns AWS's denial for another account's key. It is the same whether or not the key exists."""
-    return HiddenKeyDenied(
+    error = HiddenKeyDenied(
         f"User: {principal} is not authorized to perform: {action} on this resource because the resource does "
         "not exist in this Region, no resource-based policies allow access, or a resource-based policy explicitly "
         "denies access"
     )
+    error.denial = cause
+    return error

@@ -13,7 +13,7 @@ from collections.abc import Callable
 from dataclasses import dataclass
 from typing import Final
 
-from keycluster.cluster.authorisation.denials import unseen
+from keycluster.cluster.authorisation.denials import not_shared, unseen
 from keycluster.cluster.authorisation.sharing import is_shared, owns_key
 from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.policies import BETWEEN_ACCOUNTS
@@ -127,7 +127,7 @@ def _shared_key(state: StateReader, reference: Reference, caller: Caller, action
         if is_shared(state, caller, key_id):
             key = load_key(state, key_id)
     if key is None or key.account != reference.account:
-        raise unseen(caller.principal, action)
+        raise unseen(caller.principal, action, not_shared(reference.account, action))
     return key
 
 

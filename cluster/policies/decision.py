@@ -8,7 +8,7 @@ from keycluster.cluster.policies.document import PolicyKind
 
 
 class Reason(Enum):
-    """The reason for a decision."""
+    """The reason for a decision. The names are stored in audit records and outcomes."""
 
     ALLOWED = "a statement allows it"
     GRANTED = "a grant allows it"

@@ -30,6 +30,7 @@ from keycluster.cluster.schema.iam.issuers import issuer_name
 from keycluster.cluster.schema.operations import COMMANDS
 from keycluster.cluster.types import AccountId, ClusterTime, RunningTime
 from keycluster.cluster.versions import KNOWN, Since, encode, version_of
+from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import KmsError, UnsupportedOperationException, error_of
 from keycluster.cluster.wire.shape import without_secrets
 
@@ -203,10 +204,15 @@ class Outcome(Part, frozen=True):
     error_code: str | None = None
     error_message: str = ""
     receipt: Annotated[Receipt | None, Since(3)] = None  # Set if the command is in the journal.
+    denial: Annotated[Denial | None, Since(4)] = None  # Set if a policy denied the command.
 
     def error(self) -> KmsError | None:
         """Returns the rejection as an exception to raise, or None on success."""
-        return None if self.error_code is None else error_of(self.error_code, self.error_message)
+        if self.error_code is None:
+            return None
+        error = error_of(self.error_code, self.error_message)
+        error.denial = self.denial
+        return error
 
 
 _COMMAND_DECODER = msgspec.msgpack.Decoder(Command)

@@ -50,6 +50,7 @@ from keycluster.cluster.state_machine.requests import check_age, is_remembered, 
 from keycluster.cluster.state_machine.transition import Transition
 from keycluster.cluster.types import LogIndex
 from keycluster.cluster.versions import FIRST, encode
+from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import AccessDeniedException, AlreadyExistsException, KmsError, KMSInternalException
 
 NOTHING: Final = msgspec.msgpack.encode(None)  # The response to entries that no caller waits for.
@@ -202,4 +203,5 @@ def _run(transition: Transition, committed: _Committed) -> Outcome:
 
 
 def _refused(refusal: KmsError, version: int) -> Outcome:
-    return Outcome(error_code=refusal.code, error_message=refusal.message_in(version))
+    denial = refusal.denial if version >= Denial.since else None
+    return Outcome(error_code=refusal.code, error_message=refusal.message_in(version), denial=denial)

@@ -12,6 +12,8 @@ Source: the AWS KMS API Reference ("Errors" of each operation and "Common Errors
 
 from typing import ClassVar
 
+from keycluster.cluster.wire.denial import Denial
+
 
 class KeyclusterError(Exception):
     """The base class of all errors that Keycluster's client raises deliberately: those from nodes, and its own."""
@@ -42,6 +44,7 @@ class KmsError(KeyclusterError):
         self.message = message
         self.detail = detail
         self.reason = reason
+        self.denial: Denial | None = None
         self._until = until
 
     @property

@@ -253,7 +253,7 @@ class Dispatch:
         except Exception as error:  # noqa: BLE001  # Either becomes a response or stops the node.
             refusal = self.refusal(operation, error)
             if request is not None and not refusal.retryable:
-                find_resources(self._context.view, route.operation, caller, request, details)
+                find_resources(self._context.view, route.operation, caller, request, details, error=refusal)
             return CallResult(number, operation, caller, None, refusal, request, details=details)
         return PendingRequest(route, caller, request, number, ask, unseen, details=details)
 
@@ -287,7 +287,9 @@ class Dispatch:
             return await self._hold_back(waiting, DelayedRefusal(error, self._clock.now()), terms.request_id or b"")
         receipt = waiting.details.receipt
         if is_decided or (receipt is not None and not receipt.time):  # Version 2's receipts list no resources.
-            find_resources(self._context.view, route.operation, waiting.caller, waiting.request, waiting.details)
+            find_resources(
+                self._context.view, route.operation, waiting.caller, waiting.request, waiting.details, error=error
+            )
         request_id = (terms.request_id if route.operation.plane in _WITH_ID else None) or b""
         is_logged_elsewhere = route.name in CROSS_REGION_WRITES or getattr(waiting.request, "custom_key_store_id", None)
         return CallResult(
@@ -308,7 +310,7 @@ class Dispatch:
         """Returns an error exactly `HELD_BACK_NS` after the request arrived. The fixed latency hides the time taken to
         authorise the request and to look up the key's owner."""
         route, caller, request, details = waiting.route, waiting.caller, waiting.request, waiting.details
-        find_resources(self._context.view, route.operation, caller, request, details)
+        find_resources(self._context.view, route.operation, caller, request, details, error=held_back.refusal)
         await self._pad_latency(held_back.since)
         return CallResult(
             waiting.number, route.name, caller, None, held_back.refusal, request, request_id, details=details

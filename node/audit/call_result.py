@@ -7,6 +7,7 @@ import msgspec
 
 from keycluster.cluster.schema.commands import Caller, CommandBody, Receipt
 from keycluster.cluster.schema.iam.credentials import WebIdentity
+from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import KmsError
 
 
@@ -34,6 +35,8 @@ class CallDetails(msgspec.Struct, gc=False):
     """The key id, ARN or alias to which access was denied. `resources.py` resolves it."""
     denied_key_id: str = ""
     """The id of the key to which access was denied, if only a ciphertext identifies it."""
+    denial: Denial | None = None
+    """The cause of an AccessDeniedException, if a policy decided it."""
     command: CommandBody | None = None
     """The Raft command that a write request proposed. None for operator calls."""
     receipt: Receipt | None = None

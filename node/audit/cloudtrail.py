@@ -267,6 +267,9 @@ def _additional(record: AuditRecord, writer: CloudTrailWriter, previous: str) ->
         ours["repeatOf"] = uuid_text(record.repeat_of)
     if record.unique_ids:
         ours["uniqueIds"] = [{"arn": arn, "id": unique_id} for arn, unique_id in record.unique_ids]
+    if record.denial is not None:
+        fields = msgspec.structs.asdict(record.denial)
+        ours["denial"] = {_camel(name): value for name, value in fields.items() if value and name != "account"}
     if record.truncated:
         ours["truncated"] = [".".join(map(_camel, name.split("."))) for name in record.truncated]
     additional: dict[str, Any] = {"keycluster": ours}

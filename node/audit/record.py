@@ -12,6 +12,7 @@ from msgspec import Struct
 
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.cluster.types import ClusterTime
+from keycluster.cluster.wire.denial import Denial
 
 BACKING_KEY: Final = slice(19, 35)
 """Position of the backing key's id in a ciphertext blob (docs/internals/formats.md). The id is public."""
@@ -119,6 +120,8 @@ class AuditRecord(Struct, frozen=True, array_like=True, gc=False):
     """The ARN and unique id of each user, role and group that a write named."""
     era: int = 0
     """With `is_applied`: orders writes across corrections of cluster time."""
+    denial: Denial | None = None
+    """The cause of a denial, if this account owns the deciding policy."""
 
 
 def _nothing(_request: object) -> tuple[Any, ...]:

@@ -15,6 +15,7 @@ from keycluster.cluster.schema.multi_region.reports import ReceiveKeyReport
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import COMMANDS, OPERATIONS
 from keycluster.cluster.types import AccountId, ClusterTime
+from keycluster.cluster.wire.denial import Denial
 from keycluster.cluster.wire.errors import AccessDeniedException, KmsError, UnknownOperationException
 from keycluster.cluster.wire.shape import without_grant_tokens
 from keycluster.node.audit import writes
@@ -242,7 +243,7 @@ class AuditRecorder:
             arn for arn, audience in resources.items() if audience is not Audience.OWNER or owner_of(arn) == guest
         ]
         is_shared = any(owner_of(arn) != guest for arn in listed)
-        own = _listing(record, listed)
+        own = _listing(record, listed, guest, record.denial)
         own = self._put(replace(own, shared_number=record.number) if is_shared else own, guest)
         owned: dict[str, list[str]] = {}
         for arn, audience in resources.items():
@@ -253,7 +254,7 @@ class AuditRecorder:
             if is_limited and not self._copy_limit.admit(OmittedCopy(owner, guest, arns[0], record.error)):
                 continue
             copy = replace(
-                _listing(own, list(dict.fromkeys((*listed, *arns)))),
+                _listing(own, list(dict.fromkeys((*listed, *arns))), owner, record.denial),
                 account=owner,
                 number=self._next(owner),
                 access_key_id="",
@@ -293,6 +294,7 @@ def _failed(record: AuditRecord, error: KmsError, details: CallDetails) -> Audit
         parameters=tuple(without_grant_tokens(value) if isinstance(value, str) else value for value in parameters),
         error=_code(error.code),
         message=error.message,
+        denial=details.denial,
     )
 
 
@@ -329,5 +331,7 @@ def _with(key: str, *found: Resources) -> Resources:
     return merged
 
 
-def _listing(record: AuditRecord, arns: list[str]) -> AuditRecord:
-    return replace(record, resource=arns[0] if arns else "", other_resources=tuple(arns[1:]))
+def _listing(record: AuditRecord, arns: list[str], account: str, denial: Denial | None) -> AuditRecord:
+    """Returns the record with the resources that `account` may see, and with the denial if its policy decided."""
+    shown = denial if denial is not None and denial.account == account else None
+    return replace(record, resource=arns[0] if arns else "", other_resources=tuple(arns[1:]), denial=shown)

@@ -13,6 +13,7 @@ from typing import Any, Final
 
 import msgspec
 
+from keycluster.cluster.authorisation.denials import not_shared
 from keycluster.cluster.authorisation.resolve import key_arn, parse_reference
 from keycluster.cluster.authorisation.resources import is_role, owner_of
 from keycluster.cluster.authorisation.sharing import owns_key
@@ -27,7 +28,8 @@ from keycluster.cluster.schema.operation import Operation, Plane
 from keycluster.cluster.schema.records import StateReader, Table, load
 from keycluster.cluster.schema.region.records import RegionRecord, load_region
 from keycluster.cluster.types import AccountId, KeyId
-from keycluster.cluster.wire.errors import KmsError
+from keycluster.cluster.wire.denial import Denial
+from keycluster.cluster.wire.errors import AccessDeniedException, KmsError
 from keycluster.node.audit.call_result import Audience, CallDetails
 
 _ROLE_FIELDS: Final = ("role_arn", "role_name")
@@ -41,9 +43,15 @@ class _KeyOwner(msgspec.Struct, frozen=True, array_like=True):
 
 
 def find_resources(
-    state: StateReader, operation: Operation, caller: Caller, request: Any, details: CallDetails
+    state: StateReader,
+    operation: Operation,
+    caller: Caller,
+    request: Any,
+    details: CallDetails,
+    *,
+    error: KmsError | None,
 ) -> None:
-    """Adds to `details.resources` the keys and roles that a failed request named or was denied access to."""
+    """Adds to `details` the keys and roles that a failed request named or was denied on, and a denial's cause."""
     region = load_region(state)
     if region is None:
         return
@@ -57,6 +65,12 @@ def find_resources(
     if denied and found.get(denied) is not Audience.BOTH:
         is_known = denied in named or owner_of(denied) == caller.account
         found[denied] = Audience.BOTH if is_known else Audience.OWNER
+    if region.version < Denial.since or not isinstance(error, AccessDeniedException):
+        details.denial = None
+    elif error.denial is not None:
+        details.denial = error.denial
+    elif details.denial is None and details.denied_key_id and denied:  # No policy had to be evaluated.
+        details.denial = not_shared(owner_of(denied), operation.action)
 
 
 def names_other_account(operation: Operation, request: Any, caller: Caller, details: CallDetails) -> bool:
@@ -83,7 +97,7 @@ def _named_keys(state: StateReader, region: RegionRecord, caller: Caller, refere
             continue
         if not named.is_alias:
             yield key_arn(region, named.account, named.name)
-        elif named.account == caller.account and (arn := _aliased_key(state, region, named.account, named.name)):
+        elif named.account == caller.account and (arn := aliased_key(state, region, named.account, named.name)):
             yield arn
 
 
@@ -118,7 +132,7 @@ def _exists(state: StateReader, region: RegionRecord, arn: str) -> bool:
     return role is not None and role_arn(region.partition, role) == arn
 
 
-def _aliased_key(state: StateReader, region: RegionRecord, account: AccountId, name: str) -> str:
+def aliased_key(state: StateReader, region: RegionRecord, account: AccountId, name: str) -> str:
     alias = load(state, Table.ALIASES, alias_row(account, name), AliasRecord)
     return "" if alias is None else key_arn(region, account, alias.key_id)
 
@@ -133,6 +147,6 @@ def _denied_key(state: StateReader, region: RegionRecord, caller: Caller, detail
         return ""
     reference = parse_reference(details.denied_reference, caller, region, aliases=True)  # Already parsed once.
     if reference.is_alias:
-        return _aliased_key(state, region, reference.account, reference.name)
+        return aliased_key(state, region, reference.account, reference.name)
     is_there = owns_key(state, reference.account, KeyId(reference.name))
     return key_arn(region, reference.account, reference.name) if is_there else ""

@@ -127,7 +127,7 @@ def _authorise_session(
     # A token counts only in the account whose provider accepted it.
     is_misdirected = subject.principal.is_web_identity and resources.owner_of(subject.principal.arn) != request.account
     if role is None or is_misdirected or not decision.allowed:
-        raise denial(request, decision)
+        raise denial(request, decision, is_trusted=True)  # A stranger's request meets the trust policy first.
     return role
 
 

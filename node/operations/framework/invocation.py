@@ -139,7 +139,7 @@ class Invocation:
         The two failures take the same time.
         """
         self.authorised = key = self.node.claimed_key(
-            key_id, self.caller, action=self.operation.action, request=self.request
+            key_id, self.caller, action=self.operation.action, request=self.request, details=self.details
         )
         if key is None:
             self.details.denied_key_id = key_id

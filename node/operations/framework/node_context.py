@@ -41,6 +41,7 @@ from keycluster.cluster.wire.errors import (
     OperationNotPermittedException,
 )
 from keycluster.cluster.wire.hsm_clusters import HsmHealth
+from keycluster.node.audit.call_result import CallDetails
 from keycluster.node.audit.key_uses import KeyUses
 from keycluster.node.consensus.interface import ServerConsensus
 from keycluster.node.operations.caches.cached_key import CachedKey, raise_unavailable
@@ -181,7 +182,9 @@ class NodeContext:
         require(key is not None, f"key {record.key_id} was resolved and isn't there")
         return cast(CachedKey, key)
 
-    def claimed_key(self, key_id: KeyId, caller: Caller, *, action: str, request: Any = None) -> CachedKey | None:
+    def claimed_key(
+        self, key_id: KeyId, caller: Caller, *, action: str, request: Any = None, details: CallDetails | None = None
+    ) -> CachedKey | None:
         """Returns the key named in a blob, or None if it doesn't exist or `caller` may not perform `action` on it.
 
         If the key is unrelated to the caller's account, both cases take the same time, because only missing index rows
@@ -200,7 +203,9 @@ class NodeContext:
         if not is_root_by_default(caller, key.record):
             try:
                 self.authoriser.check(caller, action, key, request)
-            except AccessDeniedException:
+            except AccessDeniedException as error:
+                if details is not None:
+                    details.denial = error.denial
                 return None
         return key
 
