@@ -25,6 +25,7 @@ from keycluster.client.operations import Operations
 from keycluster.client.region import Region
 from keycluster.client.sts import StsOperations
 from keycluster.cluster.types import NodeId
+from keycluster.cluster.wire.frames import USER_AGENT_CHARS_MAX
 from keycluster.cluster.wire.operations import Shape
 
 TIMEOUT_SECONDS = 10.0  # Covers several failovers: an election takes 1 s, a dead node's lease another.
@@ -82,6 +83,7 @@ class KeyClient(RegionOperations):
         surroundings: ClientEnvironment = REAL,
         fallback_regions: Sequence[Endpoints] = (),
         failover_regions: Sequence[Endpoints] = (),
+        user_agent: str = "",
     ) -> None:
         """Checks the arguments and reads the CA certificate. Opens no connection.
 
@@ -97,6 +99,7 @@ class KeyClient(RegionOperations):
           With these, opening the client doesn't connect, so that it can start while its own region is down.
         - `failover_regions`: more regions that serve cryptographic calls on multi-Region keys, in order, while the
           earlier ones are unavailable. Opening the client needs any one region, and `timeout` covers all together.
+        - `user_agent`: the `userAgent` of the calls' audit records, up to 128 characters.
 
         Raises OSError or ssl.SSLError if `ca_file` can't be read, ValueError if there are no nodes, a region is listed
         twice, both lists of regions are given, or `timeout` is NaN.
@@ -105,6 +108,8 @@ class KeyClient(RegionOperations):
             raise ValueError(f"no nodes of {endpoints.region} are listed in the endpoints")
         if fallback_regions and failover_regions:
             raise ValueError("give either failover_regions, or fallback_regions, which are also tried after a denial")
+        if len(user_agent) > USER_AGENT_CHARS_MAX:
+            raise ValueError(f"user_agent has more than {USER_AGENT_CHARS_MAX} characters")
         if environment is REAL:
             environment = surroundings
         region = Region(
@@ -113,6 +118,7 @@ class KeyClient(RegionOperations):
             in_flight_max=in_flight_max,
             environment=environment,
             discover_nodes=discover_nodes and follows,
+            user_agent=user_agent,
         )
         super().__init__(region, timeout=timeout)
         self._environment = environment
@@ -131,6 +137,7 @@ class KeyClient(RegionOperations):
                 in_flight_max=in_flight_max,
                 discover_nodes=discover_nodes and follows,
                 environment=environment,
+                user_agent=user_agent,
             )
             self._fallbacks.append(fallback)
         if failover_regions:

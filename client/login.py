@@ -17,6 +17,7 @@ from keycluster.cluster.wire.frames import (
     FrameMalformed,
     FrameSplitter,
     Hello,
+    NamedHello,
     Proof,
     Refused,
     ServerGreeting,
@@ -43,7 +44,9 @@ class RefusedAtLogIn(Exception):
         self.retryable = refused.retryable
 
 
-async def log_in(stream: Stream, credentials: Credentials, *, region: str, node: NodeId, nonce: bytes) -> Welcome:
+async def log_in(
+    stream: Stream, credentials: Credentials, *, region: str, node: NodeId, nonce: bytes, user_agent: str = ""
+) -> Welcome:
     """Logs in at `node` of `region`. `nonce` is `NONCE_BYTES` fresh random bytes.
 
     Raises `RefusedAtLogIn`, `StreamBroken`, or `NodeNotTrusted` (also if a different node responds).
@@ -68,6 +71,7 @@ async def log_in(stream: Stream, credentials: Credentials, *, region: str, node:
             region=region,
             node=node,
             nonce=nonce,
+            user_agent=user_agent,
             certificate_sha256=certificate_fingerprint(stream.certificate),
         )
     except FrameMalformed as error:
@@ -81,10 +85,12 @@ async def _authenticate(
     region: str,
     node: NodeId,
     nonce: bytes,
+    user_agent: str,
     certificate_sha256: bytes,
 ) -> Welcome:
     key = session_key(credentials.secret_access_key)
-    hello = Hello(PROTOCOL_VERSION, credentials.access_key_id, nonce)
+    fields = PROTOCOL_VERSION, credentials.access_key_id, nonce
+    hello = NamedHello(*fields, user_agent) if user_agent else Hello(*fields)
     challenge = _expect(Challenge, await exchange(hello))
     if (challenge.region, challenge.node) != (region, node):
         raise NodeNotTrusted(f"{challenge.node} of {challenge.region} responded at the address of {node} of {region}")

@@ -117,10 +117,12 @@ class Region:
         in_flight_max: int,
         environment: ClientEnvironment,
         discover_nodes: bool = True,
+        user_agent: str = "",
     ) -> None:
         """`discover_nodes`: whether to also use nodes that the region lists but `endpoints` doesn't."""
         self._endpoints = endpoints
         self._az = az
+        self._user_agent = user_agent
         self._discover_nodes = discover_nodes
         self._environment = environment
         self._connect_to: Connect = environment.connect_by(endpoints.ca_file)
@@ -433,6 +435,12 @@ class Region:
         return None
 
     async def _connect(self, node: KnownNode, runtime: Runtime) -> Connection:
+        if self._user_agent:
+            with suppress(StreamBroken):  # A node of an earlier release accepts only a login without a user agent.
+                return await self._log_in(node, runtime, self._user_agent)
+        return await self._log_in(node, runtime, "")
+
+    async def _log_in(self, node: KnownNode, runtime: Runtime, user_agent: str) -> Connection:
         address = node.address
         stream = await self._connect_to(address.host, address.port)
         try:
@@ -442,6 +450,7 @@ class Region:
                 region=self._endpoints.region,
                 node=address.node,
                 nonce=self._environment.random_bytes(NONCE_BYTES),
+                user_agent=user_agent,
             )
         except BaseException:
             await stream.aclose()

@@ -51,6 +51,7 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
         environment: ClientEnvironment = REAL,
         fallback_regions: Sequence[Endpoints] = (),
         failover_regions: Sequence[Endpoints] = (),
+        user_agent: str = "",
     ) -> None:
         """Takes the arguments of `KeyClient` and raises the same errors. Opens no connection and starts no thread."""
         # Read once: a forked worker may have changed its user or its working directory.
@@ -69,6 +70,7 @@ class SyncKeyClient(SyncRegionOperations, SyncEnvelopeMethods):
             environment=replace(environment, connect_by=connect.__getitem__),
             fallback_regions=tuple(fallback_regions),
             failover_regions=tuple(failover_regions),
+            user_agent=user_agent,
         )
         new_client()  # Checks the arguments.
         super().__init__(BlockingRunner(new_client), lambda client: client)

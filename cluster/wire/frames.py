@@ -38,6 +38,7 @@ LENGTH_BYTES = 4
 FRAME_BYTES_MAX = 1_048_576
 """The frame size limit after login. 64 of the largest requests fit: 6,144 bytes of ciphertext, 8 KiB of context and
 tokens."""
+USER_AGENT_CHARS_MAX = 128
 GREETING_BYTES_MAX = 16_384
 """The frame size limit before login. It bounds the memory that an unauthenticated connection can use. The longest
 message is a `Join` with its keys and proofs."""
@@ -80,6 +81,12 @@ class Hello(Struct, frozen=True, array_like=True, tag=1):
     version: int
     access_key_id: Annotated[str, Meta(min_length=1, max_length=128)]
     nonce: Nonce
+
+
+class NamedHello(Hello, frozen=True, array_like=True, tag=10):
+    """A `Hello` with the `userAgent` for the connection's audit records. Nodes before 0.4.0 close the connection."""
+
+    user_agent: Annotated[str, Meta(min_length=1, max_length=USER_AGENT_CHARS_MAX)]
 
 
 class Challenge(Struct, frozen=True, array_like=True, tag=2):
@@ -144,7 +151,7 @@ class SignedMessage(Struct, frozen=True, array_like=True, tag=9):
     signature: Annotated[bytes, Meta(min_length=SIGNATURE_BYTES, max_length=SIGNATURE_BYTES)]
 
 
-ClientGreeting = Hello | Proof | Join | LinkHello | SignedMessage
+ClientGreeting = Hello | NamedHello | Proof | Join | LinkHello | SignedMessage
 ServerGreeting = Challenge | Welcome | Refused | JoinAnswer | SignedMessage
 
 

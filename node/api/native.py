@@ -37,6 +37,7 @@ from keycluster.cluster.wire.frames import (
     Join,
     JoinAnswer,
     LinkHello,
+    NamedHello,
     Refused,
     Reply,
     Request,
@@ -189,6 +190,8 @@ class _Connection(ConnectionHandler):
                     return False
                 if isinstance(message, SignedMessage):
                     raise FrameMalformed("a signed message before LinkHello")
+                if isinstance(message, NamedHello):
+                    self._origin = RequestOrigin(self._source, message.user_agent, *self._stream.tls)
                 if isinstance(message, Hello):
                     await self._say(log_in.greet(message))
                     continue
