@@ -10,8 +10,9 @@ from enum import Enum, StrEnum
 from typing import Any, NamedTuple, TypeVar
 
 from keycluster.cluster.invariant import require
+from keycluster.cluster.schema.audit.iam_fields import check_iam_fields
 from keycluster.cluster.schema.command_parts import Body
-from keycluster.cluster.schema.operation import Operation, Plane
+from keycluster.cluster.schema.operation import Operation, Plane, Service
 
 B = TypeVar("B", bound=Body)
 Name = TypeVar("Name")
@@ -107,6 +108,8 @@ class Declaration(NamedTuple):
 
 def read(operation: Operation, *, recorded: tuple[str, ...], resources: tuple[str, ...]) -> Declaration:
     """Declares an operation that changes nothing."""
+    if operation.service in (Service.IAM, Service.STS):
+        check_iam_fields(operation.name, recorded, is_write=False)
     return Declaration(operation.name, replace(operation, recorded=recorded, resources=resources), None, None)
 
 
@@ -136,6 +139,8 @@ def write(
     is_operators = operation.plane is Plane.OPERATOR
     senders = (SentBy.OPERATOR,) if is_operators else (SentBy.ACCOUNT, SentBy.TOKEN)
     require(sent_by in senders, f"{operation.name} can't be sent by {sent_by.value}")
+    if operation.service in (Service.IAM, Service.STS):
+        check_iam_fields(operation.name, recorded, is_write=True)
     operation = replace(
         operation,
         plane=Plane.OPERATOR if is_operators else Plane.WRITE,

@@ -4,10 +4,14 @@
 only in the native API. Fields are named and encoded like those in operations.py.
 """
 
-from typing import Annotated
+from typing import Annotated, Final
 
 from keycluster.cluster.wire.constraints import Length, Pattern, Range
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
+
+CONSOLE_USER_AGENT: Final = "keycluster-console"
+TIME_MAX: Final = 253_370_764_800
+"""The latest time in a request: the start of the year 9999."""
 
 FilterText = Annotated[str, Length(1, 2_048)]
 
@@ -26,13 +30,22 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     lookup_attributes: tuple[LookupAttribute, ...] | None = None
     """CloudTrail's filters: up to eight, or one in the AWS API."""
     key: FilterText | None = None
-    """A key id or ARN, which finds all calls with the key. Or an alias, which finds the calls that named it."""
+    """A key id or ARN, or an alias, which stands for every key that it points to or has pointed to."""
     principal: FilterText | None = None
-    """An account, an access key id, `root`, `user/NAME`, `role/NAME`, `assumed-role/ROLE/SESSION`, or an ARN."""
+    """An account, an access key id, `root`, `user/NAME`, `role/NAME`, `assumed-role/ROLE/SESSION`, or an ARN. An
+    access key includes the sessions that it started, and a user its other names."""
+    own_calls_only: bool | None = None
+    """Leaves out those sessions and names."""
+    resource: FilterText | None = None
+    """An IAM resource: `user/NAME`, `group/NAME`, `role/NAME`, `policy/NAME`, `oidc-provider/HOST`, the ARN of one of
+    these, or an access key id."""
     operation: FilterText | None = None
     """An operation such as `Decrypt` or `kms:Decrypt`, or a pattern such as `iam:Put*`."""
     result: FilterText | None = None
     """`success`, `error`, or an error code such as `AccessDenied`."""
+    writes_only: bool | None = None
+    hide_console_reads: bool | None = None
+    """Leaves out the successful reads of metadata that the web console made."""
     start_time: UnixSeconds | None = None
     end_time: UnixSeconds | None = None
     """Both times are inclusive."""
@@ -42,15 +55,17 @@ class LookupEventsRequest(Shape, frozen=True, kw_only=True):
     """1 to 200, or to 50 in the AWS API. The default is 50. A page may have fewer, or none, and not be the last."""
     interval_seconds: Annotated[int, Range(1, 366 * 86_400)] | None = None
     """Returns `counts` for intervals of this length, instead of `events`."""
+    group_by_caller: bool | None = None
+    """Returns `callers` instead of `events`."""
     next_token: str | None = None
     """The previous response's `next_token`. The filters must be the same."""
 
 
 class EventResource(Shape, frozen=True, kw_only=True):
     resource_type: str
-    """`AWS::KMS::Key` or `AWS::IAM::Role`."""
+    """`AWS::KMS::Key`, or `AWS::IAM::` and `User`, `Group`, `Role`, `Policy`, `AccessKey` or `OIDCProvider`."""
     resource_name: str
-    """The ARN."""
+    """An ARN, a name or an access key id. As in AWS, an IAM resource may be listed by both its ARN and its name."""
 
 
 class TrailEvent(Shape, frozen=True, kw_only=True):
@@ -76,6 +91,18 @@ class TrailEvent(Shape, frozen=True, kw_only=True):
     """The ARN or id of the key that the call reached."""
     error_code: str | None = None
     source_address: str | None = None
+    alias: str | None = None
+    """The alias that the call named, or else one that `key` has now."""
+
+
+class CallerEvents(Shape, frozen=True, kw_only=True):
+    """One caller's matching events of one operation."""
+
+    events: int
+    errors: int
+    """The number of those events that have an error code."""
+    first_time: UnixSeconds
+    latest: TrailEvent
 
 
 class EventCount(Shape, frozen=True, kw_only=True):
@@ -93,6 +120,8 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     """Newest first."""
     counts: tuple[EventCount, ...] = ()
     """Newest first, without empty intervals. Add up the counts of all pages. A redelivered record counts again."""
+    callers: tuple[CallerEvents, ...] = ()
+    """In no order. A caller and operation may appear repeatedly, in one page or several: add them up."""
     next_token: str | None = None
     """Absent on the last page."""
     searched_until: UnixSeconds | None = None
@@ -103,6 +132,12 @@ class LookupEventsResponse(Shape, frozen=True, kw_only=True):
     """Whether the node reads only the files that it delivered itself, so that other nodes' records are missing."""
     unreadable_files: int = 0
     """The number of damaged files that this page skipped."""
+    notes: tuple[str, ...] = ()
+    """The keys, sessions and names to which the filters were extended."""
+    omissions: tuple[str, ...] = ()
+    """The events that the filters ask for, but that the search can't find."""
+    trail_start: UnixSeconds | None = None
+    """On the last page: the start of the trail's first day, if the search reaches back further."""
 
 
 class ReportStatus(Shape, frozen=True, kw_only=True):
@@ -148,6 +183,10 @@ class KeyUsage(Shape, frozen=True, kw_only=True):
     cost: str | None = None
     """The share of the bill for the key's calls and key-hours."""
     operations: tuple[OperationUsage, ...] = ()
+    region: str = ""
+    created: UnixSeconds | None = None
+    """Absent if the key is older than the trail, or has no key-hours."""
+    rotations: int = 0
 
 
 class MonthUsage(Shape, frozen=True, kw_only=True):

@@ -33,7 +33,10 @@ _ARGUMENTS: Final = {
     "iam policy put": ["use-app --user alice --allow kms:Encrypt,kms:Decrypt --on alias/app"],
     "iam access-key create": ["--user alice --save alice.json"],
     "grant create": ["alias/app user/alice --allow Decrypt"],
-    "audit query": ["demo/objects --since 24h --refused"],
+    "audit query": [
+        "--key alias/orders --operation Decrypt --since 7d --by-caller",
+        "demo/objects --since 24h --refused",
+    ],
     "audit verify": ["s3://trail --head head.json"],
 }
 

@@ -65,6 +65,7 @@ RENAMED_FLAGS: Final = {
 
 ADDED_FLAGS: Final = {
     **dict.fromkeys(("region confirm-time", "region link remove", "key promote", "key drop-replica"), ("--dry-run",)),
+    "audit query": ("--resource", "--hide-console-reads", "--dir", "--endpoints", "--region", "--timeout"),
     "hsm key import": ("--hmac",),
     "hsm pkcs11 setup": ("--client-library",),
     "hsm remove": ("--forget",),

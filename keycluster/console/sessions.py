@@ -15,6 +15,7 @@ import trio
 from keycluster.client import errors, system
 from keycluster.client.endpoints import Credentials, Endpoints
 from keycluster.client.key_client import KeyClient
+from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.console.settings import RegionAddress, Settings
 
 SESSIONS_MAX: Final = 500
@@ -131,7 +132,11 @@ class Sessions:
         return self.find(token, region=region.name)
 
     async def _connect(self, region: RegionAddress, credentials: Credentials, until: float) -> Session:
-        client = KeyClient(Endpoints(region.name, region.nodes, credentials, region.ca_file), timeout=CALL_S_MAX)
+        client = KeyClient(
+            Endpoints(region.name, region.nodes, credentials, region.ca_file),
+            timeout=CALL_S_MAX,
+            user_agent=CONSOLE_USER_AGENT,
+        )
         await client.open()
         try:
             caller, lifetime_s = await _identify(client, credentials)

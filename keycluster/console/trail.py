@@ -1,17 +1,21 @@
 """Helpers for the pages that read the audit trail."""
 
+import math
+from functools import partial
 from typing import Final
 
 import trio
 
+from keycluster.client import errors
 from keycluster.client.operations import Operations
-from keycluster.cluster.wire.trail import LookupEventsResponse, TrailEvent
+from keycluster.client.trail_search import SearchResult, search_trail
+from keycluster.cluster.wire.trail import TIME_MAX, LookupAttribute, LookupEventsRequest, TrailEvent
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page
 
 PLACE: Final = "PLACE"
 """Stands for the audit store in CLI commands. The console doesn't know its location."""
-EVENTS_PER_CALL: Final = 200
+RECORD_S: Final = 10.0
 POLL_S: Final = 1.0
 
 
@@ -30,16 +34,20 @@ async def pace(page: Page, *, is_pending: bool) -> None:
         await trio.sleep(POLL_S)
 
 
-async def collect_events(
-    page: Page, filters: dict[str, object], *, count: int, seconds: float
-) -> tuple[list[TrailEvent], LookupEventsResponse]:
-    """Follows a search's pages until it has `count` events, ends or has taken `seconds`. Returns its last page too."""
-    events: list[TrailEvent] = []
-    client, token, deadline = node_of(page), None, trio.current_time() + seconds
-    while True:
-        limit = min(EVENTS_PER_CALL, count - len(events))
-        found = await client.lookup_events(**filters, max_results=limit, next_token=token)  # type: ignore[arg-type]
-        events += found.events
-        client, token = node_of(page, found.node), found.next_token
-        if token is None or len(events) >= count or trio.current_time() >= deadline:
-            return events, found
+async def search_for(
+    page: Page, request: LookupEventsRequest, *, seconds: float, count: float = math.inf
+) -> SearchResult:
+    """Follows a search's pages at one node until it has `count` events, ends or has taken `seconds`."""
+    return await search_trail(partial(node_of, page), request, count=count, seconds=seconds)
+
+
+async def find_event(page: Page) -> TrailEvent:
+    """Returns the event that the path's `event_id` and the query's `time` name. Raises NotFoundException."""
+    second = float(page.query.integer("time", 0, most=TIME_MAX)) or None
+    attributes = (LookupAttribute(attribute_key="EventId", attribute_value=page.path["event_id"]),)
+    request = LookupEventsRequest(lookup_attributes=attributes, start_time=second, end_time=second)
+    result = await search_for(page, request, count=1, seconds=RECORD_S)
+    if not result.events:
+        hint = "The search timed out: try again." if result.last.next_token else "It may not have been delivered yet."
+        raise errors.NotFoundException(" ".join(("No event with this id was found.", hint, *result.omissions)))
+    return result.events[0]

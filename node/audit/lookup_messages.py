@@ -33,6 +33,9 @@ class Search(Message, frozen=True):
     previous_node: str = ""
     """The node that returned the previous page, if it reads only its own files."""
     needs_all_files: bool = False
+    now: float = 0.0
+    alias_key: str = ""
+    """The ARN of the key that the request's alias points to, if the account has that alias."""
 
 
 class CountUsage(Message, frozen=True):

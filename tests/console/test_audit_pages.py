@@ -6,7 +6,7 @@ from urllib.parse import parse_qs, urlsplit
 import pytest
 
 from keycluster import errors
-from tests.support.policy_region import allow
+from tests.support.policy_region import allow, deny, policy
 from tests.support.region.delivered_events import delivered
 from tests.support.waiting import wait_for
 
@@ -31,7 +31,8 @@ def test_filters_pages_and_the_command(used):
     _, key, browser = used
     view = browser.get("/audit").submit("Search", key=key.key_id, operation="Encrypt", result="success")
     assert len(view.rows("Events")) == 50
-    assert view.commands == [f"keycluster audit query PLACE --key {key.key_id} --operation Encrypt --succeeded"]
+    filters = f"--key {key.key_id} --operation Encrypt --succeeded --hide-console-reads"
+    assert view.commands == [f"keycluster --region us-east-1 audit query {filters}"]
     assert view.follow("Older events").rows("Events")[0][1:] == ["Encrypt", "root", key.key_id, "Success"]
     assert "No events match" in browser.get("/audit", to="2001-01-01").text
 
@@ -49,13 +50,36 @@ def test_a_denied_call_links_to_its_record_and_explanation(used):
     record = view.follow(view.rows("Events")[0][0])
     assert SCRIPT in record.text
     assert SCRIPT not in record.response.text
-    (link,) = [one for one in record.dom.all("a") if one.text == "Why was this denied?"]
+    why = record.follow("Why was this denied?")
+    assert "An Allow statement in an identity policy" in why.text
+    (link,) = [one for one in why.dom.all("a") if one.text == "Evaluate with today's policies"]
     assert parse_qs(urlsplit(link.attributes["href"]).query) == {
         "principal": [f"arn:aws:iam::{account.id}:user/alice"],
         "action": ["kms:Encrypt"],
         "resource": [key.arn],
         "context": [f"a={SCRIPT}"],
+        "condition": ["aws:SecureTransport=true", "aws:SourceIp=127.0.0.1"],
     }
+
+
+def test_why_names_the_statement_of_the_time_although_the_call_is_allowed_now(site):
+    account = site.new_account()
+    everybody = allow("kms:*", account.id)
+    key = account.client.create_key(policy=policy(everybody, deny("kms:Encrypt", "*", Sid="Frozen"))).key_metadata.arn
+    with pytest.raises(errors.AccessDeniedException):
+        account.client.encrypt(key_id=key, plaintext=b"x")
+    account.client.put_key_policy(key_id=key, policy=policy(everybody))
+    delivered(site.operator.client, account.client, operation="PutKeyPolicy")
+    why = site.log_in(account.root).get("/audit", result="AccessDenied").follow("Why?")
+    assert "statement 2 (Frozen) of the key policy" in why.text
+    assert [row[1] for row in why.follow("Later changes to the policy").rows("Events")] == ["PutKeyPolicy"]
+
+
+def test_an_incomplete_result_says_so_on_the_page_and_in_the_exports_name(used):
+    browser, query = used[2], "key=alias/unknown"
+    for view in (browser.get(f"/audit?{query}"), browser.fragment(f"/audit/callers?{query}")):
+        assert "Incomplete Only calls that named alias/unknown" in view.text
+    assert "-incomplete" in browser.get(f"/audit/export?{query}").response.headers["content-disposition"]
 
 
 def test_timeline_and_exports_cover_all_matches(used):
@@ -77,7 +101,8 @@ def test_usage_and_verification(used):
 
 
 @pytest.mark.parametrize(
-    "path", ["/audit", "/audit/export", "/audit/timeline", "/audit/verification", "/usage", "/usage/export"]
+    "path",
+    ["/audit", "/audit/export", "/audit/callers", "/audit/timeline", "/audit/verification", "/usage", "/usage/export"],
 )
 def test_a_user_without_the_permission_sees_nothing(site, used, path):
     account, key, _ = used

@@ -70,7 +70,7 @@ NOT_LOOKED_UP = {
         "an operator names any account's key, by its id",
     ),
     "region confirm-restore --root-manages": "an operator names any account's key, by its id",
-    "audit query --key": "it reads files without a region; tests/node/audit_tools/reading has its aliases",
+    "audit query --key": "an alias stands for all its keys: tests/console/test_searches_agree.py",
 }
 KINDS = {"aes": "", "external": "--origin external", "p256": "--spec p256", "hmac": "--spec HMAC_256"}
 

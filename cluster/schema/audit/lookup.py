@@ -21,6 +21,7 @@ DECLARATIONS: Final = (
             "end_time",
             "lookup_attributes",
             "max_results",
+            "resource",
         ),
         resources=(),
     ),

@@ -1,27 +1,26 @@
-"""`keycluster audit …` and its `query` command, which reads delivered files and needs no running region."""
+"""`keycluster audit …` and its `query` command, which searches the trail's files or asks a region."""
 
 import argparse
-import itertools
 import json
+import math
 import sys
-from collections.abc import Callable, Iterable, Sequence
-from dataclasses import replace
-from datetime import datetime
+from collections.abc import Callable, Iterator, Sequence
+from datetime import UTC, datetime
 from typing import TYPE_CHECKING, Final
 
 from keycluster.cli.audit import verify
 from keycluster.cli.common.arguments import end_of, moment_of, positive
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable
-from keycluster.cli.common.trail_files import MISTAKEN, add_places, listing, open_sources, readings, word
+from keycluster.cli.common.trail_files import MISTAKEN, add_places_or_region, reads_files, report_unreadable, word
 
 if TYPE_CHECKING:
-    from keycluster.node.audit_tools.reading.events import Event
-    from keycluster.node.audit_tools.reading.files import Period
-    from keycluster.node.audit_tools.reading.query import MatchedRecord, Query
-    from keycluster.node.audit_tools.reading.sources import Source
+    from keycluster.cli.audit.searches import Outcome
+    from keycluster.client.trail_search import CallerTotal
+    from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
 
 COLUMNS: Final = ("TIME", "OPERATION", "KEY", "ACCOUNT", "CALLER", "ACCESS KEY", "FROM", "ERROR")
+CALLER_COLUMNS: Final = ("CALLER", "CALLS", "ERRORS", "FIRST", "LAST", "OPERATIONS")
 ROWS: Final = 1_000
 """The default --limit for table output."""
 CELL_CHARACTERS_MAX: Final = 80
@@ -39,19 +38,29 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
 def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> None:
     help_text = "search the delivered audit records"
     parser = commands.add_parser("query", help=help_text, description=f"{help_text}. See docs/audit/search.md.")
-    add_places(parser)
+    add_places_or_region(parser)
     which = parser.add_argument_group("filters", "A record must match all filters.")
-    which.add_argument("--key", type=word, help="key id, key ARN, or an alias as the caller sent it")
+    which.add_argument(
+        "--key",
+        type=word,
+        help="key id, key ARN, or an alias, which finds all calls with the keys that it has pointed to",
+    )
     which.add_argument(
         "--caller",
         type=word,
         help="user/NAME, role/NAME, root, the ARN of one of these, an account, or an access key id. An access key id "
-        "also finds the role sessions that it started, and sessions chained from those",
+        "also finds the sessions that it started and those chained from them, and a user its calls under other names",
     )
     which.add_argument(
         "--no-sessions",
         action="store_true",
-        help="match only the access key's own calls, and skip files before --since",
+        help="don't extend --caller to sessions and other names, which takes a scan of the whole trail",
+    )
+    which.add_argument(
+        "--resource",
+        type=word,
+        help="an IAM resource that the call named: user/NAME, group/NAME, role/NAME, policy/NAME, oidc-provider/HOST, "
+        "the ARN of one of these, or an access key id",
     )
     which.add_argument(
         "--operation", type=word, metavar="NAME", help="an operation, such as Decrypt, kms:Decrypt or 'iam:Put*'"
@@ -60,6 +69,9 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument("--error", type=word, metavar="CODE", help="an error code, such as AccessDenied")
     which.add_argument("--refused", action="store_true", help="match only calls that failed, with any error")
     which.add_argument("--succeeded", action="store_true", help="match only calls that succeeded")
+    which.add_argument(
+        "--hide-console-reads", action="store_true", help="leave out the web console's successful reads of metadata"
+    )
     which.add_argument(
         "--since",
         type=moment_of,
@@ -70,6 +82,7 @@ def _add_query(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") 
     which.add_argument(
         "--until", type=end_of, dest="end", metavar="TIME", help="end date or time in UTC, inclusive, or an age"
     )
+    parser.add_argument("--by-caller", action="store_true", help="print each caller's totals instead of the records")
     parser.add_argument(
         "--oldest-first", action="store_true", help="list the oldest records first (default: newest first)"
     )
@@ -88,144 +101,115 @@ SUBCOMMANDS: Final[tuple[Add, ...]] = (_add_query, verify.add_to)
 
 
 def _query(options: argparse.Namespace, output: Output) -> int:
-    from keycluster.node.audit_tools.reading.files import list_files
-    from keycluster.node.audit_tools.reading.query import search
+    from keycluster.cli.audit.searches import search_files, search_region
+    from keycluster.client.trail_search import by_caller
 
-    question = _question(options)
+    request = _request(options)
     limit = options.limit if output.json else options.limit or ROWS
-    with open_sources(options.places) as sources:
-        unreadable: dict[str, str] = {}
-        if not options.no_sessions:
-            question = _with_sessions(question, sources, unreadable)
-        with listing() as listed:
-            files = list_files(sources, period=question.period, listed=listed)
-        with readings(len(files), prints=output.json) as reading:
-            reading.unreadable |= unreadable
-            found = search(files, question, newest_first=not options.oldest_first, reporter=reading)
-            first = list(itertools.islice(found, 1))
-            if not first and question.key:
-                _check_key(question.key)
-            shown = itertools.islice(itertools.chain(first, found), limit)
-            if output.json:
-                _print_records(shown)
-                events, has_more = [], False
-            else:
-                events, has_more = [one.event for one in shown], next(found, None) is not None
-    if not output.json:
-        output.table(COLUMNS, [_row(event) for event in events], value=None)
-        for note in _notes(question, events, has_more=has_more):
-            print(f"keycluster: {printable(note)}", file=sys.stderr)
-    return reading.report(output)
+    search = search_files if reads_files(options) else search_region
+    outcome = search(options, request, limit, _record_printer() if output.json else None)
+    if options.by_caller:
+        totals = by_caller(outcome.result.callers)
+        _print_callers(totals[:limit], output)
+        outcome = outcome._replace(has_more=len(totals[:limit]) < len(totals))
+    elif not output.json:
+        _print_events(outcome.result.events, output)
+    for note in _notes(options, outcome, limit, is_table=not output.json):
+        print(f"keycluster: {printable(note)}", file=sys.stderr)
+    return 1 if outcome.result.unreadable_files else report_unreadable(outcome.unreadable, output)
 
 
-def _question(options: argparse.Namespace) -> "Query":
-    """Builds the query from the options. Raises CommandFailed for a filter that no record can match."""
+def _request(options: argparse.Namespace) -> "LookupEventsRequest":
+    """Builds the request from the options. Raises CommandFailed for a filter that no record can match."""
+    from keycluster.cluster.wire.trail import TIME_MAX, LookupEventsRequest
+    from keycluster.node.audit_tools.reading import filters
     from keycluster.node.audit_tools.reading.catalogue import WRITES
-    from keycluster.node.audit_tools.reading.filters import (
-        NeverMatches,
-        caller_named,
-        error_codes_named,
-        operations_named,
-    )
-    from keycluster.node.audit_tools.reading.query import Query
+    from keycluster.node.audit_tools.reading.iam_resources import resource_named
 
-    parsers = (("caller", caller_named), ("operation", operations_named), ("error", error_codes_named))
-    for option, parse in parsers:
+    parsers = {
+        "caller": filters.caller_named,
+        "resource": resource_named,
+        "operation": filters.operations_named,
+        "error": filters.error_codes_named,
+    }
+    for option, parse in parsers.items():
         try:
             if (text := getattr(options, option)) is not None:
                 parse(text)
-        except NeverMatches as error:
+        except filters.NeverMatches as error:
             raise CommandFailed(f"--{option}: {error}", status=MISTAKEN) from None
-    if options.writes and options.operation and operations_named(options.operation).isdisjoint(WRITES):
+    if options.writes and options.operation and filters.operations_named(options.operation).isdisjoint(WRITES):
         raise CommandFailed(f"--writes: {options.operation} is not a write", status=MISTAKEN)
-    return Query(
-        period=_period(options.begin, options.end),
-        key=options.key or "",
-        caller=options.caller or "",
-        operation=options.operation or "",
-        error=options.error or "",
-        refused=options.refused,
-        succeeded=options.succeeded,
-        writes=options.writes,
+    if options.succeeded and (options.refused or options.error):
+        raise CommandFailed("--succeeded: a call that succeeded has no error", status=MISTAKEN)
+    if options.begin and options.end and options.begin >= options.end:
+        raise CommandFailed("--since is after --until", status=MISTAKEN)
+    start = options.begin and options.begin.timestamp()
+    end = options.end and math.ceil(options.end.timestamp()) - 1
+    return LookupEventsRequest(
+        key=options.key,
+        principal=options.caller,
+        own_calls_only=options.no_sessions,
+        resource=options.resource,
+        operation=options.operation,
+        result=options.error or ("error" if options.refused else "success" if options.succeeded else None),
+        writes_only=options.writes,
+        hide_console_reads=options.hide_console_reads,
+        group_by_caller=options.by_caller,
+        start_time=None if start is None else float(min(max(start, 0), TIME_MAX)),
+        end_time=None if end is None else float(min(max(end, 0), TIME_MAX)),
     )
 
 
-def _check_key(name: str) -> None:
-    """Validates --key, but only after an empty search: a rejected call's record may have any string as its key."""
-    from keycluster.node.audit_tools.reading.filters import NeverMatches, check_key_name
-
-    try:
-        check_key_name(name)
-    except NeverMatches as error:
-        raise CommandFailed(f"--key: {error}", status=MISTAKEN) from None
-
-
-def _with_sessions(question: "Query", sources: "Sequence[Source]", unreadable: dict[str, str]) -> "Query":
-    """If the query's caller is an access key, extends the query to the role sessions that this key started.
-
-    Damaged files are recorded in `unreadable`.
-    """
-    from keycluster.node.audit_tools.reading.files import ALWAYS, Period, list_files
-    from keycluster.node.audit_tools.reading.filters import caller_named
-    from keycluster.node.audit_tools.reading.sessions import sessions_started_by
-
-    access_key_id = question.caller and caller_named(question.caller).access_key_id
-    if not access_key_id:
-        return question
-    with listing() as listed:
-        files = list_files(sources, period=Period(ALWAYS.begin, question.period.end), listed=listed)
-    with readings(len(files)) as reading:
-        sessions = sessions_started_by(access_key_id, files, reading)
-    unreadable |= reading.unreadable
-    return replace(question, sessions=sessions)
+def _notes(options: argparse.Namespace, outcome: "Outcome", limit: int | None, *, is_table: bool) -> Iterator[str]:
+    """Scripts that read JSON get only the omissions."""
+    result = outcome.result
+    if is_table:
+        if not (result.events or result.callers):
+            yield "no record matches"
+        yield from result.last.notes
+    yield from (f"incomplete: {omission}" for omission in result.omissions)
+    if result.last.trail_start is not None and options.begin is not None:
+        yield f"the trail has no records before {_time(result.last.trail_start)[:10]}"
+    if outcome.has_more:
+        yield f"there are more than {limit:,} {'callers' if options.by_caller else 'records'}; see --limit"
+    if is_table and not options.places:
+        yield "this is the account's trail in one region, without the last minutes' calls that aren't delivered yet"
 
 
-def _notes(question: "Query", events: "Sequence[Event]", *, has_more: bool) -> Iterable[str]:
-    if not events:
-        yield "no record matches"
-    if question.sessions:
-        yield f"role sessions started by this access key are included: {len(question.sessions):,}; see --no-sessions"
-    keys = sorted({event.key.rpartition(":key/")[2] for event in events} - {""})
-    if "alias/" in question.key.lower() and keys:
-        yield (
-            "only calls that named the alias are listed; for all calls with its key, give the key's id: "
-            f"{', '.join(keys[:3])}"
-        )
-    if has_more:
-        yield f"there are more than {len(events):,} records; see --limit"
-
-
-def _period(begin: datetime | None, end: datetime | None) -> "Period":
-    from keycluster.node.audit_tools.reading.files import ALWAYS, Period
-
-    period = Period(begin or ALWAYS.begin, end or ALWAYS.end)
-    if period.begin >= period.end:
-        raise CommandFailed("--since is after --until", status=2)
-    return period
-
-
-def _print_records(found: "Iterable[MatchedRecord]") -> None:
+def _record_printer() -> Callable[[bytes], None]:
     """Prints one record per line. On a terminal, control characters become equivalent JSON escapes."""
     if sys.stdout is None:  # Standard output is closed.
-        return
+        return lambda _record: None
     write = sys.stdout.buffer.write
     is_terminal = sys.stdout.isatty()
-    for one in found:
-        text = b" ".join(one.text.splitlines())  # Other tools may have reformatted the record onto several lines.
+
+    def print_record(record: bytes) -> None:
+        text = b" ".join(record.splitlines())  # Other tools may have reformatted the record onto several lines.
         if is_terminal:
             text = _harmless(text.decode(errors="replace")).encode()
         write(text + b"\n")
+
+    return print_record
 
 
 def _harmless(text: str) -> str:
     return "".join(c if c.isprintable() else json.dumps(c)[1:-1] for c in text)
 
 
-def _row(event: "Event") -> list[str]:
+def _print_events(events: "Sequence[TrailEvent]", output: Output) -> None:
+    columns = (*COLUMNS, "ALIAS") if any(event.alias for event in events) else COLUMNS
+    output.table(columns, [_row(event)[: len(columns)] for event in events], value=None)
+
+
+def _row(described: "TrailEvent") -> list[str]:
+    from keycluster.node.audit_tools.reading.events import decode_event
+
+    event = decode_event(described.cloud_trail_event.encode())
     key = event.key or next(event.key_names(), "")
     who = event.user_identity
     cells = [
-        event.event_time.strftime("%Y-%m-%dT%H:%M:%SZ"),
+        _time(event.event_time.timestamp()),
         event.event_name,
         key.rpartition(":key/")[2],
         who.account_id,
@@ -233,8 +217,39 @@ def _row(event: "Event") -> list[str]:
         who.access_key_id,
         event.source_address,
         event.error_code,
+        described.alias or "",
     ]
     return [_short(cell) or "-" for cell in cells]
+
+
+def _print_callers(totals: "Sequence[CallerTotal]", output: Output) -> None:
+    rows = [
+        [
+            total.principal or "-",
+            f"{total.events:,}",
+            f"{total.errors:,}",
+            _time(total.first_time),
+            _time(total.last_time),
+            ", ".join(f"{name} {count:,}" for name, count in total.operations.most_common()),
+        ]
+        for total in totals
+    ]
+    value = [
+        {
+            "caller": total.principal or None,
+            "calls": total.events,
+            "errors": total.errors,
+            "first": _time(total.first_time),
+            "last": _time(total.last_time),
+            "operations": dict(total.operations),
+        }
+        for total in totals
+    ]
+    output.table(CALLER_COLUMNS, rows, value=value)
+
+
+def _time(unix_seconds: float) -> str:
+    return datetime.fromtimestamp(unix_seconds, UTC).strftime("%Y-%m-%dT%H:%M:%SZ")
 
 
 def _short(text: str) -> str:

@@ -1,17 +1,17 @@
-"""`keycluster audit usage`: reports an account's monthly usage and cost from the delivered audit files."""
+"""`keycluster audit usage`: reports an account's monthly usage and cost from the trail's files or a region."""
 
 import argparse
 import csv
 import sys
 import unicodedata
 from collections.abc import Iterator
-from datetime import UTC, datetime
+from datetime import datetime
 from pathlib import Path
 from typing import TYPE_CHECKING, Any, Final
 
 from keycluster.cli.common.nouns import noun
 from keycluster.cli.common.output import CommandFailed, Output, printable, reason
-from keycluster.cli.common.trail_files import ReadProgress, account, add_places, listing, open_sources, readings
+from keycluster.cli.common.trail_files import account, add_places_or_region, reads_files, report_unreadable
 
 if TYPE_CHECKING:
     from keycluster.node.audit_tools.reading.lifecycles import Month
@@ -32,10 +32,17 @@ def add_to(commands: "argparse._SubParsersAction[argparse.ArgumentParser]") -> N
     parser = noun(commands, "audit").add_parser(
         "usage", help=help_text, description=f"{help_text}. See docs/audit/search.md."
     )
-    add_places(parser)
-    parser.add_argument("--account", type=account, required=True, metavar="DIGITS", help="the 12-digit account id")
-    parser.add_argument("--month", type=_month, required=True, metavar="YYYY-MM", help="a calendar month in UTC")
-    parser.add_argument("--prices", type=Path, metavar="FILE", help="calculate the cost from this price file")
+    add_places_or_region(parser)
+    parser.add_argument(
+        "--account", type=account, metavar="DIGITS", help="the 12-digit account id; required with PLACE"
+    )
+    parser.add_argument("--month", type=_month, metavar="YYYY-MM", help="a calendar month in UTC (default: this one)")
+    parser.add_argument(
+        "--prices",
+        type=Path,
+        metavar="FILE",
+        help="calculate the cost from this price file (default for a region: its own prices)",
+    )
     form = parser.add_mutually_exclusive_group()
     form.add_argument("--csv", action="store_true", help="print CSV")
     form.add_argument("--json", action="store_true", help="print JSON")
@@ -52,30 +59,16 @@ def _month(text: str) -> "Month":
 
 
 def _usage(options: argparse.Namespace, output: Output) -> int:
-    from keycluster.node.audit_tools.reading.files import ALWAYS, DATED, Period, list_files
+    from keycluster.cli.audit.usage_sources import count_files, fetch_usage
     from keycluster.node.audit_tools.reading.prices import make_bill
-    from keycluster.node.audit_tools.reading.restores import find_restores
-    from keycluster.node.audit_tools.reading.usage import count_usage
 
     prices = None if options.prices is None else _prices(options.prices)
-    with open_sources(options.places) as sources:
-        with listing() as listed:
-            files = list_files(sources, account=options.account, period=Period(DATED, ALWAYS.end), listed=listed)
-            restores = find_restores(sources, earlier := ReadProgress(lambda _done: None))
-        with readings(len(files)) as reading:
-            reading.unreadable |= earlier.unreadable
-            usage = count_usage(
-                files,
-                account=options.account,
-                month=options.month,
-                now=datetime.now(UTC),
-                reporter=reading,
-                restores=restores,
-            )
-    bill = None if prices is None else make_bill(usage, prices)
-    remarks = [*_remarks(usage, bill, len(reading.unreadable))]
+    usage, bill, remarks, unreadable = count_files(options) if reads_files(options) else fetch_usage(options)
+    if prices is not None:
+        bill = make_bill(usage, prices)
+        remarks += bill.remarks()
     if output.json:
-        output.result(_as_json(usage, bill, remarks, sorted(reading.unreadable)))
+        output.result(_as_json(usage, bill, remarks, sorted(unreadable)))
     elif options.csv:
         writer = csv.writer(sys.stdout, lineterminator="\n")
         writer.writerow(COLUMNS)
@@ -84,8 +77,8 @@ def _usage(options: argparse.Namespace, output: Output) -> int:
         _print_tables(usage, bill, output)
     if not output.json:
         for remark in remarks:
-            print(f"note: {remark}", file=sys.stderr if options.csv else sys.stdout)
-    return reading.report(output)
+            print(f"note: {printable(remark)}", file=sys.stderr if options.csv else sys.stdout)
+    return report_unreadable(unreadable, output)
 
 
 def _prices(path: Path) -> "Prices":
@@ -97,14 +90,6 @@ def _prices(path: Path) -> "Prices":
         raise CommandFailed(str(error)) from None
     except OSError as error:
         raise CommandFailed(reason(error)) from None
-
-
-def _remarks(usage: "Usage", bill: "Bill | None", unreadable: int) -> Iterator[str]:
-    if unreadable:
-        yield f"{unreadable} files can't be read, so their records aren't counted"
-    yield from usage.remarks()
-    if bill is not None and bill.without_price:
-        yield f"{bill.without_price:,} calls aren't charged: the price file has no family for their operations"
 
 
 def _print_tables(usage: "Usage", bill: "Bill | None", output: Output) -> None:

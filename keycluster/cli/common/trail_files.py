@@ -1,12 +1,14 @@
 """Shared arguments, sources and progress reporting for the commands that read delivered audit files."""
 
 import argparse
+import os
 import re
 from collections.abc import Callable, Iterator, Sequence
 from contextlib import contextmanager, nullcontext
 from pathlib import Path
 from typing import TYPE_CHECKING, Final
 
+from keycluster.cli.common.connection import ENDPOINTS_VARIABLE, add_connection_options
 from keycluster.cli.common.output import CommandFailed, Output, reason
 from keycluster.cli.common.progress import Show, file_progress
 
@@ -22,15 +24,32 @@ SHOWN_EVERY: Final = 500
 """The progress bar is updated once per this many files, because an update is slower than listing a file."""
 
 
-def add_places(parser: argparse.ArgumentParser) -> None:
-    """Adds the PLACE argument."""
+def add_places_or_region(parser: argparse.ArgumentParser) -> None:
+    """Adds an optional PLACE argument, and the options of the region that is asked without one."""
+    add_places(parser, nargs="*", more=". Without one, a node of the region reads your account's trail")
+    add_connection_options(parser)
+
+
+def reads_files(options: argparse.Namespace) -> bool:
+    """Whether PLACE is given. Raises CommandFailed if a region is too, or neither."""
+    is_region_named = bool(options.dir or options.endpoints or options.region)
+    if options.places and is_region_named:
+        raise CommandFailed("give either PLACE or a region, not both", status=MISTAKEN)
+    if not (options.places or options.dir or options.endpoints or os.environ.get(ENDPOINTS_VARIABLE)):
+        hint = f"give PLACE, --dir DIR or --endpoints FILE, or set {ENDPOINTS_VARIABLE}"
+        raise CommandFailed("neither the trail's location nor a region is specified", hint=hint, status=MISTAKEN)
+    return bool(options.places)
+
+
+def add_places(parser: argparse.ArgumentParser, *, nargs: str = "+", more: str = "") -> None:
+    """Adds the PLACE argument. `more` continues its help."""
     parser.add_argument(
         "places",
-        nargs="+",
+        nargs=nargs,
         type=parse_place,
         metavar="PLACE",
         help="the trail's location: the directory of a node or of a `keycluster dev` region, a copy of the files, or "
-        "s3://BUCKET[/PREFIX]; several locations are read as one trail",
+        f"s3://BUCKET[/PREFIX]; several locations are read as one trail{more}",
     )
 
 
@@ -123,10 +142,14 @@ class ReadProgress:
         self.unreadable[file.place] = why
 
     def report(self, output: Output) -> int:
-        """Prints a line for each file that can't be read. Returns the command's exit status."""
-        for place, why in self.unreadable.items():
-            output.error(CommandFailed(f"{place}: {why}"))
-        return 1 if self.unreadable else 0
+        return report_unreadable(self.unreadable, output)
+
+
+def report_unreadable(unreadable: dict[str, str], output: Output) -> int:
+    """Prints a line for each file that can't be read. Returns the command's exit status."""
+    for place, why in unreadable.items():
+        output.error(CommandFailed(f"{place}: {why}"))
+    return 1 if unreadable else 0
 
 
 @contextmanager

@@ -3,39 +3,51 @@
 import math
 import time
 from collections import Counter
+from collections.abc import Sequence
 from dataclasses import dataclass
 from datetime import UTC, datetime
 from typing import Any, Final
 
 import msgspec
-import trio
+from msgspec.structs import replace
 from starlette.responses import Response
 
-from keycluster.client import errors
-from keycluster.cluster.wire.trail import LookupAttribute, TrailEvent
+from keycluster.client.trail_search import SearchResult, by_caller
+from keycluster.cluster.wire.trail import LookupEventsRequest, TrailEvent
+from keycluster.console.commands import command
 from keycluster.console.csv_export import csv_response, download
 from keycluster.console.failures import attempt
-from keycluster.console.formatting import cli, timestamp, url
+from keycluster.console.formatting import cli, resource, timestamp, url
 from keycluster.console.forms import BadInput, Fields
 from keycluster.console.page import Page, Section
-from keycluster.console.trail import PLACE, collect_events, node_of, pace
+from keycluster.console.pages.identity_explain import holder_url
+from keycluster.console.trail import PLACE, find_event, node_of, pace, search_for
 
 SECTION = Section("Audit", "/audit", icon="audit", order=40)
 
-FILTERS: Final = ("key", "principal", "operation", "result", "from", "to")
+FILTERS: Final = ("key", "principal", "resource", "operation", "result", "from", "to", "console", "view")
 RESULTS: Final = {"": "Any", "success": "Success", "error": "Any error", "AccessDenied": "Access denied"}
 ROWS: Final = 50
 EXPORT_MAX: Final = 10_000
 EXPORT_S: Final = 30.0
-RECORD_S: Final = 10.0
+CALLER_COLUMNS: Final = ("principal", "events", "errors", "first", "last", "operations")
+RECORD_TIME: Final = "%Y-%m-%dT%H:%M:%SZ"
+CALLERS_S: Final = 20.0
+CALLERS_SHOWN: Final = 500
 TIMELINE_S: Final = 4.0
 TIMELINE_DEFAULT_S: Final = 86_400
 COLUMNS_MAX: Final = 60
 INTERVALS: Final = (60, 300, 900, 1_800, 3_600, 3 * 3_600, 6 * 3_600, 86_400, 7 * 86_400, 30 * 86_400, 365 * 86_400)
-SECOND_MAX: Final = 253_370_764_800
 VERIFIED_DAYS: Final = (7, 1, 30, 90, 366)
+RESOURCE_PREFIXES: Final = {
+    "AWS::IAM::User": "user/",
+    "AWS::IAM::Group": "group/",
+    "AWS::IAM::Role": "role/",
+    "AWS::IAM::Policy": "policy/",
+    "AWS::IAM::OIDCProvider": "oidc-provider/",
+    "AWS::IAM::AccessKey": "",
+}
 FIELD_TIME: Final = "%Y-%m-%dT%H:%M"
-SERVICES: Final = ("kms", "iam", "sts", "cloudtrail", "keycluster")
 
 
 @dataclass(frozen=True, slots=True)
@@ -53,27 +65,41 @@ class Search:
         return cls(texts, _second(texts["from"], "From", is_end=False), _second(texts["to"], "To", is_end=True))
 
     @property
-    def arguments(self) -> dict[str, Any]:
-        named = {name: self.texts[name] or None for name in ("key", "principal", "operation", "result")}
-        return {**named, "start_time": self.start, "end_time": self.end}
+    def request(self) -> LookupEventsRequest:
+        texts = self.texts
+        return LookupEventsRequest(
+            key=texts["key"] or None,
+            principal=texts["principal"] or None,
+            resource=texts["resource"] or None,
+            operation=texts["operation"] or None,
+            result=texts["result"] or None,
+            hide_console_reads=not texts["console"],
+            start_time=self.start,
+            end_time=self.end,
+        )
+
+    @property
+    def is_by_caller(self) -> bool:
+        return self.texts["view"] == "callers"
 
     def link(self, path: str, **changes: object) -> str:
         return url(path, **(self.texts | changes))
 
     def command(self) -> str:
         texts, result = self.texts, self.texts["result"]
-        return cli(
-            "audit",
-            "query",
-            PLACE,
+        return command(
+            "audit query",
             key=texts["key"],
             caller=texts["principal"],
+            resource=texts["resource"],
             operation=texts["operation"],
             succeeded=result == "success",
             refused=result == "error",
             error="" if result in ("success", "error") else result,
             since=texts["from"],
-            to=timestamp(self.end, f"{FIELD_TIME}:%S") if "T" in texts["to"] else texts["to"],
+            until=timestamp(self.end, f"{FIELD_TIME}:%S") if "T" in texts["to"] else texts["to"],
+            hide_console_reads=not texts["console"],
+            by_caller=self.is_by_caller,
         )
 
 
@@ -105,9 +131,39 @@ async def more_events(page: Page) -> Response:
 
 
 async def _events(page: Page) -> dict[str, Any]:
+    """A search by caller loads as a fragment. Its first event is still fetched, so that a wrong filter is reported."""
     search, token = Search.of(page.query), page.query.text("marker") or None
-    found = await node_of(page).lookup_events(**search.arguments, max_results=ROWS, next_token=token)
-    return {"search": search, "found": found, "explain": explanation_link, "is_short": len(found.events) < ROWS}
+    count = 1 if search.is_by_caller else ROWS
+    result = await search_for(page, replace(search.request, next_token=token), count=count, seconds=0)
+    return {
+        "search": search,
+        "result": result,
+        "found": result.last,
+        "is_short": len(result.events) < ROWS,
+        "subjects": _subjects,
+    }
+
+
+def _subjects(event: TrailEvent) -> list[tuple[str, str]]:
+    """Returns a label and a value of the resource filter for each IAM resource."""
+    subjects: dict[str, str] = {}
+    for one in event.resources:
+        name, kind = one.resource_name, RESOURCE_PREFIXES.get(one.resource_type)
+        if kind is not None:
+            text = resource(name) if name.startswith("arn:") else kind + name
+            label = text if kind in ("", "oidc-provider/") else kind + text.rpartition("/")[2]
+            subjects[label] = name if name.startswith("arn:") else subjects.get(label, text)
+    return list(subjects.items())
+
+
+@SECTION.get("/audit/callers")
+async def callers(page: Page) -> Response:
+    search = Search.of(page.query)
+    result = await search_for(page, replace(search.request, group_by_caller=True), seconds=CALLERS_S)
+    totals = by_caller(result.callers)
+    return page.render(
+        "audit/callers.html", search=search, result=result, totals=totals[:CALLERS_SHOWN], caller_count=len(totals)
+    )
 
 
 @SECTION.get("/audit/timeline")
@@ -118,17 +174,12 @@ async def timeline(page: Page) -> Response:
     interval = next((each for each in INTERVALS if (end - start) / each <= COLUMNS_MAX), INTERVALS[-1])
     start = max(start, end - interval * COLUMNS_MAX)
     columns = range(math.floor(start / interval) * interval, math.floor(end) + 1, interval)
-    filters = search.arguments | {"start_time": search.start or float(columns[0]), "interval_seconds": interval}
-    calls, failed, token = Counter[float](), Counter[float](), None
-    client, deadline = node_of(page), trio.current_time() + TIMELINE_S
-    while True:
-        found = await client.lookup_events(**filters, next_token=token)
-        for count in found.counts:
-            calls[count.start_time] += count.events - count.errors
-            failed[count.start_time] += count.errors
-        client, token = node_of(page, found.node), found.next_token
-        if token is None or trio.current_time() >= deadline:
-            break
+    request = replace(search.request, start_time=search.start or float(columns[0]), interval_seconds=interval)
+    calls, failed = Counter[float](), Counter[float]()
+    result = await search_for(page, request, seconds=TIMELINE_S)
+    for count in result.counts:
+        calls[count.start_time] += count.events - count.errors
+        failed[count.start_time] += count.errors
     pattern = "%Y-%m-%d" if interval >= 86_400 else "%H:%M" if end - start <= 86_400 else "%b %d %H:%M"
     spans = [{"from": timestamp(one, FIELD_TIME), "to": timestamp(one + interval - 1, FIELD_TIME)} for one in columns]
     return page.render(
@@ -136,27 +187,29 @@ async def timeline(page: Page) -> Response:
         labels=[timestamp(column, pattern) for column in columns],
         series={"succeeded": [calls[one] for one in columns], "failed": [failed[one] for one in columns]},
         links=[search.link("/audit", **span) for span in spans],
-        start=filters["start_time"] if search.start is None else start,
+        start=request.start_time if search.start is None else start,
         interval=interval,
-        counted_after=found.searched_until,
+        counted_after=result.last.searched_until,
+        omissions=result.omissions,
     )
 
 
 @SECTION.get("/audit/export")
 async def export(page: Page) -> Response:
-    """Downloads the newest matches. If there are more, the file's name says from when on it is complete."""
-    kind = page.query.choice("format", ("csv", "json"), "csv")
-    found, last = await collect_events(page, Search.of(page.query).arguments, count=EXPORT_MAX, seconds=EXPORT_S)
-    name = f"audit-{page.caller.account}" + (f"-only-node-{last.node}" if last.own_files_only else "")
-    if last.searched_until is not None:
-        name += f"-only-after-{timestamp(last.searched_until, '%Y%m%dT%H%M%SZ')}"
+    """Downloads the newest matches, or the callers' totals. The file's name says what is missing."""
+    kind, search = page.query.choice("format", ("csv", "json"), "csv"), Search.of(page.query)
+    request = replace(search.request, group_by_caller=search.is_by_caller and kind == "csv")
+    result = await search_for(page, request, count=EXPORT_MAX, seconds=EXPORT_S)
+    found, name = result.events, _file_name(page, result, request)
+    if request.group_by_caller:
+        return csv_response(f"{name}-callers.csv", CALLER_COLUMNS, _caller_rows(result))
     if kind == "json":
         records = ",\n".join(event.cloud_trail_event for event in found)
         return download(f"{name}.json", f'{{"Records":[\n{records}\n]}}\n', "application/json")
-    header = ("time", "operation", "principal", "access key", "resources", "error", "source", "event id")
+    header = ("time", "operation", "principal", "access key", "resources", "error", "source", "event id", "alias")
     rows = (
         (
-            timestamp(event.event_time, "%Y-%m-%dT%H:%M:%SZ"),
+            timestamp(event.event_time, RECORD_TIME),
             event.operation,
             event.principal,
             event.access_key_id,
@@ -164,52 +217,49 @@ async def export(page: Page) -> Response:
             event.error_code,
             event.source_address,
             event.event_id,
+            event.alias,
         )
         for event in found
     )
     return csv_response(f"{name}.csv", header, rows)
 
 
+def _file_name(page: Page, result: SearchResult, request: LookupEventsRequest) -> str:
+    last, name = result.last, f"audit-{page.caller.account}"
+    if last.own_files_only:
+        name += f"-only-node-{last.node}"
+    if last.searched_until is not None:
+        name += f"-only-after-{timestamp(last.searched_until, '%Y%m%dT%H%M%SZ')}"
+    if last.omissions or result.unreadable_files:
+        name += "-incomplete"
+    return name + ("-without-console-reads" if request.hide_console_reads else "")
+
+
+def _caller_rows(result: SearchResult) -> list[Sequence[object]]:
+    return [
+        (
+            total.principal,
+            total.events,
+            total.errors,
+            timestamp(total.first_time, RECORD_TIME),
+            timestamp(total.last_time, RECORD_TIME),
+            " ".join(f"{name}={count}" for name, count in total.operations.most_common()),
+        )
+        for total in by_caller(result.callers)
+    ]
+
+
 @SECTION.get("/audit/events/{event_id}")
 async def record(page: Page) -> Response:
-    event_id, second = page.path["event_id"], page.query.integer("time", 0, most=SECOND_MAX) or None
-    attributes = [LookupAttribute(attribute_key="EventId", attribute_value=event_id)]
-    filters: dict[str, object] = {"lookup_attributes": attributes, "start_time": second, "end_time": second}
-    found, last = await collect_events(page, filters, count=1, seconds=RECORD_S)
-    if not found:
-        hint = "It may not have been delivered yet." if last.next_token is None else "The search timed out: try again."
-        raise errors.NotFoundException(f"No event with this id was found. {hint}")
-    event = found[0]
+    event = await find_event(page)
     minute = timestamp(event.event_time, FIELD_TIME)
     return page.render(
         "audit/record.html",
         event=event,
         record=msgspec.json.decode(event.cloud_trail_event),
-        explanation=explanation_link(event),
-        command=cli("audit", "query", PLACE, operation=event.operation, since=minute, until=f"{minute}:59", json=True),
-    )
-
-
-def explanation_link(event: TrailEvent) -> str:
-    """Returns the URL that explains a denied call of one of the account's principals, or ""."""
-    if not (event.error_code or "").startswith("AccessDenied") or not (event.principal or "").startswith("arn:"):
-        return ""
-    fields = msgspec.json.decode(event.cloud_trail_event)
-    # The message names the action and resource that were denied, which may not be the operation's name or first key.
-    denial = str(fields.get("errorMessage") or "").partition(" to perform: ")[2].split()
-    service = event.event_source.partition(".")[0]
-    action = denial[0] if denial and denial[0].partition(":")[0] in SERVICES else f"{service}:{event.event_name}"
-    resource = event.resources[0].resource_name if event.resources else ""
-    if denial[1:3] == ["on", "resource:"] and len(denial) > 3 and denial[3].startswith("arn:"):
-        resource = denial[3]
-    context = (fields.get("requestParameters") or {}).get("encryptionContext") or {}
-    is_session = ":assumed-role/" in (event.principal or "")
-    return url(
-        "/identities/explain",
-        principal=event.access_key_id if is_session else event.principal,
-        action=action,
-        resource=resource,
-        context=[f"{name}={value}" for name, value in context.items()],
+        subjects=_subjects(event),
+        holder_url=holder_url(event.principal or ""),
+        command=command("audit query", operation=event.operation, since=minute, until=f"{minute}:59", json=True),
     )
 
 

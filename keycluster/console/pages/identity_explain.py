@@ -1,4 +1,4 @@
-"""Explains why a request is allowed or denied, with SimulateAccess. The audit page links here from denied calls."""
+"""Explains why a new request would be allowed or denied, with SimulateAccess."""
 
 from starlette.responses import Response
 
@@ -23,9 +23,9 @@ async def explain(page: Page) -> Response:
         failure=outcome.failure,
         decision=decision,
         command=shown,
-        holder_url=_holder_url(decision.principal) if decision else "",
+        holder_url=holder_url(decision.principal) if decision else "",
         key_url=_key_url(decision.resource) if decision else "",
-        statement_url=_statement_url,
+        statement_url=statement_url,
     )
 
 
@@ -50,7 +50,7 @@ def _pairs(query: Fields, name: str, label: str) -> dict[str, str]:
     return parse_pairs((line for value in query.all(name) for line in value.split("\r\n")), label)
 
 
-def _holder_url(principal: str) -> str:
+def holder_url(principal: str) -> str:
     kind, *names = resource(principal).split("/")
     if kind == "assumed-role":
         return url("/identities/roles", names[0])
@@ -61,15 +61,15 @@ def _key_url(arn: str) -> str:
     return url("/keys", arn.rpartition("/")[2]) if ":key/" in arn else ""
 
 
-def _statement_url(decision: SimulateAccessResponse, statement: Statement) -> str:
+def statement_url(principal: str, target: str, statement: Statement) -> str:
     """Returns a link to the policy with the statement, or "" if no page shows it."""
     if statement.policy_type == "key policy":
-        return f"{_key_url(decision.resource)}/policy#statement-{statement.number}"
+        return _key_url(target) and f"{_key_url(target)}/policy#statement-{statement.number}"
     if statement.policy_type == "trust policy":
-        return _holder_url(decision.resource)
+        return holder_url(target)
     if statement.policy_name.startswith("arn:"):
         return url("/identities/policies/view", arn=statement.policy_name)
     if statement.policy_type != "identity policy":
         return ""
     name, _, group = statement.policy_name.partition(" of group ")
-    return f"{url('/identities/groups', group) if group else _holder_url(decision.principal)}#policy-{name}"
+    return f"{url('/identities/groups', group) if group else holder_url(principal)}#policy-{name}"

@@ -11,6 +11,7 @@ from starlette.responses import Response
 from keycluster.client.key_client import KeyClient
 from keycluster.cluster.key_specs import SYMMETRIC_DEFAULT
 from keycluster.cluster.wire.operations import Tag
+from keycluster.cluster.wire.trail import LookupEventsRequest
 from keycluster.console.commands import command
 from keycluster.console.failures import attempt, attempt_all
 from keycluster.console.formatting import url
@@ -18,6 +19,7 @@ from keycluster.console.forms import BadInput
 from keycluster.console.key_header import load_key_header
 from keycluster.console.page import Page, Section
 from keycluster.console.pages.keys import MANAGERS, ORIGINS, USAGES, alias_name
+from keycluster.console.trail import search_for
 
 SECTION = Section("Key", "/keys")
 
@@ -41,9 +43,12 @@ async def overview(page: Page) -> Response:
 @SECTION.get("/keys/{key_id}/calls")
 async def last_calls(page: Page) -> Response:
     """Leaves out successful reads of metadata, because opening this page makes several."""
-    found = await page.client.lookup_events(key=page.path["key_id"], max_results=CALLS_SEARCHED)
+    request = LookupEventsRequest(key=page.path["key_id"], hide_console_reads=True)
+    found = await search_for(page, request, count=CALLS_SEARCHED, seconds=0)
     events = [event for event in found.events if event.error_code or not event.event_name.startswith(METADATA_READS)]
-    return page.render("keys/calls.html", events=events[:LAST_CALLS], has_older=bool(found.next_token))
+    return page.render(
+        "keys/calls.html", events=events[:LAST_CALLS], has_older=bool(found.last.next_token), omissions=found.omissions
+    )
 
 
 @SECTION.get("/keys/{key_id}/material")

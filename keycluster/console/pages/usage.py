@@ -12,7 +12,7 @@ from keycluster.console.failures import attempt
 from keycluster.console.formatting import cli
 from keycluster.console.forms import BadInput
 from keycluster.console.page import Page, Section
-from keycluster.console.trail import PLACE, node_of, pace
+from keycluster.console.trail import node_of, pace
 
 SECTION = Section("Usage", "/usage", icon="chart", order=50)
 
@@ -30,7 +30,7 @@ async def usage(page: Page) -> Response:
         "usage/report.html" if page.is_fragment else "usage/index.html",
         failure=outcome.failure,
         report=report,
-        command=cli("audit", "usage", PLACE, account=page.caller.account, month=report and report.month),
+        command=cli("audit", "usage", month=report and report.month),
     )
 
 

@@ -3,28 +3,36 @@
 A file's name bounds the time of its newest record, so files are read in the order of that bound, and an event is
 returned once no unread file can have a newer one. A page ends when it is full or its time is up. Its `Cursor` holds all
 the state of the search, so any node with the same store can continue it.
+If the filters need links (`reading/links.py`), the first pages are empty until the node has found them.
 """
 
 import heapq
 import time
 from collections import Counter, deque
 from collections.abc import Callable, Iterable, Iterator, Sequence
-from datetime import date
+from dataclasses import dataclass, field
 from typing import Final, NamedTuple
 
 import msgspec
 from msgspec import Struct
+from msgspec.structs import replace
 
-from keycluster.cluster.wire.trail import EventCount, LookupEventsRequest, LookupEventsResponse
-from keycluster.node.audit.lookup_messages import SearchPage
+from keycluster.cluster.wire.trail import EventCount, LookupEventsResponse
+from keycluster.node.audit.lookup_messages import Search, SearchPage
+from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.file_cache import FileCache, SplitFile, split_by_second
-from keycluster.node.audit_tools.lookup.matching import NEVER, EventFilter, describe, moment_of
+from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
 from keycluster.node.audit_tools.lookup.summaries import RECORDS_PER_STEP, Summaries
+from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group
 from keycluster.node.audit_tools.reading.catalogue import UNLOGGED_WRITES, WRITES
-from keycluster.node.audit_tools.reading.events import Event, decode_event, is_plain
-from keycluster.node.audit_tools.reading.files import FILE_SPAN, DamagedFile, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.events import Event, SeenEvents, decode_event, is_plain
+from keycluster.node.audit_tools.reading.files import FILE_SPAN, DamagedFile, TrailFile
+from keycluster.node.audit_tools.reading.filters import check_key_name
+from keycluster.node.audit_tools.reading.links import ExtendedQuery, needs_links
 from keycluster.node.audit_tools.reading.parts import FileParts
-from keycluster.node.audit_tools.reading.sources import RECORDS, ROOT, FileTooLarge, Source, Span
+from keycluster.node.audit_tools.reading.query import NEVER, Query, QueryFilter
+from keycluster.node.audit_tools.reading.requests import describe, moment_of, query_of
+from keycluster.node.audit_tools.reading.sources import FileTooLarge
 
 PAGE_BYTES_MAX: Final = 400_000
 """The size of a page's records, unless one alone is larger. It keeps a response within a native frame."""
@@ -37,6 +45,11 @@ LISTING_WORK: Final = WORK_MIN // 32
 """The bytes that opening a file and listing a day count as."""
 PARTS_KEPT: Final = 8
 """The parts of a large file that are in memory together."""
+LINK_PAGES_MAX: Final = 300
+"""The pages that a search spends on finding links, about two minutes. Then it continues with those that it has."""
+LINKS_UNFINISHED_TEXT: Final = (
+    "Older sessions, alias changes and renames may be missing: the node hasn't read the whole trail yet. Search again."
+)
 _SPAN_S: Final = int(FILE_SPAN.total_seconds())
 
 Position = tuple[int, str, int, str]
@@ -50,39 +63,11 @@ class Cursor(Struct, frozen=True, array_like=True):
     """The tail of the last file name that was considered. Only files that sort before it are new to the search."""
     unfinished: dict[str, int] = {}
     """The files with events still to return, by the tails of their names, with the time of the newest such event."""
-
-
-class AccountFiles:
-    """One account's files in one region. A name's *tail*, `MINUTE_MARK.json.gz`, identifies and orders it."""
-
-    def __init__(self, source: Source, region: str, account: str) -> None:
-        self.source = source
-        self._folder = f"{ROOT}{account}/{RECORDS}/{region}/"
-        self._start = f"{account}_{RECORDS}_{region}_"
-
-    def named(self, tail: str) -> TrailFile | None:
-        name = f"{self._folder}{tail[:4]}/{tail[4:6]}/{tail[6:8]}/{self._start}{tail}"
-        newest = newest_in(name)
-        return None if newest is None else TrailFile(self.source, name, newest)
-
-    def tail(self, file: TrailFile) -> str:
-        return file.name.rpartition(self._start)[2]
-
-    def by_day(self, first: date, last: date) -> Iterator[list[TrailFile]]:
-        """Yields each day's files. Days and files are in descending order, and listed on demand. Raises OSError."""
-        for folder in self._days(self._folder, 3, f"{self._folder}{_path(first)}", f"{self._folder}{_path(last)}"):
-            start = f"{folder}{self._start}{folder.removeprefix(self._folder).replace('/', '')}T"
-            names = [name for name in self.source.names([Span(folder)]) if name.startswith(start)]
-            yield [TrailFile(self.source, name, newest) for name in reversed(names) if (newest := newest_in(name))]
-
-    def _days(self, folder: str, depth: int, first: str, last: str) -> Iterator[str]:
-        for inner in sorted(self.source.folders([folder]), reverse=True):
-            if first[: len(inner)] <= inner <= last:
-                yield from [inner] if depth == 1 else self._days(inner, depth - 1, first, last)
-
-
-def _path(day: date) -> str:
-    return f"{day:%Y/%m/%d/}"
+    split: tuple[str, str] | None = None
+    """The tail of a file whose callers didn't all fit into a page, and the name of the last group that did."""
+    asked_at: float = 0.0
+    """The time of the first page. The links must be at least this recent."""
+    link_pages: int = 0
 
 
 class _Match(NamedTuple):
@@ -91,51 +76,90 @@ class _Match(NamedTuple):
     text: bytes
 
 
-def search_page(
-    files: AccountFiles,
-    summaries: Summaries,
-    request: LookupEventsRequest,
-    cursor: str,
-    *,
-    seconds: float,
-    cache: FileCache | None = None,
-) -> SearchPage:
-    """Returns the page after `cursor`. Raises `NeverMatches`, OSError and `SourceFailed`."""
-    previous = msgspec.json.decode(cursor, type=Cursor) if cursor else Cursor()
-    page = _Page(
-        files,
-        summaries,
-        EventFilter(request),
-        previous,
-        deadline=time.monotonic() + seconds,
-        cache=cache or FileCache(),
-    )
+@dataclass(frozen=True, slots=True)
+class Caches:
+    summaries: Summaries = field(default_factory=Summaries)
+    files: FileCache = field(default_factory=FileCache)
+    links: LinkIndexes = field(default_factory=LinkIndexes)
+
+
+@dataclass(slots=True)
+class _Effort:
+    """A page's deadline, and the bytes that it has read."""
+
+    deadline: float
+    work: int = 0
+
+    def is_over(self) -> bool:
+        return self.work >= WORK_MIN and time.monotonic() >= self.deadline
+
+
+def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds: float) -> SearchPage:
+    """Returns the page after the search's cursor. Raises `NeverMatches`, OSError and `SourceFailed`."""
+    request, effort = search.request, _Effort(time.monotonic() + seconds)
+    cursor = msgspec.json.decode(search.cursor, type=Cursor) if search.cursor else Cursor(asked_at=search.now)
+    query = query_of(request)
+    if query.key:
+        check_key_name(query.key)
     try:
+        extended = _extend(files, caches, search, query, cursor, effort=effort)
+        if extended is None:
+            until = min(search.now, cursor.returned[0], QueryFilter(query).last)
+            waiting = msgspec.json.encode(replace(cursor, link_pages=cursor.link_pages + 1))
+            return SearchPage(LookupEventsResponse(events=(), searched_until=float(until)), waiting.decode())
+        page = _Page(files, caches, QueryFilter(extended.query), cursor, effort)
         if request.interval_seconds:
-            return page.counts(request.interval_seconds)
-        return page.events(request.max_results or 1)
+            found = page.counts(request.interval_seconds)
+        else:
+            found = page.callers() if request.group_by_caller else page.events(request.max_results or 1)
     finally:
         files.source.expect(())
+    start = None if found.cursor else files.start()
+    response = replace(
+        found.response,
+        notes=tuple(extended.notes),
+        omissions=tuple(extended.omissions),
+        trail_start=start.timestamp() if start is not None and query.period.begin < start else None,
+    )
+    return SearchPage(response, found.cursor)
+
+
+def _extend(
+    files: AccountFiles, caches: Caches, search: Search, query: Query, cursor: Cursor, *, effort: _Effort
+) -> ExtendedQuery | None:
+    """Returns None if the page's time is up before the links are complete."""
+    own_calls_only = bool(search.request.own_calls_only)
+    if not needs_links(query, own_calls_only=own_calls_only):
+        return ExtendedQuery(query)
+    index, is_unfinished = caches.links.of(files.account), cursor.link_pages >= LINK_PAGES_MAX
+    for size in (
+        () if is_unfinished else index.refresh(files, caches.summaries, asked_at=cursor.asked_at, now=search.now)
+    ):
+        effort.work += LISTING_WORK if size is None else FILE_WORK + size
+        if effort.is_over():
+            return None
+    extended = index.links.extend(
+        query, accounts=(files.account,), own_calls_only=own_calls_only, alias_key=search.alias_key
+    )
+    if is_unfinished:
+        extended.omissions.append(LINKS_UNFINISHED_TEXT)
+    if index.unreadable:
+        extended.omissions.append(
+            f"Sessions, alias changes and renames in damaged files are missing: {index.unreadable:,} files."
+        )
+    return extended
 
 
 class _Page:
     def __init__(
-        self,
-        files: AccountFiles,
-        summaries: Summaries,
-        wanted: EventFilter,
-        cursor: Cursor,
-        *,
-        deadline: float,
-        cache: FileCache,
+        self, files: AccountFiles, caches: Caches, wanted: QueryFilter, cursor: Cursor, effort: _Effort
     ) -> None:
         self._files = files
-        self._summaries = summaries
+        self._summaries = caches.summaries
+        self._cache = caches.files
         self._wanted = wanted
         self._cursor = cursor
-        self._deadline = deadline
-        self._cache = cache
-        self._work = 0
+        self._effort = effort
         self._unreadable = 0
         self._listed = cursor.listed
         self._new_files = self._list()
@@ -147,22 +171,21 @@ class _Page:
         last = moment_of(self._wanted.last + _SPAN_S) if listed is None else listed.newest
         first = moment_of(self._wanted.first)
         for day in self._files.by_day(first.date(), last.date()):
-            self._work += LISTING_WORK
+            self._effort.work += LISTING_WORK
             new = [file for file in day if first <= file.newest and (listed is None or file.name < listed.name)]
             self._files.source.expect(file.name for file in new if self._may_match(file))
             yield from new
 
-    def _take_next(self, file: TrailFile) -> None:
+    def _take_next(self, file: TrailFile) -> str:
+        """Returns the file's tail."""
         self._listed, self._next = self._files.tail(file), next(self._new_files, None)
+        return self._listed
 
     def _may_match(self, file: TrailFile) -> bool:
         summary = self._summaries.get(file)
         if summary is None:
             return file.oldest.timestamp() <= self._wanted.last + 1
         return summary.may_match(self._wanted)
-
-    def _is_over(self) -> bool:
-        return self._work >= WORK_MIN and time.monotonic() >= self._deadline
 
     def _next_bound(self) -> int:
         """Returns the latest time that a record in a file that hasn't been considered can have, or -1."""
@@ -180,11 +203,10 @@ class _Page:
             bound = max(unfinished.get(tail, -1), self._next_bound())
             if bound < 0 or (len(found) == limit and oldest > bound):
                 break
-            if (has_advanced or newest > bound) and self._is_over():
+            if (has_advanced or newest > bound) and self._effort.is_over():
                 break
             if (file := self._next) is not None and self._next_bound() == bound:
-                tail, has_advanced = self._files.tail(file), True
-                self._take_next(file)
+                tail, has_advanced = self._take_next(file), True
             else:
                 del unfinished[tail]
                 file = self._files.named(tail)
@@ -199,7 +221,9 @@ class _Page:
             if left := [position[0] for position in positions if position < returned]:
                 unfinished[tail] = left[0]
         events = tuple(describe(match.event, match.position[0], match.text) for match in page)
-        return self._result(LookupEventsResponse(events=events), Cursor(returned, self._listed, unfinished))
+        return self._result(
+            LookupEventsResponse(events=events), replace(self._cursor, returned=returned, unfinished=unfinished)
+        )
 
     def counts(self, interval: int) -> SearchPage:
         records, errors = Counter[int](), Counter[int]()
@@ -208,20 +232,57 @@ class _Page:
             for second, count, failed in self._counts_in(file, interval) if self._may_match(file) else ():
                 records[second - second % interval] += count
                 errors[second - second % interval] += failed
-            if self._is_over() or len(records) >= INTERVALS_MAX:
+            if self._effort.is_over() or len(records) >= INTERVALS_MAX:
                 break
         counts = tuple(
             EventCount(start_time=float(start), events=records[start], errors=errors[start])
             for start in sorted(records, reverse=True)
         )
-        return self._result(LookupEventsResponse(events=(), counts=counts), Cursor(listed=self._listed))
+        return self._result(LookupEventsResponse(events=(), counts=counts), self._cursor)
+
+    def callers(self) -> SearchPage:
+        groups, seen, room = dict[str, CallerGroup](), SeenEvents(), PAGE_BYTES_MAX
+        split = self._cursor.split
+        while start := split or (self._next and (self._take_next(self._next), "")):
+            (tail, after), split = start, None
+            for name, group in sorted(self._groups_in(self._files.named(tail), seen).items()):
+                if name <= after:
+                    continue
+                if name in groups:
+                    room -= max(0, len(group.text) - len(groups[name].text))
+                else:
+                    room -= 2 * len(group.text)  # The response repeats parts of the record.
+                if groups and room < 0:
+                    split = tail, after
+                    break
+                if groups.setdefault(name, group) is not group:
+                    groups[name].merge(group)
+                after = name
+            if split is not None or self._effort.is_over():
+                break
+        callers = tuple(group.described() for group in groups.values())
+        return self._result(LookupEventsResponse(events=(), callers=callers), replace(self._cursor, split=split))
+
+    def _groups_in(self, file: TrailFile | None, seen: SeenEvents) -> dict[str, CallerGroup]:
+        groups: dict[str, CallerGroup] = {}
+        if file is not None and self._may_match(file):
+            seen.turn_to(file)
+            for second, matches in self._matches(file, lambda: self._wanted.first):
+                for match in reversed(matches):
+                    if seen.is_first(match.event):
+                        add_to_group(groups, match.event, second, match.text)
+        return groups
 
     def _counts_in(self, file: TrailFile, interval: int) -> Sequence[tuple[int, int, int]]:
         """Returns times, each with a number of matching records and of errors among them."""
         wanted, summary = self._wanted, self._summaries.get(file)
         is_inside = summary is not None and wanted.first <= summary.oldest and file.newest.timestamp() < wanted.last + 1
-        if summary is not None and is_inside and wanted.matches_all and interval % 60 == 0:
-            return summary.minutes
+        if summary is not None and is_inside and wanted.is_unfiltered and interval % 60 == 0:
+            shown = (
+                (start, count - reads * wanted.hides_console_reads, errors)
+                for start, count, errors, reads in summary.minutes
+            )
+            return [minute for minute in shown if minute[1]]
         return [
             (second, len(matches), sum(bool(match.event.error_code) for match in matches))
             for second, matches in self._matches(file, lambda: wanted.first)
@@ -229,9 +290,11 @@ class _Page:
         ]
 
     def _result(self, response: LookupEventsResponse, cursor: Cursor) -> SearchPage:
-        until = max(self._next_bound(), *cursor.unfinished.values(), -1)
+        split = cursor.split and self._files.named(cursor.split[0])
+        until = max(self._next_bound(), *cursor.unfinished.values(), int(split.newest.timestamp()) if split else -1)
+        cursor = replace(cursor, listed=self._listed)
         searched_until = None if until < 0 else float(min(until, self._wanted.last))
-        response = msgspec.structs.replace(response, searched_until=searched_until, unreadable_files=self._unreadable)
+        response = replace(response, searched_until=searched_until, unreadable_files=self._unreadable)
         return SearchPage(response, "" if until < 0 else msgspec.json.encode(cursor).decode())
 
     def _newest(self, file: TrailFile, count: int) -> list[_Match]:
@@ -276,16 +339,18 @@ class _Page:
             if wanted.has_words and split.is_plain:
                 texts = filter(wanted.may_match, texts) if wanted.may_match(b"".join(batch)) else ()
             decoded = ((decode_event(text), text) for text in texts)
-            yield [_Match(_position(one, second), one, text) for one, text in decoded if wanted.matches(one)]
+            yield [
+                _Match(_position(one, second), one, text) for one, text in decoded if wanted.matches_at_any_time(one)
+            ]
 
     def _splits(self, file: TrailFile, earliest: Callable[[], int]) -> Iterable[SplitFile]:
         """Returns the file, or its parts, if they can match. Raises OSError and `DamagedFile`."""
-        self._work += FILE_WORK
+        self._effort.work += FILE_WORK
         if (cached := self._cache.get(file)) is not None:
-            self._work += cached.size
+            self._effort.work += cached.size
             return [cached]
         parts = file.parts(self._cache.file_bytes_max)
-        self._work += parts.size
+        self._effort.work += parts.size
         if parts.whole is None:
             return self._split_parts(file, parts, earliest)
         return [self._cache.split(file, parts.whole)] if self._may_contain(parts.whole) else []

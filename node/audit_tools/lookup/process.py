@@ -34,9 +34,11 @@ from keycluster.node.audit.lookup_messages import (
     Task,
     Verify,
 )
-from keycluster.node.audit_tools.lookup import file_cache, summaries
+from keycluster.node.audit_tools.lookup import file_cache, link_index, summaries
+from keycluster.node.audit_tools.lookup.account_files import AccountFiles
 from keycluster.node.audit_tools.lookup.file_cache import FileCache
-from keycluster.node.audit_tools.lookup.pages import AccountFiles, search_page
+from keycluster.node.audit_tools.lookup.link_index import LinkIndexes
+from keycluster.node.audit_tools.lookup.pages import Caches, search_page
 from keycluster.node.audit_tools.lookup.summaries import Summaries
 from keycluster.node.audit_tools.reading.events import decode_events
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
@@ -50,7 +52,7 @@ TWO_FILES_BYTES: Final = 320 << 20
 BASE_BYTES: Final = 80 << 20
 """Only memory beyond this is used to search files whole, which is faster than in parts."""
 BUFFER_PART: Final = 16
-"""Summaries, and files that are prefetched from a bucket, each get this part of the process's memory."""
+"""Summaries, links, and files that are prefetched from a bucket, each get this part of the process's memory."""
 QUIET_S: Final = 0.2
 """Summarising begins this long after a search, so that it doesn't delay the request for the next page."""
 CACHED_S: Final = 120.0
@@ -107,6 +109,8 @@ class Worker:
             min(max(0, memory_bytes - TWO_FILES_BYTES) * 2 // 3, file_cache.CACHE_BYTES_MAX),
             file_bytes_max=(min(memory_bytes, TWO_FILES_BYTES) - BASE_BYTES) * 2 // 3,
         )
+        links = LinkIndexes(min(memory_bytes // BUFFER_PART // 2, link_index.ACCOUNT_BYTES_MAX))
+        self._caches = Caches(self._summaries, self.cache, links)
         self._summarising = deque[tuple[str, Iterator[bool | None]]]()
         """The accounts whose files are being summarised. They take turns file by file, so only one is in memory."""
 
@@ -144,9 +148,7 @@ class Worker:
         if self._memory_bytes < TWO_FILES_BYTES:
             self._summarising.clear()  # Frees the file that is being summarised. Finished summaries are kept.
         files = AccountFiles(self._open(task.store), task.region, search.account)
-        page = search_page(
-            files, self._summaries, search.request, search.cursor, seconds=task.seconds, cache=self.cache
-        )
+        page = search_page(files, self._caches, search, seconds=task.seconds)
         if all(account != search.account for account, _ in self._summarising):
             self._summarising.append((search.account, self._summarise(files)))
         return page

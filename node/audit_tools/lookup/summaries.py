@@ -8,9 +8,9 @@ from dataclasses import dataclass
 from datetime import datetime
 from typing import Final
 
-from keycluster.node.audit_tools.lookup.matching import EventFilter, terms_of
 from keycluster.node.audit_tools.reading.events import Event
 from keycluster.node.audit_tools.reading.files import DATED, TrailFile, batched
+from keycluster.node.audit_tools.reading.query import QueryFilter, terms_of
 
 CACHE_BYTES_MAX: Final = 64 << 20
 """Enough for about ten million records."""
@@ -24,12 +24,12 @@ _HASH_MASK: Final = 0xFFFF_FFFF
 class Summary:
     oldest: int
     records: int
-    minutes: Sequence[tuple[int, int, int]]
-    """The start of each minute with records, their number, and the number of those with an error."""
+    minutes: Sequence[tuple[int, int, int, int]]
+    """The start of each minute with records, their number, and the numbers of errors and of console reads in it."""
     hashes: "array[int]"
     """The sorted hashes of the file's terms. A collision only costs a read."""
 
-    def may_match(self, wanted: EventFilter) -> bool:
+    def may_match(self, wanted: QueryFilter) -> bool:
         return self.oldest <= wanted.last and all(any(map(self._has, choices)) for choices in wanted.terms)
 
     def _has(self, term: str) -> bool:
@@ -55,16 +55,18 @@ class Summaries:
     def add(self, file: TrailFile, events: Iterable[Event]) -> Iterator[None]:
         """Summarises a file that has no summary yet. Yields after each short step, so that a search needn't wait."""
         oldest, records, errors = int(file.newest.timestamp()), Counter[int](), Counter[int]()
-        hashes: set[int] = set()
+        console_reads, hashes = Counter[int](), set[int]()
         for part in batched(events, RECORDS_PER_STEP):
-            for (time, is_error), count in Counter((one.event_time, bool(one.error_code)) for one in part).items():
+            kinds = Counter((one.event_time, bool(one.error_code), one.is_console_read) for one in part)
+            for (time, is_error, is_console_read), count in kinds.items():
                 second = second_of(file, time)
                 oldest = min(oldest, second)
                 records[second - second % 60] += count
                 errors[second - second % 60] += count * is_error
+                console_reads[second - second % 60] += count * is_console_read
             hashes.update(hash(term) & _HASH_MASK for term in terms_of(part))
             yield
-        minutes = tuple((minute, count, errors[minute]) for minute, count in records.items())
+        minutes = tuple((minute, count, errors[minute], console_reads[minute]) for minute, count in records.items())
         self._summaries[file.name] = summary = Summary(oldest, records.total(), minutes, array("I", sorted(hashes)))
         self._free -= summary.size
         while self._free < 0:

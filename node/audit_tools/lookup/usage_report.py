@@ -58,7 +58,8 @@ def usage_report(
                 cost=None if costs.bill is None else f"{costs.bill.total:f}",
             )
         )
-        details.append((operations, len(keys), _lines(costs.bill), tuple(usage.remarks())))
+        remarks = (*usage.remarks(), *(() if costs.bill is None else costs.bill.remarks()))
+        details.append((operations, len(keys), _lines(costs.bill), remarks))
     for total, (operations, key_count, bill, remarks) in zip(totals, details, strict=True):
         yield (
             total.month,
@@ -119,14 +120,17 @@ def _by_key(usage: Usage, costs: _Costs) -> Iterator[trail.KeyUsage]:
     for key, group in groupby(merged, attrgetter("key")):
         rows = list(group)
         counts = [row for row in rows if isinstance(row, CallCount)]
-        hours = sum(row.hours for row in rows if isinstance(row, KeyHours))
+        life = next((row for row in rows if isinstance(row, KeyHours)), KeyHours(key, None, 0, 0))
         yield trail.KeyUsage(
             key_id=key.key_id,
             calls=sum(count.calls for count in counts),
             refused=sum(count.refused for count in counts),
-            key_hours=hours,
-            cost=costs.of(counts, hours),
+            key_hours=life.hours,
+            cost=costs.of(counts, life.hours),
             operations=_by_operation(counts, costs),
+            region=key.region,
+            created=None if life.created is None else life.created.timestamp(),
+            rotations=life.rotations,
         )
 
 

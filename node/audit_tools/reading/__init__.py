@@ -5,7 +5,10 @@
 - `files`: lists and decompresses files; `parts` divides large ones
 - `events`: the record fields that are searched and counted
 - `catalogue`, `filters`: event names, and parsers for search filters
-- `query`: searches records in time order; `sessions` follows an access key into its role sessions
+- `iam_resources`, `attributes`: the IAM resources that a record names, and CloudTrail's lookup attributes
+- `query`: the filters of every search, and a search in time order
+- `links`: extends a search to an access key's sessions, an alias's keys and a user's other names
+- `requests`, `callers`: the request and the results of a search, in the API's types
 - `restores`: the writes that a restore undid
 - `usage`: counts an account's calls and key-hours for a month; `lifecycles` computes the key-hours
 - `scratch`: collections that spill to disk

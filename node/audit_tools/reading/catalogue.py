@@ -5,11 +5,16 @@ Names are those in `OPERATIONS`, such as `iam:CreateUser`. A record has only the
 
 from typing import Final
 
+from keycluster.cluster.schema.operation import Plane, Scope
 from keycluster.cluster.schema.operations import AUDITED_WRITES, COMMANDS, OPERATIONS
 
 WRITES: Final = frozenset(AUDITED_WRITES)
 REGION_WRITES: Final = WRITES.difference(OPERATIONS)
 """Writes that the region itself initiates."""
+
+METADATA_READS: Final = (
+    frozenset(name for name, one in OPERATIONS.items() if one.plane is Plane.READ or Scope.READ in one.scopes) - WRITES
+)
 
 OTHER_EVENTS: Final = frozenset(
     {

@@ -7,15 +7,22 @@ JSON.
 import re
 from collections.abc import Iterator
 from datetime import date, datetime, timedelta
-from typing import Annotated, Final
+from typing import Annotated, Any, Final
 
 import msgspec
 from msgspec import Meta, Raw, Struct
 
 from keycluster.cluster.schema.operation import Plane
 from keycluster.cluster.schema.operations import OPERATIONS
+from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT
 from keycluster.node.audit.cloudtrail import event_at
-from keycluster.node.audit_tools.reading.catalogue import REGION_WRITES, UNLOGGED_WRITES, WRITES, name_of
+from keycluster.node.audit_tools.reading.catalogue import (
+    METADATA_READS,
+    REGION_WRITES,
+    UNLOGGED_WRITES,
+    WRITES,
+    name_of,
+)
 from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
 
 CALL: Final = "AwsApiCall"
@@ -47,6 +54,11 @@ class Identity(Struct, rename="camel", frozen=True, gc=False):
         return f"user/{name.rpartition('/')[2]}" if name.startswith("user/") else name
 
     @property
+    def username(self) -> str:
+        """CloudTrail's `Username`: for a role session, the session's name."""
+        return self.user_name or self.name.rpartition("/")[2]
+
+    @property
     def unique_id(self) -> str:
         """The user's or role's unique id, without the session name."""
         return self.principal_id.partition(":")[0]
@@ -61,7 +73,7 @@ class Resource(Struct, frozen=True, gc=False):
 
 
 class Parameters(Struct, rename="camel", frozen=True, gc=False):
-    """The `requestParameters` that readers need, mostly those that name a key."""
+    """The `requestParameters` that readers need, mostly those that name a key or an IAM resource."""
 
     key_id: str | None = None
     source_key_id: str | None = None
@@ -71,6 +83,19 @@ class Parameters(Struct, rename="camel", frozen=True, gc=False):
     kind: str | None = None
     """The kind of revocation that a ReplayRevocation repeats."""
     dry_run: bool | None = None
+    user_name: str | None = None
+    new_user_name: str | None = None
+    group_name: str | None = None
+    new_group_name: str | None = None
+    role_name: str | None = None
+    role_arn: str | None = None
+    policy_name: str | None = None
+    policy_arn: str | None = None
+    policy_arns: list[dict[str, Any]] | None = None
+    permissions_boundary: str | None = None
+    access_key_id: str | None = None
+    url: str | None = None
+    open_id_connect_provider_arn: str | None = None
 
 
 class KeyMetadata(Struct, rename="camel", frozen=True, gc=False):
@@ -83,6 +108,14 @@ class Credentials(Struct, rename="camel", frozen=True, gc=False):
     access_key_id: str = ""
 
 
+class Entity(Struct, rename="camel", frozen=True, gc=False):
+    """A user, group, role, policy or role session in a response."""
+
+    arn: str = ""
+    user_id: str = ""
+    group_id: str = ""
+
+
 class Response(Struct, rename="camel", frozen=True, gc=False):
     """The fields of `responseElements` that readers need."""
 
@@ -92,6 +125,12 @@ class Response(Struct, rename="camel", frozen=True, gc=False):
     corrected_time: Time | None = None
     backup_time: Time | None = None
     changed: bool | None = None
+    user: Entity | None = None
+    group: Entity | None = None
+    policy: Entity | str | None = None
+    assumed_role_user: Entity | None = None
+    access_key: Credentials | None = None
+    access_key_id: str | None = None
 
 
 class UniqueId(Struct, frozen=True, gc=False):
@@ -134,6 +173,7 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
     aws_region: str = ""
     recipient_account_id: str = ""
     source_address: str = msgspec.field(default="", name="sourceIPAddress")
+    user_agent: str | None = None
     error_code: str = ""
     user_identity: Identity = Identity()
     request_parameters: Parameters | None = None
@@ -153,6 +193,11 @@ class Event(Struct, rename="camel", frozen=True, gc=False):
     def is_copy(self) -> bool:
         """Whether this is the resource owner's copy of a record in another account's trail."""
         return self.user_identity.type == "AWSAccount"
+
+    @property
+    def is_console_read(self) -> bool:
+        """Whether the web console read metadata. Any client can claim to be it, so no use of a key ever counts."""
+        return self.user_agent == CONSOLE_USER_AGENT and not self.error_code and self.operation in METADATA_READS
 
     @property
     def write_time(self) -> datetime:

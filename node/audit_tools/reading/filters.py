@@ -27,7 +27,7 @@ _ARN: Final = re.compile(r"arn:aws[a-z-]*:(?:iam|sts)::([0-9]{12}):(.+)")
 _USER_OR_ROLE: Final = re.compile(rf"(user|role)/(?:[!-~]+/)?({_NAME})", re.ASCII)
 _SESSION: Final = re.compile(rf"assumed-role/({_NAME}/{_NAME})", re.ASCII)
 _WORD: Final = re.compile(r"[\w+=,.@-]{1,128}", re.ASCII)
-_ACCESS_KEY_ID: Final = re.compile(r"\w{16,128}", re.ASCII)
+ACCESS_KEY_ID: Final = re.compile(r"\w{16,128}", re.ASCII)
 _ALIAS: Final = re.compile(r"alias/[\w/:-]{1,250}", re.ASCII)
 _KEY_ARN: Final = re.compile(r"arn:aws[a-z-]*:kms:[a-z0-9-]+:[0-9]{12}:(?:key/(.+)|(alias/.+))")
 
@@ -42,7 +42,7 @@ def operations_named(text: str) -> frozenset[str]:
     pattern = text.lower().replace("[", "[[]")
     found = frozenset(name for name in EVENT_NAMES if any(fnmatchcase(one, pattern) for one in _spellings(name)))
     if not found:
-        raise NeverMatches(f"there is no operation {_quoted(text)}{_suggestion(title_of(text), EVENT_NAMES)}")
+        raise NeverMatches(f"there is no operation {quoted(text)}{_suggestion(title_of(text), EVENT_NAMES)}")
     return found
 
 
@@ -61,7 +61,7 @@ def error_codes_named(text: str) -> frozenset[str]:
     known = {code.removesuffix("Exception").lower(): code for code in _error_codes()}
     code = known.get(text.lower().removesuffix("exception"))
     if code is None:
-        raise NeverMatches(f"there is no error code {_quoted(text)}{_suggestion(text, known.values())}")
+        raise NeverMatches(f"there is no error code {quoted(text)}{_suggestion(text, known.values())}")
     stem = code.removesuffix("Exception")
     return frozenset({stem, f"{stem}Exception"})
 
@@ -76,7 +76,7 @@ def check_key_name(text: str) -> None:
     arn = _KEY_ARN.fullmatch(text.lower())
     name = text.lower() if arn is None else arn[1] or arn[2]
     if not is_key_id(name) and _ALIAS.fullmatch(name) is None:
-        raise NeverMatches(f"{_quoted(text)} is not a key's id, its ARN, or an alias, which begins with alias/")
+        raise NeverMatches(f"{quoted(text)} is not a key's id, its ARN, or an alias, which begins with alias/")
 
 
 @dataclass(frozen=True, slots=True)
@@ -104,7 +104,7 @@ class CallerFilter:
     @property
     def access_key_id(self) -> str:
         """The identifier if it could be an access key id, or else ""."""
-        return self.identifier if _ACCESS_KEY_ID.fullmatch(self.identifier) else ""
+        return self.identifier if ACCESS_KEY_ID.fullmatch(self.identifier) else ""
 
 
 def caller_named(text: str) -> CallerFilter:
@@ -123,10 +123,10 @@ def caller_named(text: str) -> CallerFilter:
         return CallerFilter(account, (name,), word=name)
     if arn is None and name.startswith("web-identity/") and not name.endswith("/"):
         return CallerFilter(principals=(name,), word="webidentityuser")
-    is_cut_off = name.isdigit() or (text.startswith(("AKIA", "ASIA")) and not _ACCESS_KEY_ID.fullmatch(name))
+    is_cut_off = name.isdigit() or (text.startswith(("AKIA", "ASIA")) and not ACCESS_KEY_ID.fullmatch(name))
     if arn is None and _WORD.fullmatch(name) and not is_cut_off:
         return CallerFilter(principals=(f"user/{name}", f"assumed-role/{name}/"), identifier=name, word=name)
-    raise NeverMatches(f"{_quoted(text)} names no caller: {CALLER_FORMS}")
+    raise NeverMatches(f"{quoted(text)} names no caller: {CALLER_FORMS}")
 
 
 def _suggestion(text: str, names: Iterable[str]) -> str:
@@ -135,5 +135,11 @@ def _suggestion(text: str, names: Iterable[str]) -> str:
     return f"; did you mean {by_title[close[0]]}?" if close else ""
 
 
-def _quoted(text: str) -> str:
+def quoted(text: str) -> str:
     return repr(text[:QUOTED_CHARACTERS_MAX])
+
+
+def short_name(name: str) -> str:
+    """Returns the key id or alias, without the rest of its ARN."""
+    parts = name.split(":", 5)
+    return parts[5].removeprefix("key/") if parts[0] == "arn" and len(parts) == 6 else name

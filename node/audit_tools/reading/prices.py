@@ -96,6 +96,10 @@ class Bill:
     def total(self) -> Decimal:
         return sum((line.amount for line in self.lines), Decimal(0))
 
+    def remarks(self) -> list[str]:
+        text = f"{self.without_price:,} calls aren't charged: the price file has no family for their operations"
+        return [text] if self.without_price else []
+
 
 def load_prices(path: Path) -> Prices:
     """Reads and validates a price file. Raises OSError and `PricesMalformed`."""

@@ -1,9 +1,10 @@
-"""Searches the trail, and returns the matching records in time order, without duplicates.
+"""The filters of every search, and a search that streams the matching records in time order, without duplicates.
 
 Most queries name something rare. So a file's raw JSON is first searched for the query's strings, and only the records
 that contain them are decoded.
 """
 
+import math
 from collections.abc import Callable, Iterable, Iterator, Sequence
 from dataclasses import dataclass
 from datetime import datetime
@@ -13,9 +14,11 @@ from typing import Final, NamedTuple
 import msgspec
 from msgspec import Raw
 
+from keycluster.node.audit_tools.reading.attributes import ATTRIBUTES, RESOURCE_NAME, RESOURCE_TYPE, flag, last_part
 from keycluster.node.audit_tools.reading.catalogue import WRITES, title_of
 from keycluster.node.audit_tools.reading.events import (
     Event,
+    Identity,
     SeenEvents,
     decode_event,
     decode_events,
@@ -29,10 +32,17 @@ from keycluster.node.audit_tools.reading.filters import (
     caller_named,
     error_codes_named,
     operations_named,
+    short_name,
 )
+from keycluster.node.audit_tools.reading.iam_resources import IamResource, iam_resources, resource_named
 
-CHOICES_MAX: Final = 8
+CHOICES_MAX: Final = 9
 """With more operations or sessions than this, decoding a file is faster than a substring search for each."""
+TERMS_MAX: Final = 500
+"""With more sessions than this, reading a small file is faster than looking for each in its summary."""
+NEVER: Final = 253_402_214_400
+"""A time after all records, in Unix seconds, to which a day can still be added."""
+_ANY_ERROR: Final = "error"
 FOLD_BYTES_MAX: Final = 1 << 19
 """Longer JSON is lower-cased piece by piece, so that a file isn't in memory twice."""
 
@@ -50,6 +60,7 @@ class Query:
     caller: str = ""
     """One of `CALLER_FORMS`."""
     operation: str = ""
+    """One name or pattern, or several with spaces between them."""
     error: str = ""
     refused: bool = False
     """Match only rejected calls, with any error code."""
@@ -59,6 +70,16 @@ class Query:
     """Access key ids of sessions that also count as `caller`."""
     succeeded: bool = False
     """Match only records without an error code."""
+    resource: str = ""
+    """An IAM resource, in a form that `resource_named` accepts."""
+    attributes: tuple[tuple[str, str], ...] = ()
+    """Names and values of CloudTrail's lookup attributes."""
+    hides_console_reads: bool = False
+    keys: frozenset[str] = frozenset()
+    """ARNs of keys that also count as `key`. `links.py` finds these, `sessions` and the unique ids."""
+    caller_ids: frozenset[str] = frozenset()
+    resource_ids: frozenset[str] = frozenset()
+    """Unique ids that also count as `caller`, and as `resource`."""
 
     @property
     def words(self) -> list[bytes]:
@@ -75,17 +96,32 @@ class QueryFilter:
 
     def __init__(self, question: Query) -> None:
         self._question = question
-        self._operations = _parsed(operations_named, question.operation)
+        self._operations = _parsed(_all_operations_named, question.operation)
         if question.writes:
             self._operations = WRITES if self._operations is None else self._operations & WRITES
         self._errors = _parsed(error_codes_named, question.error)
         self._caller = _caller_filter(question.caller) if question.caller else None
+        self._resource = resource_named(question.resource) if question.resource else None
         self._key = _fold(question.key)
         self._short_key = short_name(self._key)
+        self._keys = frozenset(_located(_fold(arn)) for arn in question.keys)
+        self.first = max(0, math.ceil(question.period.begin.timestamp()))
+        self.last = min(NEVER - 86_400, math.ceil(question.period.end.timestamp()) - 1)
+        """The period in whole Unix seconds, inclusive."""
         self.words = list(self._exact_words())
         """The prefilter: a matching record's JSON contains one string from each tuple."""
-        self.folded_words = list(self._folded_words())
+        self.folded_words = [
+            tuple(_as_in_json(_fold(word)) for word in choices)
+            for choices in self._folded_words()
+            if len(choices) <= CHOICES_MAX
+        ]
         """Like `words`, but matched against the lower-cased JSON."""
+        self.has_words = bool(self.words or self.folded_words)
+        self.terms = [tuple(map(str.lower, choices)) for choices in self._terms() if len(choices) <= TERMS_MAX]
+        """A file with a matching record has one string of each tuple among its `terms_of`."""
+        self.hides_console_reads = question.hides_console_reads
+        self.is_unfiltered = question == Query(question.period, hides_console_reads=question.hides_console_reads)
+        """Whether only the period and `hides_console_reads` exclude records."""
 
     @staticmethod
     @lru_cache(maxsize=8)
@@ -99,13 +135,40 @@ class QueryFilter:
             yield tuple(map(msgspec.json.encode, self._errors))
         if self._question.refused:
             yield (b'"errorCode"',)
+        for name, value in self._question.attributes:
+            if name not in (RESOURCE_NAME, RESOURCE_TYPE):
+                yield (_as_in_json(value),)
 
-    def _folded_words(self) -> Iterator[tuple[bytes, ...]]:
+    def _folded_words(self) -> Iterator[tuple[str, ...]]:
+        question = self._question
         if self._key:
-            yield (_as_in_json(self._short_key),)
-        sessions = self._question.sessions
-        if self._caller is not None and len(sessions) <= CHOICES_MAX:
-            yield tuple(_as_in_json(word) for word in (self._caller.word, *map(_fold, sessions)))
+            yield (self._short_key, *map(short_name, question.keys))
+        if self._caller is not None:
+            yield (self._caller.word, *question.sessions, *question.caller_ids)
+        yield from self._resource_names()
+
+    def _resource_names(self) -> Iterator[tuple[str, ...]]:
+        if self._resource is not None:
+            yield (last_part(self._resource.name), *self._question.resource_ids)
+        for name, value in self._question.attributes:
+            if name == RESOURCE_NAME:
+                yield (last_part(short_name(value)),)
+
+    def _terms(self) -> Iterator[tuple[str, ...]]:
+        question, caller = self._question, self._caller
+        if self._key:
+            yield tuple(last_part(short_name(name)) for name in (self._key, *question.keys))
+        if caller is not None:
+            names = (*caller.principals, caller.identifier, *question.sessions, *question.caller_ids)
+            yield tuple(filter(None, names)) or (caller.account,)
+        if self._operations is not None:
+            yield tuple(map(title_of, self._operations))
+        if self._errors is not None:
+            yield tuple(self._errors)
+        if question.refused:
+            yield (_ANY_ERROR,)
+        yield from self._resource_names()
+        yield from ((value,) for name, value in question.attributes if name != RESOURCE_NAME)
 
     def may_match(self, text: bytes) -> bool:
         """Whether a file or record with this raw JSON can match."""
@@ -116,16 +179,32 @@ class QueryFilter:
         return not self.folded_words or _contains(text.lower(), self.folded_words)
 
     def matches(self, event: Event, time: datetime) -> bool:
-        question, who = self._question, event.user_identity
+        return time in self._question.period and self.matches_at_any_time(event)
+
+    def matches_at_any_time(self, event: Event) -> bool:
+        question = self._question
         return (
-            time in question.period
-            and (self._operations is None or event.operation in self._operations)
+            (self._operations is None or event.operation in self._operations)
             and (self._errors is None or event.error_code in self._errors)
             and (not question.refused or event.error_code != "")
             and not (question.succeeded and event.error_code)
-            and (self._caller is None or who.access_key_id in question.sessions or self._caller.matches(who))
-            and (not self._key or self._names_key(event))
+            and not (question.hides_console_reads and event.is_console_read)
+            and (self._caller is None or self._is_by(self._caller, event.user_identity))
+            and (not self._key or self._names_key(event) or self._names_key_of_alias(event))
+            and (self._resource is None or self._names_resource(self._resource, event))
+            and (not question.attributes or all(ATTRIBUTES[name](event, value) for name, value in question.attributes))
         )
+
+    def _is_by(self, caller: CallerFilter, who: Identity) -> bool:
+        question = self._question
+        return who.access_key_id in question.sessions or caller.matches(who) or who.unique_id in question.caller_ids
+
+    def _names_resource(self, wanted: IamResource, event: Event) -> bool:
+        return any(wanted.includes(one) or one.unique_id in self._question.resource_ids for one in iam_resources(event))
+
+    def _names_key_of_alias(self, event: Event) -> bool:
+        place = event.aws_region, event.recipient_account_id
+        return bool(self._keys) and any(_located(_fold(name), place) in self._keys for name in event.key_names())
 
     def _names_key(self, event: Event) -> bool:
         """Whether the record refers to the key. A key id or alias also matches its ARN, and vice versa."""
@@ -136,6 +215,34 @@ class QueryFilter:
         region, account = self._key.split(":")[3:5]
         is_same_account = (event.aws_region, event.recipient_account_id) == (region, account)
         return self._key in names or (is_same_account and short in names)
+
+
+def terms_of(events: list[Event]) -> set[str]:
+    """Returns the lower-cased values of these records that `QueryFilter.terms` can name."""
+    resources = {resource for event in events for resource in event.resources or ()}
+    names = {name for event in events for name in event.key_names()} | {resource.arn for resource in resources}
+    terms = {last_part(short_name(name)) for name in names} | {resource.type for resource in resources}
+    for named in {named for event in events for named in iam_resources(event)}:
+        terms.update((named.type, last_part(named.name), named.unique_id))
+    terms.update(event.event_id for event in events)
+    for name, source, code, read_only in {
+        (event.event_name, event.event_source, event.error_code, event.read_only) for event in events
+    }:
+        terms.update((name, source, code, _ANY_ERROR if code else "", flag(read_only)))
+    for who in {event.user_identity for event in events}:
+        role = who.name[: who.name.rfind("/") + 1]
+        terms.update((who.name, role, who.username, who.access_key_id, who.unique_id, who.account_id))
+    return {term.lower() for term in terms}
+
+
+def _located(name: str, place: tuple[str, str] = ("", "")) -> tuple[str, ...]:
+    """Returns a key's region, account and id. `place` has the first two for a name that isn't an ARN."""
+    short = short_name(name)
+    return (*(place if short == name else name.split(":")[3:5]), short)
+
+
+def _all_operations_named(text: str) -> frozenset[str]:
+    return frozenset(name for pattern in text.split(" ") for name in operations_named(pattern))
 
 
 def _parsed(parse: Callable[[str], frozenset[str]], text: str) -> frozenset[str] | None:
@@ -168,12 +275,6 @@ def _fold(text: str) -> str:
 
 def _as_in_json(text: str) -> bytes:
     return msgspec.json.encode(text)[1:-1]
-
-
-def short_name(name: str) -> str:
-    """Returns the key id or alias, without the rest of its ARN."""
-    parts = name.split(":", 5)
-    return parts[5].removeprefix("key/") if parts[0] == "arn" and len(parts) == 6 else name
 
 
 class MatchedRecord(NamedTuple):
@@ -229,7 +330,7 @@ def _place(found: MatchedRecord) -> tuple[datetime, str, int]:
 def matching_records(question: Query, file: TrailFile, content: bytes) -> list[MatchedRecord]:
     """Returns a file's matching records. Raises `DamagedFile`."""
     wanted = QueryFilter.of(question)
-    has_words = bool(wanted.words or wanted.folded_words) and is_plain(content)
+    has_words = wanted.has_words and is_plain(content)
     if has_words and not wanted.may_match(content):
         return []
     texts: Sequence[bytes | Raw] = split_records(content)

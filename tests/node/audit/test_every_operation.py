@@ -1,19 +1,27 @@
 """Which accounts get which audit record for every operation: allowed or denied, same-account or cross-account."""
 
 import json
+import re
 from base64 import b64encode
 from typing import Any
 from uuid import uuid4
 
 import pytest
 
+from keycluster.cluster.invariant import InvariantBroken
 from keycluster.cluster.policies import BETWEEN_ACCOUNTS
-from keycluster.cluster.schema.operation import Plane, Service
+from keycluster.cluster.schema.audit.iam_fields import RESOURCE_FIELDS, check_iam_fields
+from keycluster.cluster.schema.declaration import read
+from keycluster.cluster.schema.operation import Plane, Service, iam_operation
 from keycluster.cluster.schema.operations import OPERATIONS
 from keycluster.node.api.unsigned import anonymous_caller
+from keycluster.node.audit_tools.reading.events import Parameters, decode_event
+from keycluster.node.audit_tools.reading.query import Query, QueryFilter, terms_of
+from keycluster.node.audit_tools.reading.requests import describe
 from tests.support.node.audit.audited_node import GUEST, OWNER, SOURCE, Call, arns, audited_node
 from tests.support.node.audit.calls import CALLS, Prepared, Scene, web_identity_request
 
+IAM_FIELD = re.compile(r"(New)?(User|Group|Role|Policy)Name|\w+Arn|PermissionsBoundary|AccessKeyId")
 DENIED = "AccessDeniedException"
 WEB_IDENTITY = "sts:AssumeRoleWithWebIdentity"
 FAILS_ANYWAY = {
@@ -75,6 +83,7 @@ def test_allowed_in_its_own_account(node, name: str) -> None:
     record = call.records[OWNER]
     assert sorted(arns(record)) == sorted({*prepared.resources, *created_by(node, call)})
     check_form(name, prepared, call)
+    check_iam_resources(name, prepared, call)
     if not call.code and not record["readOnly"] and name not in WITHOUT_COMMAND:
         check_journal(call)
         if operation.service is Service.IAM and name not in ("iam:CreateUser", "iam:CreateRole", "iam:CreateGroup"):
@@ -99,6 +108,9 @@ def test_denied_in_its_own_account(node, name: str) -> None:
     assert call.records[OWNER]["errorCode"] == "AccessDenied"
     assert sorted(arns(call.records[OWNER])) == sorted(prepared.resources)
     check_form(name, prepared, call)
+    check_iam_resources(name, prepared, call)
+    is_by_policy = OPERATIONS[name].plane is not Plane.OPERATOR
+    assert ("denial" in call.records[OWNER]["additionalEventData"]["keycluster"]) is is_by_policy
 
 
 @pytest.mark.slow
@@ -145,6 +157,29 @@ def test_called_by_another_account(node, name: str, is_shared: bool) -> None:
             other = node.call(node.admin(GUEST), name, **request)
             assert other.records.keys() == {GUEST}
             assert comparable(other.records[GUEST], missing) == comparable(own, named[0])
+
+
+def check_iam_resources(name: str, prepared: Prepared, call: Call) -> None:
+    """LookupEvents finds an IAM call by each resource that its request names, and an IAM write has at least one."""
+    operation = OPERATIONS[name]
+    names = [value for field, value in prepared.request.items() if IAM_FIELD.fullmatch(field)]
+    for record in (*call.records.values(), *call.from_journal.values()):
+        event = decode_event(json.dumps(record).encode())
+        if operation.service in (Service.IAM, Service.STS):
+            assert describe(event, 0, b"").resources or operation.plane is not Plane.WRITE or call.code
+            for value in names:
+                wanted = QueryFilter(Query(attributes=(("ResourceName", value),)))
+                assert wanted.matches_at_any_time(event), value
+                assert wanted.may_match(json.dumps(record).encode()), value
+                assert all(terms_of([event]).intersection(choices) for choices in wanted.terms), value
+
+
+def test_an_iam_operation_cannot_be_declared_without_its_resources() -> None:
+    with pytest.raises(InvariantBroken, match="whether"):
+        read(iam_operation("iam:GetThing", ""), recorded=("thing_name",), resources=())
+    with pytest.raises(InvariantBroken, match="no field"):
+        check_iam_fields("iam:DeleteThing", ("path",), is_write=True)
+    assert RESOURCE_FIELDS.keys() <= set(Parameters.__struct_fields__)
 
 
 def check_unique_ids(prepared: Prepared, call: Call) -> None:

@@ -23,6 +23,7 @@ HOSTILE = MARKUP + MARK
 STARTS = (
     "/",
     "/audit?operation=Encrypt",  # The crawl's own calls push the hostile records off the unfiltered first page.
+    "/audit?view=callers",  # Only a form leads to it.
     "/audit/more",  # Linked only from a very long trail.
     "/keys/open?key=alias/-zqx",  # Linked only for a user who may not list keys.
 )

@@ -4,12 +4,17 @@ The account is always the caller's, and never comes from the request or a page t
 (`node/audit/lookup_service.py`). A handler runs again with their result, so permissions are checked before and after.
 """
 
+from functools import cache, partial
 from hashlib import sha256
 from typing import Final, TypeVar
 
 import msgspec
 from msgspec.structs import replace
 
+from keycluster.cluster.authorisation.resolve import alias_arn, key_arn
+from keycluster.cluster.authorisation.sharing import owns_key
+from keycluster.cluster.schema.keys.records import load_key
+from keycluster.cluster.types import SECOND, KeyId
 from keycluster.cluster.wire import trail
 from keycluster.cluster.wire.errors import (
     InvalidEventCategoryException,
@@ -21,6 +26,7 @@ from keycluster.cluster.wire.errors import (
 )
 from keycluster.node.audit.digests.cloudtrail_api import AwsEvent, AwsLookupEventsResponse
 from keycluster.node.audit.lookup_messages import Search, SearchPage, TrailRequest
+from keycluster.node.audit.resources import aliased_key
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.slow import Cost, result_of
 from keycluster.node.operations.handlers.pagination import Listing, give, take
@@ -42,21 +48,42 @@ ATTRIBUTE_KEYS: Final = (
     "ResourceType",
     "Username",
 )
+AWS_FIELDS: Final = ("lookup_attributes", "start_time", "end_time", "event_category", "max_results", "next_token")
 TOKEN_CHARS_MAX: Final = 60_000
-TIME_MAX: Final = 253_370_764_800
-"""The start of the year 9999."""
 
 
 def lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> trail.LookupEventsResponse:
     call.authorise()
     _check(request, results_max=RESULTS_MAX, attributes_max=ATTRIBUTES_MAX)
-    return _page(call, request, needs_all_files=False)
+    if request.group_by_caller and request.interval_seconds:
+        raise InvalidLookupAttributesException("GroupByCaller and IntervalSeconds can't be combined.")
+    page, aliases = _page(call, request, needs_all_files=False), cache(partial(_alias_of, call))
+
+    def labelled(event: trail.TrailEvent) -> trail.TrailEvent:
+        return event if event.alias or not event.key else replace(event, alias=aliases(event.key))
+
+    callers = tuple(replace(group, latest=labelled(group.latest)) for group in page.callers)
+    return replace(page, events=tuple(map(labelled, page.events)), callers=callers)
+
+
+def _alias_of(call: Invocation, arn: str) -> str | None:
+    """Returns an alias of one of the account's keys. Whoever may read the trail sees its CreateAlias too."""
+    key_id = KeyId(arn.rpartition("/")[2])
+    is_own = arn == key_arn(call.node.region_record, call.caller.account, key_id)
+    key = load_key(call.node.view, key_id) if is_own and owns_key(call.node.view, call.caller.account, key_id) else None
+    return next(iter(key.aliases), None) if key else None
+
+
+def _key_of_alias(call: Invocation, text: str) -> str:
+    """Returns the ARN of the key that one of the account's aliases points to, or ""."""
+    region, account = call.node.region_record, call.caller.account
+    return aliased_key(call.node.view, region, account, text.removeprefix(alias_arn(region, account, "")))
 
 
 def aws_lookup_events(call: Invocation, request: trail.LookupEventsRequest) -> AwsLookupEventsResponse:
     """Handles the AWS API's request. Its response has no field for a warning, so a partial trail is an error."""
     call.authorise()
-    request = replace(request, key=None, principal=None, operation=None, result=None, interval_seconds=None)
+    request = trail.LookupEventsRequest(**{name: getattr(request, name) for name in AWS_FIELDS})
     _check(request, results_max=AWS_RESULTS_MAX, attributes_max=1)
     page = _page(call, request, needs_all_files=True)
     events = tuple(msgspec.convert(event, AwsEvent, from_attributes=True) for event in page.events)
@@ -77,7 +104,7 @@ def _check(request: trail.LookupEventsRequest, *, results_max: int, attributes_m
     if request.max_results is not None and not 1 <= request.max_results <= results_max:
         raise InvalidMaxResultsException(f"MaxResults must be 1 to {results_max}.")
     start, end = request.start_time, request.end_time
-    if not all(0 <= moment <= TIME_MAX for moment in (start, end) if moment is not None):
+    if not all(0 <= moment <= trail.TIME_MAX for moment in (start, end) if moment is not None):
         raise InvalidTimeRangeException("StartTime and EndTime must be in the years 1970 to 9998.")
     if start is not None and end is not None and start > end:
         raise InvalidTimeRangeException("The start time must not be after the end time.")
@@ -93,7 +120,9 @@ def _page(call: Invocation, request: trail.LookupEventsRequest, *, needs_all_fil
     listing = Listing(call.operation.name, call.caller, sha256(filters).hexdigest())
     node, _, cursor = _position(call, listing, request.next_token).partition(" ")
     request = replace(request, next_token=None, max_results=request.max_results or RESULTS_DEFAULT)
-    page = read_trail(call, Search(call.caller.account, request, cursor, node, needs_all_files), SearchPage)
+    now, alias_key = call.node.now() / SECOND, _key_of_alias(call, request.key) if request.key else ""
+    search = Search(call.caller.account, request, cursor, node, needs_all_files, now, alias_key)
+    page = read_trail(call, search, SearchPage)
     if not page.cursor:
         return page.response
     position = f"{page.response.node if page.response.own_files_only else ''} {page.cursor}"

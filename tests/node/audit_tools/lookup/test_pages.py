@@ -2,18 +2,21 @@
 
 import gzip
 import random
+from collections import Counter
 
 import pytest
 
-from keycluster.cluster.wire.trail import LookupAttribute, LookupEventsRequest
+from keycluster.client.trail_search import by_caller
+from keycluster.cluster.wire.trail import CONSOLE_USER_AGENT, LookupAttribute
+from keycluster.node.audit.record import RecordedCaller, RequestOrigin
 from keycluster.node.audit_tools.lookup import file_cache, pages
-from keycluster.node.audit_tools.lookup.matching import EventFilter
 from keycluster.node.audit_tools.lookup.summaries import Summaries
 from keycluster.node.audit_tools.reading.events import decode_events
 from keycluster.node.audit_tools.reading.files import list_files
 from keycluster.node.audit_tools.reading.filters import NeverMatches
 from keycluster.node.audit_tools.reading.sources import DirectorySource
 from keycluster.simulations.benchmarks.trail_search import arn, deliver
+from tests.support.node.audit_tools.lookup.searches import all_pages, summarised
 from tests.support.node.audit_tools.reading.delivered import ACCESS_KEY, ACCOUNT, OTHER, moment, record
 
 NOON = moment("2026-12-19T12:00").timestamp()
@@ -70,23 +73,6 @@ def trail(tmp_path_factory):
     return DirectorySource(folder), records
 
 
-def all_pages(source, summaries, **fields):
-    files, cursor = pages.AccountFiles(source, "us-east-1", ACCOUNT), ""
-    for _ in range(1_000):
-        page = pages.search_page(files, summaries, LookupEventsRequest(**fields), cursor, seconds=0)
-        yield page.response
-        if not (cursor := page.cursor):
-            return
-    raise AssertionError("the search doesn't end")
-
-
-def summarised(source):
-    summaries = Summaries()
-    for file in list_files([source]):
-        list(summaries.add(file, decode_events(file.read())))
-    return summaries
-
-
 @pytest.mark.slow
 @pytest.mark.parametrize("is_hurried", [False, True], ids=["full pages", "one file a page"])
 @pytest.mark.parametrize("name", FILTERS)
@@ -109,6 +95,43 @@ def test_counts_from_summaries_equal_those_from_files(trail):
     cold, warm = (list(all_pages(source, one, interval_seconds=3_600)) for one in (Summaries(), summarised(source)))
     assert cold == warm
     assert sum(count.events for page in cold for count in page.counts) == len(records) + 6
+
+
+@pytest.mark.parametrize("page_bytes", [1, 5_000, 1 << 20])
+def test_groups_count_each_callers_events_however_small_a_page_is(tmp_path, monkeypatch, page_bytes):
+    users = [RecordedCaller(f"arn:aws:iam::{ACCOUNT}:user/u{number}", f"AIDA{number}") for number in range(7)]
+    records = [record(number, f"2026-12-20T04:{number:02}", caller=users[number**2 % 7]) for number in range(1, 41)]
+    for first in (0, 20):
+        deliver(tmp_path, records[first : first + 20], segment=first)
+    monkeypatch.setattr(pages, "PAGE_BYTES_MAX", page_bytes)
+    found = list(all_pages(DirectorySource(tmp_path), Summaries(), group_by_caller=True))
+    totals = by_caller(group for page in found for group in page.callers)
+    assert {one.principal: one.events for one in totals} == Counter(one.caller.principal for one in records)
+    assert max(one.last_time for one in totals) - min(one.first_time for one in totals) == 39 * 60
+    assert (len(found) > 1) == (page_bytes < 1 << 20)
+
+
+def test_only_the_consoles_successful_reads_of_metadata_are_hidden(tmp_path):
+    console = {"origin": RequestOrigin("192.0.2.1", CONSOLE_USER_AGENT)}
+    calls = [
+        ("DescribeKey", console),
+        ("DescribeKey", {}),
+        ("DescribeKey", console | {"error": "AccessDenied"}),
+        *((name, console) for name in ("Decrypt", "DisableKey", "ReadBackup")),
+    ]
+    deliver(
+        tmp_path, [record(n, "2026-12-20T04:00", name, version=2, **rest) for n, (name, rest) in enumerate(calls, 1)]
+    )
+    source = DirectorySource(tmp_path)
+    for summaries in (Summaries(), summarised(source)):
+        (listed,) = all_pages(source, summaries, max_results=9, hide_console_reads=True)
+        (counted,) = all_pages(source, summaries, interval_seconds=60, hide_console_reads=True)
+        assert len(listed.events) == counted.counts[0].events == 5
+
+
+def test_a_search_beyond_the_oldest_file_says_where_the_trail_starts(trail):
+    for start_time, expected in ((None, moment("2026-12-18").timestamp()), (NOON, None)):
+        assert list(all_pages(trail[0], Summaries(), max_results=50, start_time=start_time))[-1].trail_start == expected
 
 
 @pytest.mark.slow
@@ -155,10 +178,10 @@ def test_a_damaged_file_is_counted_and_skipped(tmp_path, content):
     assert (len(page.events), page.unreadable_files) == (1, 1)
 
 
-@pytest.mark.parametrize("field", ["key", "principal", "operation", "result"])
-def test_a_filter_that_can_never_match_is_an_error(field):
+@pytest.mark.parametrize("field", ["key", "principal", "resource", "operation", "result"])
+def test_a_filter_that_can_never_match_is_an_error(trail, field):
     with pytest.raises(NeverMatches):
-        EventFilter(LookupEventsRequest(**{field: "no such/thing"}))
+        next(all_pages(trail[0], Summaries(), **{field: "no such/thing"}))
 
 
 def test_a_busy_second_is_decoded_in_batches_with_the_same_result(tmp_path, monkeypatch):

@@ -1,0 +1,102 @@
+"""Collects the pages of `LookupEvents`, together with everything that they say the search left out."""
+
+import math
+from collections import Counter
+from collections.abc import Callable, Iterable
+from dataclasses import dataclass, field
+from typing import Final
+
+import anyio
+from msgspec.structs import asdict
+
+from keycluster.client.operations import Operations
+from keycluster.cluster.wire.trail import (
+    CallerEvents,
+    EventCount,
+    LookupEventsRequest,
+    LookupEventsResponse,
+    TrailEvent,
+)
+
+EVENTS_PER_CALL: Final = 200
+
+
+@dataclass(slots=True)
+class SearchResult:
+    events: list[TrailEvent] = field(default_factory=list)
+    callers: list[CallerEvents] = field(default_factory=list)
+    counts: list[EventCount] = field(default_factory=list)
+    last: LookupEventsResponse = field(default_factory=lambda: LookupEventsResponse(events=()))
+    """The last page that was fetched. If the search is unfinished, it has `searched_until`."""
+    unreadable_files: int = 0
+
+    def add(self, page: LookupEventsResponse) -> None:
+        self.events += page.events
+        self.callers += page.callers
+        self.counts += page.counts
+        self.unreadable_files += page.unreadable_files
+        self.last = page
+
+    @property
+    def omissions(self) -> list[str]:
+        """Describes the matching events that are missing, apart from those of pages that weren't fetched."""
+        omissions = list(self.last.omissions)
+        if self.last.own_files_only:
+            omissions.append(
+                f"Calls at other nodes are missing: node {self.last.node} reads only the audit files on its own disk. "
+                "An operator can give all nodes the same bucket or directory, with `objects` in [audit]."
+            )
+        if self.unreadable_files:
+            omissions.append(
+                f"Damaged files were skipped: {self.unreadable_files:,}. A verification of the trail names them."
+            )
+        return omissions
+
+
+async def search_trail(
+    client_at: Callable[[str], Operations],
+    request: LookupEventsRequest,
+    *,
+    count: float = math.inf,
+    seconds: float = math.inf,
+    on_page: Callable[[SearchResult], object] = lambda _result: None,
+) -> SearchResult:
+    """Fetches pages until the search ends, has `count` events, or has taken `seconds`.
+
+    `client_at` gets the node of the previous page, or "". `on_page` may remove the events that it has dealt with.
+    """
+    result, deadline, token = SearchResult(), anyio.current_time() + seconds, request.next_token
+    while True:
+        paging = {"max_results": int(min(EVENTS_PER_CALL, count)), "next_token": token}
+        page = await client_at(result.last.node).lookup_events(**asdict(request) | paging)
+        result.add(page)
+        on_page(result)
+        count, token = count - len(page.events), page.next_token
+        if token is None or count <= 0 or anyio.current_time() >= deadline:
+            return result
+
+
+@dataclass(slots=True)
+class CallerTotal:
+    principal: str
+    """As in `TrailEvent`. Empty for the region itself, and for calls that were only counted."""
+    first_time: float
+    last_time: float
+    errors: int = 0
+    operations: Counter[str] = field(default_factory=Counter)
+
+    @property
+    def events(self) -> int:
+        return self.operations.total()
+
+
+def by_caller(groups: Iterable[CallerEvents]) -> list[CallerTotal]:
+    """Adds up the groups of each principal. Those with the most events come first."""
+    totals: dict[str, CallerTotal] = {}
+    for group in groups:
+        principal, last_time = group.latest.principal or "", group.latest.event_time
+        total = totals.setdefault(principal, CallerTotal(principal, group.first_time, last_time))
+        total.first_time, total.last_time = min(total.first_time, group.first_time), max(total.last_time, last_time)
+        total.errors += group.errors
+        total.operations[group.latest.operation or group.latest.event_name] += group.events
+    return sorted(totals.values(), key=lambda total: (-total.events, total.principal))

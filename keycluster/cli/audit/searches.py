@@ -1,0 +1,130 @@
+"""Runs a `LookupEvents` request for `keycluster audit query`: on the trail's files, or at a node."""
+
+import argparse
+import math
+from collections import deque
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain, islice
+from typing import TYPE_CHECKING, NamedTuple
+
+from msgspec.structs import replace
+
+from keycluster.cli.common.connection import with_client
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.progress import file_progress
+from keycluster.cli.common.trail_files import MISTAKEN, listing, open_sources, readings
+from keycluster.client.trail_search import SearchResult, search_trail
+from keycluster.cluster.wire.trail import LookupEventsRequest, LookupEventsResponse, TrailEvent
+from keycluster.node.audit_tools.reading.callers import CallerGroup, add_to_group
+from keycluster.node.audit_tools.reading.files import list_files
+from keycluster.node.audit_tools.reading.filters import NeverMatches, check_key_name, short_name
+from keycluster.node.audit_tools.reading.links import ExtendedQuery, Links, needs_links
+from keycluster.node.audit_tools.reading.query import MatchedRecord, Query, search
+from keycluster.node.audit_tools.reading.requests import describe, query_of
+
+if TYPE_CHECKING:
+    from keycluster import KeyClient
+    from keycluster.node.audit_tools.reading.sources import Source
+
+PrintRecord = Callable[[bytes], object]
+
+
+class Outcome(NamedTuple):
+    result: SearchResult
+    has_more: bool
+    """Whether the limit has cut the events short."""
+    unreadable: dict[str, str]
+    """The reason for each unreadable file, by location."""
+
+
+def search_files(
+    options: argparse.Namespace, request: LookupEventsRequest, limit: int | None, print_record: PrintRecord | None
+) -> Outcome:
+    """With `print_record`, records are passed to it as they are found, and aren't returned."""
+    result, has_more, unreadable = SearchResult(), False, dict[str, str]()
+    with open_sources(options.places) as sources:
+        extended = _extended(sources, query_of(request), unreadable, own_calls_only=bool(request.own_calls_only))
+        query = extended.query
+        with listing() as listed:
+            files = list_files(sources, period=query.period, listed=listed)
+        with readings(len(files), prints=print_record is not None) as reading:
+            found = search(files, query, newest_first=not options.oldest_first, reporter=reading)
+            first = list(islice(found, 1))
+            if not first and query.key:  # Only now: a rejected call's record may have any string as its key.
+                _check_key(query.key)
+            if request.group_by_caller:
+                result.callers = [group.described() for group in _grouped(chain(first, found))]
+            elif print_record is not None:
+                for record in islice(chain(first, found), limit):
+                    print_record(record.text)
+            else:
+                result.events = [_described(record, query) for record in islice(chain(first, found), limit)]
+                has_more = next(found, None) is not None
+    result.last = LookupEventsResponse(events=(), notes=tuple(extended.notes), omissions=tuple(extended.omissions))
+    return Outcome(result, has_more, unreadable | reading.unreadable)
+
+
+def _extended(
+    sources: "Sequence[Source]", query: Query, unreadable: dict[str, str], *, own_calls_only: bool
+) -> ExtendedQuery:
+    if not needs_links(query, own_calls_only=own_calls_only):
+        return ExtendedQuery(query)
+    with listing() as listed:
+        files = list_files(sources, listed=listed)
+    links = Links()
+    with readings(len(files)) as reading:
+        links.read(files, reading)
+    unreadable |= reading.unreadable
+    accounts = {file.name.rpartition("/")[2].partition("_")[0] for file in files}
+    return links.extend(query, accounts=accounts, own_calls_only=own_calls_only)
+
+
+def _grouped(records: Iterable[MatchedRecord]) -> Iterable[CallerGroup]:
+    groups: dict[str, CallerGroup] = {}
+    for record in records:
+        add_to_group(groups, record.event, int(record.time.timestamp()), record.text)
+    return groups.values()
+
+
+def _described(record: MatchedRecord, query: Query) -> TrailEvent:
+    event = describe(record.event, int(record.time.timestamp()), record.text)
+    return replace(event, alias=short_name(query.key)) if event.key in query.keys and not event.alias else event
+
+
+def _check_key(name: str) -> None:
+    try:
+        check_key_name(name)
+    except NeverMatches as error:
+        raise CommandFailed(f"--key: {error}", status=MISTAKEN) from None
+
+
+def search_region(
+    options: argparse.Namespace, request: LookupEventsRequest, limit: int | None, print_record: PrintRecord | None
+) -> Outcome:
+    """Like `search_files`. A node returns the newest events first, so --oldest-first has to fetch them all."""
+    if request.key:
+        _check_key(request.key)
+    kept = None if limit is None else limit + (print_record is None)  # One more shows that there are more.
+    events = deque[TrailEvent](maxlen=kept)
+
+    async def act(client: "KeyClient") -> SearchResult:
+        with file_progress("searching", None, prints=print_record is not None) as show:
+
+            def take(result: SearchResult) -> None:
+                for event in result.events:
+                    if print_record is None or options.oldest_first:
+                        events.append(event)
+                    else:
+                        print_record(event.cloud_trail_event.encode())
+                result.events.clear()
+                show(len(events))
+
+            count = math.inf if kept is None or options.oldest_first else kept
+            return await search_trail(lambda _node: client, request, count=count, on_page=take)
+
+    result = with_client(options, act)
+    result.events = list(islice(reversed(events) if options.oldest_first else events, limit))
+    if print_record is not None:
+        for event in result.events:
+            print_record(event.cloud_trail_event.encode())
+    return Outcome(result, len(events) > len(result.events), {})

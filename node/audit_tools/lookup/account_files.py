@@ -1,0 +1,49 @@
+"""Lists one account's files in one region, newest first."""
+
+from collections.abc import Iterator
+from datetime import UTC, date, datetime
+
+from keycluster.node.audit_tools.reading.files import DATED, TrailFile, newest_in
+from keycluster.node.audit_tools.reading.sources import RECORDS, ROOT, Source, Span
+
+
+class AccountFiles:
+    """One account's files in one region. A name's *tail*, `MINUTE_MARK.json.gz`, identifies and orders it."""
+
+    def __init__(self, source: Source, region: str, account: str) -> None:
+        self.source = source
+        self.account = account
+        self._folder = f"{ROOT}{account}/{RECORDS}/{region}/"
+        self._start = f"{account}_{RECORDS}_{region}_"
+
+    def named(self, tail: str) -> TrailFile | None:
+        name = f"{self._folder}{tail[:4]}/{tail[4:6]}/{tail[6:8]}/{self._start}{tail}"
+        newest = newest_in(name)
+        return None if newest is None else TrailFile(self.source, name, newest)
+
+    def tail(self, file: TrailFile) -> str:
+        return file.name.rpartition(self._start)[2]
+
+    def by_day(self, first: date, last: date) -> Iterator[list[TrailFile]]:
+        """Yields each day's files. Days and files are in descending order, and listed on demand. Raises OSError."""
+        for folder in self._days(self._folder, 3, f"{self._folder}{_path(first)}", f"{self._folder}{_path(last)}"):
+            start = f"{folder}{self._start}{folder.removeprefix(self._folder).replace('/', '')}T"
+            names = [name for name in self.source.names([Span(folder)]) if name.startswith(start)]
+            yield [TrailFile(self.source, name, newest) for name in reversed(names) if (newest := newest_in(name))]
+
+    def start(self) -> datetime | None:
+        """Returns the start of the first day with files, if there is one. Raises OSError."""
+        first, last = f"{self._folder}{_path(DATED)}", f"{self._folder}{_path(date.max)}"
+        for folder in self._days(self._folder, 3, first, last, reverse=False):
+            if newest := next(filter(None, map(newest_in, self.source.names([Span(folder)]))), None):
+                return datetime(newest.year, newest.month, newest.day, tzinfo=UTC)
+        return None
+
+    def _days(self, folder: str, depth: int, first: str, last: str, *, reverse: bool = True) -> Iterator[str]:
+        for inner in sorted(self.source.folders([folder]), reverse=reverse):
+            if first[: len(inner)] <= inner <= last:
+                yield from [inner] if depth == 1 else self._days(inner, depth - 1, first, last, reverse=reverse)
+
+
+def _path(day: date) -> str:
+    return f"{day:%Y/%m/%d/}"

@@ -1,0 +1,93 @@
+"""Caches each account's `Links`, so that only its first search has to read the whole trail for them."""
+
+import math
+from array import array
+from collections.abc import Iterator
+from datetime import date, timedelta
+from typing import Final
+
+from keycluster.node.audit_tools.lookup.account_files import AccountFiles
+from keycluster.node.audit_tools.lookup.summaries import Summaries
+from keycluster.node.audit_tools.reading.files import DamagedFile, TrailFile
+from keycluster.node.audit_tools.reading.links import LINKING, Links
+from keycluster.node.audit_tools.reading.query import QueryFilter
+from keycluster.node.audit_tools.reading.sources import FileTooLarge
+
+ACCOUNT_BYTES_MAX: Final = 64 << 20
+"""Enough for about 200,000 sessions. All accounts together get twice as much."""
+_INDEX_BYTES: Final = 2_000
+_FILE_BYTES: Final = 10
+_FIRST_DAY: Final = date(1970, 1, 1)
+
+
+class LinkIndex:
+    """One account's links. A *pass* lists all of its days, newest first, and reads the files that are new."""
+
+    def __init__(self, bytes_max: int) -> None:
+        self.links = Links(bytes_max)
+        self.unreadable = 0
+        self._read: dict[date, array[int]] = {}
+        """The hashes of the names of each day's files that have been read."""
+        self._complete_at = -math.inf
+        """The start of the last finished pass."""
+        self._pass: tuple[float, date] | None = None
+        """The start of the unfinished pass, and its next day."""
+
+    @property
+    def size(self) -> int:
+        return _INDEX_BYTES + self.links.size + _FILE_BYTES * sum(map(len, self._read.values()))
+
+    def refresh(
+        self, files: AccountFiles, summaries: Summaries, *, asked_at: float, now: float
+    ) -> Iterator[int | None]:
+        """Reads the files that had been delivered at `asked_at`. Raises OSError.
+
+        Yields the size of each file that it read, and None after each day. It may be abandoned and called again.
+        """
+        while not min(asked_at, now) <= self._complete_at <= now:  # The region's time may have been corrected.
+            begun, last = self._pass = self._pass or (now, date.max)
+            for listed in filter(None, files.by_day(max(self.links.since, _FIRST_DAY), last)):
+                day = listed[0].newest.date()
+                self._pass = begun, day
+                yield from self._read_new(listed, self._read.setdefault(day, array("q")), summaries)
+                self._pass = begun, day - timedelta(days=1)
+                yield None
+            self._complete_at, self._pass = begun, None
+
+    def _read_new(self, listed: list[TrailFile], read: "array[int]", summaries: Summaries) -> Iterator[int]:
+        known, wanted = set(read), QueryFilter.of(LINKING)
+        new = [file for file in listed if hash(file.name) not in known]
+        new = [file for file in new if (summary := summaries.get(file)) is None or summary.may_match(wanted)]
+        listed[0].source.expect(file.name for file in new)
+        for file in new:
+            size = self._add(file)
+            read.append(hash(file.name))
+            yield size
+
+    def _add(self, file: TrailFile) -> int:
+        try:
+            parts = file.parts()
+            for part in parts:
+                self.links.add(file, part)
+        except FileNotFoundError:  # Retention has deleted it.
+            return 0
+        except (DamagedFile, FileTooLarge):
+            self.unreadable += 1
+            return 0
+        return parts.size
+
+
+class LinkIndexes:
+    """Indexes by account, least recently used first."""
+
+    def __init__(self, account_bytes_max: int = ACCOUNT_BYTES_MAX) -> None:
+        self._account_bytes_max = account_bytes_max
+        self._indexes: dict[str, LinkIndex] = {}
+
+    def of(self, account: str) -> LinkIndex:
+        index = self._indexes.pop(account, None) or LinkIndex(self._account_bytes_max)
+        others = sum(other.size for other in self._indexes.values())
+        while others > self._account_bytes_max:
+            others -= self._indexes.pop(next(iter(self._indexes))).size
+        self._indexes[account] = index
+        return index
