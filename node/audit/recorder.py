@@ -334,4 +334,6 @@ def _with(key: str, *found: Resources) -> Resources:
 def _listing(record: AuditRecord, arns: list[str], account: str, denial: Denial | None) -> AuditRecord:
     """Returns the record with the resources that `account` may see, and with the denial if its policy decided."""
     shown = denial if denial is not None and denial.account == account else None
+    if shown is not None and shown.resource not in arns and owner_of(shown.resource) not in ("", "aws", account):
+        shown = replace(shown, resource="")  # Another account's key, behind an alias or a ciphertext.
     return replace(record, resource=arns[0] if arns else "", other_resources=tuple(arns[1:]), denial=shown)

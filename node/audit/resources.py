@@ -5,7 +5,8 @@ before its key is looked up, and for another account's key it must be (security.
 here, after the decision and, for other accounts, while the error response is being delayed.
 
 The caller's own record lists only resources that the request named explicitly, that it was authorised for, or that its
-account owns. So the record is the same whether or not another account's key or role exists.
+account owns. So the record is the same whether or not another account's key or role exists. Only if its policy allows
+the caller's account does the record say which of the caller's own policies denied the call.
 """
 
 from collections.abc import Iterator
