@@ -15,11 +15,14 @@ from keycluster.cluster.wire.hsm_custody import RecoveryKeyFact, SetQuorum, SetR
 from keycluster.cluster.wire.hsm_facts import FactKind
 from keycluster.node.hsm.officer.journal import append_entry, entry_for
 from keycluster.node.hsm.tenant import KnownCluster, new_tenant, write_known, write_tenant
-from tests.node.hsm.custody.test_rotation import LATER
-from tests.node.hsm.custody.test_rotation_invariants import begin_at_a_member_that_is_then_lost, set_a_key_aside
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import quorum_of, require_two_of_three
 from tests.support.node.hsm.node_processes import CONFIG
+from tests.support.node.hsm.rotations import (
+    LATER,
+    begin_at_a_member_that_is_then_lost,
+    set_a_key_aside,
+)
 from tests.support.ports import free_address
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]

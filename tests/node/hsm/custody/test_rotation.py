@@ -3,22 +3,18 @@
 import copy
 from contextlib import suppress
 from dataclasses import replace
-from itertools import product
 
 import msgspec
 import pytest
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap, aes_key_unwrap_with_padding
 
 from keycluster.cluster.wire.hsm import (
-    Content,
     Decrypt,
     DeleteKey,
     Done,
     Encrypt,
     HsmCode,
     HsmRefusal,
-    KeyMade,
-    MakeKey,
 )
 from keycluster.cluster.wire.hsm_applications import Attributes, DeleteCryptoUser, SetCryptoUser
 from keycluster.cluster.wire.hsm_custody import BeginBackup
@@ -90,28 +86,16 @@ from tests.support.node.hsm.custody import (
 )
 from tests.support.node.hsm.kmip import pykmip_client
 from tests.support.node.hsm.kmip.kmip_cluster import in_thread, kmip_cluster
+from tests.support.node.hsm.rotations import (
+    EARLIER,
+    LATER,
+    as_officer,
+    decrypts,
+    make_key,
+    partition,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
-
-EARLIER, LATER = bytes(16), bytes(15) + b"1"
-
-
-async def make_key(cluster, name, place=0):
-    """Returns a ciphertext under a new key of a custom key store."""
-    async with cluster.link(place) as link:
-        await link.ask(MakeKey(name), KeyMade)
-        return (await link.ask(Encrypt(name, b"secret", b""), Content)).content
-
-
-async def decrypts(cluster, name, ciphertext, place=0):
-    async with cluster.link(place) as link:
-        return (await link.ask(Decrypt(name, ciphertext, b""), Content)).content == b"secret"
-
-
-async def as_officer(officer, member, request):
-    async with officer.link(member) as link:
-        [response] = await link.ask_all([request])
-        return response
 
 
 def opens(backup, record):
@@ -311,12 +295,6 @@ async def test_a_removed_member_cannot_pass_the_rotation_on(tmp_path):
         await hsm.stop(3)
         hsm.cuts.clear()
         await hsm.until(lambda: absent.sharing.chain.generation == 1)
-
-
-async def partition(hsm, side, other_side):
-    for one, other in product(side, other_side):
-        await hsm.cut(one, other)
-    await hsm.until(lambda: all(len(hsm.running[place].others.reached) < len(side) for place in side))
 
 
 async def test_only_the_confirmed_certificates_stay_valid(tmp_path, monkeypatch):

@@ -30,18 +30,22 @@ from keycluster.node.hsm.officer.link import OfficerLink
 from keycluster.node.hsm.officer.rotation import continue_rotation, settle_set_aside_keys
 from keycluster.node.hsm.state.objects import Account
 from keycluster.node.identity.pki import public_key_of
-from tests.node.hsm.custody.test_rotation import EARLIER, LATER, as_officer, decrypts, make_key, partition
 from tests.support.node.hsm.applications import PASSWORD, application_cluster, code_of
 from tests.support.node.hsm.cluster_in_process import hsm_cluster
 from tests.support.node.hsm.custody import begin, officer_with, quorum_of, require_two_of_three, rotate, send
+from tests.support.node.hsm.rotations import (
+    EARLIER,
+    LATER,
+    as_officer,
+    begin_at_a_member_that_is_then_lost,
+    decrypts,
+    make_key,
+    partition,
+    reconnect,
+    set_a_key_aside,
+)
 
 pytestmark = [pytest.mark.slow, pytest.mark.usefixtures("quick_polls")]
-
-
-async def reconnect(hsm, place=2):
-    hsm.cuts.clear()
-    await hsm.until(lambda: hsm.running[place].sharing.chain.ca == hsm.tenant.ca)
-    await hsm.until(lambda: hsm.running[place].others.has_caught_up)
 
 
 async def test_members_that_took_no_part_create_no_key_under_the_retired_masking_keys(tmp_path):
@@ -169,19 +173,6 @@ async def test_a_member_that_starts_from_an_earlier_disk_has_missed_the_rotation
             assert await decrypts(hsm, EARLIER, ciphertext, place)
 
 
-async def begin_at_a_member_that_is_then_lost(hsm, **how):
-    adopt = hsm.running[0].sharing.adopt
-
-    async def cut_first(*arguments, **named):
-        await partition(hsm, [0], [1, 2])
-        await adopt(*arguments, **named)
-
-    hsm.running[0].sharing.adopt = cut_first
-    async with hsm.link(0):
-        await begin(hsm, **how)
-    await hsm.stop(0)
-
-
 async def test_the_officer_delivers_an_unfinished_rotation_under_the_quorum(tmp_path):
     async with hsm_cluster(tmp_path, azs="abc") as hsm:
         await require_two_of_three(hsm)
@@ -236,15 +227,6 @@ async def test_a_survivor_that_missed_the_rotation_keeps_its_keys_and_grants_not
         await settle_set_aside_keys(officer, "hsm-c", keep=True)
         assert await decrypts(hsm, EARLIER, earlier, 2)
         assert await decrypts(hsm, LATER, later, 2)
-
-
-async def set_a_key_aside(hsm):
-    await partition(hsm, [0, 1], [2, 3])
-    async with hsm.link(0):
-        await rotate(hsm, remove=["hsm-d"], patience_s=0.3)
-    await make_key(hsm, LATER, 2)
-    await reconnect(hsm)
-    await continue_rotation(hsm.officer, environment=hsm.environment)
 
 
 async def test_deleting_a_key_erases_the_copy_that_is_set_aside(tmp_path):

@@ -1,0 +1,72 @@
+"""Steps that the tests of rotations share."""
+
+from itertools import product
+
+from keycluster.cluster.wire.hsm import (
+    Content,
+    Decrypt,
+    Encrypt,
+    KeyMade,
+    MakeKey,
+)
+from keycluster.node.hsm.officer.rotation import (
+    continue_rotation,
+)
+from tests.support.node.hsm.custody import (
+    begin,
+    rotate,
+)
+
+EARLIER, LATER = bytes(16), bytes(15) + b"1"
+
+
+async def make_key(cluster, name, place=0):
+    """Returns a ciphertext under a new key of a custom key store."""
+    async with cluster.link(place) as link:
+        await link.ask(MakeKey(name), KeyMade)
+        return (await link.ask(Encrypt(name, b"secret", b""), Content)).content
+
+
+async def decrypts(cluster, name, ciphertext, place=0):
+    async with cluster.link(place) as link:
+        return (await link.ask(Decrypt(name, ciphertext, b""), Content)).content == b"secret"
+
+
+async def as_officer(officer, member, request):
+    async with officer.link(member) as link:
+        [response] = await link.ask_all([request])
+        return response
+
+
+async def partition(hsm, side, other_side):
+    for one, other in product(side, other_side):
+        await hsm.cut(one, other)
+    await hsm.until(lambda: all(len(hsm.running[place].others.reached) < len(side) for place in side))
+
+
+async def reconnect(hsm, place=2):
+    hsm.cuts.clear()
+    await hsm.until(lambda: hsm.running[place].sharing.chain.ca == hsm.tenant.ca)
+    await hsm.until(lambda: hsm.running[place].others.has_caught_up)
+
+
+async def begin_at_a_member_that_is_then_lost(hsm, **how):
+    adopt = hsm.running[0].sharing.adopt
+
+    async def cut_first(*arguments, **named):
+        await partition(hsm, [0], [1, 2])
+        await adopt(*arguments, **named)
+
+    hsm.running[0].sharing.adopt = cut_first
+    async with hsm.link(0):
+        await begin(hsm, **how)
+    await hsm.stop(0)
+
+
+async def set_a_key_aside(hsm):
+    await partition(hsm, [0, 1], [2, 3])
+    async with hsm.link(0):
+        await rotate(hsm, remove=["hsm-d"], patience_s=0.3)
+    await make_key(hsm, LATER, 2)
+    await reconnect(hsm)
+    await continue_rotation(hsm.officer, environment=hsm.environment)
