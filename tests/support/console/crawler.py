@@ -1,5 +1,6 @@
 """Visits all of the console's pages by following links and forms, in an account full of hostile strings."""
 
+import time
 from collections import Counter, deque
 from collections.abc import Iterator
 from contextlib import suppress
@@ -103,6 +104,8 @@ def crawl(browser: Browser, *, write: bool) -> Iterator[View]:
             source, form, button = forms.popleft()
             view = source.press(form, button, _hostile_fields(form))
         yield view
+        if (loaded := _when_loaded(browser, view)) is not view:
+            yield (view := loaded)
         if "html" not in view.response.headers.get("content-type", ""):
             continue
         here = view.response.url
@@ -119,6 +122,17 @@ def crawl(browser: Browser, *, write: bool) -> Iterator[View]:
                 elif (route := route_of("POST", action.path)) and (route, button.text) not in seen:
                     seen.add((route, button.text))
                     forms.append((view, form, button))
+
+
+def _when_loaded(browser: Browser, view: View) -> View:
+    """A page whose work is still running shows its progress, and loads itself again."""
+    deadline = time.monotonic() + 60
+    while "html" in view.response.headers.get("content-type", "") and time.monotonic() < deadline:
+        if not any(each.attributes.get("data-load") == view.response.url.raw_path.decode() for each in view.dom.walk()):
+            break
+        time.sleep(0.1)
+        view = browser.get(str(view.response.url))
+    return view
 
 
 def _hostile_fields(form) -> dict[str, str]:
