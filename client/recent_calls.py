@@ -1,22 +1,31 @@
-"""Checks a key's recent calls, from the audit trail, against a new key policy."""
+"""Checks a key's recent calls, from the audit trail, against a new key policy.
+
+Each distinct caller and action is checked, so a busy caller can't crowd out a rare one. A caller's calls may differ in
+encryption context, address and time, so they pass only if the policy can't deny them whatever these are.
+"""
 
 import json
-from collections.abc import Iterator
+import time
+from collections.abc import Iterable, Iterator, Sequence
 from contextlib import suppress
+from dataclasses import dataclass
 from ipaddress import ip_address
 from typing import Any, Final
 
+import anyio
 from msgspec.structs import replace
 
 from keycluster.client.access_reports import direction
 from keycluster.client.key_client import KeyClient
+from keycluster.client.trail_search import search_trail
 from keycluster.cluster.wire import access
 from keycluster.cluster.wire.access import AccessDecision, ActionAccess
-from keycluster.cluster.wire.errors import KmsError
+from keycluster.cluster.wire.errors import KmsError, MalformedPolicyDocumentException
 from keycluster.cluster.wire.shape import Shape, UnixSeconds
+from keycluster.cluster.wire.trail import CallerEvents, LookupEventsRequest, TrailEvent
 
-RECENT_CALLS_MAX: Final = 1_000
-LOOKUPS_MAX: Final = 10
+DAYS: Final = 30
+SECONDS_DEFAULT: Final = 20.0
 CALLS_PER_REQUEST: Final = 50
 """An encryption context has up to 10 KiB in a record, so a request stays below the size of a frame."""
 _IN_CONTEXT: Final = ("Encrypt", "Decrypt", "ReEncrypt", "GenerateDataKey")
@@ -31,61 +40,113 @@ class AffectedCalls(Shape, frozen=True, kw_only=True):
     last_time: UnixSeconds
     last_event_id: str
     decision: AccessDecision
-    """`conditional` if it depends on something that audit records don't show."""
+    """`conditional` if it depends on values that may differ between the calls, or that audit records don't show."""
+    is_last_denied: bool = False
+    """Whether the last call would be denied, with its recorded values."""
 
 
 class RecentCalls(Shape, frozen=True, kw_only=True):
     checked: int = 0
     """The number of successful calls that were checked."""
     since: UnixSeconds | None = None
-    """The time of the oldest one."""
-    is_complete: bool = False
-    """Whether the audit trail has no other calls with the key."""
+    """The start of the period that was searched: 30 days ago, unless the trail is shorter or time ran out."""
+    omissions: tuple[str, ...] = ()
+    """The calls of the last 30 days that weren't checked."""
     affected: tuple[AffectedCalls, ...] = ()
     unavailable: str | None = None
     """The reason why the audit trail couldn't be searched."""
 
 
-async def recent_calls(client: KeyClient, key_arn: str, policy: str) -> RecentCalls:
-    """Finds the key's latest successful calls that the current policy allows and `policy` would deny."""
-    events: list[Any] = []
-    token, is_complete = None, False
+@dataclass(slots=True)
+class _Calls:
+    """One caller's calls of one action."""
+
+    count: int
+    last: TrailEvent
+    last_call: access.RecordedCall
+
+    @property
+    def any_call(self) -> access.RecordedCall:
+        return self.last_call if self.count == 1 else replace(self.last_call, encryption_context=None, conditions=None)
+
+
+async def recent_calls(
+    client: KeyClient, key_arn: str, policy: str, *, seconds: float = SECONDS_DEFAULT
+) -> RecentCalls:
+    """Finds the key's successful calls that the current policy allows and `policy` would deny, or might.
+
+    The search of the trail and the decisions each stop after `seconds`.
+    """
+    start = time.time() - DAYS * 86_400
+    request = LookupEventsRequest(key=key_arn, result="success", start_time=start, group_by_caller=True)
     try:
-        for _ in range(LOOKUPS_MAX):
-            page = await client.lookup_events(key=key_arn, result="success", max_results=200, next_token=token)
-            events += page.events
-            token, is_complete = page.next_token, page.next_token is None and not page.own_files_only
-            if token is None or len(events) >= RECENT_CALLS_MAX:
-                break
+        found = await search_trail(lambda _node: client, request, seconds=seconds)
+        groups = _by_action(found.callers, key_arn)
+        affected, done = await _affected(client, key_arn, policy, groups, seconds)
     except KmsError as error:
         return RecentCalls(unavailable=error.message or error.code)
-    calls = [(event, call) for event in events for call in recorded_calls(json.loads(event.cloud_trail_event), key_arn)]
-    decided: list[ActionAccess] = []
-    while len(decided) < len(calls):
-        batch = [call for _, call in calls[len(decided) : len(decided) + CALLS_PER_REQUEST]]
-        response = await client.preview_key_policy(key_id=key_arn, policy=policy, calls=batch)
-        if response.error is not None:
-            return RecentCalls(unavailable=response.error.message)
-        decided += response.calls
+    omissions = found.omissions
+    if found.last.searched_until is not None:
+        omissions.append(f"The search ran out of time before it had covered {DAYS} days.")
+    if done < len(groups):
+        omissions.append(
+            f"Time ran out before {len(groups) - done:,} of {len(groups):,} pairs of caller and action were checked."
+        )
+    return RecentCalls(
+        checked=sum(group.count for group in groups[:done]),
+        since=found.last.searched_until or found.last.trail_start or start,
+        omissions=tuple(omissions),
+        affected=affected,
+    )
+
+
+def _by_action(callers: Iterable[CallerEvents], key_arn: str) -> list[_Calls]:
+    """Returns the newest first."""
+    groups: dict[tuple[str, str, str], _Calls] = {}
+    for caller in sorted(callers, key=lambda one: -one.latest.event_time):
+        for call in recorded_calls(json.loads(caller.latest.cloud_trail_event), key_arn):
+            group = groups.setdefault(
+                (call.account, call.principal_id, call.action_name), _Calls(0, caller.latest, call)
+            )
+            group.count += caller.events
+    return list(groups.values())
+
+
+async def _affected(
+    client: KeyClient, key_arn: str, policy: str, groups: Sequence[_Calls], seconds: float
+) -> tuple[tuple[AffectedCalls, ...], int]:
+    """Also returns the number of groups that were decided in time."""
     affected: dict[tuple[str, str, AccessDecision], AffectedCalls] = {}
-    for (event, call), result in zip(calls, decided, strict=True):
-        if _is_worse(result):
-            at = (event.principal or call.account, call.action_name, result.decision)
+    done, deadline = 0, anyio.current_time() + seconds
+    while done < len(groups) and (not done or anyio.current_time() < deadline):
+        batch = groups[done : done + CALLS_PER_REQUEST]
+        results = await _decide(client, key_arn, policy, [group.any_call for group in batch])
+        worse = [(group, result) for group, result in zip(batch, results, strict=True) if _is_worse(result)]
+        of_last = await _decide(client, key_arn, policy, [group.last_call for group, _ in worse])
+        for (group, result), last in zip(worse, of_last, strict=True):
+            at = (group.last.principal or group.last_call.account, group.last_call.action_name, result.decision)
             known = affected.get(at) or AffectedCalls(
                 principal=at[0],
                 action=at[1],
                 count=0,
-                last_time=event.event_time,
-                last_event_id=event.event_id,
+                last_time=group.last.event_time,
+                last_event_id=group.last.event_id,
                 decision=result.decision,
+                is_last_denied=last.decision.access == access.DENIED,
             )
-            affected[at] = replace(known, count=known.count + 1)
-    return RecentCalls(
-        checked=len({event.event_id for event, _ in calls}),
-        since=calls[-1][0].event_time if calls else None,
-        is_complete=is_complete,
-        affected=tuple(affected.values()),
-    )
+            affected[at] = replace(known, count=known.count + group.count)
+        done += len(batch)
+    return tuple(affected.values()), done
+
+
+async def _decide(client: KeyClient, key_arn: str, policy: str, calls: list[access.RecordedCall]) -> list[ActionAccess]:
+    decided: list[ActionAccess] = []
+    while len(decided) < len(calls):
+        response = await client.preview_key_policy(key_id=key_arn, policy=policy, calls=calls[len(decided) :])
+        if response.error is not None:
+            raise MalformedPolicyDocumentException(response.error.message)
+        decided += response.calls
+    return decided
 
 
 def _is_worse(result: ActionAccess) -> bool:

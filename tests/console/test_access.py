@@ -81,10 +81,11 @@ def test_the_cli_previews_changes_and_recent_calls(site, scene, tmp_path):
     (tmp_path / "bad.json").write_text(json.dumps(json.loads(text), indent=2).replace("Allow", "allow"))
     shown = run(account.root, "put-policy", key, "new.json", "--preview")
     assert 'if kms:EncryptionContext:team StringEquals "red"' in shown
-    assert "would be denied: 2 x kms:Encrypt" in shown
+    assert "might be denied: 3 x kms:Encrypt" in shown
+    assert "that one would be" in shown
     shown = run(previewer, "put-policy", key, "new.json", "--preview")
     assert all(part in shown for part in ("loses", "locks you out", "recent calls were not checked"))
     assert "line 5, column 7" in run(account.root, "put-policy", key, "bad.json")
     assert 'by key policy, statement 2 "<b>"' in run(account.root, "access", key, "--action", "Encrypt")
     view = site.log_in(account.root).get(f"/keys/{key}/policy").submit("Preview changes", policy=text)
-    assert view.rows("Affected calls")[0][:3] == ["user/alice", "Encrypt", "2"]
+    assert view.rows("Affected calls")[0][:3] == ["user/alice", "Encrypt", "3"]

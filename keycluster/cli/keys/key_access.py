@@ -19,6 +19,8 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.errors import KmsError
 
 WIDTH: Final = 100
+RECENT_CALLS_S: Final = 300.0
+"""A command can search for longer than a page of the console."""
 _INDENT: Final = " " * 15
 _WORDS: Final = {"allowed": "yes", "conditional": "conditional", "denied": "no"}
 _NOTES: Final = {
@@ -73,7 +75,7 @@ def show_preview(options: argparse.Namespace, output: Output, text: str) -> None
         preview = await policy_preview(client, key, text, progress=_progress("changes"))
         if preview.error is not None:
             raise CommandFailed(_problem(options, preview.error), code="MalformedPolicyDocumentException")
-        return preview, await recent_calls(client, preview.key_arn, text)
+        return preview, await recent_calls(client, preview.key_arn, text, seconds=RECENT_CALLS_S)
 
     (preview, calls), name = with_key(options, act)
     risks = policy_risks(preview)
@@ -174,12 +176,12 @@ def _calls(calls: "RecentCalls") -> Iterator[str]:
     if calls.unavailable is not None:
         yield f"recent calls were not checked: {calls.unavailable}"
         return
-    if not calls.checked:
-        yield "recent calls: none found in the delivered audit trail"
-        return
     count = sum(one.count for one in calls.affected)
-    yield f"recent calls: {calls.checked:,} checked since {when(calls.since)}, {count:,} affected"
+    found = f"{calls.checked:,} checked" if calls.checked else "none in the delivered audit trail"
+    yield f"recent calls: {found} since {when(calls.since)}, {count:,} affected"
+    yield from (f"  incomplete: {omission}" for omission in calls.omissions)
     for one in calls.affected:
         verb = "would" if one.decision.access == "denied" else "might"
-        yield f"  {verb} be denied: {one.count:,} x {one.action} by {one.principal}, last at {when(one.last_time)}"
+        last = when(one.last_time) + ("; that one would be" if verb == "might" and one.is_last_denied else "")
+        yield f"  {verb} be denied: {one.count:,} x {one.action} by {one.principal}, last at {last}"
         yield from (_INDENT + line for line in _reasons(one.decision))

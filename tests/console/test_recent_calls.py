@@ -1,0 +1,60 @@
+"""The policy preview checks every caller and action of the last 30 days, or says what it left out."""
+
+import pytest
+import trio
+
+from keycluster import KeyClient
+from keycluster.client import recent_calls as module
+from keycluster.client.endpoints import Endpoints, read_endpoints
+from tests.support.policy_region import allow, policy
+from tests.support.region.delivered_events import delivered
+
+pytestmark = pytest.mark.slow
+
+
+@pytest.fixture(scope="module")
+def check(site):
+    """Previews a policy with these statements for `nightly`, after it and `once` were crowded out by the root."""
+    account = site.new_account()
+    nightly, once = (site.client(account.user(name)) for name in ("nightly", "once"))
+    root, users = allow("kms:*", account.id), f"arn:aws:iam::{account.id}:user/"
+    current = policy(root, *(allow("kms:Encrypt", users + name) for name in ("nightly", "once")))
+    key = account.client.create_key(policy=current).key_metadata.arn
+    for client, team in ((nightly, "blue"), (nightly, "red"), (once, "red"), *[(account.client, "red")] * 1_200):
+        client.encrypt(key_id=key, plaintext=b"x", encryption_context={"team": team})
+    delivered(site.operator.client, account.client, 1_203, operation="Encrypt")
+    region = read_endpoints(site.region.endpoints_file)
+
+    async def preview(elements, seconds=60):
+        kept = (
+            () if elements is None else (allow("kms:Encrypt", users + one, **elements) for one in ("nightly", "once"))
+        )
+        async with KeyClient(Endpoints(region.region, region.nodes, account.root, region.ca_file)) as client:
+            return await module.recent_calls(client, key, policy(root, *kept), seconds=seconds)
+
+    return lambda *arguments: trio.run(preview, *arguments)
+
+
+@pytest.mark.parametrize(
+    ("elements", "expected"),
+    [
+        ({}, {}),
+        (None, {"nightly": (2, "denied", True), "once": (1, "denied", True)}),
+        (
+            {"Condition": {"StringEquals": {"kms:EncryptionContext:team": "red"}}},
+            {"nightly": (2, "conditional", False)},
+        ),
+    ],
+    ids=["unchanged", "removed", "only the last call passes"],
+)
+def test_a_rare_caller_is_checked(check, elements, expected):
+    found = check(elements)
+    affected = {
+        one.principal.rpartition("/")[2]: (one.count, one.decision.access, one.is_last_denied) for one in found.affected
+    }
+    assert (found.checked, found.omissions, affected) == (1_203, (), expected)
+
+
+def test_callers_that_time_did_not_suffice_for_are_counted(check, monkeypatch):
+    monkeypatch.setattr(module, "CALLS_PER_REQUEST", 1)
+    assert "2 of 3 pairs" in check(None, 0).omissions[-1]
