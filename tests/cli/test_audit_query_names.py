@@ -88,6 +88,8 @@ def query(capsys, *words):
         ("--error accessdeniedexception", "45"),
         (f"--key {KEY.upper()}", "2"),
         ("--key alias/orders", "2"),
+        ("--resource role/API", "1"),
+        (f"--resource {SESSION}", "1"),
         ("--writes", "13679"),
         ("--writes --operation iam:*", "6"),
     ],
@@ -108,6 +110,9 @@ def test_names(trail, capsys, options, days):
         ("--caller AKIAIOSFOD", "names no caller"),
         ("--caller group/admins", "user/NAME"),
         (f"--caller {arn(KEY)}", "names no caller"),
+        ("--resource alice", "names no IAM resource"),
+        ("--succeeded --refused", "has no error"),
+        ("--dir region", "either PLACE or a region"),
         ("--key orders", "begins with alias/"),
         (f"--key arn:aws:iam::{ACCOUNT}:role/api", "not a key's id"),
         ("--writes --operation Decrypt", "Decrypt is not a write"),
@@ -118,6 +123,11 @@ def test_a_filter_that_never_matches_is_an_error(trail, capsys, options, said):
     printed, complaint = capsys.readouterr()
     assert printed == ""
     assert said in complaint
+
+
+def test_an_omission_is_reported_beside_json_too(trail, capsys):
+    assert main(["audit", "query", str(trail), "--key", "alias/orders", "--json"]) == 0
+    assert capsys.readouterr().err.startswith("keycluster: incomplete: Only calls that named alias/orders")
 
 
 @pytest.mark.slow

@@ -38,6 +38,14 @@ async def encrypt_many(client: KeyClient, count: int, answers: list[int] | None 
             group.start_soon(one, number)
 
 
+def test_a_client_with_a_user_agent_logs_in_at_a_node_that_takes_none(run: Run, region_of: RegionOf) -> None:
+    async def body() -> None:
+        async with region_of(1) as region, KeyClient(region.endpoints(), user_agent="app") as client:
+            await encrypt_many(client, 1)
+
+    run(body)
+
+
 def test_concurrent_calls_share_frames(run: Run, region_of: RegionOf) -> None:
     """64 concurrent calls arrive in one frame, and so do the calls that their responses trigger."""
 

@@ -47,6 +47,8 @@ def search_files(
         query = extended.query
         with listing() as listed:
             files = list_files(sources, period=query.period, listed=listed)
+        if files:
+            extended.check_reach(accounts={file.account for file in files}, regions={file.region for file in files})
         with readings(len(files), prints=print_record is not None) as reading:
             found = search(files, query, newest_first=not options.oldest_first, reporter=reading)
             first = list(islice(found, 1))
@@ -75,8 +77,7 @@ def _extended(
     with readings(len(files)) as reading:
         links.read(files, reading)
     unreadable |= reading.unreadable
-    accounts = {file.name.rpartition("/")[2].partition("_")[0] for file in files}
-    return links.extend(query, accounts=accounts, own_calls_only=own_calls_only)
+    return links.extend(query, accounts={file.account for file in files}, own_calls_only=own_calls_only)
 
 
 def _grouped(records: Iterable[MatchedRecord]) -> Iterable[CallerGroup]:

@@ -12,6 +12,7 @@ class AccountFiles:
 
     def __init__(self, source: Source, region: str, account: str) -> None:
         self.source = source
+        self.region = region
         self.account = account
         self._folder = f"{ROOT}{account}/{RECORDS}/{region}/"
         self._start = f"{account}_{RECORDS}_{region}_"

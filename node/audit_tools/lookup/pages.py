@@ -114,6 +114,7 @@ def search_page(files: AccountFiles, caches: Caches, search: Search, *, seconds:
             found = page.callers() if request.group_by_caller else page.events(request.max_results or 1)
     finally:
         files.source.expect(())
+    extended.check_reach(accounts=(files.account,), regions=(files.region,))
     start = None if found.cursor else files.start()
     response = replace(
         found.response,

@@ -70,6 +70,14 @@ class TrailFile:
         """Lower bound for the times of its records."""
         return self.newest - FILE_SPAN
 
+    @property
+    def account(self) -> str:
+        return self.name.rpartition("/")[2].split("_")[0]
+
+    @property
+    def region(self) -> str:
+        return self.name.rpartition("/")[2].split("_")[2]
+
     def may_have(self, period: Period) -> bool:
         """Whether the file can contain records from this period."""
         return period.begin <= self.newest and self.oldest < period.end

@@ -15,7 +15,7 @@ from keycluster.cluster.authorisation.resources import owner_of
 from keycluster.cluster.schema.audit.iam_fields import GROUP, USER
 from keycluster.node.audit_tools.reading.events import KEY, Event
 from keycluster.node.audit_tools.reading.files import Reporter, TrailFile, read_parts
-from keycluster.node.audit_tools.reading.filters import caller_named, short_name
+from keycluster.node.audit_tools.reading.filters import CallerFilter, caller_named, short_name
 from keycluster.node.audit_tools.reading.iam_resources import IamResource, iam_resources, resource_named
 from keycluster.node.audit_tools.reading.query import Query, matching_records
 
@@ -56,6 +56,22 @@ class ExtendedQuery:
     notes: list[str] = field(default_factory=list)
     omissions: list[str] = field(default_factory=list)
     """`notes` and `omissions` are those of `LookupEventsResponse`."""
+
+    def check_reach(self, *, accounts: Collection[str], regions: Collection[str]) -> None:
+        """Reports a caller or key whose calls are in the trail of an account or region that isn't searched."""
+        caller = caller_named(self.query.caller) if self.query.caller else CallerFilter()
+        if caller.principals and caller.account and caller.account not in accounts:
+            self.omissions.append(
+                f"Calls by this principal are missing: only the trail of account {caller.account} has its name. Search "
+                "for that account's id, or for the principal's unique id."
+            )
+        region = "".join(self.query.key.lower().split(":")[3:4]) if self.query.key.startswith("arn:") else ""
+        if region and region not in regions:
+            self.omissions.append(f"Calls with this key are missing: they are in the trail of region {region}.")
+        elif len(regions) == 1 and any(
+            short_name(key).startswith("mrk-") for key in (self.query.key, *self.query.keys)
+        ):
+            self.notes.append("This is a multi-Region key. Calls with its related keys are in their regions' trails.")
 
 
 def needs_links(query: Query, *, own_calls_only: bool) -> bool:

@@ -217,6 +217,8 @@ class FakeNode:
     async def _log_in(self, stream: TLSStream, next_body: Callable[[], Awaitable[bytes]]) -> bool:
         hello = frames.decode_client_greeting(await next_body())
         assert isinstance(hello, frames.Hello)
+        if isinstance(hello, frames.NamedHello):  # Like a node of release 0.3.0.
+            return False
         region, node = self.claims
         challenge = frames.Challenge(os.urandom(32), region, NodeId(node))
         await stream.send(frames.encode_greeting(challenge))

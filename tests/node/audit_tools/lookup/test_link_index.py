@@ -76,6 +76,9 @@ def search(directory, summaries=None, **fields):
         ({"principal": "user/anna"}, [6, 8], "ann to anna", ""),
         ({"principal": "ann"}, [6, 8], "ann to anna", ""),
         ({"principal": "user/bob"}, [], "", "bo to bob"),
+        ({"principal": f"arn:aws:iam::{OTHER}:role/api"}, [], "", f"only the trail of account {OTHER}"),
+        ({"key": NEW_KEY.replace("us-east-1", "eu-west-1")}, [], "", "trail of region eu-west-1"),
+        ({"key": f"mrk-{'0' * 32}"}, [], "multi-Region key", ""),
         ({"resource": "user/anna"}, [7, 10], "ann to anna", ""),
     ],
 )
