@@ -103,6 +103,7 @@ _REMOVE_ACCOUNT_FROM_ORGANISATION = changing(
 )
 _LIST_ORGANISATION_ACCOUNTS = reading("ListOrganisationAccounts", admin.ListOrganisationAccountsResponse)
 _SIMULATE_ACCESS = reading("SimulateAccess", access.SimulateAccessResponse)
+_GET_CALLER_PERMISSIONS = reading("GetCallerPermissions", access.GetCallerPermissionsResponse)
 _LOOKUP_EVENTS = reading("LookupEvents", trail.LookupEventsResponse)
 _GET_USAGE = reading("GetUsage", trail.GetUsageResponse)
 _VERIFY_TRAIL = reading("VerifyTrail", trail.VerifyTrailResponse)
@@ -963,6 +964,7 @@ class Operations(Calls):
         custom_key_store_id: str | None = None,
         brief: bool | None = None,
         detailed: bool | None = None,
+        include_last_use: bool | None = None,
         limit: int | None = None,
         marker: str | None = None,
         timeout: float | None = None,
@@ -978,6 +980,7 @@ class Operations(Calls):
             custom_key_store_id=custom_key_store_id,
             brief=brief,
             detailed=detailed,
+            include_last_use=include_last_use,
             limit=limit,
             marker=marker,
         )
@@ -1288,6 +1291,13 @@ class Operations(Calls):
             session_tags=session_tags,
         )
         return await self._call(_SIMULATE_ACCESS, request, timeout)
+
+    async def get_caller_permissions(
+        self, *, action_names: Sequence[str], resource: str | None = None, timeout: float | None = None
+    ) -> access.GetCallerPermissionsResponse:
+        """Reports which of the given actions the caller would be denied. It needs no permission."""
+        request = access.GetCallerPermissionsRequest(action_names=listed(action_names), resource=resource)
+        return await self._call(_GET_CALLER_PERMISSIONS, request, timeout)
 
     async def lookup_events(
         self,

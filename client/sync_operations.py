@@ -905,6 +905,7 @@ class SyncOperations(BlockingMethods[Operations]):
         custom_key_store_id: str | None = None,
         brief: bool | None = None,
         detailed: bool | None = None,
+        include_last_use: bool | None = None,
         limit: int | None = None,
         marker: str | None = None,
         timeout: float | None = None,
@@ -921,6 +922,7 @@ class SyncOperations(BlockingMethods[Operations]):
                 custom_key_store_id=custom_key_store_id,
                 brief=brief,
                 detailed=detailed,
+                include_last_use=include_last_use,
                 limit=limit,
                 marker=marker,
                 timeout=timeout,
@@ -1246,6 +1248,14 @@ class SyncOperations(BlockingMethods[Operations]):
                 session_tags=session_tags,
                 timeout=timeout,
             )
+        )
+
+    def get_caller_permissions(
+        self, *, action_names: Sequence[str], resource: str | None = None, timeout: float | None = None
+    ) -> access.GetCallerPermissionsResponse:
+        """Reports which of the given actions the caller would be denied. It needs no permission."""
+        return self._run(
+            lambda client: client.get_caller_permissions(action_names=action_names, resource=resource, timeout=timeout)
         )
 
     def lookup_events(

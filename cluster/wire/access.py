@@ -88,6 +88,18 @@ class SimulateAccessResponse(Shape, frozen=True, kw_only=True):
     """`sts:TagSession`, if the role could be assumed, but not with session tags."""
 
 
+class GetCallerPermissionsRequest(Shape, frozen=True, kw_only=True):
+    action_names: Annotated[tuple[ActionText, ...], Length(1, 24)]
+    """The actions as written in policies, for example `kms:DisableKey`."""
+    resource: ReferenceText | None = None
+    """A key, user, group or role of the caller's account. If absent, an IAM action is checked for any resource."""
+
+
+class GetCallerPermissionsResponse(Shape, frozen=True, kw_only=True):
+    denied_actions: tuple[str, ...] = ()
+    """The actions that would be denied now, whatever the request's other fields. The rest may be allowed or denied."""
+
+
 ALLOWED: Final = "allowed"
 CONDITIONAL: Final = "conditional"
 DENIED: Final = "denied"
@@ -260,6 +272,8 @@ class SearchKeysRequest(Shape, frozen=True, kw_only=True):
     """Leaves out each key's summary and tags."""
     detailed: bool | None = None
     """Adds each key's policy, grants, rotation and last use."""
+    include_last_use: bool | None = None
+    """Adds each key's last use."""
     limit: Annotated[int, Range(1, 1000)] | None = None
     """The default is 100. A page covers at most 10,000 keys, so it may have fewer matches than `limit`, or none, and
     still not be the last."""
@@ -303,6 +317,14 @@ class KeyDetails(Shape, frozen=True, kw_only=True):
     last_used_date: UnixSeconds | None = None
 
 
+class FoundKeyUse(Shape, frozen=True, kw_only=True):
+    """The main fields of GetKeyLastUsage's response."""
+
+    operation: str | None = None
+    timestamp: UnixSeconds | None = None
+    tracking_start_date: UnixSeconds | None = None
+
+
 class FoundKey(Shape, frozen=True, kw_only=True):
     key_id: str
     key_arn: str
@@ -314,6 +336,8 @@ class FoundKey(Shape, frozen=True, kw_only=True):
     """Absent without the permission `kms:ListResourceTags` on this key."""
     details: KeyDetails | None = None
     """Also needs `kms:GetKeyPolicy`, `kms:ListGrants`, `kms:GetKeyRotationStatus` and `kms:GetKeyLastUsage` on it."""
+    last_use: FoundKeyUse | None = None
+    """Absent without `include_last_use`, or without the permission `kms:GetKeyLastUsage` on this key."""
 
 
 class SearchKeysResponse(Shape, frozen=True, kw_only=True):

@@ -16,4 +16,14 @@ DECLARATIONS: Final = (
         recorded=("principal", "action_name", "resource", "encryption_context"),
         resources=(),
     ),
+    read(
+        native_operation(
+            "GetCallerPermissions",
+            "Reports which of the given actions the caller would be denied. It needs no permission.",
+            action="keycluster:GetCallerPermissions",
+            clearances=0,
+        ),
+        recorded=("action_names", "resource"),
+        resources=(),
+    ),
 )

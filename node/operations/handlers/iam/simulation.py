@@ -103,12 +103,12 @@ def _load(call: Invocation, request: access.SimulateAccessRequest) -> tuple[Simu
         resource=request.resource,
         encryption_context=request.encryption_context or {},
         conditions=Conditions.read((said.name, said.values) for said in request.conditions or ()),
-        target=_iam_target(call, request.resource or "") if request.action_name.startswith("iam:") else None,
+        target=iam_target(call, request.resource or "") if request.action_name.startswith("iam:") else None,
     )
     return who, SimulatedRequest(call.node.view, call.node.region_record, now, who, asked).load()
 
 
-def _iam_target(call: Invocation, reference: str) -> tuple[str, Values] | None:
+def iam_target(call: Invocation, reference: str) -> tuple[str, Values] | None:
     """Returns the ARN and condition values that a real IAM request on this resource of the account would have."""
     found: list[tuple[str, Values]] = []
     partition, account = call.node.region_record.partition, call.caller.account
@@ -128,7 +128,7 @@ def _iam_target(call: Invocation, reference: str) -> tuple[str, Values] | None:
 
 def _values_of(call: Invocation, arn: str) -> Values:
     """Returns the condition values of one of the account's users or roles, such as its tags."""
-    target = _iam_target(call, arn)
+    target = iam_target(call, arn)
     return NO_VALUES if target is None else target[1]
 
 

@@ -4,6 +4,7 @@ from typing import Final
 
 from keycluster.cluster.authorisation.resolve import key_arn
 from keycluster.cluster.schema.keys.last_use import load_key_use
+from keycluster.cluster.schema.keys.records import KeyRecord
 from keycluster.cluster.state_machine.keys.descriptions import unix_seconds
 from keycluster.cluster.types import SECOND
 from keycluster.cluster.wire import operations as wire
@@ -12,11 +13,15 @@ from keycluster.node.operations.framework.invocation import Handler, Invocation
 
 
 def get_key_last_usage(call: Invocation, request: wire.GetKeyLastUsageRequest) -> wire.GetKeyLastUsageResponse:
+    return last_usage_of(call, call.record(request.key_id))
+
+
+def last_usage_of(call: Invocation, key: KeyRecord) -> wire.GetKeyLastUsageResponse:
     """Returns the key's newest use, from the replicated state or from this node's own unreported uses.
 
     There is no tracking start date until all nodes are upgraded, because older ones don't report key usage.
     """
-    key, region = call.record(request.key_id), call.node.region_record
+    region = call.node.region_record
     told, own = load_key_use(call.node.view, key.key_id), call.node.uses.last(key_arn(region, key.account, key.key_id))
     use = own if told is None or (own is not None and own.time > told.time) else told
     return wire.GetKeyLastUsageResponse(

@@ -30,11 +30,19 @@ from keycluster.cluster.schema.limits import ALIAS_PREFIX, RESERVED_ALIAS_PREFIX
 from keycluster.cluster.schema.records import Table
 from keycluster.cluster.state_machine.keys.descriptions import key_metadata
 from keycluster.cluster.types import KeyId
-from keycluster.cluster.wire.access import FoundKey, KeyDetails, KeySummary, SearchKeysRequest, SearchKeysResponse
+from keycluster.cluster.wire.access import (
+    FoundKey,
+    FoundKeyUse,
+    KeyDetails,
+    KeySummary,
+    SearchKeysRequest,
+    SearchKeysResponse,
+)
 from keycluster.cluster.wire.errors import AccessDeniedException, ValidationException
 from keycluster.node.operations.framework.invocation import Handler, Invocation
 from keycluster.node.operations.framework.slow import Cost, SliceDone, authorised_once, in_thread
 from keycluster.node.operations.handlers.keys.details import DETAIL_ACTIONS, key_details
+from keycluster.node.operations.handlers.keys.last_use import last_usage_of
 from keycluster.node.operations.handlers.pagination import Listing, give, take
 
 LIMIT_DEFAULT: Final = 100
@@ -90,6 +98,7 @@ class _LoadedKey(NamedTuple):
     describing_grant: str
     likely_steps: int
     details: KeyDetails | None
+    last_use: FoundKeyUse | None
 
 
 @dataclass(slots=True)
@@ -187,7 +196,7 @@ def _scan(call: Invocation, progress: _Progress) -> None:
 def _load_slice(call: Invocation, request: SearchKeysRequest, progress: _Progress) -> None:
     node, region = call.node, call.node.region_record
     subject = node.authoriser.subject(call.caller)
-    principal, deciding = subject.principal, 2 * _steps_of(subject)
+    principal, deciding = subject.principal, (3 if request.include_last_use else 2) * _steps_of(subject)
     contexts = ContextLoader(node.authoriser.sender(call.caller))
     for _ in range(min(SLICE_CANDIDATES // (2 if request.detailed else 1), len(progress.candidates))):
         position, key_id = progress.candidates.pop()
@@ -199,13 +208,25 @@ def _load_slice(call: Invocation, request: SearchKeysRequest, progress: _Progres
         if any(_summary_filters(request)) or not request.brief:
             metadata = key_metadata(record, region, node.view, node.consensus.cluster_time())
             summary = KeySummary(**{name: getattr(metadata, name) for name in KeySummary.__struct_fields__})
-        if (summary is not None or request.tag_key is not None) and not is_root_by_default(call.caller, record):
+        last_use = _last_use(call, record) if request.include_last_use else None
+        is_restricted = summary is not None or request.tag_key is not None or last_use is not None
+        if is_restricted and not is_root_by_default(call.caller, record):
             context = contexts.load([record.account], of_key=values_of_key(record))
             grant = allowing_grant(partial(grantee_in, node.view), record.key_id, principal, use("kms:DescribeKey"))
         arn = key_arn(region, record.account, record.key_id)
         steps = deciding + likely_read_steps(record.policy or "")
         details = key_details(call, record) if request.detailed and not request.brief else None
-        progress.loaded.append(_LoadedKey(position, record, arn, summary, context, grant, steps, details))
+        progress.loaded.append(_LoadedKey(position, record, arn, summary, context, grant, steps, details, last_use))
+
+
+def _last_use(call: Invocation, record: KeyRecord) -> FoundKeyUse:
+    found = last_usage_of(call, record)
+    last = found.key_last_usage
+    return FoundKeyUse(
+        operation=last.operation if last else None,
+        timestamp=last.timestamp if last else None,
+        tracking_start_date=found.tracking_start_date,
+    )
 
 
 def _test(call: Invocation, request: SearchKeysRequest, progress: _Progress, *, lists_aliases: bool) -> list[_Tested]:
@@ -323,12 +344,21 @@ def _match(
         name == request.tag_key and request.tag_value in (None, value) for name, value in tags or ()
     ):
         return None
+    last_use = key.last_use if key.last_use is not None and may("kms:GetKeyLastUsage") else None
     if request.brief:
-        return FoundKey(key_id=record.key_id, key_arn=arn, aliases=aliases)
+        return FoundKey(key_id=record.key_id, key_arn=arn, aliases=aliases, last_use=last_use)
     listed = None if tags is None else dict(tags)
     is_readable = key.details is not None and summary is not None and tags is not None
     details = key.details if is_readable and all(map(may, DETAIL_ACTIONS)) else None
-    return FoundKey(key_id=record.key_id, key_arn=arn, aliases=aliases, summary=summary, tags=listed, details=details)
+    return FoundKey(
+        key_id=record.key_id,
+        key_arn=arn,
+        aliases=aliases,
+        summary=summary,
+        tags=listed,
+        details=details,
+        last_use=last_use,
+    )
 
 
 def _has_text(text: str, key_id: str, aliases: tuple[str, ...]) -> bool:

@@ -317,6 +317,7 @@ CALLS: dict[str, Callable[[Scene], Prepared]] = {
     "GetIdentityAccess": _fixed(),
     "GetRoleAccess": _fixed(RoleNames=["app"]),
     "SimulateAccess": _fixed(Principal="user/admin", ActionName="kms:ListKeys"),
+    "GetCallerPermissions": _fixed(ActionNames=["kms:ListKeys"]),
     "RegisterHsmCluster": _new_cluster,
     "DeregisterHsmCluster": _cluster,
     "CreateCustomKeyStore": _new_store,

@@ -184,3 +184,14 @@ def test_bad_requests_are_rejected(region):
     marker = next(pages(region, None, limit=1)).next_marker
     with pytest.raises(InvalidMarkerException):
         region.ask(SearchKeysRequest(marker=marker), region.other_root)
+
+
+def test_the_last_use_is_shown_on_request_to_callers_who_may_get_it(region):
+    lister = region.user("lister", allow(["kms:ListKeys", "kms:DescribeKey"]))
+    reader = region.user("reader", allow(["kms:ListKeys", "kms:GetKeyLastUsage"]))
+    for brief in (True, False):
+        assert {key.last_use for key in search(region, lister, include_last_use=True, brief=brief)} == {None}
+        assert {key.last_use for key in search(region, reader, brief=brief)} == {None}
+        for key in search(region, reader, include_last_use=True, brief=brief):
+            usage = region.ask(wire.GetKeyLastUsageRequest(key_id=key.key_id))
+            assert key.last_use.tracking_start_date == usage.tracking_start_date

@@ -1,0 +1,87 @@
+"""The handler of `GetCallerPermissions`: finds the actions that the caller would be denied, whatever its request said.
+
+It needs no permission, because the caller learns less than by trying the actions: nothing about the deciding policy,
+and nothing about another account. It never claims that an action is allowed.
+"""
+
+from collections.abc import Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+from keycluster.cluster.authorisation.request_context import values_of_key
+from keycluster.cluster.authorisation.simulated_conditions import Conditions
+from keycluster.cluster.authorisation.simulated_request import (
+    SimulatedAction,
+    SimulatedCaller,
+    SimulatedRequest,
+    SimulationResult,
+)
+from keycluster.cluster.policies import Reason
+from keycluster.cluster.wire.access import GetCallerPermissionsRequest, GetCallerPermissionsResponse
+from keycluster.cluster.wire.errors import KMSInternalException, ValidationException
+from keycluster.node.operations.framework.invocation import Handler, Invocation
+from keycluster.node.operations.framework.slow import load_then_analyse
+from keycluster.node.operations.handlers.iam.simulation import iam_target
+
+STEPS_MAX: Final = 5_000_000
+"""Once the policies have cost this much, the remaining actions aren't decided, and so aren't reported as denied."""
+_GLOBAL_PARAMETERS: Final = ("aws:RequestTag", "aws:TagKeys")
+"""The other `aws:` condition keys describe the caller, the resource or the time."""
+
+
+def get_caller_permissions(call: Invocation, request: GetCallerPermissionsRequest) -> GetCallerPermissionsResponse:
+    resource = request.resource or "*"
+    if resource.startswith("arn:") and resource.split(":")[4:5] != [call.caller.account]:
+        raise ValidationException("The resource must be in the caller's account")
+    call.node.authoriser.precompile(call.caller)
+    actions = tuple(dict.fromkeys(request.action_names))
+    return load_then_analyse(call, partial(_load, call, actions, resource))
+
+
+def _load(call: Invocation, actions: tuple[str, ...], resource: str) -> Callable[[], GetCallerPermissionsResponse]:
+    node, now = call.node, call.node.consensus.cluster_time()
+    if now is None:
+        raise KMSInternalException("This node doesn't know the time yet. Try another node of the region.")
+    subject = node.authoriser.subject(call.caller)
+    who = SimulatedCaller(call.caller, subject, session_begin=node.authoriser.sender(call.caller).session_begin)
+    simulations = {}
+    for action in actions:
+        target = iam_target(call, resource) if action.startswith("iam:") else None
+        asked = SimulatedAction(action, resource, {}, Conditions.read(()), target)
+        simulations[action] = SimulatedRequest(node.view, node.region_record, now, who, asked).load()
+
+    def analyse() -> GetCallerPermissionsResponse:
+        denied, steps = [], 0
+        for action, simulation in simulations.items():
+            found = simulation if isinstance(simulation, SimulationResult) else simulation()
+            if _is_always_denied(who, found):
+                denied.append(action)
+            limiting = (policy for limit in found.limits for policy in limit.policies)
+            steps += 3 * sum(policy.steps for policy in (*found.policies, *limiting))  # For up to three decisions.
+            if steps >= STEPS_MAX:
+                break
+        return GetCallerPermissionsResponse(denied_actions=tuple(denied))
+
+    return analyse
+
+
+def _is_always_denied(who: SimulatedCaller, found: SimulationResult) -> bool:
+    """Repeats a denial, to see whether it has tested a value that another request could choose differently."""
+    if found.decision.allowed or found.role:
+        return False
+    request, tested = found.request, set[str]()
+    is_any_resource = request.resource == "*" and request.action.startswith("iam:")
+    if is_any_resource and (found.decision.reason is Reason.DENIED or found.near_misses()):
+        return False
+
+    def recording(name: str, part: str) -> tuple[str, ...]:
+        tested.add(name)
+        return request.context(name, part)
+
+    who.subject.decide(replace(request, context=recording), found.policies[0] if found.record else None)
+    of_key = {name for name, _ in values_of_key(found.record)} if found.record else set()
+    return all(name in of_key or (name.startswith("aws:") and name not in _GLOBAL_PARAMETERS) for name in tested)
+
+
+HANDLERS: Final[dict[str, Handler]] = {"GetCallerPermissions": get_caller_permissions}
