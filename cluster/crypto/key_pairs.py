@@ -15,23 +15,16 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, mldsa, mlkem,
 from cryptography.hazmat.primitives.asymmetric.utils import Prehashed
 from cryptography.hazmat.primitives.serialization import (
     Encoding,
-    NoEncryption,
-    PrivateFormat,
     PublicFormat,
     load_der_private_key,
     load_der_public_key,
 )
 
+from keycluster.cluster.key_formats import CURVES, pkcs8
 from keycluster.cluster.key_specs import DIGEST, EXTERNAL_MU, RAW, Family, KeySpec
 
 RSA_EXPONENT: Final = 65_537
 MU_BYTES: Final = 64
-CURVES: Final[dict[str, ec.EllipticCurve]] = {
-    "ECC_NIST_P256": ec.SECP256R1(),
-    "ECC_NIST_P384": ec.SECP384R1(),
-    "ECC_NIST_P521": ec.SECP521R1(),
-    "ECC_SECG_P256K1": ec.SECP256K1(),
-}
 SEEDED: Final[dict[str, Any]] = {
     "ECC_NIST_EDWARDS25519": ed25519.Ed25519PrivateKey,
     "ML_DSA_44": mldsa.MLDSA44PrivateKey,
@@ -90,11 +83,6 @@ class PrivateKey:
 
     def public_der(self) -> bytes:
         return bytes(self.loaded.public_key().public_bytes(Encoding.DER, PublicFormat.SubjectPublicKeyInfo))
-
-
-def pkcs8(loaded: Any) -> bytes:
-    """Serialises a `cryptography` private key as unencrypted PKCS #8 DER, the form that is sealed in key tokens."""
-    return bytes(loaded.private_bytes(Encoding.DER, PrivateFormat.PKCS8, NoEncryption()))
 
 
 def new_private_key(spec: KeySpec) -> bytes:

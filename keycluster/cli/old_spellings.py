@@ -63,7 +63,24 @@ RENAMED_FLAGS: Final = {
     "node create-token": {"--role": "--node-role"},
 }
 
+REGION_DRY_RUNS: Final = (
+    "key disable", "key schedule-deletion", "key delete-material", "key disable-rotation", "key put-policy",
+    "key untag", "alias update", "alias delete", "grant revoke", "grant retire", "key-store disconnect",
+    "key-store delete", "iam user delete", "iam role delete", "iam group delete", "iam group remove",
+    "iam role trust", "iam policy put", "iam policy delete", "iam managed-policy detach",
+    "iam managed-policy delete", "iam access-key deactivate", "iam access-key delete", "iam session revoke",
+    "iam oidc-provider delete", "iam oidc-provider remove-audience", "iam issuer deregister", "service remove",
+    "access-key deactivate", "account organisation remove",
+)  # fmt: skip
+HSM_DRY_RUNS: Final = (
+    "hsm zeroise", "hsm cluster-key delete", "hsm service-user delete", "hsm user delete", "hsm user delete-key",
+    "hsm key delete", "hsm user revoke", "hsm kmip-cert revoke",
+)  # fmt: skip
+"""The released commands to which destructive/ adds --dry-run."""
+
 ADDED_FLAGS: Final = {
+    **dict.fromkeys((*REGION_DRY_RUNS, *HSM_DRY_RUNS), ("--dry-run",)),
+    "key list": ("--sort", "--unused-days", "--used-days"),
     **dict.fromkeys(("region confirm-time", "region link remove", "key promote", "key drop-replica"), ("--dry-run",)),
     "audit query": ("--resource", "--hide-console-reads", "--dir", "--endpoints", "--region", "--timeout"),
     "hsm key import": ("--hmac",),

@@ -13,6 +13,7 @@ from keycluster.cli.access import (
 )
 from keycluster.cli.audit import audit_commands, usage_command
 from keycluster.cli.backup import archive_commands, backup_commands, confirm_restore
+from keycluster.cli.destructive import mark_destructive_commands
 from keycluster.cli.dev import dev_command
 from keycluster.cli.hsm import hsm_commands, key_store_commands
 from keycluster.cli.keys import data_commands, key_commands, signature_commands
@@ -86,5 +87,6 @@ def build_parser() -> RootParser:
         # Only parsing uses this index. Help and completion read each action's own flags.
         index = find_command(parser, command)._option_string_actions
         index.update({old: index[new] for old, new in renamed.items()})
+    mark_destructive_commands(parser)
     mark_server_commands(parser)
     return parser

@@ -13,7 +13,8 @@ from cryptography.hazmat.primitives.asymmetric import ec, ed25519, rsa
 from cryptography.hazmat.primitives.asymmetric.types import PrivateKeyTypes
 from cryptography.hazmat.primitives.serialization import load_pem_private_key
 
-from keycluster.cluster.crypto.key_pairs import CURVES, RSA_EXPONENT, pkcs8
+from keycluster.cluster.crypto.key_pairs import RSA_EXPONENT
+from keycluster.cluster.key_formats import CURVES, pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS, Family, KeySpec
 from keycluster.node.system.hardening import harden
 

@@ -12,7 +12,7 @@ from typing import Any, Final
 from cryptography.hazmat.primitives.asymmetric import ec
 from cryptography.hazmat.primitives.keywrap import aes_key_wrap_with_padding
 
-from keycluster.cluster.crypto.key_pairs import CURVES, pkcs8
+from keycluster.cluster.key_formats import CURVES, pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT, Family, KeySpec
 from keycluster.cluster.schema.keys.imports import DOES_NOT_EXPIRE, EXPIRES
 from keycluster.cluster.schema.keys.records import AWS_KMS, EXTERNAL

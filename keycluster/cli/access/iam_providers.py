@@ -99,16 +99,21 @@ def delete(options: argparse.Namespace, output: Output) -> None:
     _report(output, arn, f"deleted {arn}: its tokens are rejected, and their sessions last until they expire")
 
 
+async def provider_arn(client: "KeyClient", url: str) -> str:
+    """Returns the ARN of the account's provider for an issuer URL. An ARN is returned unchanged."""
+    if url.startswith("arn:"):
+        return url
+    partition, account = await whose_account(client)
+    return f"arn:{partition}:iam::{account}:oidc-provider/{url.removeprefix('https://')}"
+
+
 def _call(
     options: argparse.Namespace, method: "Callable[[IamOperations], Callable[..., Awaitable[T]]]", **arguments: Any
 ) -> tuple[str, T]:
     """Calls an IAM method on the provider that the options name. Returns the provider's ARN and the response."""
 
     async def act(client: "KeyClient") -> tuple[str, T]:
-        arn: str = options.url
-        if not arn.startswith("arn:"):
-            partition, account = await whose_account(client)
-            arn = f"arn:{partition}:iam::{account}:oidc-provider/{arn.removeprefix('https://')}"
+        arn = await provider_arn(client, options.url)
         return arn, await method(client.iam)(open_id_connect_provider_arn=arn, **arguments)
 
     return with_client(options, act)

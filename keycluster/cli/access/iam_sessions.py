@@ -13,7 +13,7 @@ if TYPE_CHECKING:
 
 def list_sessions(options: argparse.Namespace, output: Output) -> None:
     async def act(client: "KeyClient") -> "list[RoleSession]":
-        pages = client.paginate(client.list_role_sessions, role_name=_role_name(options.role))
+        pages = client.paginate(client.list_role_sessions, role_name=role_name(options.role))
         return [session async for page in pages for session in page.sessions]
 
     sessions = sorted(with_client(options, act), key=lambda session: session.created)
@@ -33,7 +33,7 @@ def list_sessions(options: argparse.Namespace, output: Output) -> None:
 
 
 def revoke(options: argparse.Namespace, output: Output) -> None:
-    role, access_key_id = _role_name(options.role), options.access_key_id
+    role, access_key_id = role_name(options.role), options.access_key_id
     answer = with_client(
         options, lambda client: client.revoke_role_sessions(role_name=role, access_key_id=access_key_id)
     )
@@ -47,6 +47,6 @@ def revoke(options: argparse.Namespace, output: Output) -> None:
     output.result(answer, lines=lines)
 
 
-def _role_name(role: str | None) -> str | None:
+def role_name(role: str | None) -> str | None:
     """Accepts `role/NAME`, as other commands do. An ARN is passed on and rejected: it may be another account's."""
     return role.rpartition("/")[2] if role and role.startswith("role/") else role

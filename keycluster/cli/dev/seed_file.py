@@ -16,7 +16,7 @@ from msgspec import Struct
 from keycluster.cli.common.output import CommandFailed
 from keycluster.cli.common.text_files import read_text_file
 from keycluster.cluster.authorisation.resolve import UUID_PATTERN
-from keycluster.cluster.crypto.key_pairs import pkcs8
+from keycluster.cluster.key_formats import pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS, SYMMETRIC_DEFAULT, KeySpec
 from keycluster.cluster.schema.iam.identities import (
     ACCESS_KEY_ID_PATTERN,

@@ -290,6 +290,14 @@ def run_delete(options: argparse.Namespace, output: Output) -> int:
     return report_change(output, {"Deleted": [name.hex() for name in names]}, [f"{options.key} is deleted"], missing)
 
 
+def key_details(options: argparse.Namespace) -> str:
+    """Describes the target of a deletion, for a dry run."""
+    with _client(options) as client:
+        objects = client.objects()
+    key = _find(objects, options.key, or_certificate=True)
+    return f"named {key.name.hex()}; certificates: {len(_destroyable(_certificates_of(key, objects)))}"
+
+
 def _unlisted_name(objects: Sequence[ObjectInfo], wanted: str) -> bytes | None:
     """Returns the name of an object that may be gone from the list because its revocation is being repeated."""
     is_listed = any(wanted.lower() == each.name.hex() or wanted == each.attributes.label for each in objects)

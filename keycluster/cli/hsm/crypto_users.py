@@ -252,16 +252,17 @@ def revoke(options: argparse.Namespace, output: Output) -> int:
 
 
 def list_keys(options: argparse.Namespace, output: Output) -> None:
-    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> list[ObjectInfo]:
-        found: list[ObjectInfo] = []
-        async with _upgraded_link(officer) as link:
-            while True:
-                page = await link.ask(ListObjects(found[-1].name if found else b""), Objects)
-                found += page.objects
-                if len(page.objects) < OBJECTS_PER_PAGE:
-                    return found
+    print_objects(with_officer(options, _all_objects), output)
 
-    print_objects(with_officer(options, act), output)
+
+async def _all_objects(officer: Officer, _known: KnownCluster, _environment: Environment) -> list[ObjectInfo]:
+    found: list[ObjectInfo] = []
+    async with _upgraded_link(officer) as link:
+        while True:
+            page = await link.ask(ListObjects(found[-1].name if found else b""), Objects)
+            found += page.objects
+            if len(page.objects) < OBJECTS_PER_PAGE:
+                return found
 
 
 def delete_key(options: argparse.Namespace, output: Output) -> int:
@@ -328,3 +329,23 @@ async def _valid_certificates(officer: Officer) -> list[ClientCertificate]:
     records, _ = await officer.records()
     certificates = filter(None, map(recorded_certificate, records.facts.values()))
     return sorted((each for each in certificates if not is_revoked(each, records.get)), key=lambda each: each.issued_s)
+
+
+# Details for dry runs.
+
+
+def user_details(options: argparse.Namespace) -> str:
+    name = _checked_name(options.user)
+    lists = with_officer(options, lambda officer, _known, _environment: _user_lists(officer))
+    found = [user for listed in lists.received.values() for user in listed.users if user.name == name]
+    if not found:
+        raise _no_user(name, lists.missing)
+    objects, connections = max(each.objects for each in found), sum(each.connections for each in found)
+    return f"keys and certificates: {objects:,}; open connections: {connections:,}"
+
+
+def object_details(options: argparse.Namespace) -> str:
+    for each in with_officer(options, _all_objects):
+        if each.name.hex() == options.name.lower():
+            return f"labelled {each.attributes.label!r}"
+    raise CommandFailed(f"there is no object {options.name}", hint="`keycluster hsm user keys` shows them")

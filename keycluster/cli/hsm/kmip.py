@@ -127,7 +127,7 @@ def list_certificates(options: argparse.Namespace, output: Output) -> None:
 
 def revoke_certificate(options: argparse.Namespace, output: Output) -> int:
     """Revokes a KMIP client certificate. Returns exit status 1 if an HSM node hasn't acknowledged that."""
-    serial = options.serial.lower().removeprefix("serial=").replace(":", "").lstrip("0")  # As OpenSSL prints it.
+    serial = _serial_of(options.serial)
     if not re.fullmatch("[0-9a-f]{1,40}", serial):
         raise CommandFailed(f"{options.serial!r} is not a serial number in hexadecimal", hint=LIST_HINT)
 
@@ -253,3 +253,34 @@ def _state(certificate: ClientCertificate, records: MemberRecords, now_s: int) -
     if certificate.expires_s < now_s:
         return "expired"
     return "shut out" if _is_shut_out(certificate.name, records) else "valid"
+
+
+# Details for dry runs.
+
+
+def _known_certificates(options: argparse.Namespace) -> list[ClientCertificate]:
+    records, missing = with_officer(options, lambda officer, _known, _environment: officer.records())
+    warn_of_missing(missing)
+    return _certificates(records, options.tenant)
+
+
+def certificate_details(options: argparse.Namespace) -> str:
+    serial = _serial_of(options.serial)
+    for each in _known_certificates(options):
+        if _serial_of(each.serial) == serial:
+            return f"of {each.name}, issued {when(each.issued_s)}"
+    if getattr(options, "force", False):
+        return "not listed"
+    raise CommandFailed(f"no certificate has the serial number {serial}")
+
+
+def client_details(options: argparse.Namespace) -> str:
+    serials = [each.serial for each in _known_certificates(options) if each.name == options.user]
+    if not serials and not options.force:
+        raise CommandFailed(f"{options.user} has no listed certificate")
+    return f"certificates: {', '.join(serials) or 'none listed'}"
+
+
+def _serial_of(text: str) -> str:
+    """Also accepts a serial number as OpenSSL prints it."""
+    return text.lower().removeprefix("serial=").replace(":", "").lstrip("0")

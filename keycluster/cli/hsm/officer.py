@@ -18,7 +18,7 @@ from keycluster.cli.common.hsm_tenant import (
 )
 from keycluster.cli.common.output import CommandFailed, Output, when
 from keycluster.cli.common.secret_delivery import check_stdout, revoked_unless_delivered, uninterrupted
-from keycluster.cli.hsm.kmip import check_may_restore, shut_out
+from keycluster.cli.hsm.kmip import check_may_restore, client_details, shut_out
 from keycluster.cluster.environment import Environment
 from keycluster.cluster.types import SECOND, NodeId
 from keycluster.cluster.wire.hsm import KEY_NAME_BYTES, DeleteKey, Spread
@@ -196,3 +196,35 @@ def delete_key(options: argparse.Namespace, output: Output) -> int:
         return await officer.update(DeleteKey(name))
 
     return report_outcome(output, {"Key": options.key}, [f"{options.key} is deleted"], with_officer(options, act))
+
+
+# Details for dry runs.
+
+
+def cluster_details(options: argparse.Namespace) -> str:
+    async def act(officer: Officer, _known: KnownCluster, _environment: Environment) -> str:
+        if officer.tenant.cluster_id != options.cluster:
+            raise CommandFailed(f"this is {officer.tenant.cluster_id}, not {options.cluster}")
+        responses = await officer.ask_each(read_status)
+        return f"members that respond: {', '.join(responses.received) or 'none'}; others: {len(responses.missing)}"
+
+    return with_officer(options, act)
+
+
+def key_details(options: argparse.Namespace) -> str:
+    responses = with_officer(options, lambda officer, _known, _environment: officer.ask_living(officer.keys))
+    found = [key for keys in responses.received.values() for key in keys if key.key.hex() == options.key.lower()]
+    if not found:
+        raise CommandFailed(f"there is no key {options.key}{unless_at(responses.missing)}")
+    warn_of_missing(responses.missing)
+    return f"created {when(found[0].made_at / SECOND)}, at most {sum(key.encryptions for key in found):,} encryptions"
+
+
+def user_details(options: argparse.Namespace) -> str:
+    if options.user.startswith(KMIP_CLIENT):
+        return client_details(options)
+    responses = with_officer(options, lambda officer, _known, _environment: officer.ask_living(read_status))
+    found = [user for status in responses.received.values() for user in status.users if user.name == options.user]
+    if not found:
+        raise CommandFailed(f"there is no user {options.user}{unless_at(responses.missing)}")
+    return f"logged in from: {', '.join(sorted({user.client for user in found if user.client})) or 'nowhere'}"

@@ -20,7 +20,6 @@ if TYPE_CHECKING:
     from keycluster.cluster.wire.operations import ImportKeyMaterialResponse, KeyMetadata
 
 FILE_BYTES_MAX: Final = 65_536  # An RSA-4096 key in PEM is 3,300 bytes, and may come with certificates.
-_NEW: Final = "NEW_KEY_MATERIAL"
 WRAPPING_KEY_SPECS: Final = ("RSA_2048", "RSA_3072", "RSA_4096")
 
 
@@ -95,7 +94,7 @@ def _expiry(text: str) -> datetime:
 
 
 def _import(options: argparse.Namespace, output: Output) -> None:
-    from keycluster.cli.keys.key_material import WRAPPING_ALGORITHM, material_of, wrap
+    from keycluster.client.key_material import NEW_MATERIAL, BadMaterial, import_material, material_of
 
     content = read_bytes(options.file, "key material", bytes_max=FILE_BYTES_MAX)
     valid_to = None if options.expires is None else options.expires.timestamp()
@@ -107,22 +106,20 @@ def _import(options: argparse.Namespace, output: Output) -> None:
             raise CommandFailed(f"{options.key} has material of its own: its origin is {key.origin}", hint=hint)
         if key.key_spec not in KEY_SPECS:
             raise CommandFailed(f"{options.key} is a key of {key.key_spec}, which this release doesn't know")
-        material = material_of(content, KEY_SPECS[key.key_spec], options.encoding)
-        parameters = await client.get_parameters_for_import(
-            key_id=key.arn, wrapping_algorithm=WRAPPING_ALGORITHM, wrapping_key_spec=options.wrapping_key_spec
-        )
         try:
-            imported = await client.import_key_material(
-                key_id=key.arn,
-                import_token=parameters.import_token,
-                encrypted_key_material=wrap(material, parameters.public_key),
-                expiration_model="KEY_MATERIAL_DOES_NOT_EXPIRE" if valid_to is None else "KEY_MATERIAL_EXPIRES",
+            imported = await import_material(
+                client,
+                key.arn or key.key_id,
+                material_of(content, KEY_SPECS[key.key_spec], options.encoding),
                 valid_to=valid_to,
-                import_type=_NEW if options.new else None,
-                key_material_description=options.description,
+                is_new=options.new,
+                description=options.description,
+                wrapping_key_spec=options.wrapping_key_spec,
             )
+        except BadMaterial as error:
+            raise CommandFailed(str(error), hint=error.hint) from None
         except IncorrectKeyMaterialException as error:
-            if _NEW not in error.message:
+            if NEW_MATERIAL not in error.message:
                 raise
             hint = "check the file, or add --new to import new material for a rotation"
             raise CommandFailed(f"{error.code}: {options.key} has never had this material", hint=hint) from None

@@ -9,10 +9,11 @@ from collections.abc import Iterator
 from typing import TYPE_CHECKING, Any, Final
 
 import keycluster
+from keycluster.cli.common.arguments import positive
 from keycluster.cli.common.connection import with_client
 from keycluster.cli.common.key_kinds import expiry_of, one_of
 from keycluster.cli.common.key_names import all_aliases, store_id_of
-from keycluster.cli.common.output import CommandFailed, Output
+from keycluster.cli.common.output import CommandFailed, Output, when
 
 if TYPE_CHECKING:
     from keycluster import KeyClient
@@ -44,10 +45,22 @@ def add_filters(parser: argparse.ArgumentParser) -> None:
     parser.add_argument("--manager", type=one_of(("CUSTOMER", "AWS")), help="only keys managed by: CUSTOMER, AWS")
     parser.add_argument("--origin", type=one_of(ORIGINS), help=f"only keys of this origin: {', '.join(ORIGINS)}")
     parser.add_argument("--key-store", metavar="STORE", help="only keys in the custom key store with this name or id")
+    parser.add_argument("--unused-days", type=positive, metavar="N", help="only keys that weren't used for N days")
+    parser.add_argument("--used-days", type=positive, metavar="N", help="only keys that were used within N days")
+    parser.add_argument(
+        "--sort", choices=("oldest-use", "newest-use"), metavar="ORDER", help="sort by last use: oldest-use, newest-use"
+    )
+
+
+def _is_by_use(options: argparse.Namespace) -> bool:
+    return bool(options.sort or options.unused_days or options.used_days)
 
 
 def list_keys(options: argparse.Namespace, output: Output) -> None:
     keys = with_client(options, lambda client: _search(client, options))
+    unknown = 0
+    if _is_by_use(options):
+        keys, unknown = _by_use(keys, options)
     if len(keys) > options.limit:
         print(f"keycluster: there are more than {options.limit:,} keys; see --limit", file=sys.stderr)
     key_ids = [key.key_id for key in keys[: options.limit]]
@@ -67,12 +80,41 @@ def list_keys(options: argparse.Namespace, output: Output) -> None:
             entry["Error" if isinstance(found, str) else "KeyMetadata"] = found
         else:
             rows.append([key.key_id, key.key_arn, names])
+        if _is_by_use(options):
+            entry["LastUse"] = key.last_use
+            rows[-1].insert(1, _last_use(key))
         entries.append(entry)
-    output.table(LONG_COLUMNS if options.long else COLUMNS, rows, value={"Keys": entries})
+    columns, value = list(LONG_COLUMNS if options.long else COLUMNS), dict[str, Any](Keys=entries)
+    if _is_by_use(options):
+        columns.insert(1, "LAST USE")
+        value["UnknownLastUses"] = unknown
+    output.table(columns, rows, value=value)
+    if unknown and not output.json:
+        fate = "are left out" if options.unused_days or options.used_days else "come last"
+        print(
+            f"warning: keys with an unknown last use ({unknown:,}) {fate}: it needs kms:GetKeyLastUsage",
+            file=sys.stderr,
+        )
+
+
+def _by_use(keys: "list[FoundKey]", options: argparse.Namespace) -> "tuple[list[FoundKey], int]":
+    """Returns the selected keys in order, and the number of keys whose last use is unknown."""
+    from keycluster.client.last_use import idle_since, is_selected, sorted_by_use
+
+    selected = (key for key in keys if is_selected(key, unused_days=options.unused_days, used_days=options.used_days))
+    unknown = sum(idle_since(key) is None for key in keys)
+    return sorted_by_use(selected, newest_first=options.sort == "newest-use"), unknown
+
+
+def _last_use(key: "FoundKey") -> str:
+    use = key.last_use
+    if use is not None and use.timestamp:
+        return when(use.timestamp)
+    return f"none since {when(use.tracking_start_date)}" if use is not None and use.tracking_start_date else "?"
 
 
 async def _search(client: "KeyClient", options: argparse.Namespace) -> "list[FoundKey]":
-    """Returns the matching keys, and one more than the limit if there are more."""
+    """Returns the matching keys, and one more than the limit if there are more. A search by use needs them all."""
     tag_key, equals, tag_value = (options.tag or "").partition("=")
     if options.tag is not None and not tag_key:
         raise CommandFailed(f"'{options.tag}' is not KEY or KEY=VALUE")
@@ -84,17 +126,19 @@ async def _search(client: "KeyClient", options: argparse.Namespace) -> "list[Fou
         "key_manager": options.manager,
         "origin": options.origin,
         "custom_key_store_id": await store_id_of(client, options.key_store) if options.key_store else None,
+        "include_last_use": _is_by_use(options) or None,
     }
     keys: list[FoundKey] = []
+    keys_max = sys.maxsize if _is_by_use(options) else options.limit
 
     async def fetch(marker: str | None = None) -> "SearchKeysResponse":
-        limit = min(KEYS_PER_PAGE, options.limit + 1 - len(keys))
+        limit = min(KEYS_PER_PAGE, keys_max + 1 - len(keys))
         return await client.search_keys(**filters, brief=True, limit=limit, marker=marker)
 
     try:
         async for page in client.paginate(fetch):
             keys += page.keys
-            if len(keys) > options.limit:
+            if len(keys) > keys_max:
                 break
     except keycluster.errors.UnknownOperationException:
         if any(filters.values()):

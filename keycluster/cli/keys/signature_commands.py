@@ -11,7 +11,6 @@ import base64
 import os
 import stat
 import sys
-import textwrap
 from collections.abc import Callable, Iterator
 from contextlib import contextmanager, redirect_stdout
 from pathlib import Path
@@ -217,20 +216,16 @@ def _mac_input(options: argparse.Namespace, algorithm: str | None) -> tuple[byte
 
 
 def _public_key(options: argparse.Namespace, output: Output) -> None:
+    from keycluster.client.key_material import public_key_pem
+
     if options.der and options.out is None and not output.json and sys.stdout is not None and sys.stdout.isatty():
         raise CommandFailed(
             "DER is binary, and can't be printed to a terminal", hint="give --out FILE, or leave out --der", status=2
         )
     with _result(options, output) as deliver:
         answer = with_client(options, lambda client: client.get_public_key(key_id=options.reference or options.key))
-        content = answer.public_key if options.der else _pem(answer.public_key)
+        content = answer.public_key if options.der else public_key_pem(answer.public_key)
         deliver(answer, content, f"public key of {answer.key_id}, {answer.key_spec}")
-
-
-def _pem(public_key: bytes) -> bytes:
-    """Encodes a public key as PEM (RFC 7468, section 13)."""
-    body = textwrap.fill(base64.b64encode(public_key).decode(), 64)
-    return f"-----BEGIN PUBLIC KEY-----\n{body}\n-----END PUBLIC KEY-----\n".encode()
 
 
 @contextmanager

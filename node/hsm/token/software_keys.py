@@ -17,8 +17,8 @@ from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 from cryptography.hazmat.primitives.keywrap import InvalidUnwrap, aes_key_unwrap_with_padding
 from cryptography.hazmat.primitives.serialization import load_der_private_key
 
-from keycluster.cluster.crypto.key_pairs import pkcs8
 from keycluster.cluster.environment import Entropy
+from keycluster.cluster.key_formats import pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.wire.hsm_mechanisms import CBC, CTR, USAGES, Hash, KeyType, Mechanism, Operation, Usage
 from keycluster.node.hsm.token.interface import (

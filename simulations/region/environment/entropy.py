@@ -17,8 +17,9 @@ from cryptography.hazmat.primitives.asymmetric import ec, rsa
 from cryptography.hazmat.primitives.ciphers.aead import AESGCM
 
 from keycluster.cluster.crypto import key_pairs
-from keycluster.cluster.crypto.key_pairs import CURVES, RSA_EXPONENT, SEEDED, PrivateKey, PublicKey, pkcs8
+from keycluster.cluster.crypto.key_pairs import RSA_EXPONENT, SEEDED, PrivateKey, PublicKey
 from keycluster.cluster.environment import WrapError, WrapKeyPair
+from keycluster.cluster.key_formats import CURVES, pkcs8
 from keycluster.cluster.key_specs import Family, KeySpec
 from keycluster.simulations.region.environment.guards import EnvironmentBypassed
 

@@ -120,6 +120,10 @@ async def test_a_key_is_generated_certified_shared_and_deleted(tmp_path: Path, c
         assert (await shell.user("ci", f"key unshare {key['Name']}"))["User"] == "ci"
         assert (await shell.user("ci", "key list"))["Objects"] == []
 
+        assert "certificates: 1" in (await shell.user("web", "key delete tls --dry-run"))["Target"]
+        assert "certificates: 2" in (await shell.officer("user delete web --with-keys --dry-run"))["Target"]
+        assert "'tls'" in (await shell.officer(f"user delete-key {key['Name']} --dry-run"))["Target"]
+        assert "web" in (await shell.officer(f"user revoke {serial} --dry-run"))["Target"]
         assert "still owns" in await shell.officer("user delete web", 1)
         assert len((await shell.officer("user keys"))["Objects"]) == 2
         assert len((await shell.user("web", "key delete tls"))["Deleted"]) == 2

@@ -50,6 +50,7 @@ def test_an_officer_makes_a_cluster_and_ends_it(tmp_path: Path) -> None:
     made = begin(tmp_path)
     with node(tmp_path, "a"):
         assert [user["Name"] for user in officer(tmp_path, "users", "list")["Users"]] == ["kmsuser"]
+        assert "respond: a;" in officer(tmp_path, "zeroise", "--cluster", made["ClusterId"], "--dry-run")["Target"]
         assert officer(tmp_path, "zeroise", "--cluster", made["ClusterId"]) == {"Zeroised": ["a"], "Left": []}
 
 

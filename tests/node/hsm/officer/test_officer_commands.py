@@ -45,6 +45,14 @@ async def test_certificates_are_revoked_one_by_one_or_with_their_name(desk, tmp_
         second = Files(made["Certificate"], str(tmp_path / "db.key"), made["Ca"])
 
         assert "there is no certificate 1234" in await officer.run("kmip-certs", "revoke", "12:34", status=1)
+        for words in (
+            ("kmip-certs", "revoke", serial),
+            ("users", "delete", "kmip/pay/db"),
+            ("users", "delete", "kmsuser"),
+        ):
+            assert (await officer.run(*words, "--dry-run"))["DryRun"]
+            assert "no" in await officer.run(*words[:2], f"{words[2]}0", "--dry-run", status=1)
+        assert await refusals(first) == {""}
         await officer.run("kmip-certs", "revoke", f"serial=00{serial.upper()}")
         assert (await refusals(first), await refusals(second)) == ({DENIED}, {""})
         assert await officer.states() == {serial: "revoked", made["Serial"]: "valid"}
@@ -71,6 +79,9 @@ async def test_reads_work_while_a_member_is_down_and_say_which(desk) -> None:
         async with hsm.link(0) as link:
             await link.ask(MakeKey(key), KeyMade)
         assert "there is no key" in await officer.run("keys", "delete", "0" * 32, status=1)
+        assert "there is no key" in await officer.run("keys", "delete", "0" * 32, "--dry-run", status=1)
+        [listed] = (await officer.run("keys", "list"))["Keys"]
+        assert "0 encryptions" in (await officer.run("keys", "delete", listed["Key"], "--dry-run"))["Target"]
         await hsm.stop(0)
         await hsm.stop(1)
         assert "no member responds" in await officer.run("users", "list", status=1)

@@ -15,7 +15,7 @@ from cryptography.hazmat.primitives.serialization import Encoding, PublicFormat,
 from msgspec.structs import replace
 
 from keycluster.client.hsm.wrapping import wrap_key
-from keycluster.cluster.crypto.key_pairs import pkcs8
+from keycluster.cluster.key_formats import pkcs8
 from keycluster.cluster.wire.hsm_mechanisms import (
     DATA_BYTES_MAX,
     DIGEST_INFO_PREFIXES,

@@ -10,7 +10,8 @@ from hypothesis import strategies as st
 from msgspec.structs import replace
 
 from keycluster.cluster.crypto.import_token import WRAPPING_ALGORITHMS, parse_import_token
-from keycluster.cluster.crypto.key_pairs import PrivateKey, pkcs8
+from keycluster.cluster.crypto.key_pairs import PrivateKey
+from keycluster.cluster.key_formats import pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS
 from keycluster.cluster.schema import limits
 from keycluster.cluster.schema.keys.imports import DeleteExpiredKeyMaterial, Flaw

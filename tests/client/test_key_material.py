@@ -13,9 +13,8 @@ from cryptography.hazmat.primitives.serialization import (
     PublicFormat,
 )
 
-from keycluster.cli.common.output import CommandFailed
-from keycluster.cli.keys.key_material import material_of
-from keycluster.cluster.crypto.key_pairs import pkcs8
+from keycluster.client.key_material import BadMaterial, material_of
+from keycluster.cluster.key_formats import pkcs8
 from keycluster.cluster.key_specs import KEY_SPECS
 
 P256 = ec.generate_private_key(ec.SECP256R1())
@@ -80,5 +79,5 @@ def test_text_is_read_as_the_user_says() -> None:
     ids=lambda value: "file" if isinstance(value, bytes) else None,
 )
 def test_what_does_not_fit_is_refused_by_its_cause(content: bytes, spec: str, encoding: str | None, cause: str) -> None:
-    with pytest.raises(CommandFailed, match=cause):
+    with pytest.raises(BadMaterial, match=cause):
         material_of(content, KEY_SPECS[spec], encoding)

@@ -1,0 +1,196 @@
+"""The impact of destructive steps on keys, aliases, grants and key stores. `key` is an id or an ARN."""
+
+from collections.abc import Sequence
+
+from keycluster.client import errors, last_use
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import PERMANENT, Impact
+from keycluster.client.key_client import KeyClient
+from keycluster.client.last_use import if_allowed
+from keycluster.cluster.wire.operations import GrantListEntry, KeyMetadata
+
+
+async def _described(client: KeyClient, key: str) -> KeyMetadata | None:
+    found = await if_allowed(client.describe_key(key_id=key))
+    return found.key_metadata if found else None
+
+
+def _other_regions(metadata: KeyMetadata | None) -> tuple[str, ...]:
+    related = metadata.multi_region_configuration if metadata else None
+    if metadata is None or related is None:
+        return ()
+    keys = (related.primary_key, *(related.replica_keys or ()))
+    regions = [each.region or "" for each in keys if each is not None and each.arn != metadata.arn]
+    return (
+        (f"The related keys in {', '.join(regions)} have the same material, and aren't affected.",) if regions else ()
+    )
+
+
+async def disable(client: KeyClient, key: str) -> Impact:
+    metadata = await _described(client, key)
+    state = metadata and metadata.key_state
+    return Impact(
+        target=f"key {key}",
+        effect="Every node rejects all use of the key immediately, including decryption.",
+        last_use=await last_use.of_key(client, key),
+        undo="The key is already disabled." if state == "Disabled" else "Enable the key.",
+        undo_command="" if state == "Disabled" else command("key enable", key),
+        risks=_other_regions(metadata),
+        state=state,
+    )
+
+
+async def schedule_deletion(client: KeyClient, key: str) -> Impact:
+    metadata = await _described(client, key)
+    return Impact(
+        target=f"key {key}",
+        effect="The key stops working immediately. After the waiting period it is destroyed, and nothing that it has "
+        "encrypted can be decrypted again.",
+        last_use=await last_use.of_key(client, key),
+        undo="Cancel the deletion within the waiting period, and then enable the key.",
+        undo_command=command("key cancel-deletion", key),
+        risks=_other_regions(metadata),
+        state=metadata and metadata.key_state,
+    )
+
+
+async def delete_material(client: KeyClient, key: str) -> Impact:
+    return Impact(
+        target=f"key {key}",
+        effect="The key is unusable without the material, unless that is only pending rotation.",
+        last_use=await last_use.of_key(client, key),
+        undo="Import the same material again. Without your own copy, its ciphertexts are lost.",
+        undo_command=command("key import", key, "material.bin"),
+    )
+
+
+async def disable_rotation(client: KeyClient, key: str) -> Impact:
+    status = await if_allowed(client.get_key_rotation_status(key_id=key))
+    days = status and status.rotation_period_in_days
+    return Impact(
+        target=f"key {key}",
+        effect="The key keeps its current material until it is rotated on demand.",
+        last_use=await last_use.of_key(client, key),
+        undo="Turn automatic rotation on.",
+        undo_command=command("key enable-rotation", key, days=days),
+        state=days,
+    )
+
+
+async def replace_policy(client: KeyClient, key: str) -> Impact:
+    found = await if_allowed(client.get_key_policy(key_id=key))
+    return Impact(
+        target=f"key {key}",
+        effect="The new policy replaces the current one immediately.",
+        last_use=await last_use.of_key(client, key),
+        undo="Put the previous policy back." if found else "Put your own copy of the previous policy back.",
+        undo_command=command("key put-policy", key, "policy.json"),
+        previous=(found and found.policy) or "",
+    )
+
+
+async def untag(client: KeyClient, key: str, names: Sequence[str]) -> Impact:
+    listed = await if_allowed(client.list_resource_tags(key_id=key))
+    pairs = [f"{tag.tag_key}={tag.tag_value}" for tag in listed.tags if tag.tag_key in names] if listed else []
+    return Impact(
+        target=f"tag {', '.join(names)} of key {key}",
+        effect="Policies with a condition on the tag may allow or deny other requests than before.",
+        last_use=await last_use.of_key(client, key),
+        undo="The key has no such tag." if listed and not pairs else "Add the tag again.",
+        undo_command=command("key tag", key, *pairs) if pairs else "",
+        state=pairs,
+    )
+
+
+async def change_alias(client: KeyClient, alias: str, *, to: str | None) -> Impact:
+    """Describes moving an alias to another key or, if `to` is None, deleting it."""
+    metadata = await _described(client, alias)
+    key, verb = metadata and metadata.key_id, "create" if to is None else "update"
+    effect = f"Requests that name {alias} fail. The key itself stays."
+    risks: tuple[str, ...] = ()
+    if to is not None:
+        effect = (
+            f"Requests that name {alias} use key {to}. A Decrypt that names it fails for the old key's ciphertexts."
+        )
+        if (new := await _described(client, to)) and not new.enabled:
+            risks = (f"Key {to} is in the state {new.key_state}, so requests that name the alias will fail.",)
+    return Impact(
+        target=f"{alias}, which names key {key}" if key else alias,
+        effect=effect,
+        last_use=await last_use.of_key(client, key) if key else last_use.unknown("needs kms:DescribeKey"),
+        undo="Point the alias to its old key.",
+        undo_command=command(f"alias {verb}", alias, key) if key else "",
+        risks=risks,
+        state=key,
+    )
+
+
+async def revoke_grant(client: KeyClient, key: str, grant_id: str) -> Impact:
+    listed = await if_allowed(client.list_grants(key_id=key, grant_id=grant_id))
+    if listed is not None and not listed.grants:
+        raise errors.NotFoundException(f"Grant ID {grant_id} not found")
+    grant = listed.grants[0] if listed else None
+    target = f"grant {grant_id}"
+    if grant is not None:
+        target += f" of {', '.join(grant.operations)} to {grant.grantee_principal or grant.grantee_service_principal}"
+    return Impact(
+        target=target,
+        effect="The grantee loses this access immediately, unless a policy or another grant also gives it.",
+        last_use=await last_use.of_key(client, key),
+        undo="Create the grant again. It gets another id and token.",
+        undo_command="" if grant is None else _creation_of(grant, key),
+    )
+
+
+def _creation_of(grant: GrantListEntry, key: str) -> str:
+    """Returns the command that creates an equal grant, or "" if the command lacks an option for a part of it."""
+    limits = grant.constraints
+    if grant.grantee_service_principal or grant.retiring_service_principal or (limits and limits.source_arn):
+        return ""
+    exact, subset = (limits.encryption_context_equals, limits.encryption_context_subset) if limits else (None, None)
+    pairs = exact or subset or {}
+    if exact == {} or (exact and subset) or any("=" in name for name in pairs):
+        return ""
+    return command(
+        "grant create",
+        key,
+        grant.grantee_principal,
+        allow=",".join(grant.operations),
+        name=grant.name,
+        retired_by=grant.retiring_principal,
+        context=[f"{name}={value}" for name, value in pairs.items()],
+        exact_context=bool(exact),
+    )
+
+
+async def disconnect_store(client: KeyClient, store_id: str) -> Impact:
+    await if_allowed(client.describe_custom_key_stores(custom_key_store_id=store_id))
+    found = await if_allowed(
+        client.search_keys(custom_key_store_id=store_id, brief=True, include_last_use=True, limit=1_000)
+    )
+    uses = [last_use.unknown("needs kms:ListKeys")]
+    if found is not None:
+        uses = [last_use.unknown("not all of its keys were searched")] if found.next_marker else []
+        for key in found.keys:
+            if key.last_use is None:
+                uses.append(last_use.unknown("needs kms:GetKeyLastUsage"))
+            elif key.last_use.timestamp:
+                name = key.aliases[0] if key.aliases else key.key_id
+                uses.append(last_use.LastUse(f"{key.last_use.operation} with {name}", key.last_use.timestamp))
+    return Impact(
+        target=f"key store {store_id}",
+        effect="All keys in the key store become unavailable immediately.",
+        last_use=last_use.latest(uses, otherwise="None, among the keys that you may describe"),
+        used="key store",
+        undo="Connect the key store.",
+        undo_command=command("key-store connect", store_id),
+    )
+
+
+async def delete_store(client: KeyClient, store_id: str) -> Impact:
+    await if_allowed(client.describe_custom_key_stores(custom_key_store_id=store_id))
+    return Impact(
+        target=f"key store {store_id}",
+        effect="The key store is deleted if it is disconnected and has no keys. Its HSM cluster stays.",
+        undo=f"{PERMANENT} A new key store for the same cluster gets another id.",
+    )

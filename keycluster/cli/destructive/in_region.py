@@ -1,0 +1,214 @@
+"""Looks up the impact of the destructive commands that call a region."""
+
+import argparse
+import math
+from collections.abc import Awaitable, Callable
+from dataclasses import replace
+from functools import partial
+from typing import Final
+
+import trio
+
+from keycluster.cli.access.iam_holders import holder_of, with_policy
+from keycluster.cli.access.iam_providers import provider_arn
+from keycluster.cli.access.iam_sessions import role_name
+from keycluster.cli.common.connection import endpoints_file, with_client
+from keycluster.cli.common.key_names import key_id_of, store_id_of
+from keycluster.cli.common.listings import all_access_keys, all_organisation_accounts
+from keycluster.cli.common.output import CommandFailed
+from keycluster.cli.common.policy_documents import read_document
+from keycluster.client import errors, last_use
+from keycluster.client.access_reports import policy_preview, policy_risks
+from keycluster.client.command_lines import command
+from keycluster.client.impacts import Impact, identities, keys
+from keycluster.client.key_client import KeyClient
+from keycluster.client.last_use import if_allowed
+from keycluster.cluster.schema.iam.services import linked_role, managed_alias
+
+_Options = argparse.Namespace
+_Lookup = Callable[[KeyClient, _Options], Awaitable[Impact]]
+
+
+def impact_of(name: str, options: _Options, seconds_max: float | None) -> Impact:
+    """Raises CommandFailed, also after `seconds_max`."""
+
+    async def look_up(client: KeyClient) -> Impact:
+        with trio.move_on_after(seconds_max or math.inf):
+            return await LOOKUPS[name](client, options)
+        raise CommandFailed("the lookups took too long")
+
+    if seconds_max is not None and not endpoints_file(options).is_file():
+        raise CommandFailed("the endpoints file may be a pipe, which only the command itself may read")
+    return with_client(options, look_up)
+
+
+def _on_key(describe: Callable[..., Awaitable[Impact]], *names: str) -> _Lookup:
+    """`names` are the options that follow the key as arguments."""
+
+    async def look_up(client: KeyClient, options: _Options) -> Impact:
+        key = await key_id_of(client, options.key)
+        return await describe(client, key, *(getattr(options, name) for name in names))
+
+    return look_up
+
+
+def _on_store(describe: Callable[[KeyClient, str], Awaitable[Impact]]) -> _Lookup:
+    async def look_up(client: KeyClient, options: _Options) -> Impact:
+        return await describe(client, await store_id_of(client, options.store))
+
+    return look_up
+
+
+async def _put_key_policy(client: KeyClient, options: _Options) -> Impact:
+    key = await key_id_of(client, options.key)
+    impact = await keys.replace_policy(client, key)
+    if not options.dry_run:  # The preview is slow, and the file may be a pipe.
+        return impact
+    preview = await if_allowed(policy_preview(client, key, read_document(options.policy)))
+    if preview is None:
+        return replace(impact, risks=("The new policy wasn't checked: `--preview` names the missing permission.",))
+    if preview.error is not None:
+        raise CommandFailed(f"{options.policy}, line {preview.error.line}: {preview.error.message}")
+    effect = f"{impact.effect} `--preview` lists who gains and who loses access."
+    return replace(impact, effect=effect, risks=(*policy_risks(preview), *preview.left_out))
+
+
+async def _move_alias(client: KeyClient, options: _Options) -> Impact:
+    return await keys.change_alias(client, options.alias, to=await key_id_of(client, options.key))
+
+
+async def _delete_holder(kind: str, client: KeyClient, options: _Options) -> Impact:
+    return await identities.delete_holder(client, kind, options.name, with_parts=options.all)
+
+
+async def _put_inline_policy(client: KeyClient, options: _Options) -> Impact:
+    holder = holder_of(options)
+    effect = f"The policy applies to {holder.name} immediately."
+    try:
+        impact = await identities.delete_inline_policy(client, *holder, policy=options.name)
+    except errors.NoSuchEntityException:
+        await if_allowed(holder.call(client, "get_{}"))
+        undo = command("iam policy delete", options.name, **{holder.kind: holder.name})
+        return Impact(target=f"policy {options.name} of {holder}", effect=effect, undo="Delete it.", undo_command=undo)
+    return replace(impact, effect=f"{effect} It replaces any policy of that name.")
+
+
+async def _detach_policy(client: KeyClient, options: _Options) -> Impact:
+    holder = holder_of(options)
+    return await with_policy(client, options.name, lambda arn: identities.detach_policy(client, *holder, arn=arn))
+
+
+async def _delete_managed_policy(client: KeyClient, options: _Options) -> Impact:
+    describe = partial(identities.delete_managed_policy, client, version=options.version)
+    return await with_policy(client, options.name, describe)
+
+
+async def _end_access_key(client: KeyClient, options: _Options, *, is_deleted: bool) -> Impact:
+    return await identities.end_access_key(client, options.access_key_id, user=options.user, is_deleted=is_deleted)
+
+
+async def _deactivate_as_operator(client: KeyClient, options: _Options) -> Impact:
+    key = next((each for each in await all_access_keys(client) if each.access_key_id == options.access_key_id), None)
+    if key is None:
+        raise CommandFailed(f"the region has no access key {options.access_key_id}")
+    return Impact(
+        target=f"access key {key.access_key_id} of {key.principal or key.account}",
+        effect="No node accepts the access key any more.",
+        last_use=last_use.unknown(f"only account {key.account} can look it up, in its audit trail"),
+        used="access key",
+        undo="Only a user's access key can be activated again, by its own account.",
+        risks=("This is an operator's access key.",) if key.operator else (),
+    )
+
+
+async def _change_provider(client: KeyClient, options: _Options) -> Impact:
+    """Describes deleting a provider, or only one of its audiences."""
+    arn, audience = await provider_arn(client, options.url), getattr(options, "audience", None)
+    found = await if_allowed(client.iam.get_open_id_connect_provider(open_id_connect_provider_arn=arn))
+    effect = "Its tokens are rejected. Their sessions last until they expire."
+    if audience is not None:
+        undo = command("iam oidc-provider add-audience", arn, audience)
+        return Impact(target=f"audience {audience} of {arn}", effect=effect, undo="Add it again.", undo_command=undo)
+    undo = ""
+    if found is not None:
+        url, tags = arn.partition("oidc-provider/")[2], [f"{tag.key}={tag.value}" for tag in found.tags or ()]
+        undo = command("iam oidc-provider create", f"https://{url}", audience=found.client_id_list, tag=tags)
+    return Impact(target=f"provider {arn}", effect=effect, undo="Create the provider again.", undo_command=undo)
+
+
+async def _deregister_issuer(client: KeyClient, options: _Options) -> Impact:
+    issuers = [each async for page in client.paginate(client.list_issuers) for each in page.issuers]
+    if (issuer := next((each for each in issuers if each.url == options.url), None)) is None:
+        raise CommandFailed(f"the region has no issuer {options.url}")
+    return Impact(
+        target=f"issuer {issuer.url}, with the audiences {', '.join(issuer.audiences)}",
+        effect="All accounts reject its tokens, and their sessions are revoked.",
+        undo="Register the issuer again, with `keycluster iam issuer register`. The sessions stay revoked.",
+    )
+
+
+async def _remove_service(client: KeyClient, options: _Options) -> Impact:
+    await if_allowed(client.iam.get_role(role_name=linked_role(options.name)))
+    try:
+        key = await if_allowed(client.describe_key(key_id=managed_alias(options.name)))
+        use = await last_use.of_key(client, key.key_metadata.key_id) if key else None
+    except errors.NotFoundException:
+        use = None
+    return Impact(
+        target=f"service {options.name}",
+        effect="The service can't use this account's keys any more, or read the data that it has encrypted with them.",
+        last_use=use,
+        used="service's managed key",
+        undo="Allow the service again.",
+        undo_command=command("service allow", options.name),
+    )
+
+
+async def _leave_organisation(client: KeyClient, options: _Options) -> Impact:
+    entry = next((each for each in await all_organisation_accounts(client) if each.account == options.account), None)
+    if entry is None:
+        return Impact(target=f"account {options.account}", effect="It is in no organisation.", undo="Nothing.")
+    return Impact(
+        target=f"account {entry.account} in {entry.organisation_id}",
+        effect="Conditions on aws:PrincipalOrgID and aws:PrincipalOrgPaths stop matching the account.",
+        undo="Add the account again.",
+        undo_command=command("account organisation add", entry.organisation_id, entry.account, path=entry.path),
+    )
+
+
+LOOKUPS: Final[dict[str, _Lookup]] = {
+    "key disable": _on_key(keys.disable),
+    "key schedule-deletion": _on_key(keys.schedule_deletion),
+    "key delete-material": _on_key(keys.delete_material),
+    "key disable-rotation": _on_key(keys.disable_rotation),
+    "key put-policy": _put_key_policy,
+    "key untag": _on_key(keys.untag, "tag_keys"),
+    "alias update": _move_alias,
+    "alias delete": lambda client, options: keys.change_alias(client, options.alias, to=None),
+    "grant revoke": _on_key(keys.revoke_grant, "grant_id"),
+    "grant retire": _on_key(keys.revoke_grant, "grant_id"),
+    "key-store disconnect": _on_store(keys.disconnect_store),
+    "key-store delete": _on_store(keys.delete_store),
+    "iam user delete": partial(_delete_holder, "user"),
+    "iam role delete": partial(_delete_holder, "role"),
+    "iam group delete": partial(_delete_holder, "group"),
+    "iam group remove": lambda client, options: identities.leave_group(client, user=options.user, group=options.name),
+    "iam role trust": lambda client, options: identities.replace_trust_policy(client, options.name),
+    "iam policy put": _put_inline_policy,
+    "iam policy delete": lambda client, options: identities.delete_inline_policy(
+        client, *holder_of(options), policy=options.name
+    ),
+    "iam managed-policy detach": _detach_policy,
+    "iam managed-policy delete": _delete_managed_policy,
+    "iam access-key deactivate": partial(_end_access_key, is_deleted=False),
+    "iam access-key delete": partial(_end_access_key, is_deleted=True),
+    "iam session revoke": lambda client, options: identities.revoke_sessions(
+        client, session=options.access_key_id, role=role_name(options.role)
+    ),
+    "iam oidc-provider delete": _change_provider,
+    "iam oidc-provider remove-audience": _change_provider,
+    "iam issuer deregister": _deregister_issuer,
+    "service remove": _remove_service,
+    "access-key deactivate": _deactivate_as_operator,
+    "account organisation remove": _leave_organisation,
+}

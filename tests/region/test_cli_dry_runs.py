@@ -1,0 +1,195 @@
+"""Destructive commands: a dry run changes nothing, and the printed command undoes the real run."""
+
+import json
+import os
+import re
+import shlex
+from contextlib import ExitStack
+
+import pytest
+
+from keycluster import KeyClient, SyncKeyClient, read_endpoints
+from keycluster.cli.destructive import in_hsms, in_region
+from keycluster.cli.main import main
+from keycluster.cli.old_spellings import HSM_DRY_RUNS, REGION_DRY_RUNS
+from keycluster.cli.parser import all_commands
+from keycluster.cli.tree import build_parser
+from tests.support.policy_region import allow, policy
+from tests.support.region.dev_region import dev_region
+from tests.support.region.shell import Shell
+from tests.support.token_issuer import URL, TokenIssuer, key_set
+
+VERBS = (
+    "delet",
+    "disable",
+    "revoke",
+    "retire",
+    "remove",
+    "deactivate",
+    "detach",
+    "deregister",
+    "disconnect",
+    "zeroise",
+)
+WITH_OWN_CHECKS = {"node remove", "hsm remove"}
+"""These refuse by themselves to remove a member that is needed."""
+
+UNDOABLE = [
+    ("key disable alias/app", "key describe alias/app --brief"),
+    ("key disable-rotation alias/app", "key describe alias/app"),
+    ("key untag alias/app team", "key list-tags alias/app"),
+    ("key put-policy alias/app new.json", "key policy alias/app"),
+    ("alias update alias/app alias/other", "alias list"),
+    ("alias delete alias/app", "alias list"),
+    ("grant revoke alias/app {grant}", "grant list alias/app"),
+    ("iam group remove team --user alice", "iam group describe team"),
+    ("iam policy delete own --user alice", "iam policy list --user alice"),
+    ("iam policy put own --user alice --allow kms:Sign --on *", "iam policy show own --user alice"),
+    ("iam policy put fresh --role app --allow kms:Sign --on *", "iam policy list --role app"),
+    ("iam role trust app --trusts root", "iam role describe app"),
+    ("iam managed-policy detach shared --user alice", "iam user describe alice"),
+    ("iam access-key deactivate {access_key} --user alice", "iam access-key list --user alice"),
+    ("iam oidc-provider remove-audience {issuer} second", "iam oidc-provider describe {issuer}"),
+    ("iam oidc-provider delete {issuer}", "iam oidc-provider list"),
+    ("account organisation remove 123456789012", "account organisation list"),
+    ("service remove objects", "iam role list"),
+]
+OTHERS = [
+    "key schedule-deletion alias/app",
+    "key delete-material alias/other",
+    "grant retire alias/other {other_grant}",
+    "key-store disconnect {store}",
+    "key-store delete {store}",
+    "iam user delete alice --all",
+    "iam role delete app",
+    "iam group delete team",
+    "iam managed-policy delete shared --all",
+    "iam access-key delete {access_key} --user alice",
+    "iam session revoke --role app",
+    "iam issuer deregister {issuer}",
+    "access-key deactivate {access_key}",
+]
+
+
+@pytest.fixture(scope="module")
+def scene(tmp_path_factory):
+    """The region's directory, and the values for the commands' placeholders."""
+    directory = tmp_path_factory.mktemp("region") / "region"
+    with dev_region(directory, "--nodes", "1", "--hsm", "2") as region, ExitStack() as stack:
+        client = stack.enter_context(SyncKeyClient(read_endpoints(region.endpoints_file), timeout=60))
+        (directory / "keys.json").write_bytes(key_set(TokenIssuer()))
+        for line in (
+            "key create --alias alias/app --tag team=shop",
+            "key create --alias alias/other",
+            "key enable-rotation alias/app --days 100",
+            "iam user create alice",
+            "iam policy put own --user alice --allow kms:Encrypt --on *",
+            "iam group create team",
+            "iam group add team --user alice",
+            "iam role create app --trusts user/alice",
+            "iam managed-policy create shared --allow kms:Encrypt --on *",
+            "iam managed-policy attach shared --user alice",
+            "grant create alias/app user/alice --allow Encrypt,Decrypt --context a=b --exact-context --name n",
+            "grant create alias/other user/alice --allow Encrypt",
+            f"iam issuer register {URL} --audience first --jwks {directory / 'keys.json'}",
+            f"iam oidc-provider create {URL} --audience first --audience second",
+            "account organisation add o-a1b2c3d4e5 123456789012 --path r-ab12",
+            "service create objects",
+            "service allow objects",
+        ):
+            assert main([*line.split(), "--dir", str(directory), "--json"]) == 0, line
+        client.encrypt(key_id="alias/app", plaintext=b"x")
+        grants = [
+            client.list_grants(key_id=client.describe_key(key_id=alias).key_metadata.arn).grants[0].grant_id
+            for alias in ("alias/app", "alias/other")
+        ]
+        yield (
+            directory,
+            {
+                "grant": grants[0],
+                "other_grant": grants[1],
+                "access_key": client.iam.create_access_key(user_name="alice").access_key.access_key_id,
+                "store": region.read()["hsm"]["custom_key_store_id"],
+                "issuer": URL,
+            },
+        )
+
+
+@pytest.fixture
+def words(scene, tmp_path, monkeypatch):
+    """Turns a line into arguments, in a directory with the key policy new.json, which makes a key public."""
+    monkeypatch.chdir(tmp_path)
+    (tmp_path / "new.json").write_text(policy(allow("kms:*", "123456789012"), allow("kms:Decrypt", "*")))
+    return lambda line: [*line.format(**scene[1]).split(), "--dir", str(scene[0])]
+
+
+@pytest.mark.smoke
+def test_every_destructive_command_has_a_dry_run():
+    for name, parser in all_commands(build_parser()):
+        if any(verb in name.split()[-1] for verb in VERBS) and name not in {*WITH_OWN_CHECKS, "key cancel-deletion"}:
+            assert "--dry-run" in parser._option_string_actions, name
+    assert (set(in_region.LOOKUPS), set(in_hsms.COMMANDS)) == (set(REGION_DRY_RUNS), set(HSM_DRY_RUNS))
+    lines = [*OTHERS, *(line for line, _ in UNDOABLE)]
+    assert [name for name in REGION_DRY_RUNS if not any(line.startswith(f"{name} ") for line in lines)] == []
+
+
+@pytest.mark.parametrize("line", [*OTHERS, *(line for line, _ in UNDOABLE)])
+def test_a_dry_run_only_reads(line, words, capfd, monkeypatch):
+    real, writes = KeyClient._call, []
+
+    def recording(client, operation, request, timeout):
+        writes.extend([operation.name] if operation.is_change else [])
+        return real(client, operation, request, timeout)
+
+    monkeypatch.setattr(KeyClient, "_call", recording)
+    shell = Shell(capfd)
+    assert shell.says(*words(line), "--dry-run").endswith("dry run: nothing was changed")
+    found = json.loads(shell.says(*words(line), "--dry-run", "--json"))
+    assert (found["DryRun"], bool(found["Effect"] and found["Undo"]), writes) == (True, True, [])
+
+
+def test_a_dry_run_shows_the_last_use_and_risks_and_fails_without_its_target(words, capfd):
+    shell = Shell(capfd)
+    shown = shell.says(*words("key disable alias/app --dry-run"))
+    assert all(part in shown for part in ("last use of the key: Encrypt, 20", "warning: This key is in use"))
+    assert "warning: Public access" in shell.says(*words("key put-policy alias/app new.json --dry-run"))
+    for line in ("key disable alias/none", "iam user delete nobody", f"grant revoke alias/app {'0' * 64}"):
+        shell.fails(*words(line), "--dry-run")
+
+
+@pytest.mark.parametrize(("line", "listing"), UNDOABLE)
+def test_the_printed_command_undoes_the_step(line, listing, words, capfd, tmp_path):
+    def state():
+        """Leaves out times, grant ids and the layout of policies."""
+        return re.sub(r"\d\d:\d\d:\d\d|[0-9a-f]{64}|\s", "", Shell(capfd).says(*words(listing)))
+
+    before = state()
+    assert main(words(line)) == 0
+    printed, notes = capfd.readouterr()
+    assert "undo" not in printed
+    assert state() != before
+    (tmp_path / "policy.json").write_text(notes.partition("previous policy: ")[2])
+    [undo] = (shlex.split(each) for each in notes.splitlines() if each.startswith("  keycluster "))
+    Shell(capfd).says(*undo[1:])
+    assert state() == before
+
+
+def test_scripts_see_no_difference(words, scene, capfd):
+    """--json prints no notes, and an endpoints file that is a pipe is read only once."""
+    assert main(words("key untag alias/other none --json")) == 0
+    assert capfd.readouterr().err == ""
+    read, write = os.pipe()
+    os.write(write, (scene[0] / "endpoints.json").read_bytes())
+    os.close(write)
+    assert main(["key", "untag", "alias/other", "none", "--endpoints", f"/dev/fd/{read}"]) == 0
+    os.close(read)
+
+
+def test_keys_are_listed_by_last_use(words, capfd):
+    def aliases(options):
+        return [key["Aliases"] for key in json.loads(Shell(capfd).says(*words(f"key list --json {options}")))["Keys"]]
+
+    assert aliases("--used-days 1") == aliases("--sort newest-use --limit 1") == [["alias/app"]]
+    assert aliases("--sort oldest-use")[-1] == ["alias/app"]
+    assert aliases("--unused-days 1") == []
+    assert "none since" in Shell(capfd).says(*words("key list --sort oldest-use --long"))
